@@ -8,6 +8,7 @@ from random import Random
 import pytest
 
 from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.kv_pb2 import UpdateRequest
 from ostraka_server.commands.result_codec import encode_result
 from ostraka_server.commands.results import StagedResult
 from ostraka_server.commands.table import TXN
@@ -27,7 +28,19 @@ KEYS = [b"\0", b"a", b"a\0", b"f", b"m", b"m\0", b"z", b"\xff"]
 HUGE = 2**64 - 1
 IDS = [1, 2, 3, 4, HUGE]
 """Of leases and of owners."""
-SMALL = ["put", "delete", "leased_put", "fenced", "grant", "renew", "revoke", "acquire", "release", "proclaim"]
+SMALL = [
+    "put",
+    "update",
+    "delete",
+    "leased_put",
+    "fenced",
+    "grant",
+    "renew",
+    "revoke",
+    "acquire",
+    "release",
+    "proclaim",
+]
 PARTS = ["stage", "stage", "commit", "resolve", "resolve", "outcome", "forget"]
 KINDS = [*SMALL, *PARTS, "leased_put", "acquire", "txn", "txn", "puts", "batch", "compact", "register", "close"]
 TARGETS = ["version", "create_revision", "mod_revision", "lease", "held", "unchanged_since"]
@@ -65,6 +78,11 @@ class Requests:
     def put(self):
         return {"key": self.key(), "value": self.pick([b"", b"1"]), "prev_kv": self.maybe(0.1)}
 
+    def update(self):
+        expiry, change = self.pick(range(4)), self.pick([{}, {"value": b"x"}, {"increment": 1}, {"increment": -3}])
+        ttl_ms = self.ttl() if expiry in (UpdateRequest.SET, UpdateRequest.SET_IF_NONE) else 0
+        return dict(change, key=self.key(), expiry=expiry, ttl_ms=ttl_ms, prev_kv=self.maybe(0.1))
+
     def puts(self):
         keys = self.some(self.key, 1)
         return {"keys": keys, "values": keys}
@@ -91,7 +109,7 @@ class Requests:
         return dict(self.span(), operator=self.pick([0, 0, 1, 2, 3]), **{self.pick(TARGETS): self.revision()})
 
     def operation(self, *more):
-        operation = self.one("get", "range", "put", "delete", "leased_put", "leased_put", *more)
+        operation = self.one("get", "range", "put", "update", "delete", "leased_put", "leased_put", *more)
         operation.get("leased_put", {}).pop("ttl_ms", None)
         return operation
 

@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from typing import Any
 
 from ostraka.v1.common_pb2 import KeyValue, Reason
-from ostraka.v1.kv_pb2 import DeleteRequest, GetRequest, LeasedPutRequest, PutRequest, RangeRequest, TxnRequest
+from ostraka.v1.kv_pb2 import (
+    DeleteRequest,
+    GetRequest,
+    LeasedPutRequest,
+    PutRequest,
+    RangeRequest,
+    TxnRequest,
+    UpdateRequest,
+)
 from tests.model.outcome import Refusal, Refused
 from tests.model.ranges import answer, within
 from tests.model.transactions import chosen, decisions
@@ -14,11 +22,27 @@ from tests.model.transactions import chosen, decisions
 State = Mapping[bytes, KeyValue]
 """What exists, by key. Never changed once it is a shard's."""
 
+_UNREPORTED_ID = 99
+"""The id of a new lease that the machine did not report. That is correct only if the request fails later."""
+
+
+def _counter(value: bytes) -> int:
+    """Return the number that a value holds. Raises Refused unless it is the canonical form of a 64-bit integer."""
+    if value.removeprefix(b"-").isdigit() and b"%d" % int(value) == value and -(2**63) <= int(value) < 2**63:
+        return int(value)
+    raise Refused(Refusal(Reason.NOT_A_COUNTER))
+
 
 class Draft:
-    """`at` gives the state of an older revision, or raises Refused. `leases` are the leases that exist."""
+    """`at` gives the state of an older revision, or raises Refused. `leases` are the leases that exist.
 
-    def __init__(self, state: State, revision: int, at: Callable[[int], State], leases: Container[int]) -> None:
+    `unused_ids` are the ids for new leases, in order.
+    """
+
+    def __init__(
+        self, state: State, revision: int, at: Callable[[int], State], leases: Container[int], unused_ids: Sequence[int]
+    ) -> None:
+        self._unused_ids = iter(unused_ids)
         self.state = dict(state)
         self.changed = False
         self._before = state
@@ -82,6 +106,22 @@ class Draft:
             lease=lease,
         )
         response.header.revision = self.revision
+
+    def _update(self, request: UpdateRequest, response: Any) -> None:
+        before = self.state.get(request.key)
+        response.header.revision, response.existed = self.revision, before is not None
+        if before is None and not request.HasField("change"):
+            return
+        value, lease = (before.value, before.lease) if before else (b"0", 0)
+        if request.HasField("value"):
+            value = request.value
+        elif request.HasField("increment"):
+            response.number = _counter(b"%d" % (_counter(value) + request.increment))
+            value = b"%d" % response.number
+        if request.expiry == UpdateRequest.SET or (request.expiry == UpdateRequest.SET_IF_NONE and not lease):
+            lease = next(self._unused_ids, _UNREPORTED_ID)
+        response.lease = 0 if request.expiry == UpdateRequest.REMOVE else lease
+        self._put(PutRequest(key=request.key, value=value, prev_kv=request.prev_kv), response, response.lease)
 
     def _delete(self, request: DeleteRequest, response: Any) -> None:
         doomed = [self.state.pop(key) for key in sorted(self.state) if within(key, request)]

@@ -18,13 +18,13 @@ from ostraka.v1.kv_pb2 import (
     PutRequest,
     PutsRequest,
     RangeRequest,
+    UpdateRequest,
 )
-from tests.model.shard import Shard
+from tests.model.shard import GRANTED_IDS, TTL_MS, Shard
 
 KEYS = (b"\0", b"a", b"a\0", b"ab", b"abc", b"b", b"ba", b"c", b"d", b"e", b"\xff", b"\xff\xff")
 ENDS = (b"", b"\0", b"\0", b"b", b"c", b"e", *KEYS)
 VALUES = (b"", b"1", b"2", b"a longer value, which counts for more bytes than its key does")
-LEASES = (1, 2**64 - 1)
 UNHEARD_OF = 7
 """A number that no enumeration has."""
 
@@ -99,10 +99,18 @@ class Draws:
         return PutRequest(key=self.key(), value=self.value(), prev_kv=self.one_in(4))
 
     def lease(self) -> int:
-        return self.chance.choice(LEASES)
+        return self.chance.choice(GRANTED_IDS)
 
     def leased_put(self) -> LeasedPutRequest:
         return LeasedPutRequest(put=self.put(), lease=self.lease())
+
+    def update(self) -> UpdateRequest:
+        expiry: Any = UNHEARD_OF if self.one_in(100) else self.chance.randrange(4)
+        has_ttl = (expiry in (UpdateRequest.SET, UpdateRequest.SET_IF_NONE)) != self.one_in(50)
+        increment = {"increment": self.chance.choice((1, 1, -2, 0, 2**63 - 1, -(2**63)))}
+        changes: Sequence[Options] = ({}, {"value": self.value()}, increment, increment)
+        change = self.chance.choice(changes)
+        return UpdateRequest(key=self.key(), expiry=expiry, ttl_ms=TTL_MS * has_ttl, prev_kv=self.one_in(4), **change)
 
     def puts(self) -> PutsRequest:
         """Of some keys, perhaps of the same twice; rarely with a value too few."""

@@ -9,7 +9,7 @@ from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.responses import ReplyBuilder
-from ostraka_server.commands.table import RANGE
+from ostraka_server.commands.table import RANGE, TTL
 from ostraka_server.disk.store import ConnectionFactory, Owner, Store, complete, take
 from ostraka_server.machine import Machine, ScanBudget, needs_scan
 from ostraka_server.machine.mvcc.cache import Cache
@@ -69,6 +69,8 @@ class Replica:
         answers = FEW_BYTES if bounded else ANSWERS
         if refusal:
             return _outcome(errors.rejected(refusal))
+        if call.spec is TTL:
+            return _outcome(answers.to_lease_read(call, self.machine, _BALLOT_ROUND, time_ms=0, now=0.0))
         if call.spec is RANGE and needs_scan(call.parsed.range):
             return _outcome(self._walked(call, answers))
         return _outcome(answers.to_read(call, self.machine, _BALLOT_ROUND))

@@ -7,11 +7,12 @@ from collections.abc import Sequence
 from ostraka.v1.exchange_pb2 import Command
 from tests.model.draws import Draws
 from tests.model.session_draws import closing, numbered, registration
+from tests.model.shard import TTL_MS
 from tests.model.transaction_draws import transaction
 
 KINDS = {
     "put": 50, "puts": 30, "delete": 45, "txn": 45, "compact": 8, "register": 12, "close": 2, "nothing": 1, "read": 1,
-    "leased_put": 45, "grant": 10, "revoke": 3, "txns": 20,
+    "leased_put": 45, "grant": 10, "revoke": 3, "txns": 20, "update": 45,
 }  # fmt: skip
 """Of what is sent to be decided, and how often."""
 NOT_EVEN_A_MESSAGE = b"\xff"
@@ -30,8 +31,10 @@ def _write(draws: Draws) -> Command:
             return Command(put=draws.put())
         case "leased_put":
             return Command(leased_put=draws.leased_put())
+        case "update":
+            return Command(update=draws.update())
         case "grant":
-            return Command(grant={"key": b"a", "lease": draws.lease(), "ttl_ms": 1000})
+            return Command(grant={"key": b"a", "lease": draws.lease(), "ttl_ms": TTL_MS})
         case "revoke":
             return Command(revoke={"key": b"a", "lease": draws.lease()})
         case "puts":
@@ -56,6 +59,8 @@ def _write(draws: Draws) -> Command:
 
 def read(draws: Draws) -> Command:
     """A request that does not enter the log."""
+    if draws.one_in(20):
+        return Command(ttl={"key": draws.key()})
     if draws.one_in(4):
         return Command(get=draws.get(draws.past_or_time()))
     if draws.one_in(4):

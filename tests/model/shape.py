@@ -15,7 +15,9 @@ from ostraka.v1.kv_pb2 import (
     PutRequest,
     PutsRequest,
     RangeRequest,
+    TtlRequest,
     TxnRequest,
+    UpdateRequest,
 )
 from ostraka.v1.lease_pb2 import GrantRequest, RevokeRequest
 from ostraka.v1.session_pb2 import CloseRequest, RegisterRequest
@@ -36,6 +38,11 @@ def malformed(request: Any) -> bool:
             return malformed_range(request)
         case LeasedPutRequest():
             return malformed(request.put)
+        case UpdateRequest():
+            kinds = (request.SET, request.SET_IF_NONE) if request.ttl_ms else (request.KEEP, request.REMOVE)
+            return not request.key or request.expiry not in kinds
+        case TtlRequest():
+            return not request.key
         case PutsRequest():
             return not request.keys or b"" in request.keys or len(request.keys) != len(request.values)
         case GetsRequest():

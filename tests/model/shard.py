@@ -6,7 +6,7 @@ a header it knows the revision alone, and of an error its reason.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from ostraka.v1.common_pb2 import Reason
@@ -18,8 +18,24 @@ from tests.model.sessions import Sessions
 from tests.model.shape import is_simple, malformed
 
 OF_THE_SESSIONS = ("register", "close")
-WRITES = ("put", "puts", "delete", "txn", "txns", "compact", "leased_put", "grant", "revoke", *OF_THE_SESSIONS)
-READS = ("get", "gets", "range", "txn")
+WRITES = (
+    "put",
+    "puts",
+    "delete",
+    "txn",
+    "txns",
+    "compact",
+    "leased_put",
+    "update",
+    "grant",
+    "revoke",
+    *OF_THE_SESSIONS,
+)
+READS = ("get", "gets", "range", "txn", "ttl")
+GRANTED_IDS = (1, 2**64 - 1)
+"""The ids that clients choose for their leases."""
+TTL_MS = 1000
+"""The time to live of every lease."""
 
 
 class Shard:
@@ -30,15 +46,26 @@ class Shard:
         self.compact_revision = 0
         self.sessions = Sessions()
         self._leases: set[int] = set()  # The lease clock stands still, so none expires.
+        self._used_ids = {0, *GRANTED_IDS}
+        self._reported_ids: list[int] = []
         self._made: list[tuple[int, int]] = []  # when a revision was made, and which
 
     @property
     def revision(self) -> int:
         return len(self.states) - 1
 
-    def execute(self, wall_ms: int, commands: Sequence[Command]) -> list[list[Outcome]]:
-        """What the commands of an entry are answered. Time does not run back, whatever the entry's says."""
+    @property
+    def leases(self) -> set[int]:
+        """The leases that exist: those that were granted, and those that an update created for a key that has them."""
+        return (self._leases | {kv.lease for kv in self.states[-1].values()}) - {0}
+
+    def execute(self, wall_ms: int, commands: Sequence[Command], replies: Sequence[Outcome]) -> list[list[Outcome]]:
+        """Return the possible outcomes of each command of an entry. Time does not go backwards, even if `wall_ms` does.
+
+        The machine may choose any unused id for a new lease, so the model takes these ids from its `replies`.
+        """
         before = self.revision
+        self._reported_ids = [lease for each in replies if isinstance(each, Reply) for lease in _updated_leases(each)]
         outcomes = [self._once(command) for command in commands]
         if self.revision > before:
             self._made.append((max([wall_ms, *(made for made, _ in self._made[-1:])]), self.revision))
@@ -64,19 +91,28 @@ class Shard:
             return [INVALID]
         if command.HasField("gets"):
             return [self._get_each(request)]
+        if command.HasField("ttl"):
+            return [self._ttl(request)]
         if not getattr(request, "at_unix_ms", 0):
             return [self._perform(command)]
         return [self._perform(_as_of(revision, command)) for revision in self._revisions_at(request.at_unix_ms)]
 
     def _perform(self, command: Command) -> Outcome:
-        draft, reply = Draft(self.states[-1], self.revision, self._at, self._leases), Reply()
+        unused_ids = [each for each in dict.fromkeys(self._reported_ids) if each not in self._used_ids]
+        draft, reply = Draft(self.states[-1], self.revision, self._at, self._leases, unused_ids), Reply()
         try:
             draft.perform(command, reply)
         except Refused as refused:
             return refused.refusal
         if draft.changed:
             self.states.append(draft.state)
+            self._used_ids |= self.leases
         return reply
+
+    def _ttl(self, request: Any) -> Outcome:
+        kv = self.states[-1].get(request.key)
+        expiry = {"lease": kv.lease, "remaining_ms": TTL_MS} if kv and kv.lease else {}
+        return Reply(ttl={"header": {"revision": self.revision}, "exists": kv is not None, **expiry})
 
     def _at(self, revision: int) -> State:
         if revision > self.revision:
@@ -149,6 +185,14 @@ class Shard:
         made = [[revision for at, revision in self._made if at <= limit] for limit in (second - 1, unix_ms)]
         earliest, latest = (max(revisions, default=1) for revisions in made)
         return range(earliest, latest + 1)
+
+
+def _updated_leases(reply: Any) -> Iterator[int]:
+    """Yield the lease in each response to an update, at any depth of a reply or of an operation's response."""
+    yield reply.update.lease
+    for transaction in (reply.txn, *(reply.txns.responses if isinstance(reply, Reply) else ())):
+        for each in transaction.responses:
+            yield from _updated_leases(each)
 
 
 def _as_of(revision: int, command: Command) -> Command:

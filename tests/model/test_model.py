@@ -34,6 +34,7 @@ ALL_MET = {
     *(f"register: {how}" for how in ("answered", "INVALID")),
     "close: answered",
     *("grant: answered", "revoke: answered", "leased_put: answered", "leased_put: NO_SUCH_LEASE"),
+    *("update: answered", "update: INVALID", "update: NOT_A_COUNTER", "txn: NOT_A_COUNTER", "ttl: answered"),
     *("txns: answered", "txns: INVALID"),
     *("puts: answered", "puts: INVALID", "puts: EXPIRED", "gets: answered", "gets: INVALID"),
     *(f"compact: {how}" for how in ("answered", "COMPACTED", "FUTURE_REVISION")),

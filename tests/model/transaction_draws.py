@@ -8,7 +8,7 @@ from tests.model.draws import UNHEARD_OF, Draws, Options
 
 DEPTH_MAX = 3
 READS = {"get": 20, "range": 20, "txn": 12, "nothing": 1}
-WRITES = {"put": 30, "leased_put": 10, "delete": 15}
+WRITES = {"put": 30, "leased_put": 10, "update": 15, "delete": 15}
 """What an operation may be, and how often."""
 NOT_IN_A_TRANSACTION: tuple[Options, ...] = (
     {"strength": SERIALIZABLE},
@@ -57,6 +57,8 @@ def _operation(draws: Draws, reading: bool, simple: bool, depth: int) -> Operati
             return Operation(put=draws.put())
         case "leased_put":
             return Operation(leased_put=draws.leased_put())
+        case "update":
+            return Operation(update=draws.update())
         case "delete":
             return Operation(delete=draws.delete())
         case "txn":

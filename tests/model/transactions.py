@@ -39,6 +39,8 @@ def writes(operation: Operation) -> Writes:
         return Writes(frozenset([operation.put.key]), ())
     if operation.HasField("leased_put"):
         return Writes(frozenset([operation.leased_put.put.key]), ())
+    if operation.HasField("update"):
+        return Writes(frozenset([operation.update.key]), ())
     if operation.HasField("delete"):
         return Writes(frozenset(), (operation.delete,))
     if operation.HasField("txn"):

@@ -56,7 +56,7 @@ class World:
         self._entries.append(entry(*commands, *noise, wall_ms=self._wall_ms, level=HIGHEST) if commands else b"")
         told = [replica.execute(commands) for replica in self._replicas]
         for command, one, other, outcomes in zip(
-            commands, *told, self._model.execute(self._wall_ms, commands), strict=True
+            commands, *told, self._model.execute(self._wall_ms, commands, told[0]), strict=True
         ):
             self._compare(command, one, outcomes)
             assert one == other, f"to {command} the answers are {one} and {other}"
@@ -96,6 +96,7 @@ class World:
         one, other = (replica.machine for replica in self._replicas)
         assert one.digest == other.digest, "the digests differ"
         assert one.revision == other.revision == self._model.revision
+        assert {each.id for each in one.lessor.leases.after(0)} == self._model.leases, "the leases differ"
 
     def _compare_all(self, chance: Random) -> None:
         self._compare_states()
