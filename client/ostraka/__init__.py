@@ -53,11 +53,13 @@ if TYPE_CHECKING:
         SessionExpired,
         TooLarge,
         Unsupported,
+        WaitCancelled,
         WrongShard,
     )
     from ostraka.position import Position
-    from ostraka.sync import Client
+    from ostraka.sync import Client, Rows
     from ostraka.sync_locks import Election, Lease, Lock
+    from ostraka.sync_transactions import Transaction
     from ostraka.sync_watches import Cache, Subscription, Watch
     from ostraka.values import DeleteResult, Event, KeyValue, PutResult, RangeResult, Read, TxnResult
 
@@ -103,12 +105,15 @@ __all__ = [
     "RangeResult",
     "Read",
     "Retryable",
+    "Rows",
     "ServerFault",
     "SessionExpired",
     "Subscription",
     "TooLarge",
+    "Transaction",
     "TxnResult",
     "Unsupported",
+    "WaitCancelled",
     "Watch",
     "WrongShard",
     "__version__",
@@ -124,6 +129,8 @@ _HOMES = {
     "Subscription": "ostraka.sync_watches",
     "Watch": "ostraka.sync_watches",
     "Client": "ostraka.sync",
+    "Rows": "ostraka.sync",
+    "Transaction": "ostraka.sync_transactions",
     "Position": "ostraka.position",
     "DeleteResult": "ostraka.values",
     "Event": "ostraka.values",

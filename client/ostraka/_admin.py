@@ -12,6 +12,7 @@ from google.protobuf.message import Message
 from ostraka._calls.caller import Caller
 from ostraka._calls.changes import ChangeWaiter
 from ostraka._calls.scatter import scatter
+from ostraka._calls.tracing import traced
 from ostraka._calls.writer import Writer
 from ostraka._codec import SMALLEST_KEY, Bytes, Duration, as_bytes, check_revision, seconds_of
 from ostraka._routing.endpoints import checked
@@ -57,6 +58,7 @@ class AdminClient(process.Local):
         """A view of how this client distributes reads over the nodes. `snapshot()` returns statistics for each node."""
         return Balancing(lambda: self._caller.router.nodes.snapshot(self._clock.now()))
 
+    @traced("locks")
     async def locks(self, prefix: Bytes = b"", *, timeout: Duration | None = None) -> list[lock_pb2.LockInfo]:
         """List the locks that are held or were held recently.
 
@@ -78,6 +80,7 @@ class AdminClient(process.Local):
                 return found
             request.after = page.locks[-1].name
 
+    @traced("raise_token_floor")
     async def raise_token_floor(self, floor: int, *, timeout: Duration | None = None) -> None:
         """Make all future fencing tokens greater than `floor`.
 
@@ -106,6 +109,7 @@ class AdminClient(process.Local):
         change = "the token floor was raised in only some shards (it is safe to repeat the call)"
         await scatter(raise_in_shard, lambda: starts, lambda _: change)
 
+    @traced("compact")
     async def compact(self, revision: int | Position, *, timeout: Duration | None = None) -> None:
         """Discard the history before a revision. The revision itself stays readable.
 
@@ -141,6 +145,7 @@ class AdminClient(process.Local):
         if skipped[0] and all(skipped):
             raise skipped[0]
 
+    @traced("leases")
     async def leases(self, *, timeout: Duration | None = None) -> list[lease_pb2.LeaseInfo]:
         """List all leases in the cluster with their keys and remaining time, in order of their ids.
 
@@ -157,6 +162,7 @@ class AdminClient(process.Local):
                 return found
             request.after = page.leases[-1].lease
 
+    @traced("status")
     async def status(self, endpoint: str, *, timeout: Duration | None = None) -> cluster_pb2.StatusResponse:
         """Return the status that the node at `endpoint` ("host:port") reports about itself.
 
@@ -166,16 +172,19 @@ class AdminClient(process.Local):
         request, seconds = cluster_pb2.StatusRequest(), self._seconds(timeout)
         return await self._caller.call_node(checked(endpoint), STATUS, request, timeout=seconds)
 
+    @traced("members")
     async def members(self, *, timeout: Duration | None = None) -> cluster_pb2.MembersResponse:
         """Return the cluster's nodes and their replicas, as seen by the node that responds."""
         request, seconds = cluster_pb2.MembersRequest(), self._seconds(timeout)
         return await self._caller.call_any(MEMBERS, request, write=False, timeout=seconds)
 
+    @traced("shards")
     async def shards(self, *, timeout: Duration | None = None) -> cluster_pb2.ShardsResponse:
         """Return the cluster's shards and their leaders, as seen by the node that responds."""
         request, seconds = cluster_pb2.ShardsRequest(), self._seconds(timeout)
         return await self._caller.call_any(SHARDS, request, write=False, timeout=seconds)
 
+    @traced("transfer_leader")
     async def transfer_leader(self, shard: int, node: str, *, timeout: Duration | None = None) -> None:
         """Make the node with the name `node` the leader of `shard`, and wait until it leads.
 
@@ -188,6 +197,7 @@ class AdminClient(process.Local):
         request, seconds = cluster_pb2.TransferLeaderRequest(shard=shard, node=node), self._seconds(timeout)
         await self._caller.call_any(TRANSFER_LEADER, request, write=True, timeout=seconds)
 
+    @traced("split")
     async def split(
         self, key: Bytes | None = None, *, shard: int | None = None, timeout: Duration | None = None
     ) -> cluster_pb2.SplitResponse:
@@ -220,6 +230,7 @@ class AdminClient(process.Local):
                     raise
                 await self._caller.pause(self._clock.now() + RETRY_PAUSE_S)
 
+    @traced("finish_upgrade")
     async def finish_upgrade(self, *, without: str | Iterable[str] = (), timeout: Duration | None = None) -> int:
         """Finish a rolling upgrade by enabling the new release's features. After this, no node can be downgraded.
 
@@ -238,6 +249,7 @@ class AdminClient(process.Local):
         with _newer_rpc("finishing an upgrade"):
             return (await self._caller.call_any(FINISH_UPGRADE, request, write=True, timeout=seconds)).feature_level
 
+    @traced("nodes")
     async def nodes(self, *, timeout: Duration | None = None) -> cluster_pb2.NodesResponse:
         """Return every node with its state, and the progress of any change, as seen by the node that responds.
 
@@ -250,6 +262,7 @@ class AdminClient(process.Local):
         with _newer_rpc("listing the states of nodes"):
             return await self._caller.call_any(NODES, request, write=False, timeout=seconds)
 
+    @traced("add_node")
     async def add_node(
         self,
         node: str,
@@ -287,6 +300,7 @@ class AdminClient(process.Local):
         request = cluster_pb2.AddNodeRequest(node=_name(node), dry_run=dry_run)
         return await self._change(ADD_NODE, request, dry_run, wait, progress, wait_timeout, timeout)
 
+    @traced("replace_node")
     async def replace_node(
         self,
         old: str,
@@ -313,6 +327,7 @@ class AdminClient(process.Local):
         request = cluster_pb2.ReplaceNodeRequest(old_node=_name(old), new_node=successor, dry_run=dry_run)
         return await self._change(REPLACE_NODE, request, dry_run, wait, progress, wait_timeout, timeout)
 
+    @traced("remove_nodes")
     async def remove_nodes(
         self,
         nodes: str | Iterable[str],
@@ -341,6 +356,7 @@ class AdminClient(process.Local):
         request = cluster_pb2.RemoveNodesRequest(nodes=names, cancel=cancel, dry_run=dry_run)
         return await self._change(REMOVE_NODES, request, dry_run, wait, progress, wait_timeout, timeout)
 
+    @traced("wait_for_change")
     async def wait_for_change(
         self,
         change: cluster_pb2.ChangeResponse,

@@ -28,6 +28,8 @@ from ostraka.values import DeleteResult, KeyValue, PutResult
 
 SMALLEST_KEY: Final = b"\0"
 END_OF_KEYS: Final = b"\0"
+COUNTER_LIMIT: Final = 1 << 63
+"""The exclusive upper bound of a counter. Its negation is the lowest value."""
 
 Bytes: TypeAlias = bytes | str | bytearray | memoryview
 """The type of a key or value argument. A str is encoded as UTF-8, and a buffer is copied."""

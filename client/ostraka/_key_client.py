@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from datetime import datetime
 from functools import partial
 from typing import Any, TypeVar
 
 from ostraka._calls.batcher import Batcher
+from ostraka._calls.bulk import BulkPut, Items, item_windows, key_windows, read_window
 from ostraka._calls.scan import PAGE_KEYS, Scan
+from ostraka._calls.tracing import traced, untraced
 from ostraka._codec import (
     END_OF_KEYS,
     SMALLEST_KEY,
     Bytes,
     Duration,
     Fence,
+    Leased,
     ReadOptions,
     SortBy,
     as_bytes,
@@ -32,7 +35,7 @@ from ostraka._codec import (
     routing_key,
     single_revision,
 )
-from ostraka._leases.lease import Lease, Leasing
+from ostraka._leases.lease import Leasing
 from ostraka._watch_client import WatchClient
 from ostraka.errors import AnswerLost, NotUpgraded, OutcomeUnknown
 from ostraka.position import Position
@@ -51,6 +54,7 @@ class KeyClient(WatchClient):
     _batcher: Batcher
     _leasing: Leasing
 
+    @traced("get")
     async def get(
         self,
         key: Bytes,
@@ -95,6 +99,7 @@ class KeyClient(WatchClient):
         options = ReadOptions(revision, at, serializable, max_staleness, min_revision)
         return get_result((await self._get(key, options, timeout)).get)
 
+    @traced("read")
     async def read(
         self,
         key: Bytes,
@@ -121,6 +126,7 @@ class KeyClient(WatchClient):
             lease=response.kv.lease,
         )
 
+    @traced("put")
     async def put(
         self,
         key: Bytes,
@@ -129,7 +135,7 @@ class KeyClient(WatchClient):
         prev: bool = False,
         ttl: Duration | None = None,
         keep_ttl: bool = False,
-        lease: Lease | int | None = None,
+        lease: Leased | int | None = None,
         if_absent: bool = False,
         if_value: Bytes | None = None,
         if_revision: int | None = None,
@@ -191,6 +197,7 @@ class KeyClient(WatchClient):
         leased = [] if lease is None else [(raw_key, lease)]
         return put_result((await self._leasing.put(leased, partial(write, command, anchor), seconds)).put, attached)
 
+    @traced("delete")
     async def delete(
         self,
         key: Bytes | None = None,
@@ -245,6 +252,64 @@ class KeyClient(WatchClient):
         ) == self._caller.router.shard_of(named)
         return delete_result((await (self._batcher if is_small else self._writer).write(command, key, seconds)).delete)
 
+    @traced("get_many")
+    async def get_many(
+        self, keys: Iterable[Bytes], *, revision: int | Position | None = None, timeout: Duration | None = None
+    ) -> list[KeyValue | None]:
+        """Read any number of keys, from any shards, in batches.
+
+        Each key is read linearizably, but not all at the same point in time. For a consistent snapshot, pass the
+        result of `position` as `revision`.
+
+        Args:
+            keys: The keys, which may repeat.
+            revision: Read the keys as they were at this position, or at this revision if they are in one shard.
+            timeout: The time limit in seconds for each batch. The default is the client's timeout.
+
+        Returns:
+            One result for each key, in the order of `keys`. It is None if the key does not exist.
+
+        Raises:
+            OstrakaError: A read failed, as in `get`.
+
+        Example:
+            ada, grace = await client.get_many(["users/ada", "users/grace"])
+        """
+        get = self._bulk_get(revision, timeout)
+        return [found for window in key_windows(keys) for found in await read_window(get, window)]
+
+    @traced("put_many")
+    async def put_many(
+        self,
+        items: Items,
+        *,
+        ttl: Duration | None = None,
+        lease: Leased | int | None = None,
+        fence: Fence | Iterable[Fence] | None = None,
+        timeout: Duration | None = None,
+    ) -> None:
+        """Set any number of keys, in any shards, in batches. The call is not atomic; use `txn` if it must be.
+
+        Each key is a separate put, and the puts of different keys are applied in any order. If a key repeats, its last
+        value wins. `items` is consumed while the call runs, so it can be a generator that exceeds the memory.
+
+        Args:
+            items: A mapping from keys to values, or an iterable of (key, value) pairs.
+            ttl, lease, fence: These apply to each key, as in `put`.
+            timeout: The time limit in seconds for each batch. The default is the client's timeout.
+
+        Raises:
+            OutcomeUnknown: Some keys were or may have been written, and others may not. Repeating the call writes all.
+            Retryable, Permanent: A put failed as in `put`, and no key was written.
+
+        Example:
+            await client.put_many({"users/ada": "1815", "users/grace": "1906"})
+        """
+        with self._bulk_put(ttl, lease, fence, timeout) as bulk:
+            for window in item_windows(items):
+                await bulk.write(window)
+
+    @traced("increment")
     async def increment(
         self,
         key: Bytes,
@@ -282,9 +347,10 @@ class KeyClient(WatchClient):
         """
         increment = Increment(key, by, ttl=ttl)
         if fence is not None:
-            return (await self.txn(then=[increment], fence=fence, timeout=timeout))[increment]
+            return (await untraced(KeyClient.txn)(self, then=[increment], fence=fence, timeout=timeout))[increment]
         return (await self._update(increment, timeout)).update.number
 
+    @traced("expire")
     async def expire(
         self,
         key: Bytes,
@@ -316,9 +382,10 @@ class KeyClient(WatchClient):
         """
         expire = Expire(key, ttl)
         if fence is not None:
-            return (await self.txn(then=[expire], fence=fence, timeout=timeout))[expire]
+            return (await untraced(KeyClient.txn)(self, then=[expire], fence=fence, timeout=timeout))[expire]
         return (await self._update(expire, timeout)).update.existed
 
+    @traced("ttl")
     async def ttl(self, key: Bytes, *, timeout: Duration | None = None) -> float | None:
         """Return the number of seconds until a key expires, unless its lease is renewed.
 
@@ -399,8 +466,9 @@ class KeyClient(WatchClient):
         put_order_and_filters(request, sort_by, descending, mod_revisions, create_revisions)
         ReadOptions(revision, at, serializable, max_staleness, min_revision).put_into(request)
         seconds = self._seconds(timeout)
-        return Scan(lambda page: self._range(page, seconds), request, limit, page_size)
+        return Scan(lambda page: self._page(page, seconds), request, limit, page_size)
 
+    @traced("count")
     async def count(
         self,
         start: Bytes | None = None,
@@ -424,6 +492,7 @@ class KeyClient(WatchClient):
         ReadOptions(revision, at, serializable, max_staleness, min_revision).put_into(request)
         return (await self._range(request, self._seconds(timeout))).count
 
+    @traced("txn")
     async def txn(
         self,
         compares: Iterable[Compare] = (),
@@ -473,6 +542,7 @@ class KeyClient(WatchClient):
             reply = await self._caller.call(command.SerializeToString(), key, write=False, timeout=seconds)
         return transaction.read(reply.txn)
 
+    @traced("position")
     async def position(self, *, at: datetime | None = None, timeout: Duration | None = None) -> Position:
         """Return the current revisions of all shards. Pass the result as `revision=` to reads, or to `compact`.
 
@@ -495,7 +565,45 @@ class KeyClient(WatchClient):
             return Position(answer.position)
         return Position.at(answer.read_revision, SMALLEST_KEY, b"")
 
+    @traced("ping")
+    async def ping(self, *, timeout: Duration | None = None) -> float:
+        """Check that the cluster responds, with a linearizable read of its first shard.
+
+        Args:
+            timeout: The time limit in seconds. The default is the client's timeout.
+
+        Returns:
+            The number of seconds that the read took, including any time to connect.
+
+        Raises:
+            Retryable: No node could be reached, or the shard has no leader.
+        """
+        began = self._clock.now()
+        await self._get(SMALLEST_KEY, ReadOptions(), timeout)
+        return self._clock.now() - began
+
     # -- internals
+
+    def _bulk_get(
+        self, revision: int | Position | None, timeout: Duration | None
+    ) -> Callable[[bytes], Awaitable[KeyValue | None]]:
+        return partial(untraced(KeyClient.get), self, revision=revision, timeout=self._seconds(timeout))
+
+    def _bulk_put(
+        self,
+        ttl: Duration | None,
+        lease: Leased | int | None,
+        fence: Fence | Iterable[Fence] | None,
+        timeout: Duration | None,
+    ) -> BulkPut:
+        check_expiry(ttl, False, lease)
+        fence = list(fence) if isinstance(fence, Iterator) else fence  # Every put iterates over it.
+        put = untraced(KeyClient.put)
+        return BulkPut(partial(put, self, ttl=ttl, lease=lease, fence=fence, timeout=self._seconds(timeout)))
+
+    @traced("range")
+    async def _page(self, request: kv_pb2.RangeRequest, timeout: float) -> kv_pb2.RangeResponse:
+        return await self._range(request, timeout)
 
     def _update(self, operation: Increment | Expire, timeout: Duration | None) -> Awaitable[Reply]:
         command = Command()
@@ -512,7 +620,9 @@ class KeyClient(WatchClient):
     ) -> TxnResult:
         otherwise = [Get(read_otherwise)] if conditions and read_otherwise is not None else []
         try:
-            return await self.txn(conditions, then=[write], otherwise=otherwise, fence=fence, timeout=timeout)
+            return await untraced(KeyClient.txn)(
+                self, conditions, then=[write], otherwise=otherwise, fence=fence, timeout=timeout
+            )
         except AnswerLost as lost:
             if not conditions:
                 raise

@@ -18,6 +18,7 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
 from ostraka._calls.batcher import Batcher
 from ostraka._calls.caller import Caller
 from ostraka._calls.scan import Scan
+from ostraka._calls.tracing import span_of
 from ostraka._calls.writer import CLOSE_TIMEOUT_S, Writer
 from ostraka._codec import (
     SMALLEST_KEY,
@@ -42,14 +43,30 @@ from ostraka._routing.nodes import Nodes
 from ostraka._routing.policies import Balancer, policy, with_weights
 from ostraka._routing.router import Router
 from ostraka._transactional import decorate
+from ostraka.cache import Cache
 from ostraka.clock import BootClock, Clock
 from ostraka.election import Election
 from ostraka.locks import Lock
 from ostraka.transactions import Attempts, RetryQueue, Transaction
 from ostraka.transport import Transport, process
 from ostraka.transport.grpc import GrpcTransport
+from ostraka.watches import Subscription, Watch
 
-__all__ = ["DEFAULT_HOST", "DEFAULT_PORT", "DEFAULT_TIMEOUT_S", "Balancer", "Client", "Scan"]
+__all__ = [
+    "DEFAULT_HOST",
+    "DEFAULT_PORT",
+    "DEFAULT_TIMEOUT_S",
+    "Balancer",
+    "Cache",
+    "Client",
+    "Election",
+    "Lease",
+    "Lock",
+    "Scan",
+    "Subscription",
+    "Transaction",
+    "Watch",
+]
 
 Done = TypeVar("Done")
 Parameters = ParamSpec("Parameters")
@@ -63,7 +80,8 @@ class Client(KeyClient, ClientFactories):
     applied at most once, and raises `OutcomeUnknown` if its result is still unknown at the deadline. A failed call
     raises a subclass of `OstrakaError`, and invalid arguments raise `ValueError` or `TypeError`.
 
-    Keys and values can be bytes, or str that is encoded as UTF-8. Results are always bytes.
+    Keys and values can be bytes, bytearray, memoryview, or str that is encoded as UTF-8. Results are always bytes.
+    Durations can be a number of seconds or a timedelta.
 
     Example:
         async with Client("127.0.0.1:7401") as client:
@@ -234,7 +252,8 @@ class Client(KeyClient, ClientFactories):
             OutcomeUnknown: The commit got no response. It was applied completely or not at all.
             RuntimeError: This client is already running a transaction in the calling thread or task.
         """
-        return await self._attempts(fence, timeout).run(function)
+        with span_of("transact", is_parent=True):
+            return await self._attempts(fence, timeout).run(function)
 
     @overload
     def transactional(
@@ -350,6 +369,7 @@ class Client(KeyClient, ClientFactories):
         value: Bytes = b"",
         *,
         timeout: Duration | None = None,
+        blocking_timeout: Duration | None = None,
         label: str = "",
         on_lost: Lost | None = None,
     ) -> Election:
@@ -359,6 +379,7 @@ class Client(KeyClient, ClientFactories):
             name: The election's name. Elections and locks share one namespace.
             value: The value that observers see while this candidate is the leader, such as its address.
             timeout: The number of seconds after the last renewal at which the leadership expires. The default is 10.
+            blocking_timeout: The maximum number of seconds to wait for the leadership. By default there is no limit.
             label: The candidate's name in listings. The default is `host:pid`.
             on_lost: A function or coroutine function that is called with one argument if the leadership is lost.
 
@@ -370,9 +391,11 @@ class Client(KeyClient, ClientFactories):
 
         Example:
             async with client.election("scheduler", value="host-1") as election:
-                await client.put("scheduler/last-run", "12:00", fence=election.lock)
+                await client.put("scheduler/last-run", "12:00", fence=election)
         """
-        lock = self.lock(name, timeout, thread_local=False, label=label, on_lost=on_lost)
+        lock = self.lock(
+            name, timeout, blocking_timeout=blocking_timeout, thread_local=False, label=label, on_lost=on_lost
+        )
         return Election(self._leasing, lock, as_bytes(value))
 
     # -- internals

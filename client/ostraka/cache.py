@@ -14,7 +14,7 @@ from collections.abc import Generator, ItemsView, Iterator, KeysView, Mapping, S
 from types import TracebackType
 from typing import Any, Final, Self
 
-from ostraka._codec import as_bytes, key_value
+from ostraka._codec import Bytes, Duration, as_bytes, key_value, seconds_of
 from ostraka._feed.cursor import Cursor
 from ostraka._feed.feed import Batch, Feed, InitialPage
 from ostraka.errors import ClientClosed, Compacted, DeadlineExceeded, FutureRevision, OstrakaError
@@ -72,8 +72,9 @@ class Mirror:
         if self.cursor is None:
             raise ClientClosed(f"{self.name} was closed before it was loaded")
 
-    async def sync(self, timeout: float | None) -> None:
+    async def sync(self, timeout: Duration | None) -> None:
         """Wait until the entries include every write that has been acknowledged."""
+        timeout = seconds_of(timeout)
         if timeout is not None and not timeout > 0:
             raise ValueError(f"timeout must be positive; got {timeout}")
         self._check_open()
@@ -198,7 +199,7 @@ class CacheView(Mapping[bytes, bytes]):
     def __repr__(self) -> str:
         return f"<ostraka.Cache: {self._mirror.name}, with {len(self._mirror.entries)} keys>"
 
-    def __getitem__(self, key: bytes | str) -> bytes:
+    def __getitem__(self, key: Bytes) -> bytes:
         if (found := self.entry(key)) is None:
             raise KeyError(key)
         return found.value
@@ -210,11 +211,11 @@ class CacheView(Mapping[bytes, bytes]):
         with self._loaded().lock:
             return len(self._mirror.entries)
 
-    def get(self, key: bytes | str, default: Any = None) -> Any:
+    def get(self, key: Bytes, default: Any = None) -> Any:
         """Return the value of a key, or `default` if the key does not exist. Pass the whole key, with its prefix."""
         return default if (found := self.entry(key)) is None else found.value
 
-    def entry(self, key: bytes | str) -> KeyValue | None:
+    def entry(self, key: Bytes) -> KeyValue | None:
         """Return a key with its value and revisions, or None if it does not exist."""
         raw = as_bytes(key)
         with self._loaded().lock:
@@ -297,7 +298,7 @@ class Cache(CacheView):
     ) -> None:
         await self.close()
 
-    async def sync(self, timeout: float | None = None) -> None:
+    async def sync(self, timeout: Duration | None = None) -> None:
         """Wait until the cache reflects every write that was acknowledged before this call, by any client.
 
         Args:

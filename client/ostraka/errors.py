@@ -342,6 +342,13 @@ class LockNotOwnedError(LockError):
     remedy = "Stop the work that the lock protected. Writes that use it as a fence are rejected."
 
 
+class WaitCancelled(LockError):
+    """`cancel()` ended a wait for a lock, an election or a recipe."""
+
+    what = "wait cancelled"
+    remedy = "The call holds nothing and is no longer queued."
+
+
 class JobLost(Permanent):
     """A worker no longer holds its job, so its acknowledgement was rejected."""
 

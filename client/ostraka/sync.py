@@ -12,13 +12,16 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeVar, cast, overload
+from typing import Any, Concatenate, Literal, ParamSpec, Self, TypeVar, cast, overload
 
 from ostraka import aio
 from ostraka._admin import Progress
+from ostraka._calls.bulk import Items, item_windows, key_windows, read_window
 from ostraka._calls.scan import Scan
+from ostraka._calls.tracing import span_of
+from ostraka._codec import Bytes, Duration, Fence
 from ostraka._routing.endpoints import ClientFactories
 from ostraka._sync.blocking import Wrapper, blocking_method, documented_like
 from ostraka._sync.loop_thread import Portal
@@ -31,18 +34,13 @@ from ostraka.sync_watches import Cache, Subscription, Watch
 from ostraka.v1 import cluster_pb2
 from ostraka.values import Event, KeyValue
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from ostraka._codec import Bytes, Duration, Fence
-
 Parameters = ParamSpec("Parameters")
 Owner = TypeVar("Owner")
 Result = TypeVar("Result")
 Inner = TypeVar("Inner")
 Made = TypeVar("Made")
 
-__all__ = ["Client"]
+__all__ = ["Client", "Rows"]
 
 
 def _made_like(
@@ -67,6 +65,9 @@ class Rows(Iterator[KeyValue]):
         self._scan = scan
         self._page: Iterator[KeyValue] = iter(())
         self._is_closed = False
+
+    def __repr__(self) -> str:
+        return f"<ostraka.Rows {self._scan._describe()}>"
 
     def __next__(self) -> KeyValue:
         while (row := next(self._page, None)) is None:
@@ -153,7 +154,8 @@ class Client(Wrapper[aio.Client], ClientFactories):
     applied at most once, and raises `OutcomeUnknown` if its result is still unknown at the deadline. A failed call
     raises a subclass of `OstrakaError`, and invalid arguments raise `ValueError` or `TypeError`.
 
-    Keys and values can be bytes, or str that is encoded as UTF-8. Results are always bytes.
+    Keys and values can be bytes, bytearray, memoryview, or str that is encoded as UTF-8. Results are always bytes.
+    Durations can be a number of seconds or a timedelta.
 
     Share one client between all threads, because it batches concurrent calls. A call that is interrupted, for example
     by KeyboardInterrupt, is cancelled, but a write may still be applied.
@@ -193,6 +195,28 @@ class Client(Wrapper[aio.Client], ClientFactories):
     def close(self) -> None:
         self._portal.close()
 
+    @documented_like(aio.Client.get_many)
+    def get_many(
+        self, keys: Iterable[Bytes], *, revision: int | Position | None = None, timeout: Duration | None = None
+    ) -> list[KeyValue | None]:
+        with span_of("get_many"):
+            get = self._inner._bulk_get(revision, timeout)
+            return [found for window in key_windows(keys) for found in self._portal.run(read_window(get, window))]
+
+    @documented_like(aio.Client.put_many)
+    def put_many(
+        self,
+        items: Items,
+        *,
+        ttl: Duration | None = None,
+        lease: Lease | int | None = None,
+        fence: Fence | Iterable[Fence] | None = None,
+        timeout: Duration | None = None,
+    ) -> None:
+        with span_of("put_many"), self._inner._bulk_put(ttl, lease, fence, timeout) as bulk:
+            for window in item_windows(items):
+                self._portal.run(bulk.write(window))
+
     @documented_like(aio.Client.transact)
     def transact(
         self,
@@ -201,7 +225,8 @@ class Client(Wrapper[aio.Client], ClientFactories):
         fence: Fence | Iterable[Fence] | None = None,
         timeout: Duration | None = None,
     ) -> Result:
-        return transact(self._portal, self._inner._attempts(fence, timeout), function)
+        with span_of("transact", is_parent=True):
+            return transact(self._portal, self._inner._attempts(fence, timeout), function)
 
     @overload
     def transactional(
@@ -267,6 +292,7 @@ class Client(Wrapper[aio.Client], ClientFactories):
     count = blocking_method(aio.Client.count, is_short=True)
     txn = blocking_method(aio.Client.txn, is_short=True)
     position = blocking_method(aio.Client.position, is_short=True)
+    ping = blocking_method(aio.Client.ping, is_short=True)
     compact = blocking_method(aio.Client.compact)
     watch = _making(aio.Client.watch, Watch)
     cache = _making(aio.Client.cache, Cache)

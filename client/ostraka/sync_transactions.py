@@ -8,13 +8,12 @@ from types import TracebackType
 from typing import Self, TypeVar
 
 from ostraka import transactions
-from ostraka._codec import Leased
+from ostraka._codec import Bytes, Duration, Leased
 from ostraka._sync.blocking import Wrapper, blocking_method, documented_like
 from ostraka._sync.loop_thread import Portal
 from ostraka._transactional import check_not_generator
 from ostraka.txn import Compare
 
-Bytes = bytes | str
 Result = TypeVar("Result")
 
 
@@ -25,14 +24,29 @@ class Transaction(Wrapper[transactions.Transaction]):
     commit = blocking_method(transactions.Transaction.commit, is_short=True)
     holds = blocking_method(transactions.Transaction.holds, is_short=True)
 
+    def __repr__(self) -> str:
+        return f"<ostraka.Transaction {self._inner._describe()}>"
+
     @property
     def revision(self) -> int:
         """The revision that the transaction's commit created. It is 0 before the commit, and if nothing was written."""
         return self._inner.revision
 
     @documented_like(transactions.Transaction.put)
-    def put(self, key: Bytes, value: Bytes, *, lease: Leased | int | None = None) -> None:
-        self._inner.put(key, value, lease=lease)
+    def put(
+        self,
+        key: Bytes,
+        value: Bytes,
+        *,
+        ttl: Duration | None = None,
+        keep_ttl: bool = False,
+        lease: Leased | int | None = None,
+    ) -> None:
+        self._inner.put(key, value, ttl=ttl, keep_ttl=keep_ttl, lease=lease)
+
+    @documented_like(transactions.Transaction.increment)
+    def increment(self, key: Bytes, by: int = 1, *, ttl: Duration | None = None) -> None:
+        self._inner.increment(key, by, ttl=ttl)
 
     @documented_like(transactions.Transaction.delete)
     def delete(self, key: Bytes | None = None, end: Bytes | None = None, *, prefix: Bytes | None = None) -> None:

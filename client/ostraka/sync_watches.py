@@ -14,6 +14,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from ostraka import cache, watches
+from ostraka._codec import Duration
 from ostraka._sync.blocking import Wrapper, documented_like
 from ostraka._sync.loop_thread import Portal
 from ostraka.errors import ClientClosed
@@ -69,21 +70,21 @@ class Watch(Wrapper[watches.Watch], Iterator[Event]):
         return self._inner.closed
 
     @documented_like(watches.Watch.poll)
-    def poll(self, timeout: float | None = None) -> Event | None:
+    def poll(self, timeout: Duration | None = None) -> Event | None:
         until = self._inner._deadline(timeout)
         while (event := self._inner._take()) is None and self._receive(until):
             pass
         return event
 
     @documented_like(watches.Watch.poll_revision)
-    def poll_revision(self, timeout: float | None = None) -> Sequence[Event]:
+    def poll_revision(self, timeout: Duration | None = None) -> Sequence[Event]:
         until = self._inner._deadline(timeout)
         while not (events := self._inner._take_revision()) and self._receive(until):
             pass
         return events
 
     @documented_like(watches.Watch.events)
-    def events(self, timeout: float | None = None) -> Iterator[Event]:
+    def events(self, timeout: Duration | None = None) -> Iterator[Event]:
         while (event := self.poll(timeout)) is not None:
             yield event
 
@@ -172,7 +173,7 @@ class Cache(cache.CacheView):
         self.close()
 
     @documented_like(cache.Cache.sync)
-    def sync(self, timeout: float | None = None) -> None:
+    def sync(self, timeout: Duration | None = None) -> None:
         self._loaded()
         self._portal.run(self._inner.sync(timeout))
 

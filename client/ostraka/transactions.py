@@ -25,18 +25,18 @@ from typing import Any, Final, Protocol, Self, TypeVar
 
 from ostraka._calls.caller import Caller
 from ostraka._calls.scan import Scan
-from ostraka._codec import END_OF_KEYS, Fence, Leased, as_bytes, key_or_range, key_range, next_key
+from ostraka._calls.write_buffer import WriteBuffer
+from ostraka._codec import END_OF_KEYS, Bytes, Duration, Fence, Leased, as_bytes, key_or_range, key_range
 from ostraka._transactional import check_not_generator
 from ostraka.clock import Clock
-from ostraka.errors import Aborted, OutcomeUnknown, TooLarge
-from ostraka.txn import Compare, Delete, Operation, Put, Txn, mod_revision
+from ostraka.errors import Aborted, AnswerLost, OutcomeUnknown, TooLarge
+from ostraka.txn import Compare, Increment, Put, Txn, mod_revision
 from ostraka.v1 import kv_pb2
 from ostraka.values import KeyValue, TxnResult
 
 __all__ = ["Transaction"]
 
 Result = TypeVar("Result")
-Bytes = bytes | str
 
 QUEUE_WAIT_S: Final = 0.5
 """The maximum time for which a conflicting transaction waits for the retries of the client's other transactions."""
@@ -46,9 +46,6 @@ PAUSE_MAX_S: Final = 0.05
 
 The pause's range grows by `PAUSE_S` with each conflict until it reaches this limit.
 """
-
-_PUT_NOW: Final = 0
-"""The placeholder for the revisions and version of a key that a transaction reads after its own uncommitted put."""
 
 _enclosing: Final = ContextVar[tuple["weakref.ref[Transaction]", ...]]("ostraka_transactions", default=())
 """The transactions that this thread or task has entered. Those that are no longer active are removed lazily, because a
@@ -100,6 +97,18 @@ class Transaction:
         self.revision = 0
         """The revision that the transaction's commit created. It is 0 before the commit, and if nothing was written."""
 
+    def __repr__(self) -> str:
+        return f"<ostraka.aio.Transaction {self._describe()}>"
+
+    def _describe(self) -> str:
+        if self._outcome is None:
+            state = "ended" if self._is_sealed else "open"
+        elif isinstance(self._outcome, OutcomeUnknown):
+            state = "outcome unknown"
+        else:
+            state = "committed" if self._outcome is True or isinstance(self._outcome, AnswerLost) else "not committed"
+        return f"{state}, reads={len(self._reads) + len(self._ranges)}, writes={len(self._writes)}"
+
     async def get(self, key: Bytes) -> KeyValue | None:
         """Read a key, taking the transaction's own writes into account.
 
@@ -111,12 +120,10 @@ class Transaction:
             RuntimeError: The transaction function has already returned.
         """
         raw = as_bytes(key)
-        if self._writes.has(raw):
-            return self._writes.get(raw)
-        if raw not in self._reads:
+        if raw not in self._reads and not self._writes.replaces(raw):
             found = await self._client.get(raw, timeout=self._left())
             self._reads.setdefault(raw, found)  # Another task may have read the key in the meantime.
-        return self._reads[raw]
+        return self._writes.get(raw, self._reads.get(raw))
 
     async def range(
         self, start: Bytes | None = None, end: Bytes | None = None, *, prefix: Bytes | None = None
@@ -143,14 +150,37 @@ class Transaction:
             self._ranges.append(Compare(compare))
         return self._writes.apply_to(found, first, last)
 
-    def put(self, key: Bytes, value: Bytes, *, lease: Leased | int | None = None) -> None:
-        """Set a key when the transaction commits. With `lease`, the key is deleted when that lease ends.
+    def put(
+        self,
+        key: Bytes,
+        value: Bytes,
+        *,
+        ttl: Duration | None = None,
+        keep_ttl: bool = False,
+        lease: Leased | int | None = None,
+    ) -> None:
+        """Set a key when the transaction commits. `ttl`, `keep_ttl` and `lease` work as in `Client.put`.
+
+        With `ttl` or `keep_ttl`, the commit needs feature level 10.
 
         Raises:
             RuntimeError: The transaction has ended.
         """
         self._check_open()
-        self._writes.put(Put(as_bytes(key), as_bytes(value), lease=lease))
+        self._writes.put(Put(as_bytes(key), as_bytes(value), lease=lease, ttl=ttl, keep_ttl=keep_ttl))
+
+    def increment(self, key: Bytes, by: int = 1, *, ttl: Duration | None = None) -> None:
+        """Add to a counter when the transaction commits. The arguments are those of `Client.increment`.
+
+        This does not read the key, so it does not conflict with other writes. `get` returns the new value, but makes
+        the commit depend on the key. The commit needs feature level 10, and can raise `NotACounter`.
+
+        Raises:
+            NotACounter: The transaction itself has put a value that is not an integer, or its increments overflow.
+            RuntimeError: The transaction has ended.
+        """
+        self._check_open()
+        self._writes.increment(Increment(as_bytes(key), by, ttl=ttl))
 
     def delete(self, key: Bytes | None = None, end: Bytes | None = None, *, prefix: Bytes | None = None) -> None:
         """Delete one key, the keys in [key, end), or all keys with `prefix` when the transaction commits.
@@ -265,81 +295,6 @@ class Transaction:
         if kind is None and not await self.commit():
             raise Aborted("a key that the transaction read was changed before the commit")
         self._outcome = self._outcome or False
-
-
-class WriteBuffer:
-    """The buffered writes of a transaction, with at most one write per key."""
-
-    def __init__(self) -> None:
-        self._puts: dict[bytes, Put | None] = {}
-        """The transaction's buffered put for each key, or None for a key that it deletes."""
-        self._deleted_ranges: list[tuple[bytes, bytes]] = []
-        """The key ranges that the transaction deletes, except for keys that it put afterwards."""
-
-    def put(self, put: Put) -> None:
-        """Buffer a put, which replaces any earlier write of the key."""
-        self._puts[as_bytes(put.key)] = put
-
-    def delete(self, key: bytes, range_end: bytes) -> None:
-        """Buffer the deletion of one key or of a range."""
-        if not range_end:
-            self._puts[key] = None
-            return
-        self._deleted_ranges.append((key, range_end))
-        for each in [each for each in self._puts if _within(each, key, range_end)]:
-            del self._puts[each]
-
-    def has(self, key: bytes) -> bool:
-        """Return whether a buffered write affects the key."""
-        return key in self._puts or any(_within(key, *each) for each in self._deleted_ranges)
-
-    def get(self, key: bytes) -> KeyValue | None:
-        """Return the key and value that the buffered writes produce for `key`, or None if they delete the key."""
-        put = self._puts.get(key)
-        return None if put is None else KeyValue(key, as_bytes(put.value), _PUT_NOW, _PUT_NOW, _PUT_NOW)
-
-    def apply_to(self, found: dict[bytes, KeyValue], start: bytes, range_end: bytes) -> list[KeyValue]:
-        """Return the keys of a range after applying the buffered writes to `found`."""
-        kept: dict[bytes, KeyValue | None] = {key: kv for key, kv in found.items() if not self.has(key)}
-        kept.update((key, self.get(key)) for key in self._puts if _within(key, start, range_end))
-        return [kv for key in sorted(kept) if (kv := kept[key]) is not None]
-
-    def operations(self) -> Iterator[Operation[Any]]:
-        """Yield the buffered writes as `Put` and `Delete` operations.
-
-        Deleted ranges are split around the puts, because a transaction must not both put and delete a key.
-        """
-        for key, put in self._puts.items():
-            if put is not None:
-                yield put
-            elif not any(_within(key, *each) for each in self._deleted_ranges):
-                yield Delete(key)
-        puts = sorted(key for key, put in self._puts.items() if put is not None)
-        for start, range_end in self._deleted_ranges:
-            for key in puts:
-                if _within(key, start, range_end):
-                    if start < key:
-                        yield _DeleteRange(start, key)
-                    start = next_key(key)
-            if range_end == END_OF_KEYS or start < range_end:
-                yield _DeleteRange(start, range_end)
-
-
-def _within(key: bytes, start: bytes, range_end: bytes) -> bool:
-    return start <= key and (range_end == END_OF_KEYS or key < range_end)
-
-
-class _DeleteRange(Operation[None]):
-    def __init__(self, start: bytes, range_end: bytes) -> None:
-        self._keys = start, range_end
-
-    writes = True
-
-    def put_into(self, operation: kv_pb2.Operation) -> None:
-        operation.delete.key, operation.delete.range_end = self._keys
-
-    def result(self, response: kv_pb2.OperationResponse) -> None:
-        return None
 
 
 class RetryQueue:

@@ -19,9 +19,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator
 from dataclasses import KW_ONLY, dataclass
 from operator import index
-from typing import Any, Final, Generic, NoReturn, SupportsIndex, TypeVar
+from typing import Any, Final, Generic, NoReturn, TypeVar
 
 from ostraka._codec import (
+    COUNTER_LIMIT,
     Bytes,
     Duration,
     Fence,
@@ -77,7 +78,6 @@ T = TypeVar("T")
 Done = TypeVar("Done", covariant=True)
 
 _Update: Final = kv_pb2.UpdateRequest
-_COUNTER_LIMIT: Final = 1 << 63
 
 _ENCODABLE_DEPTH: Final = 32
 _ENCODABLE_OPERATIONS: Final = 200_000
@@ -92,6 +92,7 @@ _EQUAL: Final = kv_pb2.Compare.EQUAL
 _NOT_EQUAL: Final = kv_pb2.Compare.NOT_EQUAL
 _GREATER: Final = kv_pb2.Compare.GREATER
 _LESS: Final = kv_pb2.Compare.LESS
+_SYMBOLS: Final = {_EQUAL: "==", _NOT_EQUAL: "!=", _GREATER: ">", _LESS: "<"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,6 +103,12 @@ class Compare:
     """
 
     wire: kv_pb2.Compare
+
+    def __repr__(self) -> str:
+        wire = self.wire
+        target = wire.WhichOneof("target") or "version"
+        keys = f"{wire.key!r}, {wire.range_end!r}" if wire.range_end else repr(wire.key)
+        return f"{target}({keys}) {_SYMBOLS.get(wire.operator)} {getattr(wire, target)!r}"
 
     def __bool__(self) -> NoReturn:
         raise TypeError(
@@ -305,9 +312,9 @@ class Increment(Operation[int]):
     writes = True
 
     def __post_init__(self) -> None:
-        if isinstance(self.by, bool) or not isinstance(self.by, SupportsIndex):
+        if isinstance(self.by, bool) or not hasattr(self.by, "__index__"):
             raise TypeError(f"by must be an int, not {_kind(self.by)}")
-        if not -_COUNTER_LIMIT <= index(self.by) < _COUNTER_LIMIT:
+        if not -COUNTER_LIMIT <= index(self.by) < COUNTER_LIMIT:
             raise ValueError("by must be between -2**63 and 2**63 - 1")
         if self.ttl is not None:
             ttl_of(self.ttl)

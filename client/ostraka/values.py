@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from typing import Any, Literal, NamedTuple, Protocol, TypeVar, cast
 
 Done = TypeVar("Done")
@@ -14,6 +14,17 @@ class _Operation(Protocol[_Done_co]):
     """The protocol of an `ostraka.txn.Operation`, from which type checkers infer the type of the operation's result."""
 
     def result(self, response: Any) -> _Done_co: ...
+
+
+def _unpickled_with_defaults(kind: type[Done]) -> type[Done]:
+    """Let a dataclass with slots load the pickles of earlier releases, which lack its last fields."""
+
+    def restore(result: Any, state: list[object]) -> None:
+        for number, each in enumerate(fields(result)):
+            object.__setattr__(result, each.name, state[number] if number < len(state) else each.default)
+
+    kind.__setstate__ = restore  # type: ignore[attr-defined]
+    return kind
 
 
 class KeyValue(NamedTuple):
@@ -104,6 +115,7 @@ class Read:
     """The id of the key's lease. It is 0 if the key had no lease at the revision that was read."""
 
 
+@_unpickled_with_defaults
 @dataclass(frozen=True, slots=True)
 class PutResult:
     """The result of a put. It is true unless the put had a condition that was false."""
@@ -129,6 +141,7 @@ class PutResult:
         return f"PutResult(revision={self.revision}, prev={self.prev!r}{_unless_applied(self.applied)})"
 
 
+@_unpickled_with_defaults
 @dataclass(frozen=True, slots=True)
 class DeleteResult:
     """The result of a delete. It is true, even if no key matched, unless the delete had a condition that was false."""
@@ -150,8 +163,8 @@ class DeleteResult:
         return self.applied
 
     def __repr__(self) -> str:
-        fields = f"revision={self.revision}, deleted={self.deleted}, prev={self.prev!r}"
-        return f"DeleteResult({fields}{_unless_applied(self.applied)})"
+        shown = f"revision={self.revision}, deleted={self.deleted}, prev={self.prev!r}"
+        return f"DeleteResult({shown}{_unless_applied(self.applied)})"
 
 
 def _unless_applied(applied: bool) -> str:

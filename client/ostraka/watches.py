@@ -18,7 +18,7 @@ from typing import Any, Final, Literal, Self
 
 from ostraka._calls.caller import Caller
 from ostraka._calls.watching import WatchSource
-from ostraka._codec import check_revision, key_or_range, key_value, prefix_end
+from ostraka._codec import Bytes, Duration, check_revision, key_or_range, key_value, prefix_end, seconds_of
 from ostraka._feed.cursor import Cursor
 from ostraka._feed.feed import Batch, Feed, InitialPage
 from ostraka.background import Background
@@ -37,9 +37,9 @@ _calling: Final = ContextVar["Subscription | None"]("ostraka_subscription", defa
 
 
 def watch_request(
-    key: bytes | str | None,
-    end: bytes | str | None,
-    prefix: bytes | str | None,
+    key: Bytes | None,
+    end: Bytes | None,
+    prefix: Bytes | None,
     after: int | Position | None,
     until: int | Position | None,
     only: Literal["put", "delete"] | None,
@@ -276,7 +276,7 @@ class Watch(AsyncIterator[Event]):
         """Whether the watch was closed, or a wait for events has found that it has reached its end position."""
         return self._is_closed
 
-    async def poll(self, timeout: float | None = None) -> Event | None:
+    async def poll(self, timeout: Duration | None = None) -> Event | None:
         """Wait for the next event.
 
         Args:
@@ -295,7 +295,7 @@ class Watch(AsyncIterator[Event]):
             pass
         return event
 
-    async def poll_revision(self, timeout: float | None = None) -> Sequence[Event]:
+    async def poll_revision(self, timeout: Duration | None = None) -> Sequence[Event]:
         """Wait for the next revision, and return all of its events. The argument and exceptions are those of `poll`.
 
         Use this to apply a transaction's or a range delete's changes in one shard together. The initial state is
@@ -309,7 +309,7 @@ class Watch(AsyncIterator[Event]):
             pass
         return events
 
-    async def events(self, timeout: float | None = None) -> AsyncIterator[Event]:
+    async def events(self, timeout: Duration | None = None) -> AsyncIterator[Event]:
         """Iterate over the events until none has arrived for `timeout` seconds. The watch then stays open."""
         while (event := await self.poll(timeout)) is not None:
             yield event
@@ -339,10 +339,10 @@ class Watch(AsyncIterator[Event]):
         self._delivery = Delivery(await self._feed.start(), initial=self._is_initial)
         close_when_dropped(self, self._feed.close)
 
-    def _deadline(self, timeout: float | None) -> float:
+    def _deadline(self, timeout: Duration | None) -> float:
         if timeout is None:
             return inf
-        if not timeout >= 0:
+        if not (timeout := seconds_of(timeout)) >= 0:
             raise ValueError(f"timeout must be 0 or more seconds, or None to wait indefinitely; got {timeout}")
         return self._watching.clock.now() + timeout
 

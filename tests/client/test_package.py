@@ -54,3 +54,8 @@ def test_there_is_no_import_cycle_even_for_type_checking_or_inside_functions() -
     imports = {each: graph.find_modules_directly_imported_by(each) & modules for each in modules}
     order = list(TopologicalSorter(imports).static_order())  # This raises CycleError, which lists the cycle.
     assert order.index("ostraka.values") < order.index("ostraka.txn") < order.index("ostraka.aio")
+
+
+def test_the_package_can_be_run_as_the_command() -> None:
+    result = subprocess.run([sys.executable, "-m", "ostraka", "--version"], capture_output=True, text=True, check=True)
+    assert ostraka.__version__ in result.stdout

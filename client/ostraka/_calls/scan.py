@@ -52,6 +52,7 @@ class Scan(AsyncIterator[KeyValue]):
         """
         self._read = read
         self._request = request
+        self._keys = position_range(request)
         self._request.without_count = True
         self._left: float = math.inf if limit is None else limit
         self._page_size = page_size
@@ -66,6 +67,14 @@ class Scan(AsyncIterator[KeyValue]):
 
         Pass it as `revision=` to read the same snapshot again.
         """
+
+    def __repr__(self) -> str:
+        return f"<ostraka.aio.Scan {self._describe()}>"
+
+    def _describe(self) -> str:
+        start, end = self._keys
+        keys = f"from {start!r:.100} to {f'{end!r:.100}' if end else 'the last key'}"
+        return f"{keys}, at revision {self.revision}" if self.revision else f"{keys}, not started"
 
     @property
     def ended(self) -> bool:

@@ -1,0 +1,8 @@
+"""Makes `python -m ostraka` equivalent to `ostraka`."""
+
+from __future__ import annotations
+
+from ostraka.cli import main
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,155 @@
+"""Buffers the writes of a transaction function, and combines those of one key into a single operation."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from dataclasses import replace
+from operator import index
+from typing import Any, Final
+
+from ostraka._codec import COUNTER_LIMIT, END_OF_KEYS, as_bytes, next_key
+from ostraka.errors import NotACounter
+from ostraka.txn import Delete, Increment, Operation, Put
+from ostraka.v1 import kv_pb2
+from ostraka.values import KeyValue
+
+_PUT_NOW: Final = 0
+"""The placeholder for the revisions and version of a key that a transaction reads after its own uncommitted put."""
+
+_COUNTER: Final = re.compile(rb"-?[0-9]{1,19}")
+"""The values that the nodes accept as counters, if they are also in range."""
+
+
+class WriteBuffer:
+    """The buffered writes of a transaction, with at most one write per key."""
+
+    def __init__(self) -> None:
+        self._puts: dict[bytes, Put | Increment | None] = {}
+        """The transaction's buffered put or increment for each key, or None for a key that it deletes."""
+        self._deleted_ranges: list[tuple[bytes, bytes]] = []
+        """The key ranges that the transaction deletes, except for keys that it put afterwards."""
+
+    def __len__(self) -> int:
+        return len(self._puts) + len(self._deleted_ranges)
+
+    def put(self, put: Put) -> None:
+        """Buffer a put, which replaces any earlier write of the key, apart from an expiry that it keeps."""
+        key = as_bytes(put.key)
+        if put.keep_ttl and self.has(key):
+            earlier = self._puts.get(key)
+            if earlier is None:
+                put = Put(key, put.value)
+            elif isinstance(earlier, Put):
+                put = replace(earlier, value=put.value)
+            elif earlier.ttl is not None:
+                put = _PutWithDefaultTtl(key, put.value, ttl=earlier.ttl)
+        self._puts[key] = put
+
+    def increment(self, increment: Increment) -> None:
+        """Buffer an increment, combined with any earlier write of the key. Raises NotACounter."""
+        key, by, ttl = as_bytes(increment.key), increment.by, increment.ttl
+        if not self.has(key):
+            self._puts[key] = increment
+            return
+        earlier = self._puts.get(key) or Put(key, b"0")
+        if isinstance(earlier, Increment):
+            self._puts[key] = Increment(key, _sum(key, earlier.by, by), ttl=earlier.ttl or ttl)
+            return
+        value = _incremented(key, as_bytes(earlier.value), by)
+        if ttl is None or earlier.ttl is not None or earlier.lease is not None:
+            self._puts[key] = replace(earlier, value=value)
+        else:
+            self._puts[key] = (_PutWithDefaultTtl if earlier.keep_ttl else Put)(key, value, ttl=ttl)
+
+    def delete(self, key: bytes, range_end: bytes) -> None:
+        """Buffer the deletion of one key or of a range."""
+        if not range_end:
+            self._puts[key] = None
+            return
+        self._deleted_ranges.append((key, range_end))
+        for each in [each for each in self._puts if _within(each, key, range_end)]:
+            del self._puts[each]
+
+    def has(self, key: bytes) -> bool:
+        """Return whether a buffered write affects the key."""
+        return key in self._puts or any(_within(key, *each) for each in self._deleted_ranges)
+
+    def replaces(self, key: bytes) -> bool:
+        """Return whether the buffered writes determine the key's value, regardless of the stored one."""
+        return self.has(key) and not isinstance(self._puts.get(key), Increment)
+
+    def get(self, key: bytes, stored: KeyValue | None) -> KeyValue | None:
+        """Return the result of applying the buffered writes to a stored key. Raises NotACounter."""
+        write = self._puts.get(key)
+        if write is None:
+            return None if self.has(key) else stored
+        if isinstance(write, Increment):
+            value = _incremented(key, b"0" if stored is None else stored.value, write.by)
+        else:
+            value = as_bytes(write.value)
+        return KeyValue(key, value, _PUT_NOW, _PUT_NOW, _PUT_NOW)
+
+    def apply_to(self, found: dict[bytes, KeyValue], start: bytes, range_end: bytes) -> list[KeyValue]:
+        """Return the keys of a range after applying the buffered writes to `found`."""
+        kept: dict[bytes, KeyValue | None] = {key: kv for key, kv in found.items() if not self.has(key)}
+        kept.update((key, self.get(key, found.get(key))) for key in self._puts if _within(key, start, range_end))
+        return [kv for key in sorted(kept) if (kv := kept[key]) is not None]
+
+    def operations(self) -> Iterator[Operation[Any]]:
+        """Yield the buffered writes as operations.
+
+        Deleted ranges are split around the puts, because a transaction must not both put and delete a key.
+        """
+        for key, put in self._puts.items():
+            if put is not None:
+                yield put
+            elif not any(_within(key, *each) for each in self._deleted_ranges):
+                yield Delete(key)
+        puts = sorted(key for key, put in self._puts.items() if put is not None)
+        for start, range_end in self._deleted_ranges:
+            for key in puts:
+                if _within(key, start, range_end):
+                    if start < key:
+                        yield _DeleteRange(start, key)
+                    start = next_key(key)
+            if range_end == END_OF_KEYS or start < range_end:
+                yield _DeleteRange(start, range_end)
+
+
+def _within(key: bytes, start: bytes, range_end: bytes) -> bool:
+    return start <= key and (range_end == END_OF_KEYS or key < range_end)
+
+
+class _DeleteRange(Operation[None]):
+    def __init__(self, start: bytes, range_end: bytes) -> None:
+        self._keys = start, range_end
+
+    writes = True
+
+    def put_into(self, operation: kv_pb2.Operation) -> None:
+        operation.delete.key, operation.delete.range_end = self._keys
+
+    def result(self, response: kv_pb2.OperationResponse) -> None:
+        return None
+
+
+class _PutWithDefaultTtl(Put):
+    """A put whose `ttl` applies only if the key has no expiry, like that of an increment."""
+
+    def put_into(self, operation: kv_pb2.Operation) -> None:
+        super().put_into(operation)
+        operation.update.expiry = kv_pb2.UpdateRequest.SET_IF_NONE
+
+
+def _incremented(key: bytes, value: bytes, by: int) -> bytes:
+    """Return the value that the nodes would compute for an increment. Raises NotACounter if they would."""
+    if not _COUNTER.fullmatch(value) or not -COUNTER_LIMIT <= int(value) < COUNTER_LIMIT:
+        raise NotACounter(f"the value of key {key!r:.100} is not a signed 64-bit integer")
+    return b"%d" % _sum(key, int(value), by)
+
+
+def _sum(key: bytes, first: int, second: int) -> int:
+    if not -COUNTER_LIMIT <= (total := index(first) + index(second)) < COUNTER_LIMIT:
+        raise NotACounter(f"adding {second} to key {key!r:.100} would overflow a signed 64-bit integer")
+    return total
