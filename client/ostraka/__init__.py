@@ -11,6 +11,9 @@ also exports the error classes and the result types.
 
 Exported names are imported on first use (PEP 562). Importing `ostraka.v1.kv_pb2` runs this file, and the server does so
 from modules that must not import grpc.
+
+pytest rewrites the assertions of every package that has a plugin, and warns if the package is already imported. This
+marker disables that warning: PYTEST_DONT_REWRITE
 """
 
 from __future__ import annotations

@@ -254,16 +254,24 @@ class KeyClient(WatchClient):
 
     @traced("get_many")
     async def get_many(
-        self, keys: Iterable[Bytes], *, revision: int | Position | None = None, timeout: Duration | None = None
+        self,
+        keys: Iterable[Bytes],
+        *,
+        revision: int | Position | None = None,
+        at: datetime | None = None,
+        serializable: bool = False,
+        max_staleness: Duration | None = None,
+        min_revision: int | Position | None = None,
+        timeout: Duration | None = None,
     ) -> list[KeyValue | None]:
         """Read any number of keys, from any shards, in batches.
 
-        Each key is read linearizably, but not all at the same point in time. For a consistent snapshot, pass the
+        By default each key is read linearizably, but not all at the same point in time. For a consistent snapshot, pass the
         result of `position` as `revision`.
 
         Args:
             keys: The keys, which may repeat.
-            revision: Read the keys as they were at this position, or at this revision if they are in one shard.
+            revision, at, serializable, max_staleness, min_revision: These apply to each key, as in `get`.
             timeout: The time limit in seconds for each batch. The default is the client's timeout.
 
         Returns:
@@ -275,7 +283,7 @@ class KeyClient(WatchClient):
         Example:
             ada, grace = await client.get_many(["users/ada", "users/grace"])
         """
-        get = self._bulk_get(revision, timeout)
+        get = self._bulk_get(ReadOptions(revision, at, serializable, max_staleness, min_revision), timeout)
         return [found for window in key_windows(keys) for found in await read_window(get, window)]
 
     @traced("put_many")
@@ -585,9 +593,13 @@ class KeyClient(WatchClient):
     # -- internals
 
     def _bulk_get(
-        self, revision: int | Position | None, timeout: Duration | None
+        self, options: ReadOptions, timeout: Duration | None
     ) -> Callable[[bytes], Awaitable[KeyValue | None]]:
-        return partial(untraced(KeyClient.get), self, revision=revision, timeout=self._seconds(timeout))
+        async def get(key: bytes) -> KeyValue | None:
+            return get_result((await self._get(key, options, seconds)).get)
+
+        seconds = self._seconds(timeout)
+        return partial(self._batcher.get, timeout=seconds) if options == ReadOptions() else get
 
     def _bulk_put(
         self,

@@ -13,6 +13,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable, Coroutine, Iterable, Iterator
+from datetime import datetime
 from types import TracebackType
 from typing import Any, Concatenate, Literal, ParamSpec, Self, TypeVar, cast, overload
 
@@ -21,7 +22,7 @@ from ostraka._admin import Progress
 from ostraka._calls.bulk import Items, item_windows, key_windows, read_window
 from ostraka._calls.scan import Scan
 from ostraka._calls.tracing import span_of
-from ostraka._codec import Bytes, Duration, Fence
+from ostraka._codec import Bytes, Duration, Fence, ReadOptions
 from ostraka._routing.endpoints import ClientFactories
 from ostraka._sync.blocking import Wrapper, blocking_method, documented_like
 from ostraka._sync.loop_thread import Portal
@@ -197,10 +198,18 @@ class Client(Wrapper[aio.Client], ClientFactories):
 
     @documented_like(aio.Client.get_many)
     def get_many(
-        self, keys: Iterable[Bytes], *, revision: int | Position | None = None, timeout: Duration | None = None
+        self,
+        keys: Iterable[Bytes],
+        *,
+        revision: int | Position | None = None,
+        at: datetime | None = None,
+        serializable: bool = False,
+        max_staleness: Duration | None = None,
+        min_revision: int | Position | None = None,
+        timeout: Duration | None = None,
     ) -> list[KeyValue | None]:
         with span_of("get_many"):
-            get = self._inner._bulk_get(revision, timeout)
+            get = self._inner._bulk_get(ReadOptions(revision, at, serializable, max_staleness, min_revision), timeout)
             return [found for window in key_windows(keys) for found in self._portal.run(read_window(get, window))]
 
     @documented_like(aio.Client.put_many)

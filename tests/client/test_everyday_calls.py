@@ -11,6 +11,7 @@ from unittest.mock import patch
 import pytest
 
 from ostraka import DeleteResult, Event, KeyValue, PutResult
+from ostraka.aio import Client
 from ostraka.errors import AnswerLost, Fenced, NotACounter, OutcomeUnknown
 from ostraka.txn import Expire, Get, Increment, Put, Range, value
 from tests.client.test_transactions import contents, over_shards
@@ -167,7 +168,7 @@ def test_every_duration_can_be_a_timedelta():
             assert await watch.poll(second / 10) is None
             await cache.sync(second)
         assert 0 < await client.ping(timeout=second) < 1
-        assert type(client).from_url("ostraka://db1", timeout=2 * second)._timeout == 2
+        assert Client.from_url("ostraka://db1", timeout=2 * second)._timeout == 2
 
     run(scenario)
 

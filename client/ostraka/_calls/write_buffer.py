@@ -17,7 +17,7 @@ from ostraka.values import KeyValue
 _PUT_NOW: Final = 0
 """The placeholder for the revisions and version of a key that a transaction reads after its own uncommitted put."""
 
-_COUNTER: Final = re.compile(rb"-?[0-9]{1,19}")
+_COUNTER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 """The values that the nodes accept as counters, if they are also in range."""
 
 

@@ -23,6 +23,7 @@ async def test_many_keys_of_several_shards_are_written_and_read_in_few_commands(
     cluster.receive = lambda stream, frame: (commands.extend(frame.calls), receive(stream, frame))
     keys = [str(number) for number in range(2 * WINDOW_KEYS + 1)]
     async with client_of(cluster, clock) as client:
+        await client.put("0", "")  # The first write loads the list of shards.
         await client.put_many((key, key) for key in keys)
         found = await client.get_many(["missing", *reversed(keys), "7"])
         assert [kv and kv.text for kv in found] == [None, *reversed(keys), "7"]

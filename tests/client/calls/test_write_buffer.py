@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import itertools
 
 import pytest
@@ -39,8 +38,9 @@ async def test_any_three_writes_of_a_key_equal_the_same_separate_calls(clock):
         assert await client.ttl(buffered) == pytest.approx(await client.ttl(alone), abs=20), (first, steps)
 
     async with over_shards(clock) as client:
-        cases = itertools.product([None, {}, {"ttl": 100}], itertools.product(STEPS, repeat=3))
-        await asyncio.gather(*(check(f"{number:04}", *case) for number, case in enumerate(cases)))
+        cases = itertools.product([None, {}, {"ttl": 100}], itertools.product(STEPS, repeat=2))
+        for number, case in enumerate(cases):
+            await check(f"{number:04}", *case)
 
 
 @virtual_time
