@@ -266,8 +266,8 @@ class KeyClient(WatchClient):
     ) -> list[KeyValue | None]:
         """Read any number of keys, from any shards, in batches.
 
-        By default each key is read linearizably, but not all at the same point in time. For a consistent snapshot, pass the
-        result of `position` as `revision`.
+        By default each key is read linearizably, but not all at the same point in time. For a consistent snapshot,
+        pass the result of `position` as `revision`.
 
         Args:
             keys: The keys, which may repeat.

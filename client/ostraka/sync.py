@@ -22,7 +22,7 @@ from ostraka._admin import Progress
 from ostraka._calls.bulk import Items, item_windows, key_windows, read_window
 from ostraka._calls.scan import Scan
 from ostraka._calls.tracing import span_of
-from ostraka._codec import Bytes, Duration, Fence, ReadOptions
+from ostraka._codec import Bytes, Duration, Fence, Leased, ReadOptions
 from ostraka._routing.endpoints import ClientFactories
 from ostraka._sync.blocking import Wrapper, blocking_method, documented_like
 from ostraka._sync.loop_thread import Portal
@@ -218,7 +218,7 @@ class Client(Wrapper[aio.Client], ClientFactories):
         items: Items,
         *,
         ttl: Duration | None = None,
-        lease: Lease | int | None = None,
+        lease: Leased | int | None = None,
         fence: Fence | Iterable[Fence] | None = None,
         timeout: Duration | None = None,
     ) -> None:

@@ -6,7 +6,7 @@ import itertools
 
 import pytest
 
-from ostraka.errors import Aborted, NotACounter
+from ostraka.errors import NotACounter
 from tests.client.test_transactions import over_shards
 from tests.client.virtual_time import virtual_time
 
@@ -22,7 +22,7 @@ STEPS = {
 
 
 @virtual_time
-async def test_any_three_writes_of_a_key_equal_the_same_separate_calls(clock):
+async def test_any_two_writes_of_a_key_equal_the_same_separate_calls(clock):
     async def check(key, first, steps):
         alone, buffered = key + "a", key + "b"
         if first is not None:
@@ -50,12 +50,12 @@ async def test_an_increment_conflicts_only_if_the_transaction_reads_the_key(cloc
             tx.increment("a")
             tx.increment("z", 2)
             await client.increment("a", 10)
-        with pytest.raises(Aborted):
-            async with client.transaction() as tx:
-                tx.increment("a")
-                tx.increment("b")
-                assert [kv.value for kv in await tx.range()] == [b"12", b"1", b"2"]
-                await client.increment("a", 10)
+        tx = client.transaction()
+        tx.increment("a")
+        tx.increment("b")
+        assert [kv.value for kv in await tx.range()] == [b"12", b"1", b"2"]
+        await client.increment("a", 10)
+        assert not await tx.commit()
         assert (await client.get("a")).value == b"21"
 
 
