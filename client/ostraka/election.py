@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from math import inf
 from types import TracebackType
-from typing import Self
+from typing import Self, overload
 
-from ostraka._codec import as_bytes
+from ostraka._codec import Bytes, Duration, as_bytes
 from ostraka._leases.call_site import CallSite
 from ostraka._leases.lease import RETRY_PAUSE_S, Leasing, describe, logging_failure
-from ostraka.errors import Retryable
+from ostraka._leases.waits import Waits, interruptible, limit_of
+from ostraka.errors import Retryable, WaitCancelled
 from ostraka.locks import Lock
 from ostraka.v1.exchange_pb2 import Command
 
@@ -23,22 +23,38 @@ class Election:
 
     Example:
         async with client.election("scheduler", value="host-1") as election:
-            await client.put("scheduler/last-run", "12:00", fence=election.lock)
+            await client.put("scheduler/last-run", "12:00", fence=election)
 
-    Entering the `with` block campaigns, and leaving it resigns. If the block raises an exception, a failure to resign
-    is logged instead of raised.
+    Entering the `with` block campaigns, and raises `LockError` if `blocking_timeout` passes first. Leaving it resigns.
+    If the block raises an exception, a failure to resign is logged instead of raised.
     """
 
-    def __init__(self, leasing: Leasing, lock: Lock, value: bytes | str) -> None:
+    def __init__(self, leasing: Leasing, lock: Lock, value: Bytes) -> None:
         """Create a participant in a leader election. Applications use `Client.election` instead."""
         self._leasing = leasing
         self.lock = lock
-        """The lock that the election's leader holds. Pass it as `fence=` to a write, or read its fencing `token`."""
+        """The lock that the election's leader holds. Read its `token` to fence the writes to another system."""
         self.lock._value = as_bytes(value)
+        self._blocking_timeout = lock.blocking_timeout
+        self._observers = Waits()
+
+    def __repr__(self) -> str:
+        state = ", leader" if self else ", campaigning" if self.lock._waits else ""
+        return f"<ostraka election {self.lock.name!r}{state}>"
 
     def __bool__(self) -> bool:
         """Return whether this object is the leader, as far as the client knows. This sends no request."""
         return bool(self.lock)
+
+    @property
+    def fence(self) -> tuple[bytes, int]:
+        """The election's name and the leader's fencing token, which can be passed as `fence=`, even in another process.
+
+        Raises:
+            LockError: This object has not been elected.
+            LockNotOwnedError: The leadership was lost.
+        """
+        return self.lock.fence
 
     async def __aenter__(self) -> Self:
         await self.lock._enter(CallSite(is_block=True))
@@ -50,18 +66,33 @@ class Election:
         with logging_failure(unless=error is None):
             await self.lock._leave(CallSite())
 
-    async def campaign(self, value: bytes | str | None = None) -> None:
-        """Wait until this object is the leader. There is no time limit, and the call keeps trying during an outage.
+    async def campaign(self, value: Bytes | None = None, *, blocking_timeout: Duration | None = None) -> bool:
+        """Wait until this object is the leader. The call keeps trying during an outage.
 
         Args:
             value: The value that observers see. The default is the value that was given before.
+            blocking_timeout: The maximum number of seconds to wait. The default is the election's `blocking_timeout`.
+
+        Returns:
+            True if this object is the leader, or False if the time ran out.
 
         Raises:
             LockError: The caller is already the leader and would wait for itself.
+            WaitCancelled: `cancel` was called during the wait.
+            Retryable, OutcomeUnknown: The cluster was unavailable until the time ran out.
         """
-        await self._campaign(CallSite(), value)
+        return await self._campaign(CallSite(), value, blocking_timeout)
 
-    async def proclaim(self, value: bytes | str) -> None:
+    def cancel(self) -> None:
+        """End this object's campaigns and observations that are in progress, without giving up the leadership.
+
+        A campaign and `next_leader` raise `WaitCancelled`, and an iteration over `observe` ends. Any thread, task or
+        signal handler can call this method, and it does not block. It does not affect a wait that starts later.
+        """
+        self.lock.cancel()
+        self._observers.cancel()
+
+    async def proclaim(self, value: Bytes) -> None:
         """Change the value that the election's leader publishes to observers, without giving up the leadership.
 
         Args:
@@ -95,8 +126,11 @@ class Election:
         info = await self.lock.info()
         return info.holder.value if info.HasField("holder") else None
 
-    async def observe(self) -> AsyncIterator[bytes | None]:
-        """Iterate over the values that the election's leaders publish. The iteration is endless and survives outages.
+    async def observe(self, timeout: Duration | None = None) -> AsyncIterator[bytes | None]:
+        """Iterate over the values that the election's leaders publish, until `cancel` is called. Outages do not end it.
+
+        Args:
+            timeout: End the iteration when no value has arrived for this many seconds. By default there is no limit.
 
         Yields:
             The leader's current value, and then the new value whenever the leader or its value changes. The value is
@@ -109,23 +143,38 @@ class Election:
             async for address in client.election("scheduler").observe():
                 print("the leader is now", address)
         """
-        seen = 0
-        while True:
-            seen, value = await self.next_leader(seen)
-            yield value
+        observation = Observation(self, timeout)
+        while (change := await observation.next()) is not None:
+            yield change[1]
 
-    async def next_leader(self, seen: int) -> tuple[int, bytes | None]:
-        """Wait until the election's leader or its value changes. There is no time limit, even during an outage.
+    @overload
+    async def next_leader(self, seen: int) -> tuple[int, bytes | None]: ...
+
+    @overload
+    async def next_leader(self, seen: int, timeout: Duration | None) -> tuple[int, bytes | None] | None: ...
+
+    async def next_leader(self, seen: int, timeout: Duration | None = None) -> tuple[int, bytes | None] | None:
+        """Wait until the election's leader or its value changes. The call keeps trying during an outage.
 
         Args:
             seen: The revision that the previous call returned, or 0 to get the current state.
+            timeout: The maximum number of seconds to wait, including the time for the request. By default there is no
+                limit.
 
         Returns:
-            The revision of the change, and the leader's value or None.
+            A pair of the revision of the change and the leader's value or None, or None if the time ran out.
 
         Raises:
+            WaitCancelled: `cancel` was called during the wait.
             ClientClosed: The client was closed.
         """
+        clock, change = self._leasing.clock, None
+        deadline = clock.now() + limit_of(timeout, "timeout")
+        async with self._observers.cancellable("election", self.lock.name), interruptible(clock, deadline):
+            change = await self._change_after(seen)
+        return change
+
+    async def _change_after(self, seen: int) -> tuple[int, bytes | None]:
         while True:
             try:
                 info = await describe(self._leasing, self.lock._name, seen)
@@ -135,7 +184,32 @@ class Election:
             if info.revision > seen or not seen:
                 return max(info.revision, 1), info.holder.value if info.HasField("holder") else None
 
-    async def _campaign(self, site: CallSite, value: bytes | str | None) -> None:
+    async def _campaign(self, site: CallSite, value: Bytes | None, limit: Duration | None) -> bool:
         if value is not None:
             self.lock._value = as_bytes(value)
-        await self.lock._acquire(site, True, inf)
+        limit = limit_of(self._blocking_timeout if limit is None else limit, "blocking_timeout")
+        return await self.lock._acquire(site, True, limit)
+
+
+class Observation:
+    """The state of one iteration over `Election.observe`. It also notices a cancellation between two waits."""
+
+    def __init__(self, election: Election, timeout: Duration | None) -> None:
+        self._election = election
+        self._timeout = timeout
+        self._seen = 0
+        self._cancellations = 0
+
+    async def next(self) -> tuple[int, bytes | None] | None:
+        """Return the next change, as `next_leader` does, or None if the iteration has ended."""
+        cancellations = self._election._observers.cancellations
+        if self._seen and cancellations != self._cancellations:
+            return None
+        self._cancellations = cancellations
+        try:
+            change = await self._election.next_leader(self._seen, self._timeout)
+        except WaitCancelled:
+            return None
+        if change is not None:
+            self._seen = change[0]
+        return change

@@ -14,69 +14,64 @@ import asyncio
 import contextvars
 import math
 import weakref
+from abc import ABC, abstractmethod
 from collections.abc import Callable
-from contextlib import suppress
+from dataclasses import dataclass
 from types import TracebackType
-from typing import Final, Self
+from typing import NamedTuple, Self
 
-from ostraka._codec import as_bytes, ms_of, owner_name, ttl_of
+from ostraka._codec import Bytes, Duration, as_bytes, ms_of, owner_name, seconds_of, ttl_of
+from ostraka._leases.acquisition import Acquisition, release
 from ostraka._leases.call_site import CallSite
-from ostraka._leases.lease import DEFAULT_TTL_S, RETRY_PAUSE_S, WAIT_S, Hold, Leasing, Lost, describe, logging_failure
+from ostraka._leases.lease import DEFAULT_TTL_S, Hold, Leasing, Lost, describe, logging_failure
 from ostraka._leases.validity import HeldLease
+from ostraka._leases.waits import Waits, limit_of
 from ostraka._sync.loop_thread import caller
 from ostraka._sync.waiting import is_alive
 from ostraka.errors import (
-    DeadlineExceeded,
     LockError,
     LockNotOwnedError,
-    NoLeader,
     OstrakaError,
-    OutcomeUnknown,
-    Permanent,
-    Retryable,
 )
 from ostraka.transport import process
-from ostraka.v1.exchange_pb2 import Command
-from ostraka.v1.lock_pb2 import AcquireResponse, LockInfo
+from ostraka.v1.lock_pb2 import LockInfo
 
-SLACK_S: Final = 0.25
-"""The time by which a request to acquire a lock may exceed the caller's `blocking_timeout`."""
-FIRST_REQUEST_S: Final = 1.0
-"""The minimum timeout of the first request for a lock, so that a very short `blocking_timeout` can still acquire a free
-lock."""
-CONFIRMED_BELOW: Final = 0.5
-"""A newly acquired lock is renewed before use if less than this fraction of its TTL is known to remain."""
-
-_inherited: contextvars.ContextVar[tuple[Hold, ...]] = contextvars.ContextVar("ostraka_holds", default=())
+_inherited: contextvars.ContextVar[tuple[LockHold, ...]] = contextvars.ContextVar("ostraka_holds", default=())
 """The lock acquisitions made by the current asyncio task and by the tasks that started it."""
 
 
-class Lock:
-    """A named lock that has at most one holder in the whole cluster. Get one from `Client.lock`.
+class Grant(NamedTuple):
+    """The result of a successful acquisition."""
 
-    Waiters get the lock in the order of their requests. One object can be shared: each thread or task that acquires it
-    is a separate owner, unless `thread_local` is false. With asyncio, tasks that an owner starts can use its lock.
-    `bool(lock)` is true while the caller holds the lock, as far as the client knows.
+    held: HeldLease
+    """The lease of the lock in the cluster. Its `key` is that lock's name."""
+    lock_token: int
+    """The token with which the cluster checks a fenced write."""
+    token: int
+    """The token that the program sees. It differs from `lock_token` only for a recipe."""
 
-    Example:
-        async with client.lock("orders/17", blocking_timeout=5) as lock:
-            await client.put("orders/17/state", "paid", fence=lock)
 
-    Entering the block raises `LockError` if the lock is not acquired in time. Leaving it raises the same exceptions as
-    `release`, unless the block itself raised an exception or `raise_on_release_error` is false.
+@dataclass(eq=False, kw_only=True)
+class LockHold(Hold):
+    """A `Hold` that also records the `lock_token` of its `Grant`."""
 
-    Attributes:
-        sleep, blocking, blocking_timeout, thread_local, raise_on_release_error: The arguments of `Client.lock`.
-    """
+    lock_token: int
+
+
+class BaseLock(ABC):
+    """The ownership, renewal and release of a lock, which `Lock` shares with the permits of `ostraka.recipes`."""
+
+    _kind = "lock"
+    """The noun for this object in messages."""
 
     def __init__(
         self,
         leasing: Leasing,
-        name: bytes | str,
-        timeout: float | None,
+        name: Bytes,
+        timeout: Duration | None,
         *,
         blocking: bool,
-        blocking_timeout: float | None,
+        blocking_timeout: Duration | None,
         thread_local: bool,
         raise_on_release_error: bool,
         renew: bool,
@@ -88,28 +83,29 @@ class Lock:
         self._leasing = leasing
         self._name = as_bytes(name)
         if not self._name:
-            raise ValueError("the name of a lock must not be empty")
+            raise ValueError(f"the name of a {self._kind} must not be empty")
         self.timeout = timeout
         self.sleep = sleep
         self.blocking = blocking
-        self.blocking_timeout = blocking_timeout
+        self.blocking_timeout = seconds_of(blocking_timeout)
         self.thread_local = thread_local
         self.raise_on_release_error = raise_on_release_error
         self._renew = renew
         self._label = label
         self._on_lost = on_lost
         self._value = b""
+        self._waits = Waits()
         self._failure: OstrakaError | None = None
         """The last error after which `acquire` is retrying its request, if any. The command line reports it."""
-        self._holds: dict[object, Hold] = {}
+        self._holds: dict[object, LockHold] = {}
         """The latest acquisition of this lock by each thread or task, until it is released."""
-        self._blocks: list[Hold] = []
+        self._blocks: list[LockHold] = []
         """The acquisitions of this lock by `with` blocks that have not yet been left, oldest first."""
-        self._parents_blocks: list[Hold] = []
+        self._parents_blocks: list[LockHold] = []
         """The `with` blocks that were open when this process was forked. Leaving one of them releases nothing."""
 
     def __repr__(self) -> str:
-        return f"<ostraka lock {self.name!r}{', held' if self else ''}>"
+        return f"<ostraka {self._kind} {self.name!r}{', held' if self else ', waiting' if self._waits else ''}>"
 
     def __bool__(self) -> bool:
         """Return whether the caller holds the lock, as far as the client knows. This sends no request."""
@@ -127,7 +123,7 @@ class Lock:
         return self._ttl
 
     @timeout.setter
-    def timeout(self, seconds: float | None) -> None:
+    def timeout(self, seconds: Duration | None) -> None:
         self._ttl = DEFAULT_TTL_S if seconds is None else ttl_of(seconds, "timeout")
 
     @property
@@ -150,7 +146,7 @@ class Lock:
         hold = self._hold()
         if not self._is_valid(hold):
             raise self._error("was lost", LockNotOwnedError)
-        return self._name, hold.token
+        return hold.held.key, hold.lock_token
 
     async def __aenter__(self) -> Self:
         await self._enter(CallSite(is_block=True))
@@ -165,8 +161,8 @@ class Lock:
     async def acquire(
         self,
         blocking: bool | None = None,
-        blocking_timeout: float | None = None,
-        token: bytes | str | None = None,
+        blocking_timeout: Duration | None = None,
+        token: Bytes | None = None,
         *,
         sleep: float | None = None,
     ) -> bool:
@@ -187,10 +183,19 @@ class Lock:
 
         Raises:
             LockError: The caller already holds the lock and would wait for itself.
+            WaitCancelled: `cancel` was called during the wait.
             Retryable: The cluster was unavailable until the time ran out.
             OutcomeUnknown: The request got no response in time. If it was granted, the lock is released or expires.
         """
         return await self._acquire(CallSite(), blocking, blocking_timeout, token)
+
+    def cancel(self) -> None:
+        """End the waits of all threads and tasks that are acquiring this object. Each of them raises `WaitCancelled`.
+
+        Any thread, task or signal handler can call this method, and it does not block. It affects neither a holder nor
+        a wait that starts later.
+        """
+        self._waits.cancel()
 
     async def release(self) -> None:
         """Release the lock, which passes to the next waiter. The release continues if the call is cancelled.
@@ -202,7 +207,7 @@ class Lock:
         """
         await self._release_hold(self._find())
 
-    async def extend(self, additional_time: float, replace_ttl: bool = False) -> bool:
+    async def extend(self, additional_time: Duration, replace_ttl: bool = False) -> bool:
         """Extend the time that remains until the lock expires.
 
         Args:
@@ -216,6 +221,7 @@ class Lock:
             LockError: The caller has not acquired the lock.
             LockNotOwnedError: The lock was lost.
         """
+        additional_time = seconds_of(additional_time)
         if not additional_time >= 0:
             raise ValueError(f"additional_time must be 0 or more seconds; got {additional_time}")
         return await self._extend(ms_of(additional_time), add=not replace_ttl)
@@ -232,14 +238,6 @@ class Lock:
         """
         return await self._extend(ms_of(self._ttl), add=False)
 
-    async def locked(self) -> bool:
-        """Ask the cluster whether anyone holds the lock.
-
-        Raises:
-            Retryable: The cluster did not respond within the client's timeout.
-        """
-        return (await self.info()).HasField("holder")
-
     async def owned(self) -> bool:
         """Ask the cluster whether the caller holds the lock.
 
@@ -247,48 +245,7 @@ class Lock:
             Retryable: The cluster did not respond within the client's timeout.
         """
         hold = self._find()
-        return hold is not None and (await self.info()).holder.token == hold.token
-
-    async def contenders(self) -> list[str]:
-        """List the lock's holder and the first 100 clients that are waiting for it.
-
-        Returns:
-            The label of each one, or its `host:pid`, starting with the holder. A client that sent neither is "unknown".
-
-        Raises:
-            Retryable: The cluster did not respond within the client's timeout.
-        """
-        info = await self.info()
-        owners = [*([info.holder] if info.HasField("holder") else []), *info.waiters]
-        return [owner_name(each.by) for each in owners]
-
-    async def release_by_force(self, reason: str = "") -> bool:
-        """Release the lock, regardless of who holds it.
-
-        The former holder's fenced writes are rejected immediately. It learns of the loss at its next renewal.
-
-        Args:
-            reason: A text for the log of the node that leads the lock's shard.
-
-        Returns:
-            True if the lock was held.
-
-        Raises:
-            Retryable: The cluster was unavailable, and the lock was not released.
-            OutcomeUnknown: No response arrived, so the lock may have been released.
-        """
-        return await self._release(0, reason)
-
-    async def info(self) -> LockInfo:
-        """Describe the lock.
-
-        Returns:
-            An `ostraka.v1.LockInfo` message with the holder, the waiters and the most recent holders.
-
-        Raises:
-            Retryable: The cluster did not respond within the client's timeout.
-        """
-        return await describe(self._leasing, self._name)
+        return hold is not None and (await describe(self._leasing, hold.held.key)).holder.token == hold.lock_token
 
     # -- ownership
 
@@ -300,7 +257,7 @@ class Lock:
         """Return the caller's identity as an owner of this lock: its thread or task, or None without `thread_local`."""
         return _actor() if self.thread_local else None
 
-    def _find(self) -> Hold | None:
+    def _find(self) -> LockHold | None:
         """Return the record of the caller's acquisition of this lock, or None if there is none.
 
         A task also finds a hold of the task that started it, or of a task that has ended, because `gather` and
@@ -313,7 +270,7 @@ class Lock:
             hold = next(around, None) or next(left, None)
         return hold
 
-    def _hold(self) -> Hold:
+    def _hold(self) -> LockHold:
         """Return the record of the caller's acquisition of this lock. Raises LockError if there is none.
 
         If only one `with` block holds the lock and may have moved to the caller's thread, it counts as the caller's.
@@ -329,16 +286,21 @@ class Lock:
         return not self._leasing.is_closed and hold.held.is_valid(self._leasing.clock.now())
 
     def _error(self, problem: str, kind: type[LockError] = LockError) -> LockError:
-        return kind(f"lock {self.name!r} {problem}", lock_name=self.name)
+        return kind(f"{self._kind} {self.name!r} {problem}", lock_name=self.name)
 
+    @abstractmethod
     def _check_not_own(self, site: CallSite, *, has_limit: bool) -> None:
         """Raise LockError if acquiring the lock would deadlock, because the caller itself holds the lock."""
+
+    def _is_excluded_by_own(self) -> bool:
+        """Return whether a call that does not wait can fail without a request, because the caller holds the lock."""
+        return False
+
+    def _is_stuck_behind(self, hold: Hold, site: CallSite, *, has_limit: bool) -> bool:
+        """Return whether it is an error for the call at `site` to wait for `hold`, because the caller itself has it."""
+        if hold.is_released or not self._is_valid(hold) or not hold.is_in_use() or hold.actor is not _actor():
+            return False
         own = self._holds.get(self._me())
-        hold = own if own is not None and self._is_valid(own) else self._leasing.holds.get(self._name)
-        if hold is None or hold.is_released or not self._is_valid(hold) or not hold.is_in_use():
-            return
-        if hold.actor is not _actor():
-            return
         if not hold.site.is_block and hold.owner is not None:
             is_stuck = True
         elif not hold.site.is_block:  # Any thread can release it, so only a repeated call on one object is an error.
@@ -347,53 +309,55 @@ class Lock:
             is_stuck = True
         else:
             is_stuck = hold.site.encloses(site)
-        if is_stuck and (not has_limit or (hold is own and self.thread_local)):
-            raise self._error("is already held by this thread or task, which would wait for itself: release it first")
+        return is_stuck and (not has_limit or (hold is own and self.thread_local))
 
     # -- acquiring
+
+    @abstractmethod
+    def _acquisition(self, label: str, limit: float, *, queues: bool) -> Acquisition[Grant]:
+        """Return the object that sends the requests for one call of `acquire`."""
 
     async def _enter(self, site: CallSite) -> None:
         if not await self._acquire(site):
             raise self._error("was not free within the time specified: try again, or increase blocking_timeout")
 
     async def _acquire(
-        self, site: CallSite, blocking: bool | None = None, limit: float | None = None, token: bytes | str | None = None
+        self, site: CallSite, blocking: bool | None = None, limit: Duration | None = None, token: Bytes | None = None
     ) -> bool:
         blocking = self.blocking if blocking is None else blocking
-        limit = self.blocking_timeout if limit is None else limit
-        limit = math.inf if limit is None else limit
-        if math.isnan(limit):
-            raise ValueError("blocking_timeout must be a number of seconds; got nan")
+        limit = limit_of(self.blocking_timeout if limit is None else limit, "blocking_timeout")
         if blocking:
             self._check_not_own(site, has_limit=limit < math.inf)
-        elif (own := self._holds.get(self._me())) is not None and self._is_valid(own):
+        elif self._is_excluded_by_own():
             return False
         label = self._label if token is None else as_bytes(token).decode(errors="backslashreplace")
-        acquisition = _Acquisition(self, label, limit if blocking else 0.0, queues=blocking)
+        acquisition = self._acquisition(label, limit if blocking else 0.0, queues=blocking)
         try:
-            if (grant := await acquisition.run()) is None:
+            async with self._waits.cancellable(self._kind, self.name):
+                grant = await acquisition.run()
+            if grant is None:
                 return False
-            self._begin(site, *grant)
+            self._begin(site, grant)
         except BaseException:
             acquisition.withdraw()
             await self._undo(site)
             raise
         return True
 
-    def _begin(self, site: CallSite, held: HeldLease, token: int) -> None:
-        """Record that the lock was acquired with the fencing token `token`, and start to renew or watch its lease."""
+    def _begin(self, site: CallSite, grant: Grant) -> None:
+        """Record that the lock was acquired, and start to renew or watch its lease."""
         process.restart_after_fork(self)
-        leasing, me = self._leasing, self._me()
-        hold = Hold(me, _actor(), held, token, site)
+        leasing, me, held = self._leasing, self._me(), grant.held
+        hold = LockHold(me, _actor(), held, grant.token, site, lock_token=grant.lock_token)
         held.in_use = site.is_open or _can_release(me, self)
-        held.on_lost = leasing.reporter(self._on_lost, self, f"lock {self.name!r}", is_renewed=self._renew)
+        held.on_lost = leasing.reporter(self._on_lost, self, f"{self._kind} {self.name!r}", is_renewed=self._renew)
         self._holds[me] = hold
         if site.is_block:
             self._blocks = [*(each for each in self._blocks if each.is_in_use()), hold]
         if isinstance(me, asyncio.Task):
             _inherited.set((*(each for each in _inherited.get() if each.held.is_valid(held.renewed_at)), hold))
         if self._renew:
-            leasing.holds[self._name] = held.holder = hold
+            leasing.holds[held.key] = held.holder = hold
             leasing.keeper.keep(held)
         elif self._on_lost is not None:
             leasing.keeper.watch(held)
@@ -403,7 +367,7 @@ class Lock:
         self._blocks = [each for each in self._blocks if each.site is not site]
         for hold in [each for each in self._holds.values() if each.site is site]:
             self._forget(hold)
-            self._leasing.begin(self._release(hold.held.id))
+            self._leasing.begin(self._release(hold))
 
     # -- releasing
 
@@ -438,12 +402,12 @@ class Lock:
             raise self._error("cannot be released, because it is not held by this thread or task")
         try:
             self._forget(hold)
-            released = await self._release(hold.held.id)
+            released = await self._release(hold)
         except OstrakaError:
             raise
         except BaseException:
             self._forget(hold)
-            self._leasing.begin(self._release(hold.held.id))
+            self._leasing.begin(self._release(hold))
             raise
         if not released:
             self._leasing.keeper.lose(hold.held)
@@ -457,11 +421,8 @@ class Lock:
             del self._holds[hold.owner]
         _inherited.set(tuple(each for each in _inherited.get() if each is not hold))
 
-    async def _release(self, owner: int, reason: str = "", timeout: float | None = None) -> bool:
-        command = Command()
-        command.release.name, command.release.owner, command.release.reason = self._name, owner, reason
-        command.release.force = not owner
-        return (await self._leasing.write(command, self._name, timeout)).release.released
+    async def _release(self, hold: Hold) -> bool:
+        return await release(self._leasing, hold.held.key, hold.held.id)
 
     async def _extend(self, ttl_ms: int, *, add: bool) -> bool:
         hold = self._hold()
@@ -473,117 +434,99 @@ class Lock:
         return True
 
 
-class _Acquisition:
-    """Sends and retries the requests for one call of `Lock.acquire`.
+class Lock(BaseLock):
+    """A named lock that has at most one holder in the whole cluster. Get one from `Client.lock`.
 
-    Each attempt uses a new owner id (the id of the lock's holder or waiter), because the cluster may be about to remove
-    an owner that has been absent. If an attempt may have left its id in the queue or holding the lock, that id is
-    released before the next attempt.
+    Waiters get the lock in the order of their requests. One object can be shared: each thread or task that acquires it
+    is a separate owner, unless `thread_local` is false. With asyncio, tasks that an owner starts can use its lock.
+    `bool(lock)` is true while the caller holds the lock, as far as the client knows.
+
+    Example:
+        async with client.lock("orders/17", blocking_timeout=5) as lock:
+            await client.put("orders/17/state", "paid", fence=lock)
+
+    Entering the block raises `LockError` if the lock is not acquired in time. Leaving it raises the same exceptions as
+    `release`, unless the block itself raised an exception or `raise_on_release_error` is false.
+
+    Attributes:
+        sleep, blocking, blocking_timeout, thread_local, raise_on_release_error: The arguments of `Client.lock`.
     """
 
+    async def locked(self) -> bool:
+        """Ask the cluster whether anyone holds the lock.
+
+        Raises:
+            Retryable: The cluster did not respond within the client's timeout.
+        """
+        return (await self.info()).HasField("holder")
+
+    async def contenders(self) -> list[str]:
+        """List the lock's holder and the first 100 clients that are waiting for it.
+
+        Returns:
+            The label of each one, or its `host:pid`, starting with the holder. A client that sent neither is "unknown".
+
+        Raises:
+            Retryable: The cluster did not respond within the client's timeout.
+        """
+        info = await self.info()
+        owners = [*([info.holder] if info.HasField("holder") else []), *info.waiters]
+        return [owner_name(each.by) for each in owners]
+
+    async def release_by_force(self, reason: str = "") -> bool:
+        """Release the lock, regardless of who holds it.
+
+        The former holder's fenced writes are rejected immediately. It learns of the loss at its next renewal.
+
+        Args:
+            reason: A text for the log of the node that leads the lock's shard.
+
+        Returns:
+            True if the lock was held.
+
+        Raises:
+            Retryable: The cluster was unavailable, and the lock was not released.
+            OutcomeUnknown: No response arrived, so the lock may have been released.
+        """
+        return await release(self._leasing, self._name, 0, reason)
+
+    async def info(self) -> LockInfo:
+        """Describe the lock.
+
+        Returns:
+            An `ostraka.v1.LockInfo` message with the holder, the waiters and the most recent holders.
+
+        Raises:
+            Retryable: The cluster did not respond within the client's timeout.
+        """
+        return await describe(self._leasing, self._name)
+
+    def _acquisition(self, label: str, limit: float, *, queues: bool) -> Acquisition[Grant]:
+        return _LockAcquisition(self, label, limit, queues=queues)
+
+    def _check_not_own(self, site: CallSite, *, has_limit: bool) -> None:
+        own = self._holds.get(self._me())
+        hold = own if own is not None and self._is_valid(own) else self._leasing.holds.get(self._name)
+        if hold is not None and self._is_stuck_behind(hold, site, has_limit=has_limit):
+            raise self._error("is already held by this thread or task, which would wait for itself: release it first")
+
+    def _is_excluded_by_own(self) -> bool:
+        return (own := self._holds.get(self._me())) is not None and self._is_valid(own)
+
+
+class _LockAcquisition(Acquisition[Grant]):
+    """Sends and retries the requests for one call of `Lock.acquire`."""
+
     def __init__(self, lock: Lock, label: str, limit: float, *, queues: bool) -> None:
+        super().__init__(lock._leasing, lock._name, lock.timeout, label, limit, queues=queues)
         self._lock = lock
-        self._leasing = lock._leasing
-        self._clock = lock._leasing.clock
-        self._ttl = lock.timeout
-        self._label = label
-        self._queues = queues
-        self._deadline = self._clock.now() + max(0.0, limit)
-        self._request_s_min = FIRST_REQUEST_S if limit > 0 else math.inf
-        self._owner = 0
-        """The id under which this call may be queued for the lock or hold it, or 0 if there is none."""
 
-    async def run(self) -> tuple[HeldLease, int] | None:
-        """Acquire the lock, and return its lease and fencing token, or None if the lock was not free in time."""
-        failure: OstrakaError | None = None
-        while True:
-            self._leasing.check_open()
-            try:
-                if self._owner:
-                    await self._lock._release(self._owner, timeout=self._request_s())
-                    self._owner, failure = 0, None
-                if grant := await self._attempt():
-                    return grant
-                failure = None
-            except (Retryable, OutcomeUnknown) as error:
-                says_less = isinstance(failure, NoLeader) and type(error) is DeadlineExceeded
-                failure = failure if isinstance(failure, OutcomeUnknown) or says_less else error
-                self._lock._failure = error.again()
-                await self._leasing.caller.pause(min(self._deadline, self._clock.now() + RETRY_PAUSE_S))
-            self._request_s_min = SLACK_S
-            if self._clock.now() >= self._deadline:
-                break
-        if failure is not None:
-            raise failure
-        if (leaving := self.withdraw()) is not None:
-            await self._leasing.caller.pause(self._clock.now() + SLACK_S, leaving)
-        return None
+    async def _attempt(self) -> Grant | None:
+        taken = await self._take_lock(self._lock._value)
+        return taken and Grant(taken[0], taken[1], taken[1])
 
-    def withdraw(self) -> asyncio.Task[bool] | None:
-        """Start to leave the lock's queue of waiters, or to release the lock if it was granted in the meantime."""
-        owner, self._owner = self._owner, 0
-        return self._leasing.begin(self._lock._release(owner)) if owner and not self._leasing.is_closed else None
-
-    def _request_s(self) -> float:
-        return min(self._leasing.timeout, max(self._deadline - self._clock.now(), self._request_s_min))
-
-    async def _attempt(self) -> tuple[HeldLease, int] | None:
-        owner = self._owner = self._leasing.draw()
-        sent_at = self._clock.now()
-        self._leasing.waiting[owner] = self._lock._release
-        try:
-            response = await self._request()
-            self._lock._failure = None
-            left = response.remaining_ms / 1000
-            while response.position and self._clock.now() < self._deadline:
-                sent_at = self._clock.now()
-                response = await self._wait(min(WAIT_S, self._deadline - sent_at)) or response
-                left = (response.waited_ms + response.remaining_ms) / 1000
-            held = await self._confirm(sent_at, left) if response.token else None
-        finally:
-            del self._leasing.waiting[owner]
-        self._leasing.check_open()
-        if held is not None and held.is_valid(self._clock.now()):
-            return held, response.token
-        if not response.token and not response.position:
-            self._owner = 0
-        return None
-
-    async def _request(self) -> AcquireResponse:
-        command, lock = Command(), self._lock
-        request = command.acquire
-        request.name, request.owner, request.value = lock._name, self._owner, lock._value
-        request.ttl_ms, request.no_wait = ms_of(self._ttl), not self._queues
-        request.by.CopyFrom(self._leasing.who(self._label))
-        try:
-            return (await self._leasing.write(command, lock._name, self._request_s())).acquire
-        except (Retryable, Permanent):  # The request was definitely not applied.
-            self._owner = 0
-            raise
-
-    async def _wait(self, seconds: float) -> AcquireResponse | None:
-        """Wait in the lock's queue for up to `seconds`, and return the response, or None if the cluster is
-        unavailable."""
-        command, name = Command(), self._lock._name
-        command.wait.name, command.wait.owner = name, self._owner
-        try:
-            timeout = max(seconds, SLACK_S)
-            reply = await self._leasing.caller.call(command.SerializeToString(), name, write=False, timeout=timeout)
-        except Retryable:  # The cluster keeps the place in the queue for a while.
-            await self._clock.sleep(RETRY_PAUSE_S)
-            return None
-        return reply.acquire
-
-    async def _confirm(self, sent_at: float, left: float) -> HeldLease:
-        """Return the lease of a newly acquired lock, after renewing it if too little of its TTL is certain to remain.
-
-        A response counts only the wait at the latest leader, and the margin for clock drift grows with the wait."""
-        held = HeldLease(self._owner, self._lock._name, self._ttl)
-        held.renewed(sent_at, left)
-        if not held.is_valid(self._clock.now() + self._ttl * CONFIRMED_BELOW):
-            with suppress(OutcomeUnknown, Retryable):  # The time that the response proves is still valid.
-                await self._leasing.call(min(self._ttl, self._request_s())).renew(held)
-        return held
+    def _report(self, failure: OstrakaError | None) -> None:
+        self._lock._failure = failure
 
 
 def _actor() -> object:

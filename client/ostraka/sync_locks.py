@@ -17,9 +17,10 @@ import weakref
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import suppress
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, overload
 
 from ostraka import election, locks
+from ostraka._codec import Bytes, Duration
 from ostraka._leases import lease
 from ostraka._leases.call_site import CallSite
 from ostraka._leases.lease import await_callback, logging_failure
@@ -30,6 +31,7 @@ from ostraka._sync.waiting import spawn
 Result = TypeVar("Result")
 Inner = TypeVar("Inner")
 Documented = TypeVar("Documented")
+AnyLock = TypeVar("AnyLock", bound=locks.BaseLock)
 
 _logger: Final = logging.getLogger("ostraka")
 _latest: Final = threading.local()
@@ -130,6 +132,19 @@ def _releasing(method: Callable[[Any], Coroutine[Any, Any, Result]]) -> Callable
     return call
 
 
+def cancelling(method: Callable[[Any], None]) -> Callable[[Wrapper[Any]], None]:
+    """Return a version of an asyncio object's `cancel` method that is ordered after the calls already submitted."""
+
+    async def cancel(inner: object) -> None:
+        method(inner)
+
+    @functools.wraps(method)
+    def call(self: Wrapper[Any]) -> None:
+        self._portal.start(cancel(self._inner))
+
+    return call
+
+
 def _forwarded(name: str) -> Any:
     """Return a property that forwards reads and writes of the attribute `name` to the underlying asyncio lock."""
     return property(
@@ -145,7 +160,7 @@ class Lease(_Resource[lease.Lease]):
     revoke = _releasing(lease.Lease.revoke)
 
     @documented_like(lease.Lease.grant)
-    def grant(self, *, renew: bool = True, timeout: float | None = None) -> None:
+    def grant(self, *, renew: bool = True, timeout: Duration | None = None) -> None:
         site = CallSite()
         try:
             site.keeps_alive = self._portal
@@ -190,10 +205,10 @@ class _Locking(_Resource[Inner]):
     """The base class of the synchronous `Lock` and `Election`, which makes them usable in a `with` statement."""
 
     @property
-    def _lock(self) -> locks.Lock:
+    def _lock(self) -> locks.BaseLock:
         inner = self._inner
-        assert isinstance(inner, locks.Lock | election.Election)
-        return inner if isinstance(inner, locks.Lock) else inner.lock
+        assert isinstance(inner, locks.BaseLock | election.Election)
+        return inner if isinstance(inner, locks.BaseLock) else inner.lock
 
     def __bool__(self) -> bool:
         """Return whether the caller holds the lock or the leadership, as far as the client knows."""
@@ -223,16 +238,14 @@ class _Locking(_Resource[Inner]):
             raise
 
 
-@documented_like(locks.Lock)
-class Lock(_Locking[locks.Lock]):
-    release = _releasing(locks.Lock.release)
-    extend = blocking_method(locks.Lock.extend)
-    reacquire = blocking_method(locks.Lock.reacquire)
-    locked = blocking_method(locks.Lock.locked)
-    owned = blocking_method(locks.Lock.owned)
-    contenders = blocking_method(locks.Lock.contenders)
-    info = blocking_method(locks.Lock.info)
-    release_by_force = blocking_method(locks.Lock.release_by_force)
+class BaseLock(_Locking[AnyLock]):
+    """The methods that `Lock` shares with the permits of the recipes."""
+
+    release = _releasing(locks.BaseLock.release)
+    extend = blocking_method(locks.BaseLock.extend)
+    reacquire = blocking_method(locks.BaseLock.reacquire)
+    owned = blocking_method(locks.BaseLock.owned)
+    cancel = cancelling(locks.BaseLock.cancel)
 
     timeout: float = _forwarded("timeout")
     sleep: float | None = _forwarded("sleep")
@@ -245,10 +258,10 @@ class Lock(_Locking[locks.Lock]):
     def acquire(
         self,
         blocking: bool | None = None,
-        blocking_timeout: float | None = None,
+        blocking_timeout: Duration | None = None,
         *more: Any,
         sleep: float | None = None,
-        token: bytes | str | None = None,
+        token: Bytes | None = None,
     ) -> bool:
         if len(more) > 2:
             raise TypeError(f"acquire() takes at most 4 positional arguments; got {2 + len(more)}")
@@ -281,31 +294,54 @@ class Lock(_Locking[locks.Lock]):
             return self._inner.fence
 
 
+@documented_like(locks.Lock)
+class Lock(BaseLock[locks.Lock]):
+    locked = blocking_method(locks.Lock.locked)
+    contenders = blocking_method(locks.Lock.contenders)
+    info = blocking_method(locks.Lock.info)
+    release_by_force = blocking_method(locks.Lock.release_by_force)
+
+
 @documented_like(election.Election)
 class Election(_Locking[election.Election]):
     proclaim = blocking_method(election.Election.proclaim)
     resign = _releasing(election.Election.resign)
     leader = blocking_method(election.Election.leader)
-    _next = blocking_method(election.Election.next_leader)
+    cancel = cancelling(election.Election.cancel)
+
+    @property
+    @documented_like(election.Election.fence)
+    def fence(self) -> tuple[bytes, int]:
+        with called_here():
+            return self._inner.fence
 
     @property
     def lock(self) -> Lock:
-        """The lock that the election's leader holds. Pass it as `fence=` to a write, or read its fencing `token`."""
+        """The lock that the election's leader holds. Read its `token` to fence the writes to another system."""
         return Lock(self._portal, self._inner.lock)
 
     @documented_like(election.Election.campaign)
-    def campaign(self, value: bytes | str | None = None) -> None:
+    def campaign(self, value: Bytes | None = None, *, blocking_timeout: Duration | None = None) -> bool:
         site = CallSite()
         try:
             site.keeps_alive = self._portal
-            return self._portal.run(self._inner._campaign(site, value))
+            return self._portal.run(self._inner._campaign(site, value, blocking_timeout))
         except BaseException:
             self._portal.start(self._lock._undo(site))
             raise
 
     @documented_like(election.Election.observe)
-    def observe(self) -> Iterator[bytes | None]:
-        seen = 0
-        while True:
-            seen, value = self._next(seen)
-            yield value
+    def observe(self, timeout: Duration | None = None) -> Iterator[bytes | None]:
+        observation = election.Observation(self._inner, timeout)
+        while (change := self._portal.run(observation.next())) is not None:
+            yield change[1]
+
+    @overload
+    def next_leader(self, seen: int) -> tuple[int, bytes | None]: ...
+
+    @overload
+    def next_leader(self, seen: int, timeout: Duration | None) -> tuple[int, bytes | None] | None: ...
+
+    @documented_like(election.Election.next_leader)
+    def next_leader(self, seen: int, timeout: Duration | None = None) -> tuple[int, bytes | None] | None:
+        return self._portal.run(self._inner.next_leader(seen, timeout))

@@ -1,0 +1,161 @@
+"""Acquires a lock in the cluster, and retries until a deadline without leaving an owner behind."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from abc import ABC, abstractmethod
+from contextlib import suppress
+from functools import partial
+from typing import Final, Generic, TypeVar
+
+from ostraka._codec import ms_of
+from ostraka._leases.lease import RETRY_PAUSE_S, WAIT_S, Leasing
+from ostraka._leases.validity import HeldLease
+from ostraka.errors import DeadlineExceeded, NoLeader, OstrakaError, OutcomeUnknown, Permanent, Retryable
+from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.lock_pb2 import AcquireResponse
+
+Won = TypeVar("Won")
+
+SLACK_S: Final = 0.25
+"""The time by which a request to acquire a lock may exceed the caller's `blocking_timeout`."""
+FIRST_REQUEST_S: Final = 1.0
+"""The minimum timeout of the first request for a lock, so that a very short `blocking_timeout` can still acquire a free
+lock."""
+CONFIRMED_BELOW: Final = 0.5
+"""A newly acquired lock is renewed before use if less than this fraction of its TTL is known to remain."""
+
+
+async def release(leasing: Leasing, name: bytes, owner: int, reason: str = "", timeout: float | None = None) -> bool:
+    """Remove `owner` from a lock or its queue, and return whether it held the lock. An owner of 0 means the holder."""
+    command = Command()
+    command.release.name, command.release.owner, command.release.reason = name, owner, reason
+    command.release.force = not owner
+    return (await leasing.write(command, name, timeout)).release.released
+
+
+class Acquisition(ABC, Generic[Won]):
+    """Sends and retries the requests for one call that needs a lock. A subclass defines what an attempt does.
+
+    Each attempt uses a new owner id (the id of the lock's holder or waiter), because the cluster may be about to remove
+    an owner that has been absent. If an attempt may have left its id in the queue or holding the lock, that id is
+    released before the next attempt.
+    """
+
+    def __init__(self, leasing: Leasing, name: bytes, ttl: float, label: str, limit: float, *, queues: bool) -> None:
+        self._leasing = leasing
+        self._clock = leasing.clock
+        self._name = name
+        self._ttl = ttl
+        self._label = label
+        self._queues = queues
+        self._deadline = self._clock.now() + max(0.0, limit)
+        self._request_s_min = FIRST_REQUEST_S if limit > 0 else math.inf
+        self._owner = 0
+        """The id under which this call may be queued for the lock or hold it, or 0 if there is none."""
+
+    async def run(self) -> Won | None:
+        """Make attempts until one succeeds, and return its result, or None if the time has run out."""
+        failure: OstrakaError | None = None
+        while True:
+            self._leasing.check_open()
+            try:
+                if self._owner:
+                    await release(self._leasing, self._name, self._owner, timeout=self._request_s())
+                    self._owner, failure = 0, None
+                if grant := await self._attempt():
+                    return grant
+                failure = None
+            except (Retryable, OutcomeUnknown) as error:
+                says_less = isinstance(failure, NoLeader) and type(error) is DeadlineExceeded
+                failure = failure if isinstance(failure, OutcomeUnknown) or says_less else error
+                self._report(error.again())
+                await self._leasing.caller.pause(min(self._deadline, self._clock.now() + RETRY_PAUSE_S))
+            self._request_s_min = SLACK_S
+            if self._clock.now() >= self._deadline:
+                break
+        if failure is not None:
+            raise failure
+        if (leaving := self.withdraw()) is not None:
+            await self._leasing.caller.pause(self._clock.now() + SLACK_S, leaving)
+        return None
+
+    def withdraw(self) -> asyncio.Task[bool] | None:
+        """Start to leave the lock's queue of waiters, or to release the lock if it was granted in the meantime."""
+        owner, self._owner = self._owner, 0
+        if not owner or self._leasing.is_closed:
+            return None
+        return self._leasing.begin(release(self._leasing, self._name, owner))
+
+    @abstractmethod
+    async def _attempt(self) -> Won | None:
+        """Make one attempt, which begins while this call has no owner id. Return None if it did not succeed."""
+
+    def _report(self, failure: OstrakaError | None) -> None:
+        """Take note of the error after which a request is retried, or of None when a request has succeeded."""
+
+    def _request_s(self) -> float:
+        return min(self._leasing.timeout, max(self._deadline - self._clock.now(), self._request_s_min))
+
+    async def _take_lock(self, value: bytes = b"") -> tuple[HeldLease, int] | None:
+        """Request the lock under a new owner id, and return its lease and fencing token if it was granted."""
+        owner = self._owner = self._leasing.draw()
+        sent_at = self._clock.now()
+        self._leasing.waiting[owner] = partial(release, self._leasing, self._name)
+        try:
+            response = await self._request(value)
+            self._report(None)
+            left = response.remaining_ms / 1000
+            while response.position and self._clock.now() < self._deadline:
+                sent_at = self._clock.now()
+                response = await self._wait(min(WAIT_S, self._deadline - sent_at)) or response
+                left = (response.waited_ms + response.remaining_ms) / 1000
+            held = await self._confirm(sent_at, left) if response.token else None
+        finally:
+            del self._leasing.waiting[owner]
+        self._leasing.check_open()
+        if held is not None and held.is_valid(self._clock.now()):
+            return held, response.token
+        if not response.token and not response.position:
+            self._owner = 0
+        return None
+
+    async def _request(self, value: bytes) -> AcquireResponse:
+        command = Command()
+        request = command.acquire
+        request.name, request.owner, request.value = self._name, self._owner, value
+        request.ttl_ms, request.no_wait = ms_of(self._ttl), not self._queues
+        request.by.CopyFrom(self._leasing.who(self._label))
+        try:
+            return (await self._leasing.write(command, self._name, self._request_s())).acquire
+        except (Retryable, Permanent):  # The request was definitely not applied.
+            self._owner = 0
+            raise
+
+    async def _wait(self, seconds: float) -> AcquireResponse | None:
+        """Wait in the lock's queue for up to `seconds`, and return the response, or None if the cluster is
+        unavailable."""
+        command, name = Command(), self._name
+        command.wait.name, command.wait.owner = name, self._owner
+        try:
+            timeout = max(seconds, SLACK_S)
+            reply = await self._leasing.caller.call(command.SerializeToString(), name, write=False, timeout=timeout)
+        except Retryable:  # The cluster keeps the place in the queue for a while.
+            await self._clock.sleep(RETRY_PAUSE_S)
+            return None
+        return reply.acquire
+
+    async def _confirm(self, sent_at: float, left: float) -> HeldLease:
+        """Return the lease of a newly acquired lock, after renewing it if too little of its TTL is certain to remain.
+
+        A response counts only the wait at the latest leader, and the margin for clock drift grows with the wait."""
+        held = HeldLease(self._owner, self._name, self._ttl)
+        held.renewed(sent_at, left)
+        if not held.is_valid(self._clock.now() + self._ttl * CONFIRMED_BELOW):
+            await self._renew_once(held)
+        return held
+
+    async def _renew_once(self, held: HeldLease) -> None:
+        with suppress(OutcomeUnknown, Retryable):  # The time that earlier responses prove is still valid.
+            await self._leasing.call(min(self._ttl, self._request_s())).renew(held)

@@ -1,0 +1,169 @@
+"""A reusable barrier for asyncio."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Any, Final
+
+from ostraka._codec import Bytes, Duration, ttl_of
+from ostraka._leases.acquisition import release
+from ostraka._leases.lease import RETRY_PAUSE_S
+from ostraka._leases.validity import HeldLease
+from ostraka._leases.waits import Waits, limit_of
+from ostraka.errors import AnswerLost, OstrakaError, OutcomeUnknown, Retryable, WaitCancelled
+from ostraka.recipes.line import Contention, Line, Place, Store, count_of
+from ostraka.txn import Delete, Get, Operation, Put, Range, exists
+
+PARTIES_MAX: Final = 64
+"""Opening a barrier takes two operations for each party, and a transaction has at most 128 by default."""
+PASS_TTL_S: Final = 24 * 3600.0
+"""The time for which the cluster remembers that a party has passed, if the party does not collect that result."""
+
+
+class Barrier:
+    """A named barrier that opens each time `parties` callers are waiting at it. Get one from `Client.barrier`.
+
+    Callers pass in the order of their arrival, in rounds of exactly `parties`. Threads and tasks can share one object,
+    and each call of `wait` is one party.
+
+    Example:
+        await client.barrier("shards-loaded", 3).wait(timeout=60)
+    """
+
+    def __init__(self, store: Store, name: Bytes, parties: int, ttl: Duration, label: str) -> None:
+        """Create a handle for a barrier. Applications use `Client.barrier` instead."""
+        if count_of(parties, "parties") > PARTIES_MAX:
+            raise ValueError(f"parties must be at most {PARTIES_MAX}; got {parties}")
+        self._parties = parties
+        self._line = Line.of(store, "barrier", name, b"parties=%d" % parties)
+        self._ttl = ttl_of(ttl)
+        self._label = label
+        self._waits = Waits()
+
+    def __repr__(self) -> str:
+        return f"<ostraka barrier {self.name!r} of {self._parties}{', waiting' if self._waits else ''}>"
+
+    @property
+    def name(self) -> str:
+        """The name of the barrier."""
+        return self._line.name
+
+    @property
+    def parties(self) -> int:
+        """The number of callers that pass together."""
+        return self._parties
+
+    async def wait(self, timeout: Duration | None = None) -> int:
+        """Wait until enough parties have arrived. The call keeps trying during an outage.
+
+        A call that times out or is ended by `cancel` first leaves the barrier, which can take up to twice the client's
+        timeout during an outage. If the barrier has opened for it in the meantime, it returns normally.
+
+        Args:
+            timeout: The maximum number of seconds to wait. By default there is no limit. With 0 or less, the call
+                passes only if it completes a round.
+
+        Returns:
+            The round's token. All parties of a round get the same token, which is higher than that of earlier rounds.
+
+        Raises:
+            TimeoutError: Too few parties arrived in time. The caller was not counted in any round.
+            WaitCancelled: `cancel` was called. The caller was not counted in any round.
+            LockError: Other parties are waiting with a different value of `parties`.
+            Retryable: The cluster was unavailable. The caller was not counted in any round.
+            OutcomeUnknown: The cluster was unavailable, and other parties may have passed with the caller.
+        """
+        limit = limit_of(timeout, "timeout")
+        arrival = _Arrival(self._line, self._parties, self._ttl, self._label, limit)
+        try:
+            try:
+                async with self._waits.cancellable("barrier", self.name):
+                    token = await arrival.run()
+            except (Retryable, OutcomeUnknown, WaitCancelled):
+                if (token := await arrival.settle()) is None:
+                    raise
+            token = token or await arrival.settle()
+        finally:
+            arrival.withdraw()
+        if token is None:
+            raise TimeoutError(f"fewer than {self._parties} parties arrived at barrier {self.name!r} in {limit:g} s")
+        return token
+
+    def cancel(self) -> None:
+        """End the waits of all threads and tasks on this object, as `Lock.cancel` does."""
+        self._waits.cancel()
+
+
+class _Arrival(Contention[int]):
+    """One call of `Barrier.wait`. Its result is the round's token."""
+
+    def __init__(self, line: Line, parties: int, ttl: float, label: str, limit: float) -> None:
+        super().__init__(line, b"", ttl, label, limit)
+        self._parties = parties
+        self._unsettled: HeldLease | None = None
+        """The lease of the latest attempt that may have joined the line, until it is known whether that one passed."""
+
+    async def settle(self) -> int | None:
+        """Leave the line, and return the round's token if the barrier has opened for this party."""
+        if (held := self._unsettled) is None:
+            return None
+        try:
+            await release(self._leasing, held.key, held.id)
+            self._owner = 0
+            return await self._collect(None)
+        except (Retryable, OutcomeUnknown) as error:
+            raise OutcomeUnknown(f"barrier {self._line.name!r} may have opened for this party: {error.why}") from error
+
+    async def _join(self, held: HeldLease, lock_token: int) -> Place | None:
+        self._unsettled = held
+        return await super()._join(held, lock_token)
+
+    async def _attempt(self) -> int | None:
+        if token := await self._collect(self._request_s()):
+            return token
+        async with self._in_line() as place:
+            while place is not None and await self._wait_until(place, self._must_act) and self._name in place.keys:
+                try:
+                    await self._open(place)
+                except (Retryable, OutcomeUnknown, AnswerLost):
+                    if not self._can_wait(place):
+                        break
+                    await self._leasing.caller.pause(self._clock.now() + RETRY_PAUSE_S)
+        return None  # The next attempt, or `settle`, finds out whether this party has passed.
+
+    def _must_act(self, keys: Collection[bytes]) -> bool:
+        """Return whether this party has left the line, or is the one that completes a round."""
+        return self._name not in keys or len(keys) == self._parties
+
+    async def _open(self, place: Place) -> None:
+        """Let this party and its predecessors pass if all of them are still in the line, and update `place`."""
+        keys = sorted(place.keys)
+        passing: list[Operation[Any]] = [Delete(key) for key in keys]
+        passing += [Put(self._pass_of(key), str(place.ticket), ttl=PASS_TTL_S) for key in keys]
+        result: Any = await self._store.txn(
+            [exists(key) for key in keys],
+            then=passing,
+            otherwise=[Range(prefix=self._line.contenders, keys_only=True)],
+            timeout=self._request_s(),
+        )
+        place.keys &= set() if result.succeeded else {each.key for each in result.results[0].kvs}
+
+    async def _collect(self, timeout: float | None) -> int | None:
+        """Return the token in the pass of the latest attempt, if it has one. That attempt must have left the line."""
+        if self._unsettled is None:
+            return None
+        key = self._pass_of(self._unsettled.key)
+        result: Any = await self._store.txn(then=[Get(key)], timeout=timeout)
+        self._unsettled = None
+        if (found := result.results[0]) is None:
+            return None
+        self._leasing.begin(self._discard(key))
+        return int(found.value)
+
+    async def _discard(self, key: bytes) -> None:
+        with suppress(OstrakaError):  # The pass then expires.
+            await self._store.txn(then=[Delete(key)])
+
+    def _pass_of(self, key: bytes) -> bytes:
+        return self._line.prefix + b"passed/" + key.removeprefix(self._line.contenders)

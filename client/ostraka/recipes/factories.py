@@ -1,0 +1,119 @@
+"""The methods of the asyncio client that create semaphores, read-write locks and barriers."""
+
+from __future__ import annotations
+
+from ostraka._codec import Bytes, Duration
+from ostraka._leases.lease import DEFAULT_TTL_S, Lost
+from ostraka.recipes.barrier import Barrier
+from ostraka.recipes.line import Store
+from ostraka.recipes.rwlock import ReadWriteLock
+from ostraka.recipes.semaphore import Semaphore
+
+
+class RecipeFactories:
+    """A base class of `ostraka.aio.Client` that creates recipes. They need feature level 10."""
+
+    def semaphore(
+        self: Store,
+        name: Bytes,
+        limit: int,
+        *,
+        timeout: Duration | None = None,
+        blocking: bool = True,
+        blocking_timeout: Duration | None = None,
+        thread_local: bool = True,
+        raise_on_release_error: bool = True,
+        renew: bool = True,
+        label: str = "",
+        on_lost: Lost | None = None,
+    ) -> Semaphore:
+        """Create a semaphore, which admits at most `limit` holders at a time. The keywords are those of `lock`.
+
+        Args:
+            name: The semaphore's name. It is independent of the names of locks and of other kinds of recipe.
+            limit: The maximum number of holders. Acquiring raises `LockError` if the current holders use another limit.
+
+        Returns:
+            The semaphore. No permit is acquired until you enter its block or call `acquire`.
+
+        Raises:
+            ValueError: `name` is empty, `limit` is less than 1, or `timeout` is not between 0.1 seconds and 366 days.
+
+        Example:
+            async with client.semaphore("exports", 3) as permit:
+                await client.put("exports/17", "running", fence=permit)
+        """
+        return Semaphore(
+            self,
+            name,
+            limit,
+            timeout=timeout,
+            blocking=blocking,
+            blocking_timeout=blocking_timeout,
+            thread_local=thread_local,
+            raise_on_release_error=raise_on_release_error,
+            renew=renew,
+            label=label,
+            on_lost=on_lost,
+        )
+
+    def rwlock(
+        self: Store,
+        name: Bytes,
+        *,
+        timeout: Duration | None = None,
+        blocking: bool = True,
+        blocking_timeout: Duration | None = None,
+        thread_local: bool = True,
+        raise_on_release_error: bool = True,
+        renew: bool = True,
+        label: str = "",
+        on_lost: Lost | None = None,
+    ) -> ReadWriteLock:
+        """Create a read-write lock, which admits many readers or one writer. The keywords are those of `lock`.
+
+        Args:
+            name: The lock's name. It is independent of the names of ordinary locks and of other kinds of recipe.
+
+        Returns:
+            The lock. Acquire one of its sides, `read()` or `write()`, as you would acquire an ordinary lock.
+
+        Raises:
+            ValueError: `name` is empty, or `timeout` is not between 0.1 seconds and 366 days.
+
+        Example:
+            async with client.rwlock("catalog").write() as permit:
+                await client.put("catalog/apples", "12", fence=permit)
+        """
+        return ReadWriteLock(
+            self,
+            name,
+            timeout=timeout,
+            blocking=blocking,
+            blocking_timeout=blocking_timeout,
+            thread_local=thread_local,
+            raise_on_release_error=raise_on_release_error,
+            renew=renew,
+            label=label,
+            on_lost=on_lost,
+        )
+
+    def barrier(self: Store, name: Bytes, parties: int, *, ttl: Duration = DEFAULT_TTL_S, label: str = "") -> Barrier:
+        """Create a reusable barrier, at which callers wait until `parties` of them have arrived.
+
+        Args:
+            name: The barrier's name. It is independent of the names of locks and of other kinds of recipe.
+            parties: The number of callers that pass together, from 1 to 64.
+            ttl: The number of seconds after which a party that has crashed while waiting no longer counts.
+            label: The party's name in the listings of locks. The default is `host:pid`.
+
+        Returns:
+            The barrier. No request is sent until you call `wait`.
+
+        Raises:
+            ValueError: `name` is empty, or `parties` or `ttl` is out of range.
+
+        Example:
+            await client.barrier("shards-loaded", 3).wait(timeout=60)
+        """
+        return Barrier(self, name, parties, ttl, label)

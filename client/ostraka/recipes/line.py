@@ -1,0 +1,173 @@
+"""The FIFO line of contenders on which the semaphore, the read-write lock and the barrier are built."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Collection, Iterable, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass
+from typing import Any, Literal, Protocol, TypeVar
+
+from ostraka._codec import Bytes, Fence, as_bytes
+from ostraka._leases.acquisition import Acquisition
+from ostraka._leases.lease import RETRY_PAUSE_S, Leasing
+from ostraka._leases.validity import HeldLease
+from ostraka._leases.waits import interruptible
+from ostraka.errors import AnswerLost, Compacted, Fenced, LockError, NoSuchLease, Retryable
+from ostraka.recipes.keys import recipe_prefix
+from ostraka.txn import Compare, Increment, Operation, Put, Range, value
+from ostraka.values import KeyValue, TxnResult
+from ostraka.watches import Watch
+
+Won = TypeVar("Won")
+
+
+class Store(Protocol):
+    """The members of `ostraka.aio.Client` that a line uses."""
+
+    @property
+    def _leasing(self) -> Leasing: ...
+
+    def range(self, *, prefix: bytes, keys_only: bool) -> AsyncIterable[KeyValue]: ...
+
+    def watch(self, *, prefix: bytes, only: Literal["delete"]) -> Watch: ...
+
+    async def txn(
+        self,
+        compares: Iterable[Compare] = (),
+        *,
+        then: Iterable[Operation[Any]] = (),
+        otherwise: Iterable[Operation[Any]] = (),
+        fence: Fence | None = None,
+        timeout: float | None = None,
+    ) -> TxnResult: ...
+
+
+def count_of(number: int, name: str) -> int:
+    """Validate the number of holders or parties that was passed as the argument `name`."""
+    if isinstance(number, bool) or not isinstance(number, int):
+        raise TypeError(f"{name} must be an int; got {number!r:.100}")
+    if number < 1:
+        raise ValueError(f"{name} must be at least 1; got {number}")
+    return number
+
+
+@dataclass(frozen=True)
+class Line:
+    """Identifies the line of one recipe."""
+
+    store: Store
+    kind: str
+    name: str
+    prefix: bytes
+    terms: bytes
+    """The setting on which all contenders must agree, such as `limit=3`. It is the value of their keys."""
+
+    @classmethod
+    def of(cls, store: Store, kind: str, name: Bytes, terms: bytes = b"") -> Line:
+        """Return the line of the recipe with this kind and name. Raises ValueError if the name is empty."""
+        return cls(store, kind, as_bytes(name).decode(errors="backslashreplace"), recipe_prefix(kind, name), terms)
+
+    @property
+    def contenders(self) -> bytes:
+        """The prefix of the contenders' keys."""
+        return self.prefix + b"line/"
+
+    def disagreement(self, theirs: bytes) -> LockError:
+        """Return the error for a contender whose terms differ from those of the contenders in the line."""
+        return LockError(
+            f"{self.kind} {self.name!r} is in use with {theirs.decode(errors='replace')}, but this object has "
+            f"{self.terms.decode()}: pass the same value everywhere, or wait until it is no longer in use",
+            lock_name=self.name,
+        )
+
+
+@dataclass
+class Place:
+    """One contender's place in a line."""
+
+    held: HeldLease
+    """The lease of the contender's own lock, whose name is the contender's key."""
+    lock_token: int
+    ticket: int
+    """The contender's number, which is higher than that of every earlier contender."""
+    keys: set[bytes]
+    """The keys of this contender and its predecessors, except for those that are known to be deleted."""
+
+
+class Contention(Acquisition[Won]):
+    """One call that waits in a line. Each attempt joins at the end of the line, with a new key."""
+
+    def __init__(self, line: Line, role: bytes, ttl: float, label: str, limit: float) -> None:
+        """Prepare the call. `role` becomes a part of the contender's key."""
+        super().__init__(line.store._leasing, b"", ttl, label, limit, queues=False)
+        self._line = line
+        self._store = line.store
+        self._stem = line.contenders + role
+
+    @asynccontextmanager
+    async def _in_line(self) -> AsyncIterator[Place | None]:
+        """Join the line, and renew the contender's lease during the block. Yield None if the attempt has failed."""
+        self._name = b"%b%016x" % (self._stem, self._leasing.draw())
+        if (taken := await self._take_lock()) is None:
+            yield None
+            return
+        with self._renewing(taken[0]):
+            yield await self._join(*taken)
+        self._leasing.check_open()
+
+    @contextmanager
+    def _renewing(self, held: HeldLease) -> Iterator[None]:
+        self._leasing.keeper.keep(held)
+        try:
+            yield
+        finally:
+            self._leasing.keeper.drop(held)
+
+    async def _join(self, held: HeldLease, lock_token: int) -> Place | None:
+        line = self._line
+        joining: list[Operation[Any]] = [
+            Increment(line.prefix + b"tickets"),
+            Put(held.key, line.terms, lease=held.id),
+            Range(prefix=line.contenders, keys_only=True),
+        ]
+        try:
+            result = await self._store.txn(
+                [value(prefix=line.contenders) != line.terms],  # This is false for an empty line.
+                then=[Range(prefix=line.contenders, limit=1)],
+                otherwise=joining,
+                fence=(held.key, lock_token),
+                timeout=self._request_s(),
+            )
+        except (Fenced, NoSuchLease, AnswerLost):
+            return None
+        results: Any = result.results
+        if result.succeeded:
+            raise line.disagreement(results[0].kvs[0].value)
+        return Place(held, lock_token, results[0], {each.key for each in results[2].kvs})
+
+    def _can_wait(self, place: Place) -> bool:
+        now = self._clock.now()
+        return now < self._deadline and place.held.is_valid(now)
+
+    async def _wait_until(self, place: Place, is_ready: Callable[[Collection[bytes]], bool]) -> bool:
+        """Wait until `is_ready(place.keys)`. Return False if the deadline passes or the lease is lost first."""
+        if not is_ready(place.keys) and self._can_wait(place):
+            async with interruptible(self._clock, self._deadline) as interrupt:
+                place.held.on_lost = interrupt.fire
+                while not is_ready(place.keys):
+                    try:
+                        await self._follow(place.keys, is_ready)
+                    except (Retryable, Compacted):
+                        await self._leasing.caller.pause(self._clock.now() + RETRY_PAUSE_S)
+        return is_ready(place.keys)
+
+    async def _follow(self, keys: set[bytes], is_ready: Callable[[Collection[bytes]], bool]) -> None:
+        """Remove the deleted keys from `keys` until `is_ready(keys)`."""
+        watch = self._store.watch(prefix=self._line.contenders, only="delete")
+        try:
+            await watch  # The watch starts before the read, so that no deletion is missed by both.
+            keys &= {each.key async for each in self._store.range(prefix=self._line.contenders, keys_only=True)}
+            while not is_ready(keys):
+                keys -= {event.key for event in await watch.poll_revision()}
+        finally:
+            await watch.close()

@@ -1,0 +1,110 @@
+"""A lock whose holders are admitted from a line: a semaphore, or one side of a read-write lock."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Collection
+from typing import Any
+
+from ostraka._codec import Bytes
+from ostraka._leases.acquisition import Acquisition
+from ostraka._leases.call_site import CallSite
+from ostraka._leases.lease import Hold
+from ostraka.locks import BaseLock, Grant, LockHold
+from ostraka.recipes.line import Contention, Line
+from ostraka.txn import Range
+from ostraka.values import KeyValue
+
+
+class Permit(BaseLock):
+    """A semaphore, or the read or write side of a read-write lock.
+
+    It is acquired, owned, renewed, released and passed as `fence=` like a `Lock`. Its `token` is higher than that of
+    every contender that came earlier.
+    """
+
+    _role = b""
+    """The part of a contender's key that tells other contenders what it wants."""
+    _own_max = 1
+    """The number of the caller's own holds at which waiting for another one is an error."""
+
+    def __init__(self, line: Line, name: Bytes, **options: Any) -> None:
+        """Create a handle without acquiring it. Applications use `Client.semaphore` or `Client.rwlock` instead."""
+        super().__init__(line.store._leasing, name, **options)
+        self._line = line
+        self._covered: list[LockHold] = []
+        """The holds whose owners have acquired this object again, oldest first."""
+
+    async def locked(self) -> bool:
+        """Ask the cluster whether a new contender would have to wait.
+
+        Raises:
+            Retryable: The cluster did not respond within the client's timeout.
+        """
+        return not self._admits([each.key for each in await self._contenders()])
+
+    async def _contenders(self, timeout: float | None = None) -> Collection[KeyValue]:
+        result: Any = await self._line.store.txn(then=[Range(prefix=self._line.contenders)], timeout=timeout)
+        found: Collection[KeyValue] = result.results[0].kvs
+        return found
+
+    @abstractmethod
+    def _admits(self, ahead: Collection[bytes]) -> bool:
+        """Return whether a contender may hold this object while the contenders with these keys are ahead of it."""
+
+    def _acquisition(self, label: str, limit: float, *, queues: bool) -> Acquisition[Grant]:
+        return _Admission(self, label, limit)
+
+    def _check_not_own(self, site: CallSite, *, has_limit: bool) -> None:
+        renewed = [hold for key, hold in self._leasing.holds.items() if key.startswith(self._line.contenders)]
+        holds = {*renewed, *self._holds.values(), *self._covered}
+        if sum(self._is_stuck_behind(hold, site, has_limit=has_limit) for hold in holds) >= self._own_max:
+            raise self._error("is already held by this thread or task, which would wait for itself: release it first")
+
+    def _begin(self, site: CallSite, grant: Grant) -> None:
+        earlier = self._holds.get(self._me())
+        self._covered = [each for each in (*self._covered, earlier) if each is not None and self._is_valid(each)]
+        super()._begin(site, grant)
+
+    def _forget(self, hold: Hold) -> None:
+        super()._forget(hold)
+        self._covered = [each for each in self._covered if each is not hold]
+        earlier = next((each for each in reversed(self._covered) if each.owner is hold.owner), None)
+        if earlier is not None and hold.owner not in self._holds:
+            self._covered.remove(earlier)
+            self._holds[hold.owner] = earlier
+
+    def _restart_in_child(self) -> None:
+        super()._restart_in_child()
+        self._covered = []
+
+
+class _Admission(Contention[Grant]):
+    """One call of `Permit.acquire`."""
+
+    def __init__(self, permit: Permit, label: str, limit: float) -> None:
+        super().__init__(permit._line, permit._role, permit.timeout, label, limit)
+        self._permit = permit
+        self._is_single_attempt = limit <= 0
+
+    async def _attempt(self) -> Grant | None:
+        if self._is_single_attempt and await self._is_full():
+            return None
+        async with self._in_line() as place:
+            if place is None:
+                return None
+            place.keys.discard(place.held.key)
+            if not await self._wait_until(place, self._permit._admits):
+                return None
+            if not self._permit._renew and place.held.is_valid(self._clock.now()):
+                await self._renew_once(place.held)  # Its TTL counts from the admission.
+        is_valid = place.held.is_valid(self._clock.now())
+        return Grant(place.held, place.lock_token, place.ticket) if is_valid else None
+
+    async def _is_full(self) -> bool:
+        """Check the line without joining it, so that failing attempts do not keep each other out."""
+        contenders = await self._permit._contenders(self._request_s())
+        for each in contenders:
+            if each.value != self._line.terms:
+                raise self._line.disagreement(each.value)
+        return not self._permit._admits([each.key for each in contenders])

@@ -1,0 +1,70 @@
+"""A fair read-write lock for asyncio."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any
+
+from ostraka._codec import Bytes
+from ostraka._leases.lease import Lost
+from ostraka.recipes.line import Line, Store
+from ostraka.recipes.permit import Permit
+
+
+class _WriteLock(Permit):
+    _kind = "write lock"
+    _role = b"write-"
+
+    def _admits(self, ahead: Collection[bytes]) -> bool:
+        return not ahead
+
+
+class _ReadLock(Permit):
+    _kind = "read lock"
+    _role = b"read-"
+
+    def _admits(self, ahead: Collection[bytes]) -> bool:
+        writers = self._line.contenders + _WriteLock._role
+        return not any(key.startswith(writers) for key in ahead)
+
+
+class ReadWriteLock:
+    """A named lock that is held by any number of readers or by one writer. Get one from `Client.rwlock`.
+
+    Waiters are admitted in the order of their requests, so a reader waits behind a waiting writer, and neither side
+    starves. The lock is not reentrant, and a holder cannot upgrade or downgrade it.
+
+    Example:
+        catalog = client.rwlock("catalog")
+        async with catalog.write() as permit:
+            await client.put("catalog/apples", "12", fence=permit)
+    """
+
+    def __init__(self, store: Store, name: Bytes, on_lost: Lost | None, **options: Any) -> None:
+        """Create a handle without acquiring the lock. Applications use `Client.rwlock` instead."""
+        line = Line.of(store, "rwlock", name)
+        report = None if on_lost is None else lambda _: on_lost(self)
+        self._read = _ReadLock(line, name, on_lost=report, **options)
+        self._write = _WriteLock(line, name, on_lost=report, **options)
+
+    def __repr__(self) -> str:
+        state = ", held for writing" if self._write else ", held for reading" if self._read else ""
+        return f"<ostraka read-write lock {self.name!r}{state}>"
+
+    @property
+    def name(self) -> str:
+        """The name of the lock."""
+        return self._read.name
+
+    def read(self) -> Permit:
+        """Return the shared side of the lock, without acquiring it. Every call returns the same object."""
+        return self._read
+
+    def write(self) -> Permit:
+        """Return the exclusive side of the lock, without acquiring it. Every call returns the same object."""
+        return self._write
+
+    def cancel(self) -> None:
+        """End the waits for both sides of this object, as `Lock.cancel` does."""
+        self._read.cancel()
+        self._write.cancel()
