@@ -14,6 +14,7 @@ from tests.simulation.faults import Fault
 from tests.simulation.mutants import (
     agreeing,
     committing,
+    coordinating,
     durability,
     keeping,
     locking,
@@ -73,6 +74,11 @@ def _committing(number: int | None, bug: Callable[[], Patches], *faults: Fault) 
 def _watching(bug: Callable[[], Patches], *faults: Fault) -> Mutant:
     """A bug that only watchers and caches notice."""
     return Mutant(frozenset(("C7",)), bug, frozenset(faults), None, "watches")
+
+
+def _recipe(invariants: str, bug: Callable[[], Patches], *faults: Fault) -> Mutant:
+    """A bug in one of the SDK's recipes."""
+    return Mutant(frozenset(invariants.split()), bug, frozenset(faults), None, "recipes")
 
 
 def _unwatched(*kinds: type) -> Callable[[], Patches]:
@@ -218,6 +224,11 @@ MUTANTS: dict[str, Mutant] = {
     "now is stale": _watching(watching.now_is_stale),
     "sync does not wait": _watching(watching.sync_does_not_wait),
     "cancelled poll not replaced": _watching(watching.cancelled_poll_not_replaced),
+    "semaphore admits one more": _recipe("R1 R2 R3 R4", coordinating.semaphore_admits_one_more),
+    "readers overtake writers": _recipe("R1 R2 R3 R4", coordinating.readers_ignore_writers_among_readers),
+    "departures missed": _recipe("R6", coordinating.departures_missed),
+    "barrier counts departed parties": _recipe("R5", coordinating.barrier_counts_departed_parties),
+    "barrier timeout ignores pass": _recipe("R5", coordinating.barrier_timeout_ignores_pass),
 }
 """Of each tier, first those of the table of goals, by its numbers."""
 
