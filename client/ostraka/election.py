@@ -66,22 +66,19 @@ class Election:
         with logging_failure(unless=error is None):
             await self.lock._leave(CallSite())
 
-    async def campaign(self, value: Bytes | None = None, *, blocking_timeout: Duration | None = None) -> bool:
+    async def campaign(self, value: Bytes | None = None, *, blocking_timeout: Duration | None = None) -> None:
         """Wait until this object is the leader. The call keeps trying during an outage.
 
         Args:
             value: The value that observers see. The default is the value that was given before.
             blocking_timeout: The maximum number of seconds to wait. The default is the election's `blocking_timeout`.
 
-        Returns:
-            True if this object is the leader, or False if the time ran out.
-
         Raises:
-            LockError: The caller is already the leader and would wait for itself.
+            LockError: The time ran out, or the caller is already the leader and would wait for itself.
             WaitCancelled: `cancel` was called during the wait.
             Retryable, OutcomeUnknown: The cluster was unavailable until the time ran out.
         """
-        return await self._campaign(CallSite(), value, blocking_timeout)
+        await self._campaign(CallSite(), value, blocking_timeout)
 
     def cancel(self) -> None:
         """End this object's campaigns and observations that are in progress, without giving up the leadership.
@@ -184,11 +181,12 @@ class Election:
             if info.revision > seen or not seen:
                 return max(info.revision, 1), info.holder.value if info.HasField("holder") else None
 
-    async def _campaign(self, site: CallSite, value: Bytes | None, limit: Duration | None) -> bool:
+    async def _campaign(self, site: CallSite, value: Bytes | None, limit: Duration | None) -> None:
         if value is not None:
             self.lock._value = as_bytes(value)
         limit = limit_of(self._blocking_timeout if limit is None else limit, "blocking_timeout")
-        return await self.lock._acquire(site, True, limit)
+        if not await self.lock._acquire(site, True, limit):
+            raise self.lock._not_free()
 
 
 class Observation:

@@ -319,7 +319,10 @@ class BaseLock(ABC):
 
     async def _enter(self, site: CallSite) -> None:
         if not await self._acquire(site):
-            raise self._error("was not free within the time specified: try again, or increase blocking_timeout")
+            raise self._not_free()
+
+    def _not_free(self) -> LockError:
+        return self._error("was not free within the time specified: try again, or increase blocking_timeout")
 
     async def _acquire(
         self, site: CallSite, blocking: bool | None = None, limit: Duration | None = None, token: Bytes | None = None

@@ -321,7 +321,7 @@ class Election(_Locking[election.Election]):
         return Lock(self._portal, self._inner.lock)
 
     @documented_like(election.Election.campaign)
-    def campaign(self, value: Bytes | None = None, *, blocking_timeout: Duration | None = None) -> bool:
+    def campaign(self, value: Bytes | None = None, *, blocking_timeout: Duration | None = None) -> None:
         site = CallSite()
         try:
             site.keeps_alive = self._portal

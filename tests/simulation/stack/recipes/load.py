@@ -53,7 +53,9 @@ class RecipeLoad:
     def burst(self, client: SimulatedClient, calls: int, random: Random) -> None:
         """Start several steps concurrently."""
         for _ in range(calls // 25):
-            self._tasks.append((client, client.process.start(self._step(random.choice(self._workloads), client, random))))
+            self._tasks.append(
+                (client, client.process.start(self._step(random.choice(self._workloads), client, random)))
+            )
 
     async def call(self, client: SimulatedClient, random: Random) -> bool:
         """Acquire and release a free semaphore, and return whether the cluster responded."""
