@@ -42,6 +42,7 @@ class Call:
     __slots__ = (
         "_ended",
         "_on_reply",
+        "_requests",
         "can_redirect",
         "command",
         "deadline",
@@ -108,6 +109,7 @@ class Call:
         """The deadline queue in which the call currently waits."""
         self._on_reply = on_reply
         self._ended = ended
+        self._requests: Sequence[Request] | None = None
 
     @property
     def read_options(self) -> GetRequest | RangeRequest:
@@ -131,9 +133,11 @@ class Call:
     @property
     def requests(self) -> Sequence[Request]:
         """The requests that get a reply of their own: the members of a batch, or else the call's only request."""
-        if self.spec is BATCH:
-            return [request_in(command) for command in self.parsed.batch.commands]
-        return ((self.spec, self.request),)
+        if self.spec is not BATCH:
+            return ((self.spec, self.request),)
+        if self._requests is None:
+            self._requests = list(map(request_in, self.parsed.batch.commands[:]))
+        return self._requests
 
     def expire(self, now: float) -> None:
         """Fail the call if it has waited too long for the leader. The call must not have had any effect yet."""

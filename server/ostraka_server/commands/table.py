@@ -289,9 +289,9 @@ def _check_batch(request: BatchRequest) -> Rejected | None:
     """Check the number and kinds of the commands in a batch. Each command is validated when it is executed."""
     if not 0 < len(request.commands) <= KEYS_TOGETHER_MAX:
         return invalid(f"a batch must have 1 to {KEYS_TOGETHER_MAX} commands; got {len(request.commands)}")
-    for command in request.commands:
-        if not _is_batchable_inside(command):
-            name = command.WhichOneof("request") or "empty"
+    for spec, inner in _members(request):
+        if not spec.batchable(inner):
+            name = "empty" if spec is MISSING else spec.name
             return invalid(f"a batch cannot contain this {name} command: send it separately")
     return None
 
@@ -315,7 +315,7 @@ BATCH = CommandSpec(
     custom_bounds=_batch_bounds,
     custom_written_keys=_batch_written_keys,
     check=_check_batch,
-    check_limits=lambda request, limits: _validate_each(request.commands, limits),
+    check_limits=lambda request, limits: _validate_each(request.commands[:], limits),
     level=Level.LEASES,
     feature="a batch of commands",
     size=lambda request: len(request.commands),

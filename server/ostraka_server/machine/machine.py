@@ -38,6 +38,7 @@ from ostraka_server.commands.results import (
 )
 from ostraka_server.commands.spec import CommandSpec, CrossShard
 from ostraka_server.commands.txn_validation import needs_leases
+from ostraka_server.commands.validation import check_update
 from ostraka_server.epochs import SEAL_TAG, Configuration, next_configuration
 from ostraka_server.levels import Level
 from ostraka_server.machine.claims import Claim, claims_in
@@ -289,7 +290,13 @@ class Machine:
         return self._perform(*table.request_in(request), digest)
 
     def _perform_batch(self, request: BatchRequest, digest: StateDigest) -> BatchResult:
-        results = [self._perform(*table.request_in(each), digest) for each in request.commands]
+        # The checks of the whole batch have covered the level, the key range and the claims of its updates.
+        results = [
+            check_update(inner) or self._update(inner, digest)
+            if spec is table.UPDATE
+            else self._perform(spec, inner, digest)
+            for spec, inner in map(table.request_in, request.commands[:])
+        ]
         for result in results:
             if type(result) is Rejected:
                 digest.reject(result.reason)
