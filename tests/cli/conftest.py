@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import pytest
 
 from tests.cli.fakes import FakeClient, Runner
+from tests.cli.in_memory import InMemory, in_memory
 
 
 @pytest.fixture
@@ -18,3 +21,10 @@ def ostraka(capfdbinary: pytest.CaptureFixture[bytes], client: FakeClient, monke
     for variable in ("OSTRAKA_ENDPOINTS", "OSTRAKA_TIMEOUT", "OSTRAKA_CONFIG"):
         monkeypatch.delenv(variable, raising=False)
     return Runner(capfdbinary, client)
+
+
+@pytest.fixture
+def shell(capfdbinary: pytest.CaptureFixture[bytes]) -> Iterator[InMemory]:
+    """`shell("get k")` runs the command with the real SDK against a node in memory."""
+    with in_memory(capfdbinary) as started:
+        yield started

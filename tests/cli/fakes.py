@@ -70,6 +70,7 @@ class FakeClient:
         prev: bool = False,
         ttl: float | None = None,
         lease: int | None = None,
+        keep_ttl: bool = False,
         fence: object = None,
     ) -> PutResult:
         self._called("put", key, value)

@@ -64,14 +64,20 @@ async def turns(count: int = 10) -> None:
         await next_turn()
 
 
+def virtual_runner() -> tuple[asyncio.Runner, VirtualClock]:
+    """Return a runner whose event loop uses virtual time, and its clock. The caller closes the runner."""
+    selector = _Selector()
+    loop = _Loop(selector)
+    return asyncio.Runner(loop_factory=lambda: loop), VirtualClock(selector, loop)
+
+
 def virtual_time(test: Callable[[VirtualClock], Coroutine[Any, Any, None]]) -> Callable[[], None]:
     """Make a test of an async function that takes the clock."""
 
     def run() -> None:
-        selector = _Selector()
-        loop = _Loop(selector)
-        with asyncio.Runner(loop_factory=lambda: loop) as runner:
-            runner.run(test(VirtualClock(selector, loop)))
+        runner, clock = virtual_runner()
+        with runner:
+            runner.run(test(clock))
 
     run.__name__ = test.__name__
     run.__doc__ = test.__doc__

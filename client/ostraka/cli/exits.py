@@ -16,6 +16,7 @@ class Exit(IntEnum):
     UNKNOWN = 5
     NOT_INSTALLED = 6
     DEGRADED = 7
+    CONDITION_FALSE = 8
     FAULT = 70
     INTERRUPTED = 130
     BROKEN_PIPE = 141
@@ -30,6 +31,7 @@ MEANINGS = {
     Exit.UNKNOWN: "no response to a write: it may or may not have been applied; the message says so if it was",
     Exit.NOT_INSTALLED: "an optional dependency is missing; the message shows how to install it",
     Exit.DEGRADED: "`ostraka health` found a problem, but every shard has a leader",
+    Exit.CONDITION_FALSE: "not applied: the condition of `put` or `del`, such as --if-absent, was false",
     Exit.FAULT: "internal error in this command; please report the traceback",
     Exit.INTERRUPTED: "interrupted (Ctrl-C)",
     Exit.BROKEN_PIPE: "broken pipe: the program reading the output has exited",

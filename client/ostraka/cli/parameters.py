@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
-from typing import IO, TYPE_CHECKING, Any, TypedDict, TypeVar
+from typing import IO, TYPE_CHECKING, Any, BinaryIO, TypedDict, TypeVar
 
 import click
 
@@ -18,6 +19,9 @@ if TYPE_CHECKING:
     from ostraka.position import Position
 
 Command = TypeVar("Command", bound=Callable[..., object])
+
+VALUE_BYTES_MAX = 8 * 1024 * 1024
+"""The maximum size of a message to a node. The node's own limit, `limits.value_bytes_max`, is lower."""
 
 
 def stacked(*decorators: Callable[[Any], Any]) -> Callable[[Command], Command]:
@@ -106,6 +110,34 @@ def valid_name(text: str) -> str:
             "digit"
         )
     return name
+
+
+def _check_name(context: click.Context, parameter: click.Parameter, name: str) -> str:
+    if not name:  # The likely cause is an unset shell variable.
+        raise click.BadParameter("the name of a lock, election or queue must not be empty")
+    return name
+
+
+name_argument = click.argument("name", callback=_check_name)
+
+value_parameters = stacked(
+    click.argument("value", required=False),
+    click.option("--file", type=FileType("rb"), help="Use the exact contents of this file as the value."),
+)
+
+
+def read_value(value: str | None, file: BinaryIO | None) -> bytes:
+    """Return the value that `value_parameters` specify. An oversized file is rejected without being read to its end."""
+    if (value is None) == (file is None):
+        raise click.UsageError("specify either VALUE or --file as the value to store, but not both")
+    if value is not None and value != "-":
+        return os.fsencode(value)
+    data = (file or sys.stdin.buffer).read(VALUE_BYTES_MAX + 1)
+    if len(data) > VALUE_BYTES_MAX:
+        raise click.UsageError(
+            f"the value is larger than {VALUE_BYTES_MAX >> 20} MiB, which no node accepts; split it across several keys"
+        )
+    return data
 
 
 class _Revision(click.IntRange):

@@ -1,4 +1,4 @@
-"""Tests --fence of `put`, `del` and `txn` against a real node in memory."""
+"""Tests --fence of every command that writes keys against a real node in memory."""
 
 import pytest
 
@@ -10,13 +10,17 @@ from tests.client.lone_cluster import LoneCluster
 from tests.client.virtual_time import virtual_time
 
 NAME = "jobs:nightly:1"
-WRITES = ["put k new", "put k new --ttl 60", "del k", "del --prefix k", "del --prefix k --paged", "txn {file}"]
+WRITES = [
+    *("put k new", "put k new --ttl 60", "put k new --keep-ttl", "put k new --if-value 7"),
+    *("del k", "del k --if-value 7", "del --prefix k", "del --prefix k --paged"),
+    *("increment k", "expire k 60", "txn {folder}/txn", "load {folder}/records"),
+]
 
 
 class Holding(Session):
     """A session whose cluster has the key `k`, and a holder of the lock NAME."""
 
-    token = value = None
+    token = is_unchanged = None
 
     def run(self, work, **options):
         results = []
@@ -24,12 +28,13 @@ class Holding(Session):
         @virtual_time
         async def connected(clock):
             async with client_of(LoneCluster(clock), clock) as client, client.lock(NAME) as lock:
-                await client.put("k", "old")
+                await client.put("k", "7")
+                before = await client.get("k")
                 self.token = lock.token
                 try:
                     results.append(await work(client))
                 finally:
-                    self.value = getattr(await client.get("k"), "value", None)
+                    self.is_unchanged = await client.get("k") == before
 
         try:
             connected()
@@ -48,14 +53,21 @@ def token():
 @pytest.mark.parametrize("write", WRITES)
 def test_a_write_is_applied_only_while_every_lock_is_held(write, token, tmp_path, capfd):
     (tmp_path / "txn").write_text("\nput k new\n")
-    command, session = write.format(file=tmp_path / "txn").split(), Holding()
+    (tmp_path / "records").write_text('{"key":"k","value":"new"}')
+    command, session = write.format(folder=tmp_path).split(), Holding()
     current = f"--fence={NAME}:{token}"
     assert run([*command, current], session) == 0
-    assert session.value != b"old"
+    assert not session.is_unchanged
     for fences in ([f"--fence={NAME}:{token + 1}"], [f"--fence=other:{token}", current]):
         assert run([*command, *fences], session) == 4
-        assert session.value == b"old"
+        assert session.is_unchanged
         assert "fenced" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("write", ["put k new --if-absent", "del k --if-value other"])
+def test_a_lost_lock_is_not_reported_as_a_false_condition(write, token):
+    assert run([*write.split(), f"--fence={NAME}:{token}"], Holding()) == 8
+    assert run([*write.split(), f"--fence={NAME}:{token + 1}"], Holding()) == 4
 
 
 @pytest.mark.parametrize("fence", ["", ":", "door", "door:", ":7", "door:x", "door:-1", "door:0", f"door:{2**64}"])

@@ -168,10 +168,10 @@ class SlowClient(FakeClient):
         self.in_flight = asyncio.Barrier(callers)
         self.most = 0
 
-    async def put(self, key: bytes, value: bytes, *, prev: bool = False):  # type: ignore[no-untyped-def]
+    async def put(self, key: bytes, value: bytes, *, fence: object = None):  # type: ignore[no-untyped-def]
         self.most = max(self.most, self.in_flight.n_waiting + 1)
         await self.in_flight.wait()
-        return await super().put(key, value, prev=prev)
+        return await super().put(key, value)
 
 
 def test_as_many_puts_are_in_flight_as_there_are_callers() -> None:
@@ -196,13 +196,13 @@ class HoldingClient(FakeClient):
         super().__init__()
         self.bytes = self.most = 0
 
-    async def put(self, key: bytes, value: bytes, *, prev: bool = False):  # type: ignore[no-untyped-def]
+    async def put(self, key: bytes, value: bytes, *, fence: object = None):  # type: ignore[no-untyped-def]
         self.bytes += len(value)
         self.most = max(self.most, self.bytes)
         for _ in range(20):
             await asyncio.sleep(0)  # noqa: TID251 - gives way, and takes no time
         self.bytes -= len(value)
-        return await super().put(key, value, prev=prev)
+        return await super().put(key, value)
 
 
 def test_of_large_values_fewer_are_in_flight_than_there_are_callers() -> None:

@@ -117,7 +117,8 @@ def test_by_hand_each_paragraph_is_asked_for_and_a_bad_line_once_more(
         "Enter the compares (finish with an empty line):",
         '  absent needs a key in parentheses: absent("key")',
         "Enter the operations to run if all compares are true (finish with an empty line):",
-        "  expected put KEY VALUE [--prev]; quote arguments that contain spaces, and do not use an empty key",
+        "  expected put KEY VALUE [--prev] [--ttl SECONDS] [--keep-ttl]; quote arguments that contain spaces, and "
+        "do not use an empty key",
         "Enter the operations to run otherwise (finish with an empty line):",
         "Some lines were invalid. Run the transaction without them? [y/N]",
     ]
@@ -182,7 +183,7 @@ def test_a_list_that_can_never_be_done_is_pointed_out(ostraka: Runner, tmp_path:
     ("text", "says"),
     [
         ("put a 1\n", 'line 1: expected a compare, not \'put\'. Examples: value("a") = "1"'),
-        ("absent(a)\n\nput a\n", "line 3: expected put KEY VALUE [--prev]"),
+        ("absent(a)\n\nput a\n", "line 3: expected put KEY VALUE [--prev] [--ttl SECONDS] [--keep-ttl]"),
         ("# a\n\nput a 1\n\n\nput b 2\n", "line 6: unexpected operation after the end of the transaction"),
         ('\nput a "1\n', "line 2: syntax error at '\"1': check for a missing quote"),
     ],

@@ -111,7 +111,10 @@ def test_bad_compares(line: str, says: str) -> None:
         ("putt a 1", "unknown operation 'putt': use one of put, get, del, range"),
         ("put a 1 2", "expected put KEY VALUE"),
         ('put "" 1', "do not use an empty key"),
-        ("put a -5", "unknown option -5: expected put KEY VALUE [--prev]. If it is a key or value, quote it"),
+        (
+            "put a -5",
+            "unknown option -5: expected put KEY VALUE [--prev] [--ttl SECONDS] [--keep-ttl]. If it is a key or value, quote it",
+        ),
         ("put a 1 --keys-only", "unknown option --keys-only"),
         ("get a --revision", "--revision requires a value"),
         ("get a --revision 0", "require a positive integer"),

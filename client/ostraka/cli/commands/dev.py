@@ -114,7 +114,7 @@ def dev(
         planned = plan_named(names, data_dir, base_port, data_dir / "certs" if tls else None)
         if busy := in_use(port for node in planned for port in node.ports):
             raise Failure(in_use_message(busy, data_dir), Exit.REFUSED)
-        return run_cluster(planned, data_dir, _node_command, split_at, base_port, founders)
+        return run_cluster(planned, data_dir, lambda node: node.command, split_at, base_port, founders)
 
 
 def _saved(data_dir: Path) -> Saved | None:
@@ -256,10 +256,6 @@ def _program() -> str:
     found = shutil.which("ostraka")
     same = found is not None and called.exists() and Path(found).samefile(called)
     return "ostraka" if same else shlex.quote(str(called))
-
-
-def _node_command(node: Node) -> list[str]:
-    return [sys.executable, "-m", "ostraka_server", "--config", str(node.config_file)]
 
 
 @contextmanager

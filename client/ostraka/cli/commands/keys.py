@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import os
-import sys
-from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING, BinaryIO, TypedDict, Unpack
+from collections.abc import AsyncIterator, Callable
+from typing import TYPE_CHECKING, Any, BinaryIO, NoReturn, TypedDict, Unpack
 
 import click
 
@@ -15,25 +14,25 @@ from ostraka.cli.output.key_values import document, write_key_table
 from ostraka.cli.output.progress import progress
 from ostraka.cli.parameters import (
     LEASE_ID,
+    Command,
     Fences,
-    FileType,
     ReadOptions,
     TimeToLive,
     check_read_options,
     check_selection,
     fence_option,
     read_options,
+    read_value,
     stacked,
+    value_parameters,
 )
 from ostraka.cli.session import Failure, Session, pass_session
 
 if TYPE_CHECKING:
     from ostraka._codec import SortBy
     from ostraka.aio import Client
-    from ostraka.values import DeleteResult, KeyValue
+    from ostraka.values import DeleteResult, KeyValue, PutResult
 
-VALUE_BYTES_MAX = 8 * 1024 * 1024
-"""The maximum size of a message to a node. The node's own limit, `limits.value_bytes_max`, is lower."""
 TABLE_ROWS = 1000
 """A range is printed in tables of this many rows, so that it uses bounded memory and its output starts early."""
 PAGE_KEYS = 2000
@@ -63,10 +62,50 @@ listing_options = stacked(
 )
 
 
+def _condition_options(verb: str) -> Callable[[Command], Command]:
+    return stacked(
+        click.option(
+            "--if-value",
+            metavar="TEXT",
+            callback=lambda context, parameter, text: None if text is None else os.fsencode(text),
+            help=f"{verb} only if KEY exists and has exactly this value.",
+        ),
+        click.option(
+            "--if-revision",
+            type=click.IntRange(1, 2**64 - 1),
+            metavar="REVISION",
+            help=f"{verb} only if KEY was last changed at this revision, which `ostraka get --json` shows as "
+            "mod_revision.",
+        ),
+    )
+
+
+def _condition(*, if_absent: bool = False, if_value: bytes | None, if_revision: int | None) -> dict[str, Any]:
+    """Return the condition that was given, if any, as a keyword argument for the SDK."""
+    options = {"if_absent": if_absent or None, "if_value": if_value, "if_revision": if_revision}
+    given = {name: value for name, value in options.items() if value is not None}
+    if len(given) > 1:
+        raise click.UsageError(
+            f"{' and '.join(map(_option_name, given))} cannot be combined; use `ostraka txn` for several conditions"
+        )
+    return given
+
+
+def _option_name(argument: str) -> str:
+    return "--" + argument.replace("_", "-")
+
+
+def _fail_condition(session: Session, condition: dict[str, Any]) -> NoReturn:
+    """End a `put` or `del` whose condition was false."""
+    if session.json:
+        write_json({"applied": False})
+    (name,) = condition
+    raise Failure(f"the condition {_option_name(name)} was false; nothing was changed", Exit.CONDITION_FALSE)
+
+
 @click.command()
 @click.argument("key")
-@click.argument("value", required=False)
-@click.option("--file", type=FileType("rb"), help="Use the exact contents of this file as the value.")
+@value_parameters
 @click.option("--prev", is_flag=True, help="Also print the previous value.")
 @click.option(
     "--ttl", type=TimeToLive(), metavar="SECONDS", help="Delete the key after this duration, such as 90 or 30min."
@@ -74,6 +113,9 @@ listing_options = stacked(
 @click.option(
     "--lease", type=LEASE_ID, metavar="ID", help="Attach the key to this lease. The key is deleted when the lease ends."
 )
+@click.option("--keep-ttl", is_flag=True, help="Keep the key's current expiry or lease.")
+@click.option("--if-absent", is_flag=True, help="Write only if KEY does not exist.")
+@_condition_options("Write")
 @fence_option
 @pass_session
 def put(
@@ -84,12 +126,16 @@ def put(
     prev: bool,
     ttl: float | None,
     lease: int | None,
+    keep_ttl: bool,
     fence: Fences,
+    **conditions: Any,
 ) -> None:
     """Set KEY to VALUE.
 
     The command prints the revision of the write. If VALUE is -, the value is read from standard input, including any
-    trailing newline.
+    trailing newline. The key becomes permanent unless you pass --ttl, --lease or --keep-ttl.
+
+    If a condition such as --if-absent is false, nothing is written and the exit code is 8.
 
     \b
     Examples:
@@ -98,20 +144,31 @@ def put(
       ostraka put logo --file logo.png
       ostraka put counter 2 --prev
       ostraka put session/7 ada --ttl 30min
+      ostraka put session/7 grace --keep-ttl
+      ostraka put owner ada --if-absent
+      ostraka put door open --if-value shut
       ostraka put temperature -- -5
     """
-    if (value is None) == (file is None):
-        raise click.UsageError("specify either VALUE or --file as the value to store, but not both")
     if ttl is not None and lease is not None:
         raise click.UsageError("--ttl and --lease cannot be combined, because a lease has its own TTL")
-    source = file or (sys.stdin.buffer if value == "-" else None)
-    data = _read_value(source) if source else os.fsencode(value or "")
+    if keep_ttl and (ttl is not None or lease is not None):
+        raise click.UsageError("--keep-ttl cannot be combined with --ttl or --lease, which set a new expiry")
+    condition = _condition(**conditions)
+    data = read_value(value, file)
     result = session.run(
-        lambda client: client.put(os.fsencode(key), data, prev=prev, ttl=ttl, lease=lease, fence=fence)
+        lambda client: client.put(
+            os.fsencode(key), data, prev=prev, ttl=ttl, lease=lease, keep_ttl=keep_ttl, fence=fence, **condition
+        )
     )
+    if not result.applied:
+        _fail_condition(session, condition)
+    _show_put(session, result, prev, {"applied": True} if condition else {})
+
+
+def _show_put(session: Session, result: PutResult, prev: bool, applied: dict[str, bool]) -> None:
     if session.json:
         before = {"prev": document(result.prev) if result.prev else None} if prev else {}
-        write_json({"revision": result.revision} | before)
+        write_json({**applied, "revision": result.revision, **before})
         return
     write(b"revision %d\n" % result.revision)
     if prev and result.prev:
@@ -121,18 +178,9 @@ def put(
         write(b"the key is new\n")
 
 
-def _read_value(file: BinaryIO) -> bytes:
-    """Read a value from `file`. A file that exceeds the maximum size is rejected without being read to its end."""
-    data = file.read(VALUE_BYTES_MAX + 1)
-    if len(data) > VALUE_BYTES_MAX:
-        raise click.UsageError(
-            f"the value is larger than {VALUE_BYTES_MAX >> 20} MiB, which no node accepts; split it across several keys"
-        )
-    return data
-
-
 @click.command()
 @click.argument("key", required=False)
+@click.argument("more", nargs=-1)
 @click.option("--range-end", metavar="END", help="List the keys from KEY (inclusive) to END (exclusive).")
 @listing_options
 @read_options
@@ -140,6 +188,7 @@ def _read_value(file: BinaryIO) -> bytes:
 def get(
     session: Session,
     key: str | None,
+    more: tuple[str, ...],
     range_end: str | None,
     prefix: str | None,
     limit: int | None,
@@ -152,12 +201,15 @@ def get(
     The value is printed unchanged, followed by a newline. On a terminal, control characters are shown as escapes such
     as \\x1b. If the key does not exist, the command prints nothing and exits with code 1.
 
-    With --range-end or --prefix, the command prints a table of keys, as `ostraka range` does.
+    With MORE keys, --range-end or --prefix, the command prints a table of keys, as `ostraka range` does. Keys that you
+    name are listed in your order. Those that do not exist are left out, and the exit code is then 1. They are read
+    separately, so pass the output of `ostraka position` as --revision for a consistent snapshot.
 
     \b
     Examples:
       ostraka get greeting
       ostraka get greeting --json
+      ostraka get user/1 user/7 user/9
       ostraka get lock/owner || echo nobody
       ostraka get greeting --at 10m
       ostraka get greeting --revision 41
@@ -173,6 +225,10 @@ def get(
     if limit is not None and prefix is None and range_end is None:
         raise click.UsageError("--limit requires --range-end or --prefix")
     check_read_options(read)
+    if key is not None and more:
+        if count or range_end is not None:
+            raise click.UsageError("several keys cannot be combined with --range-end or --count")
+        return _show_keys(session, [key, *more], read, keys_only)
     if count and key is not None and range_end is None:
         range_end = key + "\0"  # This range contains only KEY.
     if key is None or range_end is not None:
@@ -186,6 +242,22 @@ def get(
     else:
         write_key(kv.key) if keys_only else write_value(kv.value)
     return Exit.OK
+
+
+def _show_keys(session: Session, keys: list[str], read: ReadOptions, keys_only: bool) -> Exit:
+    """Print those of `keys` that exist, and return the exit code."""
+    found = session.run(lambda client: client.get_many(map(os.fsencode, keys), **read))
+    rows = [kv for kv in found if kv is not None]
+    _show_rows(session, rows, keys_only)
+    return Exit.OK if len(rows) == len(keys) else Exit.ABSENT
+
+
+def _show_rows(session: Session, rows: list[KeyValue], keys_only: bool) -> None:
+    if session.json or keys_only:
+        for kv in rows:
+            write_json(document(kv, keys_only=keys_only)) if session.json else write_key(kv.key)
+    elif rows:
+        write_key_table(rows)
 
 
 @click.command("range")
@@ -257,22 +329,15 @@ def _show_range(
         session.print({"count": total}, str(total))
         return
 
-    def show(rows: list[KeyValue]) -> None:
-        if session.json or keys_only:
-            for kv in rows:
-                write_json(document(kv, keys_only=keys_only)) if session.json else write_key(kv.key)
-        elif rows:
-            write_key_table(rows)
-
     async def listing(client: Client) -> None:
         rows: list[KeyValue] = []
         found = client.range(**span, **read, limit=limit, keys_only=keys_only, sort_by=sort_by, descending=descending)
         async for kv in found:
             rows.append(kv)
             if len(rows) == TABLE_ROWS:
-                show(rows)
+                _show_rows(session, rows, keys_only)
                 rows = []
-        show(rows)
+        _show_rows(session, rows, keys_only)
 
     session.run(listing)
 
@@ -283,14 +348,23 @@ def _show_range(
 @click.option("--prefix", help="Delete the keys with this prefix.")
 @click.option("--prev", is_flag=True, help="Also print the deleted keys and values, in the format of `ostraka range`.")
 @click.option("--paged", is_flag=True, help="Delete a range of any size in pages. This is not atomic.")
+@_condition_options("Delete")
 @fence_option
 @pass_session
 def delete(
-    session: Session, key: str | None, range_end: str | None, prefix: str | None, prev: bool, paged: bool, fence: Fences
+    session: Session,
+    key: str | None,
+    range_end: str | None,
+    prefix: str | None,
+    prev: bool,
+    paged: bool,
+    fence: Fences,
+    **conditions: Any,
 ) -> None:
     """Delete KEY or a range of keys.
 
-    The command prints the number of deleted keys. It is not an error if no key matches.
+    The command prints the number of deleted keys. It is not an error if no key matches. If the condition --if-value or
+    --if-revision is false, which includes a missing KEY, nothing is deleted and the exit code is 8.
 
     The delete is atomic, even across shards, so each shard can delete at most about 20,000 small keys, or 16 MiB of
     data. A larger delete is rejected and deletes nothing.
@@ -303,6 +377,7 @@ def delete(
     \b
     Examples:
       ostraka del greeting
+      ostraka del owner --if-value ada
       ostraka del user/100 --range-end user/200
       ostraka del --prefix session/ --prev
       ostraka del --prefix logs/ --paged
@@ -315,25 +390,33 @@ def delete(
         raise click.UsageError("--paged requires --range-end or --prefix")
     if paged and prev:
         raise click.UsageError("--paged cannot be combined with --prev; save the keys with `ostraka dump` first")
+    condition = _condition(**conditions)
+    if condition and (range_end is not None or prefix is not None):
+        raise click.UsageError("--if-value and --if-revision apply to one KEY; use `ostraka txn` for a range")
     span = _span(key, range_end, prefix)
     result = session.run(
-        lambda client: _delete_paged(client, span, fence) if paged else _delete(client, span, prev, fence)
+        lambda client: _delete_paged(client, span, fence) if paged else _delete(client, span, prev, fence, condition)
     )
+    if not result.applied:
+        _fail_condition(session, condition)
     if session.json:
         before = {"prev": list(map(document, result.prev))} if prev else {}
-        write_json({"deleted": result.deleted, "revision": result.revision} | before)
+        applied = {"applied": True} if condition else {}
+        write_json({**applied, "deleted": result.deleted, "revision": result.revision, **before})
         return
     write(b"%d\n" % result.deleted)
     if result.prev:
         write_key_table(result.prev)
 
 
-async def _delete(client: Client, span: Span, prev: bool, fence: Fences) -> DeleteResult:
+async def _delete(client: Client, span: Span, prev: bool, fence: Fences, condition: dict[str, Any]) -> DeleteResult:
     """Delete a key or range atomically. If a range is too large, the error suggests --paged."""
     from ostraka.errors import TooLarge
 
     try:
-        return await client.delete(span["start"], span["end"], prefix=span["prefix"], prev=prev, fence=fence)
+        return await client.delete(
+            span["start"], span["end"], prefix=span["prefix"], prev=prev, fence=fence, **condition
+        )
     except TooLarge as error:
         if span["end"] is None and span["prefix"] is None:
             raise

@@ -19,7 +19,7 @@ from ostraka.cli.formats.reader import Format, Record, read_records
 from ostraka.cli.formats.records import BadFile
 from ostraka.cli.output.phrases import counted
 from ostraka.cli.output.progress import progress
-from ostraka.cli.parameters import FileType
+from ostraka.cli.parameters import Fences, FileType, fence_option
 from ostraka.cli.session import Session, pass_session
 from ostraka.cli.unreachable import OutageReport
 from ostraka.clock import BootClock, Clock
@@ -76,8 +76,11 @@ class LoadResult:
     help="Make future fencing tokens greater than this number. Use `legacy` for a dump written by a release of feature "
     "level 9, or 0 to leave tokens unchanged. [default: the contents of FILE.token-floor]",
 )
+@fence_option
 @pass_session
-def load(session: Session, file: BinaryIO, callers: int, format: Format | None, floor: int | None) -> None:
+def load(
+    session: Session, file: BinaryIO, callers: int, format: Format | None, floor: int | None, fence: Fences
+) -> None:
     """Import keys and values from FILE.
 
     FILE is the output of `ostraka dump`, or has one of the other formats below. If FILE is omitted, standard input is
@@ -95,7 +98,8 @@ def load(session: Session, file: BinaryIO, callers: int, format: Format | None, 
 
     A put is retried after a temporary error, even if its outcome is unknown. A retried put may therefore increase the
     key's version twice, and may overwrite a concurrent write to the same key. A load is not atomic: if it stops early,
-    some records are already stored. Run it again from the beginning.
+    some records are already stored. Run it again from the beginning. With --fence, the load stops when the lock is
+    lost, and no record is written after that.
 
     \b
     Examples:
@@ -114,7 +118,7 @@ def load(session: Session, file: BinaryIO, callers: int, format: Format | None, 
         if floor:
             await token_floor.apply(client, floor, required=is_explicit)
         with progress("load", os.fstat(file.fileno()).st_size if file.seekable() else None, "bytes") as advance:
-            return await load_records(client, file, callers, BootClock(), advance, format)
+            return await load_records(client, file, callers, BootClock(), advance, format, fence)
 
     done = session.run(loading)
     if floor is None and done.is_native:
@@ -139,8 +143,11 @@ class _Writer:
     overtakes a later put of the same key.
     """
 
-    def __init__(self, client: Client, callers: int, clock: Clock, advance: Callable[[int], None]) -> None:
+    def __init__(
+        self, client: Client, callers: int, clock: Clock, advance: Callable[[int], None], fence: Fences
+    ) -> None:
         self._client = client
+        self._fence = fence
         self._clock = clock
         self._advance = advance
         self._queues: list[asyncio.Queue[Record | None]] = [asyncio.Queue(QUEUED_RECORDS) for _ in range(callers)]
@@ -178,7 +185,7 @@ class _Writer:
     async def _put(self, record: Record) -> None:
         for attempt in range(1, ATTEMPTS + 1):
             try:
-                await self._client.put(record.key, record.value)
+                await self._client.put(record.key, record.value, fence=self._fence)
             except OstrakaError as error:
                 if attempt == ATTEMPTS or not isinstance(error, Retryable | OutcomeUnknown):
                     error.add_note(f"line {record.line}")
@@ -245,13 +252,14 @@ async def load_records(
     clock: Clock,
     advance: Callable[[int], None],
     format: Format | None = None,
+    fence: Fences = None,
 ) -> LoadResult:
     """Store each key and value of the input `file` in the cluster, and return the statistics.
 
     Raises the first error that retries did not resolve, with its line number.
     """
     began = clock.now()
-    reader, writer = _Reader(read_records(file, format, _warn)), _Writer(client, callers, clock, advance)
+    reader, writer = _Reader(read_records(file, format, _warn)), _Writer(client, callers, clock, advance, fence)
     try:
         await writer.put_all(reader.records())
     except ExceptionGroup as group:

@@ -1,4 +1,4 @@
-"""The `status` and `health` commands, which report whether the cluster is healthy."""
+"""The `ping`, `status` and `health` commands, which report whether the cluster is healthy."""
 
 from __future__ import annotations
 
@@ -35,6 +35,23 @@ POLL_S = 0.5
 """The pause between two checks of `health --wait`."""
 LAST_REQUEST_S = 1.0
 """The minimum request timeout of `health --wait`, so that a working node is not reported as down at the deadline."""
+
+
+@click.command()
+@pass_session
+def ping(session: Session) -> None:
+    """Check that the cluster responds.
+
+    The command prints the time until the response, which includes connecting. It exits with code 3 if there is no
+    response within --timeout. Use `ostraka health` to check every node and shard.
+
+    \b
+    Examples:
+      ostraka ping
+      ostraka ping --timeout 30 && ./start-service
+    """
+    seconds = session.run(lambda client: client.ping())
+    session.print({"seconds": round(seconds, 6)}, f"response in {seconds * 1000:.1f} ms")
 
 
 @click.command()

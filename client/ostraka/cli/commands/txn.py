@@ -14,7 +14,7 @@ from ostraka.cli.session import Failure, Session, pass_session
 from ostraka.cli.txn_syntax.parser import SECTIONS, TxnParser
 from ostraka.cli.txn_syntax.tokens import BadLine, as_bytes, as_text
 from ostraka.parsing.text import as_utf8
-from ostraka.txn import Count, Operation, RangeResult, TxnResult
+from ostraka.txn import Count, Expire, Increment, Operation, RangeResult, TxnResult
 from ostraka.values import DeleteResult, KeyValue, PutResult
 
 if TYPE_CHECKING:
@@ -45,7 +45,9 @@ def txn(session: Session, file: BinaryIO, fence: Fences) -> None:
       version(prefix="a/") > 0   must be true for every key with the prefix
     \b
     Operations work like the commands of the same name, and see earlier writes:
-      put KEY VALUE [--prev]
+      put KEY VALUE [--prev] [--ttl SECONDS] [--keep-ttl]
+      increment KEY [--by N] [--ttl SECONDS]
+      expire KEY SECONDS           expire KEY --never
       get KEY [--revision N]
       del KEY [--range-end END] [--prev]    del --prefix PREFIX [--prev]
       range [START [END]]          range --prefix PREFIX [--limit N] [--keys-only] [--count]
@@ -126,6 +128,10 @@ def _document(operation: Operation[object], result: Result) -> dict[str, object]
         return {"deleted": result.deleted, "prev": list(map(document, result.prev))}
     if isinstance(operation, Count):
         return {"count": result}
+    if isinstance(operation, Increment):
+        return {"increment": {"value": str(result)}}
+    if isinstance(operation, Expire):
+        return {"expire": {"exists": result}}
     return {"get": document(result) if isinstance(result, KeyValue) else None}
 
 
@@ -150,6 +156,10 @@ def _rows(line: str, operation: Operation[object], result: object) -> list[tuple
         return [(shown, f"{result.deleted} deleted"), *map(_row, result.prev)]
     if isinstance(operation, Count):
         return [(shown, f"{result} keys")]
+    if isinstance(operation, Increment):
+        return [(shown, str(result))]
+    if isinstance(operation, Expire):
+        return [(shown, "updated" if result else "absent")]
     return [(shown, printable(result.value) if isinstance(result, KeyValue) else "absent")]
 
 

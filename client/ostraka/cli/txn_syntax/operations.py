@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
-from ostraka.cli.txn_syntax.tokens import BadLine, Token, as_bytes, tokenize
+from ostraka._codec import ttl_of
+from ostraka.cli.txn_syntax.tokens import BadLine, Token, as_bytes, as_text, tokenize
+from ostraka.parsing.durations import duration
 from ostraka.position import Position
-from ostraka.txn import Count, Delete, Get, Operation, Put, Range
+from ostraka.txn import Count, Delete, Expire, Get, Increment, Operation, Put, Range
 
 
 class _Verb(NamedTuple):
@@ -32,6 +35,19 @@ def _revision(token: Token) -> int | Position:
         raise BadLine(str(error)) from None
 
 
+def _amount(token: Token) -> int:
+    if not re.fullmatch(rb"[-+]?\d{1,19}", token.text) or not -(2**63) <= int(token.text) < 2**63:
+        raise BadLine(f"--by requires a signed 64-bit integer, not {str(token)!r}")
+    return int(token.text)
+
+
+def _ttl(text: Token | str) -> float:
+    try:
+        return ttl_of(duration(str(text)).total_seconds())
+    except ValueError as error:
+        raise BadLine(str(error)) from None
+
+
 def _text(token: Token) -> bytes:
     if not token.text:
         raise BadLine("--prefix and --range-end must not be empty")
@@ -42,6 +58,19 @@ def _order(token: Token) -> str:
     if str(token).lower() not in ("key", "version", "create", "mod", "value"):
         raise BadLine(f"--sort-by must be key, version, create, mod or value, not {str(token)!r}")
     return str(token).lower()
+
+
+def _put(arguments: list[bytes], options: dict[str, Any]) -> Operation[Any]:
+    if {"ttl", "keep_ttl"} <= options.keys():
+        raise BadLine("put cannot combine --ttl with --keep-ttl")
+    return Put(*arguments, **options)
+
+
+def _expire(arguments: list[bytes], options: dict[str, Any]) -> Operation[Any]:
+    key, *seconds = arguments
+    if bool(seconds) == ("never" in options):
+        raise BadLine("expire needs either SECONDS or --never")
+    return Expire(key, _ttl(as_text(seconds[0])) if seconds else None)
 
 
 def _delete(arguments: list[bytes], options: dict[str, Any]) -> Operation[Any]:
@@ -62,7 +91,10 @@ def _range(arguments: list[bytes], options: dict[str, Any]) -> Operation[Any]:
 
 _VERBS: Final = {
     "put": _Verb(
-        "put KEY VALUE [--prev]", lambda arguments, options: Put(*arguments, **options), range(2, 3), {"prev": None}
+        "put KEY VALUE [--prev] [--ttl SECONDS] [--keep-ttl]",
+        _put,
+        range(2, 3),
+        {"prev": None, "ttl": _ttl, "keep-ttl": None},
     ),
     "get": _Verb(
         "get KEY [--revision N]",
@@ -91,6 +123,13 @@ _VERBS: Final = {
             "revision": _revision,
         },
     ),
+    "increment": _Verb(
+        "increment KEY [--by N] [--ttl SECONDS]",
+        lambda arguments, options: Increment(*arguments, **options),
+        range(1, 2),
+        {"by": _amount, "ttl": _ttl},
+    ),
+    "expire": _Verb("expire KEY SECONDS or expire KEY --never", _expire, range(1, 3), {"never": None}),
 }
 
 USAGES: Final = tuple(verb.usage for verb in _VERBS.values())

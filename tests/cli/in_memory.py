@@ -1,0 +1,56 @@
+"""Runs `ostraka` commands with the real SDK against one real node in memory, on virtual time."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import pytest
+
+from ostraka.cli.app import run
+from ostraka.cli.session import Failure, Session, exit_code_of
+from ostraka.errors import OstrakaError
+from tests.cli.fakes import Outcome
+from tests.client.fake_cluster import client_of
+from tests.client.lone_cluster import LoneCluster
+from tests.client.virtual_time import virtual_runner
+
+
+class InMemory:
+    """A node that keeps its data between commands. `shell("get k")` runs a command against it."""
+
+    def __init__(self, capture: pytest.CaptureFixture[bytes]) -> None:
+        self._capture = capture
+        self.runner, self.clock = virtual_runner()
+        self.client = self.runner.run(self._connect())
+
+    async def _connect(self):
+        return client_of(LoneCluster(self.clock), self.clock)
+
+    def __call__(self, line: str, *more: str) -> Outcome:
+        """Run the command that consists of the words of `line` and the arguments `more`."""
+        session = Session()
+        session.run = self._run
+        return Outcome(run([*line.split(), *more], session), *self._capture.readouterr())
+
+    def _run(self, work, **options):
+        async def working():
+            return await work(self.client)
+
+        try:
+            return self.runner.run(working())
+        except OstrakaError as error:
+            raise Failure(str(error), exit_code_of(error)) from error
+
+    def advance(self, seconds: float) -> None:
+        """Let virtual time pass."""
+        self.runner.run(self.clock.sleep(seconds))
+
+
+@contextmanager
+def in_memory(capture: pytest.CaptureFixture[bytes]) -> Iterator[InMemory]:
+    """Start a node, and close its client and event loop afterwards."""
+    shell = InMemory(capture)
+    with shell.runner:
+        yield shell
+        shell.runner.run(shell.client.close())
