@@ -113,7 +113,8 @@ def test_bad_compares(line: str, says: str) -> None:
         ('put "" 1', "do not use an empty key"),
         (
             "put a -5",
-            "unknown option -5: expected put KEY VALUE [--prev] [--ttl SECONDS] [--keep-ttl]. If it is a key or value, quote it",
+            "unknown option -5: expected put KEY VALUE [--prev] [--ttl SECONDS] [--keep-ttl]. "
+            "If it is a key or value, quote it",
         ),
         ("put a 1 --keys-only", "unknown option --keys-only"),
         ("get a --revision", "--revision requires a value"),
