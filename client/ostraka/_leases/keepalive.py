@@ -30,12 +30,13 @@ from typing import Final
 
 from ostraka._calls.caller import Caller
 from ostraka._codec import SMALLEST_KEY
+from ostraka._leases.protocol import Copying
 from ostraka._leases.validity import RENEW_AFTER_SHARE, HeldLease, Name
 from ostraka.background import Background
 from ostraka.clock import Clock, Timer
 from ostraka.errors import ClientClosed, OstrakaError
 from ostraka.v1.exchange_pb2 import Command
-from ostraka.v1.lease_pb2 import RenewResponse, RevokeResponse
+from ostraka.v1.lease_pb2 import RenewResponse
 
 EARLY_SHARE: Final = 0.5
 """A lease joins another lease's renewal early if this fraction of its own renewal interval has passed."""
@@ -71,9 +72,7 @@ class LeaseKeeper:
         self._background = Background()
         self._wake = asyncio.Event()
         self._wakes_at = inf
-        self.copying: dict[tuple[HeldLease | int, int, int], asyncio.Future[bool]] = {}
-        """The running operations that copy a lease to a shard, by lease, shard and `Router.layout_changes`. Each
-        future's result is whether the operation succeeded."""
+        self.copying: Copying = {}
 
     @property
     def held(self) -> list[HeldLease]:
@@ -134,7 +133,7 @@ class LeaseKeeper:
             held.shards = changes, frozenset([self._router.shard_of(each.key) for each in held.copies()])
         return held.shards[1]
 
-    def knows_shards(self, response: RenewResponse | RevokeResponse) -> bool:
+    def knows_shards(self, response: RenewResponse) -> bool:
         """Return whether the client knows all shards that a lease response lists.
 
         If not, refresh the list of shards.

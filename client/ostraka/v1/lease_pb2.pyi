@@ -27,7 +27,9 @@ class GrantRequest(_message.Message):
     LEASE_FIELD_NUMBER: _builtins.int
     TTL_MS_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
-    """Any key of the shard that is to store the lease. It may be empty if the cluster has only one shard."""
+    """Any key of the shard that is to store the lease. If it is empty, Lease.Grant stores a new lease in the first shard,
+    and renews an existing one in all its shards. In a Command it may be empty only if the cluster has one shard.
+    """
     lease: _builtins.int
     """The id of the lease, chosen by the caller. If it is 0, Lease.Grant chooses a random id. In a Command it must not be
     0.
@@ -87,7 +89,7 @@ class RenewRequest(_message.Message):
     ADD_FIELD_NUMBER: _builtins.int
     SHARDS_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
-    """Selects the shard, as in GrantRequest."""
+    """Any key of the shard whose copy is meant. If it is empty, all copies are meant, except in a Command."""
     ttl_ms: _builtins.int
     """A new TTL for this and later renewals. 0 keeps the current TTL."""
     add: _builtins.bool
@@ -98,7 +100,7 @@ class RenewRequest(_message.Message):
 
     @_builtins.property
     def shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Records that these shards also have keys of the leases. Later responses list them."""
+        """Records that these shards also have keys of the leases. Later responses list them. It needs `key`."""
 
     def __init__(
         self,
@@ -128,11 +130,15 @@ class RenewResponse(_message.Message):
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
     def remaining_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The remaining time of each lease, in the order of the request. 0 means that the lease does not exist."""
+        """The remaining time of each lease, in the order of the request. 0 means that the lease does not exist. Count it from
+        the time at which the request was sent. Without `key`, it is that of the copy that expires first.
+        """
 
     @_builtins.property
     def shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Other shards that have keys or locks of these leases. Renew the leases in those shards as well."""
+        """Other shards that have keys or locks of these leases. Renew the leases in those shards as well. It is empty
+        if the request had no `key`. The reply to a Command may also list the responding shard.
+        """
 
     def __init__(
         self,
@@ -156,7 +162,7 @@ class RevokeRequest(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     LEASE_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
-    """Selects the shard, as in GrantRequest."""
+    """Any key of the shard whose copy is meant. If it is empty, all copies are meant, except in a Command."""
     lease: _builtins.int
     def __init__(
         self,
@@ -188,7 +194,9 @@ class RevokeResponse(_message.Message):
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
     def shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Other shards that have keys or locks of the lease. Revoke the lease in those shards as well."""
+        """Other shards that have keys or locks of the lease. Revoke the lease in those shards as well. It is empty if
+        the request had no `key`. The reply to a Command may also list the responding shard.
+        """
 
     def __init__(
         self,

@@ -30,8 +30,11 @@ class LeaseStub(object):
     """Manages leases. A lease ends when it is revoked or when its time to live (TTL) passes without a renewal. Its keys are
     then deleted, and its lock is released.
 
-    A lease may expire late but never early, because its clock stops while the shard has no leader. A lease is stored in
-    a shard, which each request selects with `key`.
+    A lease may expire late but never early, because its clock stops while the shard has no leader.
+
+    A lease can have keys in any shards, and each of those shards stores a copy of it. Leave `key` empty in all requests:
+    the node then finds, renews and revokes every copy. A request with a `key` concerns only the copy in that key's
+    shard. The commands of the Exchange service always concern one copy.
     """
 
     def __init__(self, channel):
@@ -81,8 +84,11 @@ class LeaseServicer(object):
     """Manages leases. A lease ends when it is revoked or when its time to live (TTL) passes without a renewal. Its keys are
     then deleted, and its lock is released.
 
-    A lease may expire late but never early, because its clock stops while the shard has no leader. A lease is stored in
-    a shard, which each request selects with `key`.
+    A lease may expire late but never early, because its clock stops while the shard has no leader.
+
+    A lease can have keys in any shards, and each of those shards stores a copy of it. Leave `key` empty in all requests:
+    the node then finds, renews and revokes every copy. A request with a `key` concerns only the copy in that key's
+    shard. The commands of the Exchange service always concern one copy.
     """
 
     def Grant(self, request, context):
@@ -93,7 +99,7 @@ class LeaseServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Renew(self, request, context):
-        """Resets leases to their full TTL.
+        """Resets leases to their full TTL. Without `key`, the call succeeds only if every copy was renewed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -108,7 +114,7 @@ class LeaseServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Revoke(self, request, context):
-        """Ends a lease immediately and deletes its keys.
+        """Ends a lease immediately and deletes its keys. Without `key`, success means that they are gone in all shards.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -129,7 +135,7 @@ class LeaseServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Put(self, request, context):
-        """Sets a key and attaches it to a lease.
+        """Sets a key and attaches it to a lease. If the key's shard has no copy of the lease, the node creates one first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -185,8 +191,11 @@ class Lease(object):
     """Manages leases. A lease ends when it is revoked or when its time to live (TTL) passes without a renewal. Its keys are
     then deleted, and its lock is released.
 
-    A lease may expire late but never early, because its clock stops while the shard has no leader. A lease is stored in
-    a shard, which each request selects with `key`.
+    A lease may expire late but never early, because its clock stops while the shard has no leader.
+
+    A lease can have keys in any shards, and each of those shards stores a copy of it. Leave `key` empty in all requests:
+    the node then finds, renews and revokes every copy. A request with a `key` concerns only the copy in that key's
+    shard. The commands of the Exchange service always concern one copy.
     """
 
     @staticmethod

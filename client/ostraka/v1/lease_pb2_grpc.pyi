@@ -31,8 +31,11 @@ class LeaseStub:
     """Manages leases. A lease ends when it is revoked or when its time to live (TTL) passes without a renewal. Its keys are
     then deleted, and its lock is released.
 
-    A lease may expire late but never early, because its clock stops while the shard has no leader. A lease is stored in
-    a shard, which each request selects with `key`.
+    A lease may expire late but never early, because its clock stops while the shard has no leader.
+
+    A lease can have keys in any shards, and each of those shards stores a copy of it. Leave `key` empty in all requests:
+    the node then finds, renews and revokes every copy. A request with a `key` concerns only the copy in that key's
+    shard. The commands of the Exchange service always concern one copy.
     """
 
     @_typing.overload
@@ -42,53 +45,59 @@ class LeaseStub:
     Grant: _grpc.UnaryUnaryMultiCallable[_lease_pb2.GrantRequest, _lease_pb2.GrantResponse]
     """Creates a lease. The call is safe to retry with the same id, because granting an existing lease renews it."""
     Renew: _grpc.UnaryUnaryMultiCallable[_lease_pb2.RenewRequest, _lease_pb2.RenewResponse]
-    """Resets leases to their full TTL."""
+    """Resets leases to their full TTL. Without `key`, the call succeeds only if every copy was renewed."""
     KeepAlive: _grpc.StreamStreamMultiCallable[_lease_pb2.RenewRequest, _lease_pb2.RenewResponse]
     """Renews leases repeatedly on one stream, with one response for each request. The stream ends when the client
     half-closes it, which does not revoke the leases.
     """
     Revoke: _grpc.UnaryUnaryMultiCallable[_lease_pb2.RevokeRequest, _lease_pb2.RevokeResponse]
-    """Ends a lease immediately and deletes its keys."""
+    """Ends a lease immediately and deletes its keys. Without `key`, success means that they are gone in all shards."""
     Describe: _grpc.UnaryUnaryMultiCallable[_lease_pb2.LeasesRequest, _lease_pb2.LeasesResponse]
     """Returns the lease with the id `lease`. The list in the response is empty if the lease does not exist."""
     List: _grpc.UnaryUnaryMultiCallable[_lease_pb2.LeasesRequest, _lease_pb2.LeasesResponse]
     """Returns a page of leases, ordered by id."""
     Put: _grpc.UnaryUnaryMultiCallable[_kv_pb2.LeasedPutRequest, _kv_pb2.PutResponse]
-    """Sets a key and attaches it to a lease."""
+    """Sets a key and attaches it to a lease. If the key's shard has no copy of the lease, the node creates one first."""
 
 @_typing.type_check_only
 class LeaseAsyncStub(LeaseStub):
     """Manages leases. A lease ends when it is revoked or when its time to live (TTL) passes without a renewal. Its keys are
     then deleted, and its lock is released.
 
-    A lease may expire late but never early, because its clock stops while the shard has no leader. A lease is stored in
-    a shard, which each request selects with `key`.
+    A lease may expire late but never early, because its clock stops while the shard has no leader.
+
+    A lease can have keys in any shards, and each of those shards stores a copy of it. Leave `key` empty in all requests:
+    the node then finds, renews and revokes every copy. A request with a `key` concerns only the copy in that key's
+    shard. The commands of the Exchange service always concern one copy.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Grant: _aio.UnaryUnaryMultiCallable[_lease_pb2.GrantRequest, _lease_pb2.GrantResponse]  # type: ignore[assignment]
     """Creates a lease. The call is safe to retry with the same id, because granting an existing lease renews it."""
     Renew: _aio.UnaryUnaryMultiCallable[_lease_pb2.RenewRequest, _lease_pb2.RenewResponse]  # type: ignore[assignment]
-    """Resets leases to their full TTL."""
+    """Resets leases to their full TTL. Without `key`, the call succeeds only if every copy was renewed."""
     KeepAlive: _aio.StreamStreamMultiCallable[_lease_pb2.RenewRequest, _lease_pb2.RenewResponse]  # type: ignore[assignment]
     """Renews leases repeatedly on one stream, with one response for each request. The stream ends when the client
     half-closes it, which does not revoke the leases.
     """
     Revoke: _aio.UnaryUnaryMultiCallable[_lease_pb2.RevokeRequest, _lease_pb2.RevokeResponse]  # type: ignore[assignment]
-    """Ends a lease immediately and deletes its keys."""
+    """Ends a lease immediately and deletes its keys. Without `key`, success means that they are gone in all shards."""
     Describe: _aio.UnaryUnaryMultiCallable[_lease_pb2.LeasesRequest, _lease_pb2.LeasesResponse]  # type: ignore[assignment]
     """Returns the lease with the id `lease`. The list in the response is empty if the lease does not exist."""
     List: _aio.UnaryUnaryMultiCallable[_lease_pb2.LeasesRequest, _lease_pb2.LeasesResponse]  # type: ignore[assignment]
     """Returns a page of leases, ordered by id."""
     Put: _aio.UnaryUnaryMultiCallable[_kv_pb2.LeasedPutRequest, _kv_pb2.PutResponse]  # type: ignore[assignment]
-    """Sets a key and attaches it to a lease."""
+    """Sets a key and attaches it to a lease. If the key's shard has no copy of the lease, the node creates one first."""
 
 class LeaseServicer(metaclass=_abc_1.ABCMeta):
     """Manages leases. A lease ends when it is revoked or when its time to live (TTL) passes without a renewal. Its keys are
     then deleted, and its lock is released.
 
-    A lease may expire late but never early, because its clock stops while the shard has no leader. A lease is stored in
-    a shard, which each request selects with `key`.
+    A lease may expire late but never early, because its clock stops while the shard has no leader.
+
+    A lease can have keys in any shards, and each of those shards stores a copy of it. Leave `key` empty in all requests:
+    the node then finds, renews and revokes every copy. A request with a `key` concerns only the copy in that key's
+    shard. The commands of the Exchange service always concern one copy.
     """
 
     @_abc_1.abstractmethod
@@ -105,7 +114,7 @@ class LeaseServicer(metaclass=_abc_1.ABCMeta):
         request: _lease_pb2.RenewRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_lease_pb2.RenewResponse, _abc.Awaitable[_lease_pb2.RenewResponse]]:
-        """Resets leases to their full TTL."""
+        """Resets leases to their full TTL. Without `key`, the call succeeds only if every copy was renewed."""
 
     @_abc_1.abstractmethod
     def KeepAlive(
@@ -123,7 +132,7 @@ class LeaseServicer(metaclass=_abc_1.ABCMeta):
         request: _lease_pb2.RevokeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_lease_pb2.RevokeResponse, _abc.Awaitable[_lease_pb2.RevokeResponse]]:
-        """Ends a lease immediately and deletes its keys."""
+        """Ends a lease immediately and deletes its keys. Without `key`, success means that they are gone in all shards."""
 
     @_abc_1.abstractmethod
     def Describe(
@@ -147,6 +156,6 @@ class LeaseServicer(metaclass=_abc_1.ABCMeta):
         request: _kv_pb2.LeasedPutRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.PutResponse, _abc.Awaitable[_kv_pb2.PutResponse]]:
-        """Sets a key and attaches it to a lease."""
+        """Sets a key and attaches it to a lease. If the key's shard has no copy of the lease, the node creates one first."""
 
 def add_LeaseServicer_to_server(servicer: LeaseServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -25,7 +25,7 @@ from ostraka_server.commands.spec import CrossShard, Routing
 from ostraka_server.commands.table import CHANGES, OUTCOME, RANGE
 from ostraka_server.commands.validation import Limits
 from ostraka_server.gateway.admission import Admission, AdmissionLimits, Tally
-from ostraka_server.gateway.routing import SHARDS, SYSTEM_GROUP, RoutingTable, Shard
+from ostraka_server.gateway.routing import FIRST_LAYOUT, SHARDS, SYSTEM_GROUP, Layout, RoutingTable, Shard
 from ostraka_server.gateway.shard_client import OnReply, ShardClient
 from ostraka_server.shard.group import Group
 from ostraka_server.wire.replica_pb2 import Request
@@ -118,6 +118,16 @@ class Gateway:
     def default_timeout_ms(self) -> int:
         """The timeout of a call that specifies none."""
         return self._limits.default_timeout_ms
+
+    @property
+    def timeout_ms_max(self) -> int:
+        """The limit on the timeout of a call."""
+        return self._limits.timeout_ms_max
+
+    @property
+    def layout(self) -> Layout:
+        """The shard layout that this node knows. It has one shard before `open`."""
+        return FIRST_LAYOUT if self.backend is None else self._table.layout
 
     @property
     def fullness(self) -> float:

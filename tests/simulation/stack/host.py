@@ -12,7 +12,7 @@ from typing import Any, cast
 
 from google.protobuf.message_factory import GetMessageClass
 
-from ostraka.v1 import cluster_pb2, kv_pb2
+from ostraka.v1 import cluster_pb2, kv_pb2, lease_pb2
 from ostraka_server.config import Config
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.routing import FIRST_GROUP
@@ -305,11 +305,11 @@ class Life:
     async def unary(self, method: str, request: bytes, context: UnaryContext) -> None:
         """Carry out a unary call of `ostraka.v1`."""
         _, service, name = method.replace("/ostraka.v1.", "/").split("/")
-        services: dict[str, Any] = {"Cluster": self.node.services.cluster, "KV": self.node.services.kv}
-        file = cluster_pb2 if service == "Cluster" else kv_pb2
+        servicer = getattr(self.node.services, service.lower())
+        file = {"Cluster": cluster_pb2, "KV": kv_pb2, "Lease": lease_pb2}[service]
         described = file.DESCRIPTOR.services_by_name[service].methods_by_name[name].input_type
         try:
-            answer = await getattr(services[service], name)(GetMessageClass(described).FromString(request), context)
+            answer = await getattr(servicer, name)(GetMessageClass(described).FromString(request), context)
         except Aborted:
             return
         context.finish(answer.SerializeToString())

@@ -3,11 +3,18 @@
 L4   While its holder does not take a lease for lost, its keys are there. Not judged where the plan bends clocks.
 L5   Once a lease was revoked, its keys are gone in all shards.
 L6   Where nothing but splits befalls the cluster, no lease is lost.
+L7   After a successful `Revoke` without a key, no renewal succeeds.
+
+Each client holds leases through the SDK, and one more through the unary RPCs of random nodes, by its id alone.
 """
 
+from contextlib import suppress
 from itertools import count
 
+from ostraka._leases.validity import DRIFT
 from ostraka.errors import OstrakaError
+from ostraka.transport import TransportError
+from ostraka.v1 import kv_pb2, lease_pb2
 from tests.simulation.faults import Fault
 from tests.simulation.stack.lock_load import LockLoad
 
@@ -16,6 +23,46 @@ LEASES = 2
 TTLS_S = 2.0, 4.0
 STEPS = 2, 6, 20
 """Of a lease's life."""
+
+
+class LeaseById:
+    """A lease that is used through the unary RPCs, without a `key` field. Each request goes to a random node."""
+
+    def __init__(self, client, cluster, random):
+        self._client, self._cluster, self._random = client, cluster, random
+        self._clock = client.process.clock
+        self._id = 0
+        self._valid_until = 0.0
+
+    def __str__(self):
+        return f"lease {self._id}, held by its id"
+
+    @property
+    def lost(self):
+        return self._clock.now() >= self._valid_until
+
+    async def grant(self, ttl_s):
+        sent_at = self._clock.now()
+        response = await self._call("Grant", lease_pb2.GrantRequest(ttl_ms=int(ttl_s * 1000)), lease_pb2.GrantResponse)
+        self._id, self._valid_until = response.lease, sent_at + ttl_s * (1 - DRIFT)
+
+    async def put(self, key):
+        await self._call("Put", kv_pb2.LeasedPutRequest(put={"key": key.encode()}, lease=self._id), kv_pb2.PutResponse)
+
+    async def renew(self):
+        """Return whether the lease was renewed. A late response does not restore a lost lease."""
+        sent_at = self._clock.now()
+        response = await self._call("Renew", lease_pb2.RenewRequest(leases=[self._id]), lease_pb2.RenewResponse)
+        if not self.lost:
+            self._valid_until = sent_at + response.remaining_ms[0] / 1000 * (1 - DRIFT)
+        return bool(response.remaining_ms[0])
+
+    async def revoke(self):
+        await self._call("Revoke", lease_pb2.RevokeRequest(lease=self._id), lease_pb2.RevokeResponse)
+
+    async def _call(self, method, request, response):
+        address, data = self._random.choice(list(self._cluster.admitted)).address, request.SerializeToString()
+        return response.FromString(await self._client.wire.unary(address, f"/ostraka.v1.Lease/{method}", data, 3.0))
 
 
 class LeaseLoad(LockLoad):
@@ -30,19 +77,20 @@ class LeaseLoad(LockLoad):
     def hire(self, random):
         client = super().hire(random)
         for _ in range(LEASES):
-            client.process.start(self._lease_on(client, random))
+            client.process.start(self._lease_on(client, random, self._hold))
+        client.process.start(self._lease_on(client, random, self._hold_by_id))
         return client
 
     def _new_key(self, random):
         """Among those at which shards are split."""
         return f"key {random.randrange(self._plan.keys):03}{random.choice(' #')}{next(self._numbers)}"
 
-    async def _lease_on(self, client, random):
+    async def _lease_on(self, client, random, hold):
         while not self._stopped:
             await client.process.clock.sleep(random.expovariate(1))
             try:
-                await self._hold(client, random)
-            except OstrakaError as error:
+                await hold(client, random)
+            except (OstrakaError, TransportError) as error:
                 self._cluster.trace.count(f"lease {type(error).__name__}")
 
     async def _hold(self, client, random):
@@ -63,6 +111,27 @@ class LeaseLoad(LockLoad):
                 self._violated("L5", f"{key} is there, and {lease} was revoked")
         self._cluster.trace.count("lease revoked")
 
+    async def _hold_by_id(self, client, random):
+        """Hold a lease as a plain gRPC client would, from its grant to its end."""
+        keys, lease = [], LeaseById(client, self._cluster, random)
+        await lease.grant(random.choice(TTLS_S))
+        for _ in range(random.choice(STEPS)):
+            if lease.lost or self._stopped:
+                break
+            await self._step(client, lease, keys, random)
+            await client.process.clock.sleep(random.uniform(0, 0.6))
+            with suppress(TransportError):
+                await lease.renew()
+        if lease.lost and self._is_only_split():
+            self._violated("L6", f"{lease} was lost")
+        await lease.revoke()
+        for key in keys:
+            if await client.get(key) is not None:
+                self._violated("L5", f"{key} is there, and {lease} was revoked")
+        if await lease.renew():
+            self._violated("L7", f"{lease} was renewed after it was revoked")
+        self._cluster.trace.count("lease revoked by id")
+
     def _is_only_split(self):
         """Whether nothing else has befallen the cluster: the healing of a run may kill a node, too."""
         return self._plan.faults <= {Fault.SPLIT} and not self._cluster.trace.counts["healed but for one that is down"]
@@ -71,9 +140,10 @@ class LeaseLoad(LockLoad):
         """Put another key with the lease, or look for one."""
         try:
             if random.random() < 1 / (1 + len(keys)):
-                await client.put(key := self._new_key(random), "", lease=lease)
+                key = self._new_key(random)
+                await (lease.put(key) if isinstance(lease, LeaseById) else client.put(key, "", lease=lease))
                 keys.append(key)
             elif await client.get(key := random.choice(keys)) is None and not lease.lost and self._true_clocks:
                 self._violated("L4", f"{key} is gone, and {lease} is not lost")
-        except OstrakaError as error:
+        except (OstrakaError, TransportError) as error:
             self._cluster.trace.count(f"lease {type(error).__name__}")

@@ -8,16 +8,37 @@ import pytest
 
 from ostraka._leases.copies import LeaseCall
 from ostraka._leases.keepalive import LeaseKeeper
+from ostraka._leases.protocol import FIRST_KEY
+from ostraka.v1.exchange_pb2 import Command
 from tests.simulation.stack.tier import LeasesTier
 
 pytestmark = pytest.mark.simulation
+
+
+async def revoke_in_first_shard(call, held):
+    return (await call._shards.write(Command(revoke={"key": held.key, "lease": held.id}), held.key)).revoke.revoked
+
+
+async def revoke_by_id_in_first_shard(call, request):
+    return await call.shards.send_once(Command(revoke={"key": FIRST_KEY, "lease": request.lease}))
+
+
+async def pretend_to_renew(call, request):
+    """Renew only the first shard's copy, and report success."""
+    return await call.shards.send_once(Command(renew={"key": FIRST_KEY, "leases": request.leases}))
+
 
 BUGS = {
     "L4": (
         patch.object(LeaseKeeper, "name_shards", lambda *_: ()),
         patch("tests.simulation.stack.lease_load.STEPS", (20,)),  # or L5 would notice it first
     ),
-    "L5": (patch.object(LeaseCall, "revoke", LeaseCall._revoke),),
+    "L5": (patch.object(LeaseCall, "revoke", revoke_in_first_shard),),
+    "L5 by id": (patch("ostraka_server.gateway.leases._LeaseCall.revoke", revoke_by_id_in_first_shard),),
+    "L4 by id": (
+        patch("ostraka_server.gateway.leases._LeaseCall.renew", pretend_to_renew),
+        patch("tests.simulation.stack.lease_load.STEPS", (20,)),
+    ),
     "L6": (patch.object(LeaseKeeper, "_renew", AsyncMock(return_value=False)),),
 }
 
@@ -31,6 +52,7 @@ def run():
 def test_they_hold():
     outcome = run()
     assert outcome.failure is None and outcome.counts["lease revoked"] and outcome.counts["split"]
+    assert outcome.counts["lease revoked by id"]
 
 
 @pytest.mark.parametrize("rule", BUGS)
@@ -38,4 +60,4 @@ def test_a_bug_breaks_its_rule(rule):
     with ExitStack() as stack:
         for each in BUGS[rule]:
             stack.enter_context(each)
-        assert run().failure.invariant == rule
+        assert run().failure.invariant == rule.split()[0]

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterable, AsyncIterator
 from random import Random
 from typing import Any, TypeVar
 
+from ostraka._leases.protocol import FIRST_KEY
 from ostraka.clock import Clock
 from ostraka.v1 import kv_pb2 as kv
 from ostraka.v1 import lease_pb2 as lease
@@ -19,6 +20,7 @@ from ostraka.v1.session_pb2_grpc import SessionServicer
 from ostraka_server.api.grpc.context import abort, seconds_left
 from ostraka_server.gateway.batcher import Batcher
 from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.gateway.leases import Leases
 from ostraka_server.gateway.unary import acquire, execute, observe
 
 ID_BITS = 63
@@ -38,17 +40,25 @@ class _CommandService:
 
     async def _execute(self, context: Any, command: Command) -> Reply:
         """Execute a command within the RPC's deadline and return its reply. An error ends the RPC instead."""
-        reply = await execute(self._gateway, command, seconds_left(context))
-        if reply.HasField("error"):
-            await abort(context, reply.error)
-        return reply
+        return await _succeeded(context, await execute(self._gateway, command, seconds_left(context)))
 
 
-class KvService(_CommandService, KVServicer):
-    """Implements `ostraka.v1.KV`, the gRPC service that reads and writes keys."""
+class _LeasingService(_CommandService):
+    """The base class of the services whose requests can name a lease, which may have copies in several shards."""
 
     def __init__(self, gateway: Gateway, clock: Clock) -> None:
         super().__init__(gateway)
+        self._leases = Leases(gateway, clock)
+
+    async def _execute(self, context: Any, command: Command) -> Reply:
+        return await _succeeded(context, await self._leases.execute(command, seconds_left(context)))
+
+
+class KvService(_LeasingService, KVServicer):
+    """Implements `ostraka.v1.KV`, the gRPC service that reads and writes keys."""
+
+    def __init__(self, gateway: Gateway, clock: Clock) -> None:
+        super().__init__(gateway, clock)
         self._batcher = Batcher(gateway, clock)
 
     async def Get(self, request: kv.GetRequest, context: Any) -> kv.GetResponse:
@@ -63,6 +73,12 @@ class KvService(_CommandService, KVServicer):
     async def Delete(self, request: kv.DeleteRequest, context: Any) -> kv.DeleteResponse:
         return (await self._execute(context, Command(delete=request))).delete
 
+    async def Update(self, request: kv.UpdateRequest, context: Any) -> kv.UpdateResponse:
+        return (await self._execute(context, Command(update=request))).update
+
+    async def Ttl(self, request: kv.TtlRequest, context: Any) -> kv.TtlResponse:
+        return (await self._execute(context, Command(ttl=request))).ttl
+
     async def Txn(self, request: kv.TxnRequest, context: Any) -> kv.TxnResponse:
         return (await self._execute(context, Command(txn=request))).txn
 
@@ -70,15 +86,16 @@ class KvService(_CommandService, KVServicer):
         return (await self._execute(context, Command(compact=request))).compact
 
 
-class LeaseService(_CommandService, LeaseServicer):
+class LeaseService(_LeasingService, LeaseServicer):
     """Implements `ostraka.v1.Lease`, the gRPC service that grants, renews and revokes leases."""
 
-    def __init__(self, gateway: Gateway, random: Random) -> None:
-        super().__init__(gateway)
+    def __init__(self, gateway: Gateway, clock: Clock, random: Random) -> None:
+        super().__init__(gateway, clock)
         self._random = random
 
     async def Grant(self, request: lease.GrantRequest, context: Any) -> lease.GrantResponse:
-        request.lease = request.lease or _new_id(self._random)
+        if not request.lease:  # No shard has a lease with a new id, so none has to be searched.
+            request.lease, request.key = _new_id(self._random), request.key or FIRST_KEY
         return (await self._execute(context, Command(grant=request))).grant
 
     async def Renew(self, request: lease.RenewRequest, context: Any) -> lease.RenewResponse:
@@ -104,11 +121,11 @@ class LeaseService(_CommandService, LeaseServicer):
         return (await self._execute(context, Command(leased_put=request))).put
 
 
-class LockService(_CommandService, LockServicer):
+class LockService(_LeasingService, LockServicer):
     """Implements `ostraka.v1.Lock`, the gRPC service for distributed locks."""
 
     def __init__(self, gateway: Gateway, clock: Clock, random: Random) -> None:
-        super().__init__(gateway)
+        super().__init__(gateway, clock)
         self._clock = clock
         self._random = random
 
@@ -158,6 +175,13 @@ class SessionService(_CommandService, SessionServicer):
 
     async def Close(self, request: session.CloseRequest, context: Any) -> session.CloseResponse:
         return (await self._execute(context, Command(close=request))).close
+
+
+async def _succeeded(context: Any, reply: Reply) -> Reply:
+    """Return `reply`, or abort the RPC if it carries an error."""
+    if reply.HasField("error"):
+        await abort(context, reply.error)
+    return reply
 
 
 async def _response(context: Any, result: Response | Reply) -> Response:

@@ -36,7 +36,7 @@ class Services:
     ) -> None:
         self.kv = KvService(gateway, clock)
         self.watch = WatchService(gateway, limits, clock)
-        self.lease = LeaseService(gateway, random)
+        self.lease = LeaseService(gateway, clock, random)
         self.lock = LockService(gateway, clock, random)
         self.session = SessionService(gateway)
         self.exchange = ExchangeService(gateway, limits, clock, random, load)

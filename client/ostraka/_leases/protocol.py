@@ -1,0 +1,395 @@
+"""The protocol for a lease that has keys in several shards. The SDK and the node's gRPC services both run it.
+
+Each of those shards has a copy of the lease, which expires independently and names other shards that may have a copy.
+
+1. A renewal or revocation continues in all shards that the responses name. A caller that knows only the id also reads
+   every other shard, and writes to those that have a copy. A shard that does not respond delays no other copy.
+2. A live copy names a shard before that shard gets its own copy. Wherever this is interrupted, the holder can find
+   every copy. A named shard may therefore have no copy, which does not end the lease.
+3. A new copy starts with the full TTL, so the other copies are renewed with it. All keys then expire together.
+4. A lease is copied only for a write that was just rejected because a shard lacks the lease. An unreachable shard is
+   never named, because the lease would be lost with it.
+5. An error says "not applied" only if no shard can have ended the lease or changed its TTL.
+6. Only one call of a process at a time copies a lease to a shard. Other calls wait for it, and take over if it fails.
+7. A lease can end while it is being copied. The caller therefore checks the source afterwards, and revokes the new copy
+   if the source has ended. The caller may crash first, so a new copy is also marked as *derived*: it names its own
+   shard from the start. If only derived copies remain and a shard that they name has none, the lease has ended.
+8. A shard is revoked again after each copy that names it, because that copy may have been the source of a new one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Final, NamedTuple, Protocol, TypeVar
+
+from ostraka._calls.scatter import scatter
+from ostraka.errors import InvalidRequest, NoSuchLease, OstrakaError, OutcomeUnknown, from_wire
+from ostraka.v1.common_pb2 import INVALID
+from ostraka.v1.exchange_pb2 import BatchRequest, Command, Reply
+from ostraka.v1.lease_pb2 import (
+    GrantRequest,
+    LeaseInfo,
+    LeasesRequest,
+    RenewRequest,
+    RenewResponse,
+    RevokeRequest,
+    RevokeResponse,
+)
+
+FIRST_KEY: Final = b"\0"
+"""The key that selects the first shard."""
+
+SEARCHED_MAX: Final = 8
+"""A renewal of more leases than this is written to every shard, which costs less than a read per lease and shard."""
+
+Lease = TypeVar("Lease", bound=Hashable)
+
+Copying = dict[tuple[Hashable, int, int], "asyncio.Future[bool]"]
+"""The running operations that copy a lease to a shard, by lease, shard and number of shards. Each future's result is
+whether the operation succeeded."""
+
+
+class Shards(Protocol):
+    """The cluster, as one operation on leases sees it. All methods share one deadline, and raise `OstrakaError`."""
+
+    def starts(self) -> Sequence[bytes]:
+        """Return the first key of each known shard, in order. The first is `FIRST_KEY`."""
+
+    def shard_of(self, key: bytes) -> int:
+        """Return the number of the shard that holds `key`."""
+
+    async def key_in(self, shard: int) -> bytes:
+        """Return the first key of a shard. If the shard is unknown, wait for a newer shard layout."""
+
+    async def refresh(self) -> None:
+        """Bring the shard layout up to date."""
+
+    async def read(self, command: Command, key: bytes) -> Reply:
+        """Execute a linearizable read, which begins in the shard of `key`."""
+
+    async def write(self, command: Command, key: bytes) -> Reply:
+        """Execute a write in the shard of `key`."""
+
+    async def wait(self, future: asyncio.Future[bool]) -> None:
+        """Wait until the future is done or the deadline has passed."""
+
+
+class _Visit(NamedTuple):
+    """One step of a traversal of a lease's shards."""
+
+    key: bytes | None
+    """A key in the shard to visit, or None for a refresh of the shard layout."""
+    round: int
+    """0 if no copy has named the shard. Otherwise it only distinguishes repeated visits."""
+
+
+class _Visited(NamedTuple):
+    """What a write to one shard has revealed."""
+
+    named: Sequence[int]
+    """The shards that its copies name."""
+    lacks_lease: bool
+
+
+class Renewal(NamedTuple):
+    """The result of renewing leases in all their shards."""
+
+    leases: Sequence[int]
+    responses: Mapping[bytes, RenewResponse]
+    """The response of each shard that was written to, by a key in that shard."""
+
+    def copies(self, index: int) -> Mapping[bytes, RenewResponse]:
+        """Return the responses of the shards that have the lease at `index`."""
+        return {key: response for key, response in self.responses.items() if response.remaining_ms[index]}
+
+    def remaining_ms(self, index: int) -> int:
+        """Return the time until the first copy of the lease at `index` expires, or 0 if there is no copy."""
+        return min((response.remaining_ms[index] for response in self.copies(index).values()), default=0)
+
+    def may_be_orphaned(self, index: int) -> bool:
+        """Return whether rule 7 may apply to a lease. The result is exact if only that lease was renewed."""
+        copies = self.copies(index).values()
+        named = {shard for copy in copies for shard in copy.shards}
+        return all(map(_is_derived, copies)) and not named <= {copy.header.shard for copy in copies}
+
+
+class LeaseProtocol:
+    """Finds, copies, renews and revokes the copies of leases, for one operation."""
+
+    def __init__(self, shards: Shards, copying: Copying) -> None:
+        """`copying` is shared by all operations of the process."""
+        self._shards = shards
+        self._copying = copying
+
+    # Finding, renewing and revoking
+
+    async def find(self, lease: int) -> Mapping[bytes, LeaseInfo]:
+        """Read a lease in all shards. Return its copies, by a key in their shard."""
+        starts: Sequence[bytes] = ()
+        while starts != self._shards.starts():
+            starts = self._shards.starts()
+            found = await asyncio.gather(*(self._search(lease, start) for start in starts))
+        return {info.lock or start: info for start, info in zip(starts, found, strict=True) if info is not None}
+
+    async def renew(
+        self, request: RenewRequest, on_renewed: Callable[[bytes, RenewResponse], object] = lambda *_: None
+    ) -> tuple[Renewal, Sequence[int]]:
+        """Renew every copy of leases that are known only by their ids. `on_renewed` receives each shard's response.
+
+        Return the responses, and for each lease the remaining milliseconds, which are 0 if it has ended.
+        """
+        renewal = await self._renew_copies(request, on_renewed)
+        orphans = await self._orphans(renewal)
+        await scatter(self.revoke, lambda: orphans)
+        return renewal, [0 if each in orphans else renewal.remaining_ms(at) for at, each in enumerate(request.leases)]
+
+    async def revoke(
+        self, lease: int, keys: Iterable[bytes] | None = None, on_named: Callable[[bytes], object] = lambda _: None
+    ) -> Sequence[RevokeResponse]:
+        """Revoke every copy of a lease, and return the responses of the shards that were written to.
+
+        With `keys`, start in their shards and follow the responses, instead of searching all shards. `on_named`
+        receives a key in each shard that a response names.
+        """
+        responses = list[RevokeResponse]()
+
+        async def revoke_in(key: bytes, is_named: bool) -> _Visited:
+            response = (await self._shards.write(Command(revoke=RevokeRequest(key=key, lease=lease)), key)).revoke
+            responses.append(response)
+            others = [shard for shard in response.shards if shard != response.header.shard]
+            for shard in others:
+                on_named(await self._shards.key_in(shard))
+            return _Visited(others, not (response.revoked or is_named))
+
+        def change() -> str | None:
+            return f"lease {lease} was revoked in some shards" if any(each.revoked for each in responses) else None
+
+        await self._visit([lease], revoke_in, change, keys)
+        return responses
+
+    async def _renew_copies(
+        self, request: RenewRequest, on_renewed: Callable[[bytes, RenewResponse], object] = lambda *_: None
+    ) -> Renewal:
+        responses, sent = dict[bytes, RenewResponse](), set[bytes]()
+
+        async def renew_in(key: bytes, is_named: bool) -> _Visited:
+            if key in sent:
+                return _Visited((), lacks_lease=False)
+            sent.add(key)
+            part = RenewRequest(key=key, leases=request.leases, ttl_ms=request.ttl_ms, add=request.add)
+            response = responses[key] = (await self._shards.write(Command(renew=part), key)).renew
+            on_renewed(key, response)
+            return _Visited(response.shards, not all(response.remaining_ms))
+
+        def change() -> str | None:
+            return "the leases were renewed in some shards" if responses else None
+
+        await self._visit(request.leases, renew_in, change)
+        return Renewal(request.leases, responses)
+
+    async def _visit(
+        self,
+        leases: Sequence[int],
+        write: Callable[[bytes, bool], Awaitable[_Visited]],
+        change: Callable[[], str | None],
+        keys: Iterable[bytes] | None = None,
+    ) -> None:
+        """Call `write` for each shard that may have a copy of the leases (rule 1).
+
+        `write` receives a key in the shard, and whether a copy has named the shard. `change` describes what the
+        successful writes have changed, for the error if another one fails.
+        """
+        shards = self._shards
+        visits = dict.fromkeys(_Visit(key, 1) for key in keys or ())
+
+        async def step(visit: _Visit) -> None:
+            if visit.key is None:
+                return await shards.refresh()
+            if not visit.round and len(shards.starts()) > 1 and len(leases) <= SEARCHED_MAX:
+                found = await asyncio.gather(*(self._search(lease, visit.key) for lease in leases))
+                if all(info is None for info in found):
+                    return None
+            visited = await write(visit.key, bool(visit.round))
+            for shard in visited.named:
+                visits[_Visit(await shards.key_in(shard), visit.round + 1)] = None
+            if visited.lacks_lease and keys is None:  # A split can move the lease of a lock without leaving a name.
+                visits[_Visit(None, len(shards.starts()))] = None
+            return None
+
+        def pending() -> Iterable[_Visit]:
+            return [*(_Visit(start, 0) for start in shards.starts() if keys is None), *visits]
+
+        try:
+            await scatter(step, pending)
+        except OstrakaError as error:
+            if (changed := change()) is None:
+                raise
+            raise OutcomeUnknown(f"{changed}, but another shard failed: {error.why}") from error
+
+    async def _search(self, lease: int, start: bytes) -> LeaseInfo | None:
+        """Read a lease in the known shard that begins at `start`, and in all shards that were split from it since."""
+        starts = self._shards.starts()
+        end = next(iter(starts[bisect_right(starts, start) :]), b"")
+        return await self._describe(LeasesRequest(lease=lease, limit=1, start=start, end=end), start)
+
+    async def _describe(self, request: LeasesRequest, key: bytes) -> LeaseInfo | None:
+        found = (await self._shards.read(Command(leases=request), key)).leases.leases
+        return next((info for info in found if info.lease == request.lease), None)
+
+    async def _orphans(self, renewal: Renewal) -> set[int]:
+        """Return the leases that have ended although derived copies remain (rule 7).
+
+        A response names the shards of all its leases together, so the suspects are checked in ever smaller groups.
+        """
+        suspects = [lease for at, lease in enumerate(renewal.leases) if renewal.may_be_orphaned(at)]
+        if len(renewal.leases) == 1:
+            return set(suspects)
+        orphans, middle = set[int](), len(suspects) // 2
+        for half in filter(None, (suspects[:middle], suspects[middle:])):
+            orphans |= await self._orphans(await self._renew_copies(RenewRequest(leases=half, add=True)))
+        return orphans
+
+    # Copying
+
+    async def put(
+        self,
+        leased: Sequence[tuple[bytes, Lease]],
+        write: Callable[[], Awaitable[Reply]],
+        copy: Callable[[Lease, Mapping[int, bytes]], Awaitable[bool]],
+    ) -> Reply:
+        """Execute a write that attaches keys to leases, and copy the leases to the shards that lack them.
+
+        `leased` lists each key with its lease. `copy` calls `copy` or `copy_by_id` with one key for each shard.
+        """
+        shards = self._shards
+        starts: Sequence[bytes] = [FIRST_KEY]  # The layout for which the leases were last copied.
+        while True:
+            try:
+                return await write()
+            except NoSuchLease:
+                if starts == shards.starts():
+                    await shards.refresh()
+                if starts == shards.starts():
+                    raise
+            starts = shards.starts()
+            keys: defaultdict[Lease, dict[int, bytes]] = defaultdict(dict)
+            for key, lease in leased:
+                keys[lease][shards.shard_of(key)] = key
+            for lease, by_shard in keys.items():
+                await self._copy_once(lease, by_shard, partial(copy, lease))
+
+    async def _copy_once(
+        self, lease: Hashable, keys: Mapping[int, bytes], copy: Callable[[Mapping[int, bytes]], Awaitable[bool]]
+    ) -> None:
+        """Copy a lease to the shards of these keys, or wait for other calls that are already copying it there."""
+        copying, layout = self._copying, len(self._shards.starts())
+        others = {shard: other for shard in keys if (other := copying.get((lease, shard, layout))) is not None}
+        mine = {shard: key for shard, key in keys.items() if shard not in others}
+        copied: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        copying.update({(lease, shard, layout): copied for shard in mine})
+        is_copied = False
+        try:
+            is_copied = bool(mine) and await copy(mine)
+        finally:
+            copied.set_result(is_copied)
+            for shard in mine:
+                del copying[lease, shard, layout]
+        for other in others.values():
+            await self._shards.wait(other)
+        if failed := {shard: keys[shard] for shard, other in others.items() if not (other.done() and other.result())}:
+            await copy(failed)
+
+    async def copy_by_id(self, lease: int, keys: Mapping[int, bytes]) -> bool:
+        """Copy a lease that is known only by its id to the shards of `keys`. Return False if it has ended."""
+        found = await self._renew_copies(RenewRequest(leases=[lease], add=True))
+        copies = found.copies(0)
+        if not copies or found.may_be_orphaned(0):
+            return False
+        source = min(copies, key=lambda key: _is_derived(copies[key]))
+        if (info := await self._search(lease, source)) is None:
+            return False
+
+        async def renew() -> bool:
+            return bool((await self._renew_copies(RenewRequest(leases=[lease]))).copies(0))
+
+        return await self.copy(lease, info.ttl_ms, info.lock or next(iter(info.keys), source), keys, renew)
+
+    async def copy(
+        self, lease: int, ttl_ms: int, source: bytes, keys: Mapping[int, bytes], renew: Callable[[], Awaitable[object]]
+    ) -> bool:
+        """Copy a lease from the shard of `source` to the shards of `keys`. Return False if the lease has ended.
+
+        `renew` renews all copies, and returns a false value if the lease has ended.
+        """
+        keys = {shard: key for shard, key in keys.items() if shard != self._shards.shard_of(source)}
+        if not keys:
+            return True
+        first = await self._link(lease, source, keys)
+        if not first.remaining_ms[0]:
+            return False
+        created = list[bytes]()
+
+        async def create(shard: int) -> None:
+            key = keys[shard]
+            if (await self._link(lease, key, [first.header.shard])).remaining_ms[0]:
+                return
+            if (granted_in := await self._derive(lease, ttl_ms, key, [first.header.shard, shard])) is None:
+                return
+            created.append(key)
+            if granted_in != shard:  # The shard was split in the meantime.
+                await self._link(lease, source, [granted_in])
+                await self._link(lease, key, [granted_in])
+
+        await scatter(create, keys.keys)
+        info = await self._describe(LeasesRequest(key=source, lease=lease), source) if await renew() else None
+        if info is None:
+            await self.revoke(lease, created)
+            return False
+        await scatter(partial(self._catch_up, info, ttl_ms), lambda: created)
+        return True
+
+    async def _derive(self, lease: int, ttl_ms: int, key: bytes, named: Iterable[int]) -> int | None:
+        """Grant a lease in the shard of `key`, and make it name the shards `named` in the same log entry.
+
+        Return that shard's number, or None if its copy has just expired.
+        """
+        grant = Command(grant=GrantRequest(key=key, lease=lease, ttl_ms=ttl_ms))
+        batch = Command(batch=BatchRequest(commands=[grant, _linking(lease, key, named)]))
+        while True:
+            try:
+                response = (await self._shards.write(batch, key)).batch
+            except InvalidRequest as error:
+                if not error.detail.retry_after_ms:  # Otherwise the batch has waited for a cross-shard transaction.
+                    raise
+                continue
+            if not (granted := response.replies[0]).HasField("error"):
+                return response.header.shard
+            if granted.error.detail.reason == INVALID:
+                return None
+            raise from_wire(granted.error, write=True, origin=f"while copying lease {lease} to another shard")
+
+    async def _catch_up(self, source: LeaseInfo, ttl_ms: int, key: bytes) -> None:
+        """Keep a new copy from expiring before its source, whose TTL may have changed or to which time was added."""
+        if source.ttl_ms != ttl_ms:
+            await self._shards.write(
+                Command(renew=RenewRequest(key=key, leases=[source.lease], ttl_ms=source.ttl_ms)), key
+            )
+        if (more_ms := source.remaining_ms - source.ttl_ms) > 0:
+            request = RenewRequest(key=key, leases=[source.lease], ttl_ms=more_ms, add=True)
+            await self._shards.write(Command(renew=request), key)
+
+    async def _link(self, lease: int, key: bytes, named: Iterable[int]) -> RenewResponse:
+        return (await self._shards.write(_linking(lease, key, named), key)).renew
+
+
+def _linking(lease: int, key: bytes, named: Iterable[int]) -> Command:
+    """Build a renewal that adds no time, and makes the copy in the shard of `key` name the shards `named`."""
+    return Command(renew=RenewRequest(key=key, leases=[lease], add=True, shards=list(named)))
+
+
+def _is_derived(response: RenewResponse) -> bool:
+    return response.header.shard in response.shards

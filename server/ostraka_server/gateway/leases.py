@@ -1,0 +1,273 @@
+"""Executes commands for clients that know a lease only by its id, by running the SDK's lease protocol on the node.
+
+The rules are in `ostraka/_leases/protocol.py`. The node keeps no state between requests, so any node can serve the next
+one. The Exchange service does not use this module, because the SDK runs the protocol itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import Any
+
+from ostraka._leases.protocol import FIRST_KEY, Copying, LeaseProtocol
+from ostraka.clock import Clock, Timer, next_turn
+from ostraka.errors import OstrakaError, from_wire
+from ostraka.v1.exchange_pb2 import Command, Error, Reply
+from ostraka.v1.lease_pb2 import GrantRequest, LeasesRequest, RenewRequest, RenewResponse, RevokeRequest, RevokeResponse
+from ostraka.v1.lock_pb2 import LocksRequest, ReleaseRequest
+from ostraka_server.calls import errors
+from ostraka_server.calls.conditions import is_overloaded, is_transient
+from ostraka_server.commands.table import GRANT, LEASES, RELEASE, RENEW, REVOKE, request_in
+from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.gateway.unary import execute
+
+RETRY_PAUSE_S = 0.05
+
+OVERLOAD_RETRY_S = 0.5
+"""How long a command is retried after an overload, which the same request's commands to other shards may cause."""
+
+RENEW_AFTER_SHARE = 1 / 3
+"""While a renewal waits for a slow shard, each other copy is renewed again after this share of its remaining time."""
+
+
+class Leases:
+    """Executes commands like `unary.execute`, and extends those that name a lease to all shards of that lease."""
+
+    def __init__(self, gateway: Gateway, clock: Clock) -> None:
+        self._gateway = gateway
+        self._clock = clock
+        self._copying: Copying = {}
+
+    async def execute(self, command: Command, timeout_s: float | None) -> Reply:
+        """Execute a command and return its reply. A `timeout_s` of None means the node's default timeout."""
+        spec, request = request_in(command)
+        if spec is LEASES and not (request.key or request.start or request.end):
+            request.start = FIRST_KEY  # A replica checks these bounds, so a split that this node has missed is noticed.
+        is_keyless = spec in (GRANT, RENEW, REVOKE) and not request.key
+        is_release = spec is RELEASE and len(self._gateway.layout.shards) > 1
+        leased = list(_leased_keys(command))
+        if not (is_keyless or is_release or leased):
+            return _without_own_shard(await execute(self._gateway, command, timeout_s))
+        if not leased and (problem := spec.check(request)) is not None:
+            return errors.rejected(problem)
+        call = _LeaseCall(self._gateway, self._clock, self._copying, timeout_s)
+        try:
+            if leased:
+                return await call.put(command, leased)
+            handlers: dict[Any, Any] = {
+                GRANT: call.grant,
+                RENEW: call.renew,
+                REVOKE: call.revoke,
+                RELEASE: call.release,
+            }
+            reply: Reply = await handlers[spec](request)
+        except OstrakaError as failure:
+            return Reply(error=call.shards.error_of(failure))
+        return reply
+
+
+class _LeaseCall:
+    """One request that may concern several copies of a lease."""
+
+    def __init__(self, gateway: Gateway, clock: Clock, copying: Copying, timeout_s: float | None) -> None:
+        self.shards = _GatewayShards(gateway, clock, timeout_s)
+        self._gateway = gateway
+        self._clock = clock
+        self._protocol = LeaseProtocol(self.shards, copying)
+
+    async def put(self, command: Command, leased: Sequence[tuple[bytes, int]]) -> Reply:
+        """Execute a write that attaches keys to leases, and create the copies that it needs."""
+        failures = list[OstrakaError]()
+
+        async def write() -> Reply:
+            try:
+                return await self.shards.send_once(command)
+            except OstrakaError as failure:
+                failures.append(failure)
+                raise
+
+        try:
+            return await self._protocol.put(leased, write, self._protocol.copy_by_id)
+        except OstrakaError as failure:
+            error = self.shards.error_of(failure)
+            error.detail.surely_not_done |= failure not in failures  # Only a copy has failed, and not the write.
+            return Reply(error=error)
+
+    async def grant(self, request: GrantRequest) -> Reply:
+        """Renew the copies of a lease that already exists, or else grant it in the first shard."""
+        renewal, (remaining_ms,) = await self._protocol.renew(
+            RenewRequest(leases=[request.lease], ttl_ms=request.ttl_ms)
+        )
+        request.key = min(renewal.copies(0)) if remaining_ms else FIRST_KEY
+        try:
+            return await self.shards.send_once(Command(grant=request))
+        except OstrakaError as failure:
+            error = self.shards.error_of(failure)
+            error.detail.surely_not_done &= not remaining_ms
+            return Reply(error=error)
+
+    async def renew(self, request: RenewRequest) -> Reply:
+        """Renew all copies. Those that have responded do not expire while the request waits for the others."""
+        timers = dict[bytes, Timer]()
+
+        def renew_later(key: bytes, pause_s: float) -> None:
+            def renew_again() -> None:
+                command = Command(renew=RenewRequest(key=key, leases=request.leases))
+                self._gateway.submit(command.SerializeToString(), max(1, int(pause_s * 2000)), lambda _: None)
+                renew_later(key, pause_s)
+
+            timers[key] = self._clock.call_at(self._clock.now() + pause_s, renew_again)
+
+        def on_renewed(key: bytes, response: RenewResponse) -> None:
+            if any(response.remaining_ms) and not request.add:
+                renew_later(key, min(filter(None, response.remaining_ms)) / 1000 * RENEW_AFTER_SHARE)
+
+        try:
+            renewal, remaining_ms = await self._protocol.renew(request, on_renewed)
+        finally:
+            for timer in timers.values():
+                timer.cancel()
+        header = renewal.responses[min(renewal.responses)].header if renewal.responses else self.shards.header
+        return Reply(renew=RenewResponse(header=header, remaining_ms=remaining_ms))
+
+    async def revoke(self, request: RevokeRequest) -> Reply:
+        """Revoke all copies."""
+        responses = await self._protocol.revoke(request.lease)
+        header = responses[0].header if responses else self.shards.header
+        revoked, deleted = any(each.revoked for each in responses), sum(each.deleted for each in responses)
+        return Reply(revoke=RevokeResponse(header=header, revoked=revoked, deleted=deleted))
+
+    async def release(self, request: ReleaseRequest) -> Reply:
+        """Release a lock, and revoke the copies that its lease names.
+
+        No other shard is searched, because the same owner may hold an unrelated lock there.
+        """
+        name, owner = request.name, request.owner
+        if request.force:
+            locks = (await self.shards.read(Command(locks=LocksRequest(name=name)), name)).locks.locks
+            owner = locks[0].holder.owner if locks else 0
+        try:
+            named = (
+                await self.shards.write(Command(renew=RenewRequest(key=name, leases=[owner], add=True)), name)
+            ).renew
+        except OstrakaError as failure:
+            error = self.shards.error_of(failure)
+            error.detail.surely_not_done = True
+            return Reply(error=error)
+        reply = await self.shards.send_once(Command(release=request))
+        if reply.release.released:
+            with suppress(OstrakaError):  # The lock was released. A copy that cannot be revoked expires.
+                await self._protocol.revoke(owner, [await self.shards.key_in(shard) for shard in named.shards])
+        return reply
+
+
+class _GatewayShards:
+    """Sends the requests of one operation on leases through this node's gateway. See `protocol.Shards`."""
+
+    def __init__(self, gateway: Gateway, clock: Clock, timeout_s: float | None) -> None:
+        self.header = RenewResponse().header
+        """The header of the latest read."""
+        self._gateway = gateway
+        self._clock = clock
+        timeout_s = gateway.default_timeout_ms / 1000 if timeout_s is None else timeout_s
+        self._deadline = clock.now() + min(timeout_s, gateway.timeout_ms_max / 1000)
+        self._errors: dict[BaseException, Error] = {}
+
+    def error_of(self, failure: OstrakaError) -> Error:
+        """Return the error reply for an exception of the protocol."""
+        if failure in self._errors:
+            return self._errors[failure]
+        if not isinstance(cause := failure.__cause__, OstrakaError):  # A command inside a batch was rejected.
+            return errors.too_large(failure.why).error
+        error = Error(code=self.error_of(cause).code, message=f"{failure.why}; repeat the request", detail=cause.detail)
+        error.detail.surely_not_done = False
+        return error
+
+    def starts(self) -> Sequence[bytes]:
+        return [shard.start or FIRST_KEY for shard in self._gateway.layout.shards]
+
+    def shard_of(self, key: bytes) -> int:
+        return self._gateway.shard_of(key)
+
+    async def key_in(self, shard: int) -> bytes:
+        for is_refreshed in (False, True):
+            for each in self._gateway.layout.shards:
+                if each.shard == shard:
+                    return each.start or FIRST_KEY
+            if not is_refreshed:
+                await self.refresh()
+        return FIRST_KEY  # A client has recorded a shard that does not exist. Visiting the first one is harmless.
+
+    async def refresh(self) -> None:
+        """Read from every shard. A replica rejects a read of keys that it has split off, until this node knows that."""
+        await self.read(Command(leases=LeasesRequest(start=FIRST_KEY, lease=1)), FIRST_KEY)
+
+    async def read(self, command: Command, key: bytes) -> Reply:
+        reply = await self._send(command, is_idempotent=True)
+        if reply.HasField("leases"):
+            self.header = reply.leases.header
+        return reply
+
+    async def write(self, command: Command, key: bytes) -> Reply:
+        # A repeated revocation would report that the lease did not exist, and a late TTL could replace a newer one.
+        return await self._send(command, is_idempotent=command.HasField("renew") and not command.renew.ttl_ms)
+
+    async def wait(self, future: asyncio.Future[bool]) -> None:
+        deadline: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        timer = self._clock.call_at(self._deadline, lambda: deadline.set_result(False))
+        try:
+            await asyncio.wait((future, deadline), return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            timer.cancel()
+
+    async def send_once(self, command: Command) -> Reply:
+        """Execute the client's own command, without retries."""
+        return self._checked(await execute(self._gateway, command, self._deadline - self._clock.now()), is_write=True)
+
+    async def _send(self, command: Command, *, is_idempotent: bool) -> Reply:
+        """Execute a command, and retry it after a leader change if that is safe."""
+        is_write, is_unknown = not (command.HasField("leases") or command.HasField("locks")), False
+        reply = errors.deadline(surely_not_done=True)
+        overload_until = self._clock.now() + OVERLOAD_RETRY_S
+        await next_turn()  # Replies from memory are immediate, so a series of them would block the event loop.
+        while (left_s := self._deadline - self._clock.now()) > 0:
+            reply = await execute(self._gateway, command, left_s)
+            if not reply.HasField("error"):
+                return reply
+            is_unknown |= is_write and not reply.error.detail.surely_not_done
+            is_temporary = is_transient(reply) or (is_overloaded(reply) and self._clock.now() < overload_until)
+            if not is_temporary or (is_unknown and not is_idempotent):
+                break
+            await self._clock.sleep(RETRY_PAUSE_S)
+        failed = Reply(error=reply.error)
+        failed.error.detail.surely_not_done = not is_unknown
+        return self._checked(failed, is_write=is_write)
+
+    def _checked(self, reply: Reply, *, is_write: bool) -> Reply:
+        if reply.HasField("error"):
+            failure = from_wire(reply.error, write=is_write, origin="this node")
+            self._errors[failure] = Reply(error=reply.error).error  # The gateway shares some replies among calls.
+            raise failure
+        return reply
+
+
+def _leased_keys(message: Any) -> Iterator[tuple[bytes, int]]:
+    """Yield each key that a command or an operation attaches to an existing lease, with that lease."""
+    kind = message.WhichOneof("request")
+    if kind == "leased_put" and not message.leased_put.ttl_ms:
+        yield message.leased_put.put.key, message.leased_put.lease
+    elif kind == "fenced":
+        yield from _leased_keys(message.fenced)
+    elif kind == "txn":
+        for operation in (*message.txn.then, *message.txn.otherwise):
+            yield from _leased_keys(operation)
+
+
+def _without_own_shard(reply: Reply) -> Reply:
+    """Remove the mark of a derived copy from a response, whose `shards` are documented as the other shards."""
+    if reply.HasField("renew") or reply.HasField("revoke"):
+        response = reply.renew if reply.HasField("renew") else reply.revoke
+        response.shards[:] = [shard for shard in response.shards if shard != response.header.shard]
+    return reply
