@@ -1,0 +1,192 @@
+"""Finds and claims jobs for all callers that are waiting in `take` on one queue object.
+
+The callers share each read of the head of the queue and one watch, and they never compete for the same job.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import weakref
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from ostraka._leases.lease import RETRY_PAUSE_S
+from ostraka.errors import Compacted, DeadlineExceeded, OstrakaError, QueueEmpty, Retryable
+from ostraka.position import Position
+from ostraka.recipes.queue_claims import CLAIM, Claim, Keys, QueueClient, claim_first
+from ostraka.values import Event
+from ostraka.watches import Watch
+
+CANDIDATES_MAX: Final = 8
+"""The number of jobs that one transaction tries to claim in turn. It is the cluster's limit on nesting."""
+CONTENDED_ROUNDS: Final = 16
+"""The number of rounds after a conflict in which claims have several candidates. Such claims cannot be batched."""
+TAKERS_MAX: Final = 256
+"""The number of callers that one round serves."""
+LAST_ATTEMPT_S: Final = 1.0
+"""The time by which a `take` may exceed its timeout, in order to find out whether the queue is empty."""
+
+
+@dataclass(eq=False, slots=True)
+class _Taker:
+    """A call of `take` that has no job yet."""
+
+    result: asyncio.Future[Claim | Exception]
+    is_overdue: bool
+    """Whether the call ends as soon as a read finds no job for it."""
+
+
+class Dispatcher:
+    """Serves the waiting callers in the order of their calls. Its task runs only while a caller is waiting."""
+
+    def __init__(self, client: QueueClient, keys: Keys, ttl: float) -> None:
+        self._client = client
+        self._leasing = client._leasing
+        self._watching = client._watching
+        self._keys = keys
+        self._ttl = ttl
+        self._takers: deque[_Taker] = deque()
+        self._task: asyncio.Task[None] | None = None
+        self._watch: Watch | None = None
+        self._failure: Retryable | None = None
+        """The error of the latest round, if it failed."""
+        self._contended_rounds = 0
+        self._claimed = 0
+        """The number of claimed jobs at the head of the queue in the latest read. It sizes the next read."""
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether the dispatcher belongs to the process from which this one was forked."""
+        return self._watching.successor is not None
+
+    async def take(self, seconds: float) -> Claim:
+        """Return a claim on the oldest available job. Raises QueueEmpty if there is none within `seconds`."""
+        leasing = self._leasing
+        leasing.check_open()
+        taker = _Taker(leasing.caller.check_loop().create_future(), is_overdue=not seconds)
+        self._takers.append(taker)
+        if self._task is None or self._task.done():
+            self._task = self._watching.background.start(self._run())
+        try:
+            if seconds:
+                await leasing.caller.pause(leasing.clock.now() + seconds, taker.result)
+            if not taker.result.done():
+                taker.is_overdue = True
+                await self._stop_watching()
+                grace = min(LAST_ATTEMPT_S, leasing.timeout) if seconds else leasing.timeout
+                await leasing.caller.pause(leasing.clock.now() + grace, taker.result)
+        except BaseException:
+            if taker.result.done() and isinstance(claim := taker.result.result(), Claim):
+                claim.release()
+            raise
+        finally:
+            if not taker.result.done():
+                self._takers.remove(taker)
+                if not self._takers:
+                    await self._stop_watching()
+        leasing.check_open()
+        if not taker.result.done():
+            raise self._failure.again() if self._failure else DeadlineExceeded(f"{self._keys} did not respond in time")
+        if isinstance(result := taker.result.result(), Exception):
+            raise result
+        return result
+
+    async def _stop_watching(self) -> None:
+        """End the wait for a change, if there is one. This never suspends."""
+        if self._watch is not None:
+            await self._watch.close()
+
+    async def _run(self) -> None:
+        while self._takers:
+            try:
+                self._leasing.check_open()
+                await self._round()
+            except Compacted:  # The next round reads the current state.
+                pass
+            except Retryable as error:
+                self._failure = error.again()
+                await self._leasing.caller.pause(self._leasing.clock.now() + RETRY_PAUSE_S)
+            except Exception as error:  # Even a bug must reach the callers, or they would wait forever.
+                while self._takers:
+                    self._takers.popleft().result.set_result(
+                        error.again() if isinstance(error, OstrakaError) else error
+                    )
+
+    async def _round(self) -> None:
+        """Read the head of the queue, and then either claim jobs or wait for a change."""
+        overdue = [taker for taker in self._takers if taker.is_overdue]
+        candidates = CANDIDATES_MAX if self._contended_rounds else 1
+        wanted = min(len(self._takers), TAKERS_MAX) + CANDIDATES_MAX
+        jobs, position = await self._available(wanted)
+        if jobs and len(position.revisions) > 1:
+            # Shards are read at different times, so the read may have missed a job that is older than one it found.
+            again, position = await self._available(wanted)
+            if again and again[0] > jobs[-1]:
+                return
+            jobs = [job for job in again if job <= jobs[-1]]
+        self._failure = None
+        if jobs:
+            return await self._claim([jobs[at : at + candidates] for at in range(min(len(jobs), len(self._takers)))])
+        for taker in overdue:
+            if taker in self._takers:
+                self._takers.remove(taker)
+                taker.result.set_result(QueueEmpty(f"{self._keys} had no available job within the timeout"))
+        if self._takers and not any(taker.is_overdue for taker in self._takers):
+            await self._wait_for_a_job(position)
+
+    async def _available(self, wanted: int) -> tuple[list[bytes], Position]:
+        """Return the keys of the oldest unclaimed jobs, about `wanted` of them, and the position of the read."""
+        page_size = 2 * (self._claimed + CANDIDATES_MAX) + wanted
+        scan = self._client.range(prefix=self._keys.jobs, page_size=page_size, keys_only=True)
+        jobs, claimed = list[bytes](), 0
+        while len(jobs) <= wanted and not scan.ended:
+            for row in await scan.page():
+                if not row.key.endswith(CLAIM):
+                    jobs.append(row.key)
+                elif jobs and jobs[-1] + CLAIM == row.key:
+                    jobs.pop()
+                    claimed += 1
+        self._claimed = claimed
+        assert scan.position is not None
+        return jobs[:wanted], scan.position  # The last key of a page is cut off, because its claim may follow.
+
+    async def _claim(self, candidates: Sequence[Sequence[bytes]]) -> None:
+        """Make one claim for each list of candidates. The client waits briefly for these tasks when it closes."""
+        self._contended_rounds = max(0, self._contended_rounds - 1)
+        await asyncio.wait(tasks := [self._leasing.begin(self._claim_one(jobs)) for jobs in candidates])
+        for task in tasks:
+            task.result()
+
+    async def _claim_one(self, jobs: Sequence[bytes]) -> None:
+        claim = await claim_first(self._client, self._keys, jobs, self._ttl)
+        if claim is None or claim.held.key != jobs[0] + CLAIM:
+            self._contended_rounds = CONTENDED_ROUNDS
+        if claim is None:
+            return
+        if not self._takers:
+            claim.release()
+            return
+        reference = weakref.ref(claim)
+        claim.held.in_use = lambda: reference() is not None
+        claim.held.on_lost = self._leasing.reporter(None, None, claim.name, is_renewed=True)
+        self._leasing.keeper.keep(claim.held)
+        self._takers.popleft().result.set_result(claim)
+
+    async def _wait_for_a_job(self, position: Position) -> None:
+        """Wait until a job may have become available after `position`, or until `_stop_watching` is called."""
+        self._watch = watch = self._client.watch(prefix=self._keys.jobs, after=position)
+        try:
+            while (events := await watch.poll_revision()) and not _offers_a_job(events):
+                pass
+        finally:
+            self._watch = None
+            await watch.close()
+
+
+def _offers_a_job(events: Sequence[Event]) -> bool:
+    """Return whether the events of one revision add a job, or delete a claim without its job."""
+    deleted = {event.key for event in events if event.kind == "delete"}
+    is_added = any(event.version == 1 and not event.key.endswith(CLAIM) for event in events)
+    return is_added or any(key.removesuffix(CLAIM) not in deleted for key in deleted)
