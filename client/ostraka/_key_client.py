@@ -649,7 +649,7 @@ class KeyClient(WatchClient):
         options.put_into(request)
         return self._caller.read(command.SerializeToString(), raw, timeout=self._seconds(timeout))
 
-    async def _range(self, request: kv_pb2.RangeRequest, timeout: Duration) -> kv_pb2.RangeResponse:
+    async def _range(self, request: kv_pb2.RangeRequest, timeout: float) -> kv_pb2.RangeResponse:
         command = Command(range=request)
         if request.HasField("position"):  # A node of the first release ignores the position and reads the revision.
             command.range.revision = single_revision(request)
@@ -661,7 +661,7 @@ class KeyClient(WatchClient):
             )
         return reply.range
 
-    async def _range_atomically(self, request: kv_pb2.RangeRequest, timeout: Duration) -> kv_pb2.RangeResponse | None:
+    async def _range_atomically(self, request: kv_pb2.RangeRequest, timeout: float) -> kv_pb2.RangeResponse | None:
         """Read a range of several shards atomically. Return None if the cluster has no cross-shard transactions."""
         command = Command(txn=kv_pb2.TxnRequest(then=[kv_pb2.Operation(range=request)]))
         try:

@@ -151,7 +151,7 @@ class Client(KeyClient, ClientFactories):
         self._leasing = Leasing(self._caller, self._batcher, clock, self._ids, timeout)
         process.restart_after_fork(self)
 
-    def _start(self, clock: Clock, timeout: Duration) -> None:
+    def _start(self, clock: Clock, timeout: float) -> None:
         """Create the parts that belong to one process."""
         caller = self._new_caller()
         super().__init__(caller, Writer(caller, clock, self._ids), clock, timeout)

@@ -388,6 +388,10 @@ class BaseSubscription:
         self._function = function
         self._on_error = on_error
 
+    def __repr__(self) -> str:
+        ended = "" if self.error is None else f", ended by {type(self.error).__name__}"
+        return f"<ostraka.Subscription: {self._name}{ended}>"
+
     def __call__(self, event: Event) -> object:
         """Call the decorated function directly."""
         return self._function(event)

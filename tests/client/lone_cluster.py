@@ -9,6 +9,7 @@ from ostraka.errors import Status, to_wire
 from ostraka.transport import TransportError
 from ostraka.v1 import cluster_pb2
 from ostraka.v1.exchange_pb2 import ExchangeRequest, ExchangeResponse, Reply
+from ostraka_server.levels import HIGHEST
 from tests.client.fake_cluster import FakeStream
 from tests.gateway.lone_node import LoneNode
 
@@ -18,8 +19,8 @@ ADDRESS = "a1:1"
 class LoneCluster:
     """An `ostraka.transport.Transport`."""
 
-    def __init__(self, clock: Clock) -> None:
-        self.node = LoneNode(clock)
+    def __init__(self, clock: Clock, *, level: int = HIGHEST) -> None:
+        self.node = LoneNode(clock, level=level)
         self.layouts_asked = 0
 
     async def open(self, address: str) -> FakeStream:

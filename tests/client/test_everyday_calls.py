@@ -12,8 +12,10 @@ import pytest
 
 from ostraka import DeleteResult, Event, KeyValue, PutResult
 from ostraka.aio import Client
-from ostraka.errors import AnswerLost, Fenced, NotACounter, OutcomeUnknown
+from ostraka.errors import AnswerLost, Fenced, NotACounter, NotUpgraded, OutcomeUnknown
 from ostraka.txn import Expire, Get, Increment, Put, Range, value
+from tests.client.fake_cluster import client_of
+from tests.client.lone_cluster import LoneCluster
 from tests.client.test_transactions import contents, over_shards
 from tests.client.virtual_time import virtual_time
 from tests.simulation.stack.cluster import run
@@ -124,6 +126,23 @@ async def test_every_new_write_honours_a_fence_in_another_shard(clock):
             with pytest.raises(Fenced):
                 await call
         assert await contents(client) == {b"a": b"6", b"b": b"1", b"y": b"1"}
+
+
+@virtual_time
+async def test_only_the_calls_that_need_an_update_fail_below_feature_level_10(clock):
+    async with client_of(LoneCluster(clock, level=9), clock) as client:
+        assert await client.put("a", "1", ttl=60) and await client.put("b", "1", if_absent=True)
+        assert await client.delete("b", if_value="1")
+        for call in (
+            client.increment("a"),
+            client.expire("a", None),
+            client.ttl("a"),
+            client.put("a", "2", keep_ttl=True),
+            client.put("b", "2", if_absent=True, ttl=60),
+        ):
+            with pytest.raises(NotUpgraded):
+                await call
+        assert await contents(client) == {b"a": b"1"}
 
 
 @virtual_time

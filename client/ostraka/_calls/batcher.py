@@ -72,7 +72,7 @@ LANES_PER_DOUBLING: Final = 32
 Many calls pass the time that remains until a deadline, so their timeouts are never equal.
 """
 TXN_BATCHES_LEVEL: Final = 10
-"""The feature level from which shards accept batches of transactions."""
+"""The feature level from which shards accept batches of transactions, and updates in batches."""
 
 Request = TypeVar("Request")
 Result = TypeVar("Result")
@@ -108,7 +108,7 @@ class Batcher:
 
     async def write(self, command: Command, key: bytes, timeout: float) -> Reply:
         """Execute any write that a `BatchRequest` accepts, and return its successful reply."""
-        if command.ByteSize() > CALL_BYTES_MAX:
+        if command.ByteSize() > CALL_BYTES_MAX or command.HasField("batch"):  # Batches cannot be nested.
             return await self._writer.write(command, key, timeout)
         deadline = self._clock.now() + timeout
         reply = await self._writes.call((key, command), key, timeout)
@@ -120,7 +120,7 @@ class Batcher:
         raise from_wire(reply.error, write=True, origin="in a batch")
 
     def update(self, command: Command, key: bytes, timeout: float) -> Coroutine[Any, Any, Reply]:
-        """Return a coroutine that executes an `UpdateRequest`."""
+        """Return a coroutine that executes an `UpdateRequest`. Rule 7 applies to it."""
         is_accepted = key and self._caller.router.feature_level >= TXN_BATCHES_LEVEL
         return (self if is_accepted else self._writer).write(command, key or SMALLEST_KEY, timeout)
 
