@@ -60,8 +60,10 @@ if TYPE_CHECKING:
         WrongShard,
     )
     from ostraka.position import Position
+    from ostraka.recipes.sync_queue import Job, Queue
     from ostraka.sync import Client, Rows
     from ostraka.sync_locks import Election, Lease, Lock
+    from ostraka.sync_recipes import Barrier, Permit, ReadWriteLock, Semaphore
     from ostraka.sync_transactions import Transaction
     from ostraka.sync_watches import Cache, Subscription, Watch
     from ostraka.values import DeleteResult, Event, KeyValue, PutResult, RangeResult, Read, TxnResult
@@ -71,6 +73,7 @@ if TYPE_CHECKING:
 __all__ = [
     "Aborted",
     "AnswerLost",
+    "Barrier",
     "Cache",
     "ChangeIncomplete",
     "ChangeRejected",
@@ -85,6 +88,7 @@ __all__ = [
     "Fenced",
     "FutureRevision",
     "InvalidRequest",
+    "Job",
     "JobLost",
     "KeyValue",
     "Lease",
@@ -102,13 +106,17 @@ __all__ = [
     "OutcomeUnknown",
     "Overloaded",
     "Permanent",
+    "Permit",
     "Position",
     "PutResult",
+    "Queue",
     "QueueEmpty",
     "RangeResult",
     "Read",
+    "ReadWriteLock",
     "Retryable",
     "Rows",
+    "Semaphore",
     "ServerFault",
     "SessionExpired",
     "Subscription",
@@ -131,6 +139,12 @@ _HOMES = {
     "Cache": "ostraka.sync_watches",
     "Subscription": "ostraka.sync_watches",
     "Watch": "ostraka.sync_watches",
+    "Barrier": "ostraka.sync_recipes",
+    "Permit": "ostraka.sync_recipes",
+    "ReadWriteLock": "ostraka.sync_recipes",
+    "Semaphore": "ostraka.sync_recipes",
+    "Job": "ostraka.recipes.sync_queue",
+    "Queue": "ostraka.recipes.sync_queue",
     "Client": "ostraka.sync",
     "Rows": "ostraka.sync",
     "Transaction": "ostraka.sync_transactions",

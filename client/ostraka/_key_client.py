@@ -314,7 +314,7 @@ class KeyClient(WatchClient):
             await client.put_many({"users/ada": "1815", "users/grace": "1906"})
         """
         with self._bulk_put(ttl, lease, fence, timeout) as bulk:
-            for window in item_windows(items):
+            for window in item_windows(items, is_fenced=fence is not None):
                 await bulk.write(window)
 
     @traced("increment")

@@ -47,6 +47,12 @@ from ostraka.cache import Cache
 from ostraka.clock import BootClock, Clock
 from ostraka.election import Election
 from ostraka.locks import Lock
+from ostraka.recipes.barrier import Barrier
+from ostraka.recipes.factories import RecipeFactories
+from ostraka.recipes.permit import Permit
+from ostraka.recipes.queue import Job, Queue
+from ostraka.recipes.rwlock import ReadWriteLock
+from ostraka.recipes.semaphore import Semaphore
 from ostraka.transactions import Attempts, RetryQueue, Transaction
 from ostraka.transport import Transport, process
 from ostraka.transport.grpc import GrpcTransport
@@ -57,12 +63,18 @@ __all__ = [
     "DEFAULT_PORT",
     "DEFAULT_TIMEOUT_S",
     "Balancer",
+    "Barrier",
     "Cache",
     "Client",
     "Election",
+    "Job",
     "Lease",
     "Lock",
+    "Permit",
+    "Queue",
+    "ReadWriteLock",
     "Scan",
+    "Semaphore",
     "Subscription",
     "Transaction",
     "Watch",
@@ -73,7 +85,7 @@ Parameters = ParamSpec("Parameters")
 Owner = TypeVar("Owner")
 
 
-class Client(KeyClient, ClientFactories):
+class Client(KeyClient, RecipeFactories, ClientFactories):
     """A client of one cluster. One endpoint is enough, because the client discovers the other nodes.
 
     Every call ends within its `timeout`, even if no node responds. Until then it is retried. A retried write is
@@ -278,7 +290,7 @@ class Client(KeyClient, ClientFactories):
         """
         return decorate(function, Transaction, self.transact)
 
-    # -- leases and locks
+    # -- leases, locks and queues
 
     def lease(
         self,
@@ -397,6 +409,27 @@ class Client(KeyClient, ClientFactories):
             name, timeout, blocking_timeout=blocking_timeout, thread_local=False, label=label, on_lost=on_lost
         )
         return Election(self._leasing, lock, as_bytes(value))
+
+    def queue(self, name: Bytes, *, ttl: Duration = DEFAULT_TTL_S) -> Queue:
+        """Create a handle for a work queue, which delivers each job to one worker at a time.
+
+        Args:
+            name: The queue's name.
+            ttl: The number of seconds after which the job of a dead worker is delivered again.
+
+        Returns:
+            The queue. No request is sent yet.
+
+        Raises:
+            ValueError: `name` is empty, or `ttl` is out of range.
+
+        Example:
+            queue = client.queue("emails")
+            await queue.put("ada@example.com")
+            async with queue.take(timeout=5) as job:
+                print(job.text)
+        """
+        return Queue(self, name, ttl)
 
     # -- internals
 

@@ -29,7 +29,9 @@ from ostraka._sync.loop_thread import Portal
 from ostraka._transactional import decorate
 from ostraka.balancing import Balancing
 from ostraka.position import Position
+from ostraka.recipes.sync_queue import Queue
 from ostraka.sync_locks import Election, Lease, Lock, in_a_thread
+from ostraka.sync_recipes import Barrier, ReadWriteLock, Semaphore
 from ostraka.sync_transactions import Transaction, transact
 from ostraka.sync_watches import Cache, Subscription, Watch
 from ostraka.v1 import cluster_pb2
@@ -223,7 +225,7 @@ class Client(Wrapper[aio.Client], ClientFactories):
         timeout: Duration | None = None,
     ) -> None:
         with span_of("put_many"), self._inner._bulk_put(ttl, lease, fence, timeout) as bulk:
-            for window in item_windows(items):
+            for window in item_windows(items, is_fenced=fence is not None):
                 self._portal.run(bulk.write(window))
 
     @documented_like(aio.Client.transact)
@@ -309,6 +311,10 @@ class Client(Wrapper[aio.Client], ClientFactories):
     lease = _making(aio.Client.lease, Lease)
     lock = _making(aio.Client.lock, Lock)
     election = _making(aio.Client.election, Election)
+    semaphore = _making(aio.Client.semaphore, Semaphore)
+    rwlock = _making(aio.Client.rwlock, ReadWriteLock)
+    barrier = _making(aio.Client.barrier, Barrier)
+    queue = _making(aio.Client.queue, Queue)
     locks = blocking_method(aio.Client.locks)
     raise_token_floor = blocking_method(aio.Client.raise_token_floor)
     leases = blocking_method(aio.Client.leases)

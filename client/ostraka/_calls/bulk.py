@@ -18,6 +18,8 @@ from ostraka.errors import OstrakaError, OutcomeUnknown, Permanent, Retryable
 
 WINDOW_KEYS: Final = 1024
 """The maximum number of keys that one `get_many` or `put_many` has in flight."""
+FENCED_WINDOW_KEYS: Final = 16
+"""The limit for fenced puts. Each is a cross-shard transaction if the lock is in another shard, so they take longer."""
 WINDOW_BYTES: Final = 1 << 20
 """A window of puts ends with the key and value that bring it to this size."""
 
@@ -44,7 +46,7 @@ async def read_window(get: Callable[[bytes], Awaitable[Result]], keys: list[byte
     return cast("list[Result]", outcomes)
 
 
-def item_windows(items: Items) -> Iterator[dict[bytes, bytes]]:
+def item_windows(items: Items, *, is_fenced: bool = False) -> Iterator[dict[bytes, bytes]]:
     """Yield the keys and values in windows, in which a repeated key has its last value. Raises TypeError."""
     window, size = dict[bytes, bytes](), 0
     for item in items.items() if isinstance(items, Mapping) else items:
@@ -53,7 +55,7 @@ def item_windows(items: Items) -> Iterator[dict[bytes, bytes]]:
         key, value = as_bytes(item[0]), as_bytes(item[1])
         window[key] = value
         size += len(key) + len(value)
-        if len(window) == WINDOW_KEYS or size >= WINDOW_BYTES:
+        if len(window) == (FENCED_WINDOW_KEYS if is_fenced else WINDOW_KEYS) or size >= WINDOW_BYTES:
             yield window
             window, size = {}, 0
     if window:

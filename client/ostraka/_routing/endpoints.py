@@ -8,11 +8,11 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable, Iterable, Mapping
+from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self, TypeAlias
 from urllib.parse import parse_qsl
 
-from ostraka._codec import Duration, seconds_of
 from ostraka.parsing.addresses import host_and_port, several, written
 from ostraka.parsing.durations import duration
 from ostraka.parsing.paths import path
@@ -47,7 +47,7 @@ class ClientFactories:
     """Provides the constructors `from_env` and `from_url` to the synchronous client and the asyncio client."""
 
     @classmethod
-    def from_env(cls, *, timeout: Duration | None = None, **options: Any) -> Self:
+    def from_env(cls, *, timeout: float | timedelta | None = None, **options: Any) -> Self:
         """Create a client from the same environment variables that the `ostraka` command reads.
 
         OSTRAKA_ENDPOINTS lists the endpoints, and defaults to the local cluster of `ostraka dev`. OSTRAKA_TIMEOUT sets
@@ -63,7 +63,7 @@ class ClientFactories:
         return cls._from_settings(_settings_from_env(timeout), options)
 
     @classmethod
-    def from_url(cls, url: str, *, timeout: Duration | None = None, **options: Any) -> Self:
+    def from_url(cls, url: str, *, timeout: float | timedelta | None = None, **options: Any) -> Self:
         """Create a client from a URL.
 
         Args:
@@ -127,7 +127,7 @@ def tls_of(endpoints: str | Iterable[str] | None, ca: File | None, cert: File | 
     return Tls(*(Path(file) if file else None for file in (ca, cert, key)))
 
 
-def _settings_from_env(timeout: Duration | None) -> Settings:
+def _settings_from_env(timeout: float | timedelta | None) -> Settings:
     """Read the client settings from environment variables. Raises ValueError, which names the invalid variable."""
     variable = "OSTRAKA_ENDPOINTS"
     try:
@@ -143,7 +143,7 @@ def _settings_from_env(timeout: Duration | None) -> Settings:
         raise ValueError(f"{variable}: {error}") from None
 
 
-def _settings_from_url(url: str, timeout: Duration | None) -> Settings:
+def _settings_from_url(url: str, timeout: float | timedelta | None) -> Settings:
     """Parse the client settings in an `ostraka://` or `ostrakas://` URL. Raises ValueError if the URL is invalid."""
     match = _URL.fullmatch(url.strip())
     if match is None or "@" in match["endpoints"]:  # The message omits the URL, which may contain a password.
@@ -169,7 +169,7 @@ def _file(name: str, text: str | None) -> Mapping[str, Path]:
     return {name: path(text)} if text else {}
 
 
-def _timeout(given: Duration | None, text: str | None) -> float:
+def _timeout(given: float | timedelta | None, text: str | None) -> float:
     if given is not None:
-        return seconds_of(given)
+        return given.total_seconds() if isinstance(given, timedelta) else given
     return DEFAULT_TIMEOUT_S if text is None else duration(text).total_seconds()

@@ -54,6 +54,11 @@ def test_a_window_is_bounded_in_bytes():
     assert [len(window) for window in windows] == [4, 4, 2]
 
 
+def test_fenced_puts_have_small_windows_because_each_can_be_a_cross_shard_transaction():
+    windows = item_windows(((str(number), "v") for number in range(20)), is_fenced=True)
+    assert [len(window) for window in windows] == [16, 4]
+
+
 @virtual_time
 async def test_an_error_says_that_nothing_was_written_only_if_that_is_true(clock):
     def failing(error):
