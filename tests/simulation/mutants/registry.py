@@ -15,6 +15,7 @@ from tests.simulation.mutants import (
     agreeing,
     committing,
     coordinating,
+    counting,
     durability,
     keeping,
     locking,
@@ -27,6 +28,7 @@ from tests.simulation.mutants import (
     watching,
 )
 from tests.simulation.mutants.mutant import Mutant, Patches
+from tests.simulation.stack.resent_increments import resend_increments
 from tests.simulation.stack.slow_child import seal_before_the_copy
 
 
@@ -69,6 +71,11 @@ def _spreading(bug: Callable[[], Patches]) -> Mutant:
 def _committing(number: int | None, bug: Callable[[], Patches], *faults: Fault) -> Mutant:
     """A bug of transactions over several shards: they are torn, or others see them so, or they do not end."""
     return Mutant(frozenset(("C2", "C10", "T5", "P6", "P14")), bug, frozenset(faults), number, "txns")
+
+
+def _counting(bug: Callable[[], Patches]) -> Mutant:
+    """A bug that only clients of counters notice."""
+    return Mutant(frozenset(("C14",)), bug, frozenset(), None, "txns")
 
 
 def _watching(bug: Callable[[], Patches], *faults: Fault) -> Mutant:
@@ -212,6 +219,8 @@ MUTANTS: dict[str, Mutant] = {
     "aborted in doubt": _committing(20, committing.aborted_in_doubt, Fault.WITHHELD),
     "last role wins": _committing(22, committing.last_role_wins, Fault.WITHHELD),
     "weaker reads pass claims": _committing(22, committing.weaker_reads_pass_claims, Fault.WITHHELD),
+    "increments not saved": replace(_counting(counting.increments_not_saved), script=resend_increments),
+    "increments not staged": _counting(counting.increments_not_staged),
     "eviction unnoticed": _watching(watching.eviction_unnoticed),
     "buffer survives snapshot": _watching(watching.buffer_survives_snapshot, Fault.SHORT_LOG, Fault.PARTITION),
     "replay skips old versions": _watching(watching.replay_skips_old_versions, Fault.SHORT_LOG),

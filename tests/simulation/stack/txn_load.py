@@ -3,6 +3,7 @@
 C2   Lists that transactions append to are strictly serialisable, single reads beside them.
 C10  Money moves between accounts: nobody ever sees another sum.
 T5   Whoever finds nobody on duty takes it, in a range that is in several shards: two never have it.
+C14  Each increment of a counter takes effect exactly once (`counters.py`).
 
 Keys of each kind stand side by side, so that splits go through all of them. The lists start in three shards, so that
 transactions have three participants. A request often names one key in several roles: compared, read before and after
@@ -17,6 +18,7 @@ from ostraka.checking.calls import Stamps
 from ostraka.checking.transactions import Append, ReadList, Transaction, check_lists
 from ostraka.errors import Aborted, AnswerLost, OstrakaError, OutcomeUnknown
 from ostraka.txn import Count, Get, Put, Range, absent, held, lease, mod_revision, version
+from tests.simulation.stack.counters import Counters
 from tests.simulation.stack.promptness import prompt
 from tests.simulation.violation import Violation
 
@@ -32,6 +34,8 @@ KINDS = {
     "leave": 12,
     "look": 4,
     "append_together": 8,
+    "increment": 25,
+    "change_expiry": 4,
 }
 """Of calls, with their weights. Each has a method."""
 SEVERAL_CALLS = "append", "append_together", "take", "hold", "read", "read_all"
@@ -49,6 +53,7 @@ class TxnLoad:
         self._lists, self._accounts, self._duties = ([_key(4 * kind + each) for each in range(4)] for kind in range(3))
         self._number, self._stopped, self._stamp = 0, False, Stamps(lambda: cluster.now)
         self._seen, self._wrong = [], []
+        self._counters = Counters(("key", _key(12), _key(13)), self._stamp)  # They are in the first and last shards.
         self._healed_at, self._under_way = cluster.now + plan.duration_s, 0
         for number in range(plan.clients):
             self.hire(plan.random(f"client {number}"))
@@ -253,7 +258,17 @@ class TxnLoad:
         if len(found) > 1:
             self._wrong.append(("T5", f"two are on duty: {found}"))
 
+    # -- counters
+
+    async def _increment(self, client, random, number, timeout):
+        self._cluster.trace.count(f"incremented {await self._counters.increment(client, random, timeout)}")
+
+    async def _change_expiry(self, client, random, number, timeout):
+        await self._counters.change_expiry(client, random, timeout)
+
     def check(self):
+        for problem in self._counters.problems():
+            raise Violation("C14", problem)
         for rule, what in self._wrong:
             raise Violation(rule, what)
         result = check_lists(self._seen)

@@ -1,0 +1,33 @@
+"""Bugs that make an increment take effect twice, or not at all."""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest.mock import patch
+
+from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.kv_pb2 import Operation
+from ostraka.v1.transaction_pb2 import Part
+from ostraka_server.machine import machine, sessions
+from ostraka_server.machine.txn import evaluation, participant
+from tests.simulation.mutants.mutant import Patches
+
+
+def increments_not_saved() -> Patches:
+    """A session does not save the result of an update, so a retry increments the counter again."""
+
+    def is_final(command: Command, result: Any) -> bool:
+        is_update = any(each.HasField("update") for each in (command, *command.batch.commands))
+        return sessions.is_final(command, result) and not is_update
+
+    return [patch.object(machine, "is_final", is_final)]
+
+
+def increments_not_staged() -> Patches:
+    """A shard responds to the updates in its part of a cross-shard transaction, but does not stage their writes."""
+
+    def staged_writes(part: Part, workspace: Any) -> list[Operation]:
+        others = Part(operations=[each for each in part.operations if not each.HasField("update")])
+        return evaluation.staged_writes(others, workspace)
+
+    return [patch.object(participant, "staged_writes", staged_writes)]
