@@ -538,8 +538,8 @@ class UpdateRequest(_message.Message):
     key: _builtins.bytes
     value: _builtins.bytes
     increment: _builtins.int
-    """Adds this to the value, which must be a signed 64-bit integer in ASCII decimal. A missing key counts as 0. Any
-    other value, or an overflow, fails with NOT_A_COUNTER.
+    """Adds this to the value, which must be a signed 64-bit integer in ASCII decimal, without a plus sign or leading
+    zeros. A missing key counts as 0. Any other value, or an overflow, fails with NOT_A_COUNTER.
     """
     expiry: Global___UpdateRequest.Expiry.ValueType
     ttl_ms: _builtins.int
@@ -580,7 +580,7 @@ class UpdateResponse(_message.Message):
     number: _builtins.int
     """The value after an increment."""
     lease: _builtins.int
-    """The id of the key's lease after the update, or 0 if it has none."""
+    """The id of the key's lease after the update, or 0 if it has none. It can be renewed and revoked like any lease."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
