@@ -109,8 +109,10 @@ def test_a_broken_lock_fences_its_holder_also_in_a_coroutine(cluster):
 
 def test_a_reset_undoes_everything_that_a_test_has_left(cluster):
     client = cluster.client(timeout=60)
-    for number in range(12):  # These values are too large for one delete.
+    for number in range(18):
         client.put(f"large/{number}", bytes(1_000_000))
+    with pytest.raises(ostraka.TooLarge):
+        client.delete(prefix="large/")
     client.put(b"\x00", "first")
     client.put(b"\xff" * 4096, "last", ttl=600)
     client.lease(ttl=600).grant(renew=False)

@@ -87,7 +87,7 @@ class Cluster:
             ValueError: An argument is invalid.
         """
         self._split_at = [split_at] if isinstance(split_at, str) else list(split_at)
-        if not isinstance(nodes, int) or not 1 <= nodes <= NODES_MAX:
+        if type(nodes) is not int or not 1 <= nodes <= NODES_MAX:
             raise ValueError(f"nodes must be between 1 and {NODES_MAX}; got {nodes!r}")
         if not all(key and isinstance(key, str) for key in self._split_at):
             raise ValueError(f"split_at must contain only non-empty strings; got {self._split_at!r}")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Mapping
+from functools import partial
 from typing import Literal
 
 from ostraka.cli.dev import plan
@@ -30,7 +31,7 @@ class Node:
     def __init__(self, planned: plan.Node, launcher: Launcher, environment: Mapping[str, str]) -> None:
         """Start the node's process. Tests do not call this."""
         self._planned = planned
-        self._launch = lambda: launcher.start(planned.command, environment, planned.log_file)
+        self._launch = partial(launcher.start, planned.command, environment, planned.log_file)
         self._process = self._launch()
         self._state: State = "running"
         self._is_closed = False
