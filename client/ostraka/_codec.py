@@ -70,7 +70,7 @@ class Leased(Protocol):
     def id(self) -> int: ...
 
 
-Fence = Fencing | tuple[Bytes, int]
+Fence = Fencing | tuple[bytes | str, int]
 """The type of a `fence=` argument: a held lock, or a pair of a lock's name and its fencing token."""
 
 

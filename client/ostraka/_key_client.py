@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 
 from ostraka._calls.batcher import Batcher
 from ostraka._calls.bulk import BulkPut, Items, item_windows, key_windows, read_window
+from ostraka._calls.conditions import conditions_of, current_of
 from ostraka._calls.scan import PAGE_KEYS, Scan
 from ostraka._calls.tracing import traced, untraced
 from ostraka._codec import (
@@ -39,8 +40,7 @@ from ostraka._leases.lease import Leasing
 from ostraka._watch_client import WatchClient
 from ostraka.errors import AnswerLost, NotUpgraded, OutcomeUnknown
 from ostraka.position import Position
-from ostraka.txn import Compare, Delete, Expire, Get, Increment, Operation, Put, Txn, absent, mod_revision
-from ostraka.txn import value as value_of
+from ostraka.txn import Compare, Delete, Expire, Get, Increment, Operation, Put, Txn
 from ostraka.v1 import kv_pb2
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.values import DeleteResult, KeyValue, PutResult, Read, TxnResult
@@ -176,26 +176,13 @@ class KeyClient(WatchClient):
             if not await client.put("users/ada", "{}", if_absent=True):
                 print("the name is taken")
         """
-        raw_key, raw_value = as_bytes(key), as_bytes(value)
+        key, value = as_bytes(key), as_bytes(value)
         if keep_ttl or if_absent or if_value is not None or if_revision is not None:
-            put = Put(raw_key, raw_value, prev=prev, lease=lease, ttl=ttl, keep_ttl=keep_ttl)
-            conditions = _conditions(raw_key, if_absent, if_value, if_revision)
-            done = await self._write_if(conditions, put, raw_key if prev else None, fence, timeout)
-            return done[put] if done else PutResult(done.revision, next(iter(_current(done)), None), applied=False)
+            put = Put(key, value, prev=prev, lease=lease, ttl=ttl, keep_ttl=keep_ttl)
+            return await self._put_if(conditions_of(key, if_absent, if_value, if_revision), put, fence, timeout)
         if not prev and ttl is None and lease is None and fence is None:
-            return await self._batcher.put(raw_key, raw_value, self._seconds(timeout))
-        request = kv_pb2.PutRequest(key=raw_key, value=raw_value, prev_kv=prev)
-        if ttl is None and lease is None:
-            command, attached = fenced(fence, put=request), 0
-        else:
-            check_expiry(ttl, keep_ttl, lease)
-            expiring = leased_put(request, lease, ttl, self._leasing.draw)
-            command, attached = fenced(fence, leased_put=expiring), expiring.lease
-        seconds, anchor = self._seconds(timeout), lowest(raw_key, command)
-        alone = prev or self._caller.router.shard_of(anchor) != self._caller.router.shard_of(raw_key)
-        write = self._writer.write if alone else self._batcher.write
-        leased = [] if lease is None else [(raw_key, lease)]
-        return put_result((await self._leasing.put(leased, partial(write, command, anchor), seconds)).put, attached)
+            return await self._batcher.put(key, value, self._seconds(timeout))
+        return await self._put(kv_pb2.PutRequest(key=key, value=value, prev_kv=prev), ttl, lease, fence, timeout)
 
     @traced("delete")
     async def delete(
@@ -242,9 +229,9 @@ class KeyClient(WatchClient):
         if if_value is not None or if_revision is not None:
             if request.range_end:
                 raise ValueError("if_value and if_revision apply to one key: use txn() to delete a range conditionally")
-            delete, conditions = Delete(named, prev=prev), _conditions(named, False, if_value, if_revision)
+            delete, conditions = Delete(named, prev=prev), conditions_of(named, False, if_value, if_revision)
             done = await self._write_if(conditions, delete, named if prev else None, fence, timeout)
-            return done[delete] if done else DeleteResult(done.revision, 0, _current(done), applied=False)
+            return done[delete] if done else DeleteResult(done.revision, 0, current_of(done), applied=False)
         command = fenced(fence, delete=request)
         key = lowest(named, command)
         is_small = not (prev or request.range_end) and self._caller.router.shard_of(
@@ -622,6 +609,33 @@ class KeyClient(WatchClient):
         operation.put_into(command)
         return self._batcher.update(command, command.update.key, self._seconds(timeout))
 
+    async def _put(
+        self,
+        request: kv_pb2.PutRequest,
+        ttl: Duration | None,
+        lease: Leased | int | None,
+        fence: Fence | Iterable[Fence] | None,
+        timeout: Duration | None,
+    ) -> PutResult:
+        if ttl is None and lease is None:
+            command, attached = fenced(fence, put=request), 0
+        else:
+            check_expiry(ttl, False, lease)
+            expiring = leased_put(request, lease, ttl, self._leasing.draw)
+            command, attached = fenced(fence, leased_put=expiring), expiring.lease
+        key, seconds = request.key, self._seconds(timeout)
+        anchor = lowest(key, command)
+        alone = request.prev_kv or self._caller.router.shard_of(anchor) != self._caller.router.shard_of(key)
+        write = self._writer.write if alone else self._batcher.write
+        leased = [] if lease is None else [(key, lease)]
+        return put_result((await self._leasing.put(leased, partial(write, command, anchor), seconds)).put, attached)
+
+    async def _put_if(
+        self, conditions: list[Compare], put: Put, fence: Fence | Iterable[Fence] | None, timeout: Duration | None
+    ) -> PutResult:
+        done = await self._write_if(conditions, put, as_bytes(put.key) if put.prev else None, fence, timeout)
+        return done[put] if done else PutResult(done.revision, next(iter(current_of(done)), None), applied=False)
+
     async def _write_if(
         self,
         conditions: list[Compare],
@@ -669,24 +683,3 @@ class KeyClient(WatchClient):
         except NotUpgraded:
             return None
         return reply.txn.responses[0].range
-
-
-def _conditions(key: bytes, if_absent: bool, if_value: Bytes | None, if_revision: int | None) -> list[Compare]:
-    """Return the compares for the conditions of a put or delete. Raises ValueError or TypeError."""
-    if if_absent and (if_value is not None or if_revision is not None):
-        raise ValueError("if_absent cannot be combined with if_value or if_revision, which describe an existing key")
-    conditions = [absent(key)] if if_absent else []
-    if if_value is not None:
-        conditions.append(value_of(key) == if_value)
-    if if_revision is not None:
-        if type(if_revision) is not int:
-            raise TypeError(f"if_revision must be an int, such as a key's mod_revision; got {if_revision!r:.100}")
-        if if_revision == 0 and if_value is not None:
-            raise ValueError("if_revision=0 requires a missing key, so it cannot be combined with if_value")
-        conditions.append(mod_revision(key) == if_revision)
-    return conditions
-
-
-def _current(failed: TxnResult) -> tuple[KeyValue, ...]:
-    """Return the key that a conditional write has read instead of writing, if it read one."""
-    return tuple(each for each in failed.results if isinstance(each, KeyValue))

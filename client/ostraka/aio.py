@@ -157,10 +157,9 @@ class Client(KeyClient, RecipeFactories, ClientFactories):
             nodes = Nodes(seeds, chosen, rng, weights=by_address, zone=zone, stay_in_zone=stay_in_zone)
             return Caller(Router(nodes, rng), transport, clock, hedge=hedge, reads_directly=isinstance(named, str))
 
-        timeout = seconds_of(timeout)
         self._rng, self._new_caller = rng, new_caller
-        self._start(clock, timeout)
-        self._leasing = Leasing(self._caller, self._batcher, clock, self._ids, timeout)
+        self._start(clock, seconds_of(timeout))
+        self._leasing = Leasing(self._caller, self._batcher, clock, self._ids, self._timeout)
         process.restart_after_fork(self)
 
     def _start(self, clock: Clock, timeout: float) -> None:

@@ -15,14 +15,14 @@ import inspect
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from datetime import datetime
 from types import TracebackType
-from typing import Any, Concatenate, Literal, ParamSpec, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeVar, cast, overload
 
 from ostraka import aio
 from ostraka._admin import Progress
 from ostraka._calls.bulk import Items, item_windows, key_windows, read_window
 from ostraka._calls.scan import Scan
 from ostraka._calls.tracing import span_of
-from ostraka._codec import Bytes, Duration, Fence, Leased, ReadOptions
+from ostraka._codec import Bytes, Duration, Leased, ReadOptions
 from ostraka._routing.endpoints import ClientFactories
 from ostraka._sync.blocking import Wrapper, blocking_method, documented_like
 from ostraka._sync.loop_thread import Portal
@@ -36,6 +36,9 @@ from ostraka.sync_transactions import Transaction, transact
 from ostraka.sync_watches import Cache, Subscription, Watch
 from ostraka.v1 import cluster_pb2
 from ostraka.values import Event, KeyValue
+
+if TYPE_CHECKING:
+    from ostraka._codec import Fence
 
 Parameters = ParamSpec("Parameters")
 Owner = TypeVar("Owner")

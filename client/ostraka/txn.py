@@ -77,6 +77,7 @@ __all__ = [
 T = TypeVar("T")
 Done = TypeVar("Done", covariant=True)
 
+_BUFFERS: Final = (bytearray, memoryview)
 _Update: Final = kv_pb2.UpdateRequest
 
 _ENCODABLE_DEPTH: Final = 32
@@ -252,15 +253,15 @@ class Operation(ABC, Generic[Done]):
         return None
 
 
-@dataclass(frozen=True, eq=False)
+@dataclass(frozen=True, eq=False, init=False)
 class Put(Operation[PutResult]):
     """Sets a key. The result is a `PutResult`, which includes the previous value if `prev` is true.
 
     Pass at most one of `lease`, `ttl` and `keep_ttl`. Without any of them, the key becomes permanent.
     """
 
-    key: Bytes
-    value: Bytes
+    key: bytes | str
+    value: bytes | str
     _: KW_ONLY
     prev: bool = False
     lease: Leased | int | None = None
@@ -272,9 +273,22 @@ class Put(Operation[PutResult]):
 
     writes = True
 
-    def __post_init__(self) -> None:
-        if self.ttl is not None or self.keep_ttl:
-            check_expiry(self.ttl, self.keep_ttl, self.lease)
+    def __init__(
+        self,
+        key: Bytes,
+        value: Bytes,
+        *,
+        prev: bool = False,
+        lease: Leased | int | None = None,
+        ttl: Duration | None = None,
+        keep_ttl: bool = False,
+    ) -> None:
+        """Create the operation. A bytearray or memoryview is copied, so it can be reused immediately."""
+        if ttl is not None or keep_ttl:
+            check_expiry(ttl, keep_ttl, lease)
+        key = bytes(key) if isinstance(key, _BUFFERS) else key
+        value = bytes(value) if isinstance(value, _BUFFERS) else value
+        vars(self).update(key=key, value=value, prev=prev, lease=lease, ttl=ttl, keep_ttl=keep_ttl)
 
     def put_into(self, operation: kv_pb2.Operation) -> None:
         if self.ttl is not None or self.keep_ttl:
@@ -369,7 +383,7 @@ class Get(Operation[KeyValue | None]):
     The read sees the transaction's earlier writes, unless it has a `revision`.
     """
 
-    key: Bytes
+    key: bytes | str
     _: KW_ONLY
     revision: int | None = None
 
@@ -393,10 +407,10 @@ class Range(Operation[RangeResult]):
     fit into one response.
     """
 
-    start: Bytes | None = None
-    end: Bytes | None = None
+    start: bytes | str | None = None
+    end: bytes | str | None = None
     _: KW_ONLY
-    prefix: Bytes | None = None
+    prefix: bytes | str | None = None
     limit: int | None = None
     keys_only: bool = False
     sort_by: SortBy = "key"
@@ -425,10 +439,10 @@ class Range(Operation[RangeResult]):
 class Count(Operation[int]):
     """Counts the keys in [start, end) or with a prefix, including the transaction's earlier writes."""
 
-    start: Bytes | None = None
-    end: Bytes | None = None
+    start: bytes | str | None = None
+    end: bytes | str | None = None
     _: KW_ONLY
-    prefix: Bytes | None = None
+    prefix: bytes | str | None = None
     revision: int | None = None
 
     def put_into(self, operation: kv_pb2.Operation) -> None:
@@ -463,10 +477,10 @@ class Delete(Operation[DeleteResult]):
     The result is a `DeleteResult`, which includes the deleted keys if `prev` is true.
     """
 
-    key: Bytes | None = None
-    end: Bytes | None = None
+    key: bytes | str | None = None
+    end: bytes | str | None = None
     _: KW_ONLY
-    prefix: Bytes | None = None
+    prefix: bytes | str | None = None
     prev: bool = False
 
     writes = True

@@ -199,8 +199,11 @@ async def test_buffers_are_copied(clock):
         async with client.transaction() as tx:
             tx.put(buffer, memoryview(buffer)[::2])
             buffer[:] = b"two"
+        put = Put(memoryview(buffer), buffer)
+        buffer[:] = b"six"
+        await client.txn(then=[put])
         await client.put(memoryview(buffer), buffer)
-        assert await contents(client) == {b"one": b"oe", b"two": b"two"}
+        assert await contents(client) == {b"one": b"oe", b"two": b"two", b"six": b"six"}
         assert await client.txn([value(buffer) == buffer], then=[Get(buffer)])
 
 

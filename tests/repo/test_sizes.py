@@ -12,15 +12,11 @@ from tests.repo import sources
 
 MODULE_LINES_MAX = 700
 FUNCTION_LINES_MAX = 60
-LONGER_MODULES = {
-    "client/ostraka/aio.py": 800,  # It is one public class, and half of its lines are reference documentation.
-}
 
 
 def _oversized(path: Path) -> Iterator[str]:
-    limit = LONGER_MODULES.get(sources.name(path), MODULE_LINES_MAX)
-    if (lines := len(path.read_text().splitlines())) > limit:
-        yield f"the module has {lines} lines; the limit is {limit}"
+    if (lines := len(path.read_text().splitlines())) > MODULE_LINES_MAX:
+        yield f"the module has {lines} lines; the limit is {MODULE_LINES_MAX}"
     for function in _functions(sources.parsed(path)):
         if (lines := (function.end_lineno or 0) - function.lineno + 1) > FUNCTION_LINES_MAX:
             yield f"{function.name}() has {lines} lines; the limit is {FUNCTION_LINES_MAX}"
