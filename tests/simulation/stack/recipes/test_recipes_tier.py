@@ -1,0 +1,24 @@
+"""A seed of the `recipes` tier passes, and reaches the paths that the tier is meant to test."""
+
+import pytest
+
+from tests.simulation.tiers import TIERS
+
+pytestmark = pytest.mark.simulation
+
+TIER = TIERS["recipes"]
+SEED = 5
+PATHS = (
+    "semaphore released", "read lock released", "write lock released", "permit not free", "barrier passed",
+    "barrier timed out", "recipe split", "compact", "recipe WaitCancelled",
+)  # fmt: skip
+
+
+def test_a_seed_passes_and_reaches_every_path() -> None:
+    outcome = TIER.run(TIER.draw(SEED))
+    assert outcome.failure is None, outcome.failure.detail
+    assert [path for path in PATHS if not outcome.counts[path]] == []
+
+
+def test_the_plans_include_every_fault_class() -> None:
+    assert frozenset().union(*(TIER.draw(seed).faults for seed in range(200))) == TIER.faults
