@@ -82,6 +82,7 @@ PARTS = (
     _simulation("leases", "seeds", 200),
     _simulation("members", "seeds", 500),
     _simulation("watches", "seeds", 500),
+    _simulation("recipes", "seeds", 100),
     _simulation("spread", "seeds", 500),
     Part(
         "moments",
