@@ -91,15 +91,16 @@ class _Admission(Contention[Grant]):
         if self._is_single_attempt and await self._is_full():
             return None
         async with self._in_line() as place:
-            if place is None:
-                return None
-            place.keys.discard(place.held.key)
-            if not await self._wait_until(place, self._permit._admits):
+            if place is None or not await self._wait_until(place, self._is_decided) or self._name not in place.keys:
                 return None
             if not self._permit._renew and place.held.is_valid(self._clock.now()):
                 await self._renew_once(place.held)  # Its TTL counts from the admission.
         is_valid = place.held.is_valid(self._clock.now())
         return Grant(place.held, place.lock_token, place.ticket) if is_valid else None
+
+    def _is_decided(self, keys: Collection[bytes]) -> bool:
+        """Return whether this contender is admitted, or has been removed from the line."""
+        return self._name not in keys or self._permit._admits([key for key in keys if key != self._name])
 
     async def _is_full(self) -> bool:
         """Check the line without joining it, so that failing attempts do not keep each other out."""
