@@ -147,6 +147,27 @@ def check_expiry(ttl: Duration | None, keep_ttl: bool, lease: object) -> None:
         ttl_of(ttl)
 
 
+# -- updates
+
+
+def put_increment(update: kv_pb2.UpdateRequest, key: Bytes, by: int, ttl: Duration | None) -> None:
+    """Encode an increment into `update`. Raises ValueError or TypeError."""
+    if isinstance(by, bool) or not hasattr(by, "__index__"):
+        raise TypeError(f"by must be an int, not {type(by).__name__}")
+    if not -COUNTER_LIMIT <= (by := index(by)) < COUNTER_LIMIT:
+        raise ValueError("by must be between -2**63 and 2**63 - 1")
+    update.key, update.increment = as_bytes(key), by
+    put_expiry(update, kv_pb2.UpdateRequest.SET_IF_NONE, ttl)
+
+
+def put_expiry(
+    update: kv_pb2.UpdateRequest, expiry: kv_pb2.UpdateRequest.Expiry.ValueType, ttl: Duration | None
+) -> None:
+    """Encode a new expiry into `update`, unless `ttl` is None. Raises ValueError or TypeError."""
+    if ttl is not None:
+        update.expiry, update.ttl_ms = expiry, ms_of(ttl_of(ttl))
+
+
 # -- durations
 
 

@@ -31,6 +31,7 @@ from ostraka._codec import (
     key_range,
     leased_put,
     lowest,
+    put_increment,
     put_order_and_filters,
     put_result,
     routing_key,
@@ -340,10 +341,12 @@ class KeyClient(WatchClient):
             if await client.increment("requests/ada", ttl=60) > 100:
                 print("more than 100 requests in this minute")
         """
-        increment = Increment(key, by, ttl=ttl)
         if fence is not None:
+            increment = Increment(key, by, ttl=ttl)
             return (await untraced(KeyClient.txn)(self, then=[increment], fence=fence, timeout=timeout))[increment]
-        return (await self._update(increment, timeout)).update.number
+        command, key = Command(), as_bytes(key)
+        put_increment(command.update, key, by, ttl)
+        return (await self._batcher.update(command, key, self._seconds(timeout))).update.number
 
     @traced("expire")
     async def expire(
@@ -378,7 +381,8 @@ class KeyClient(WatchClient):
         expire = Expire(key, ttl)
         if fence is not None:
             return (await untraced(KeyClient.txn)(self, then=[expire], fence=fence, timeout=timeout))[expire]
-        return (await self._update(expire, timeout)).update.existed
+        expire.put_into(command := Command())
+        return (await self._batcher.update(command, command.update.key, self._seconds(timeout))).update.existed
 
     @traced("ttl")
     async def ttl(self, key: Bytes, *, timeout: Duration | None = None) -> float | None:
@@ -603,11 +607,6 @@ class KeyClient(WatchClient):
     @traced("range")
     async def _page(self, request: kv_pb2.RangeRequest, timeout: float) -> kv_pb2.RangeResponse:
         return await self._range(request, timeout)
-
-    def _update(self, operation: Increment | Expire, timeout: Duration | None) -> Awaitable[Reply]:
-        command = Command()
-        operation.put_into(command)
-        return self._batcher.update(command, command.update.key, self._seconds(timeout))
 
     async def _put(
         self,

@@ -18,11 +18,9 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator
 from dataclasses import KW_ONLY, dataclass
-from operator import index
 from typing import Any, Final, Generic, NoReturn, TypeVar
 
 from ostraka._codec import (
-    COUNTER_LIMIT,
     Bytes,
     Duration,
     Fence,
@@ -37,12 +35,12 @@ from ostraka._codec import (
     key_range,
     key_values,
     lease_id,
-    ms_of,
     name_and_token,
     position_range,
+    put_expiry,
+    put_increment,
     put_order_and_filters,
     put_result,
-    ttl_of,
 )
 from ostraka.errors import TooLarge
 from ostraka.parsing.numbers import UINT64_LIMIT
@@ -294,7 +292,7 @@ class Put(Operation[PutResult]):
         if self.ttl is not None or self.keep_ttl:
             update = operation.update
             update.key, update.value, update.prev_kv = as_bytes(self.key), as_bytes(self.value), self.prev
-            _put_expiry(update, _Update.SET, self.ttl)
+            put_expiry(update, _Update.SET, self.ttl)
             return
         request = operation.put if self.lease is None else operation.leased_put.put
         request.key, request.value, request.prev_kv = as_bytes(self.key), as_bytes(self.value), self.prev
@@ -326,17 +324,10 @@ class Increment(Operation[int]):
     writes = True
 
     def __post_init__(self) -> None:
-        if isinstance(self.by, bool) or not hasattr(self.by, "__index__"):
-            raise TypeError(f"by must be an int, not {_kind(self.by)}")
-        if not -COUNTER_LIMIT <= index(self.by) < COUNTER_LIMIT:
-            raise ValueError("by must be between -2**63 and 2**63 - 1")
-        if self.ttl is not None:
-            ttl_of(self.ttl)
+        self.put_into(kv_pb2.Operation())  # This validates the arguments.
 
-    def put_into(self, operation: kv_pb2.Operation | Command) -> None:
-        update = operation.update
-        update.key, update.increment = as_bytes(self.key), index(self.by)
-        _put_expiry(update, _Update.SET_IF_NONE, self.ttl)
+    def put_into(self, operation: kv_pb2.Operation) -> None:
+        put_increment(operation.update, self.key, self.by, self.ttl)
 
     def result(self, response: kv_pb2.OperationResponse) -> int:
         return response.update.number
@@ -360,20 +351,13 @@ class Expire(Operation[bool]):
     def put_into(self, operation: kv_pb2.Operation | Command) -> None:
         update = operation.update
         update.key, update.expiry = as_bytes(self.key), _Update.REMOVE
-        _put_expiry(update, _Update.SET, self.ttl)
+        put_expiry(update, _Update.SET, self.ttl)
 
     def result(self, response: kv_pb2.OperationResponse) -> bool:
         return response.update.existed
 
     def _single_key(self) -> Bytes:
         return self.key
-
-
-def _put_expiry(
-    update: kv_pb2.UpdateRequest, expiry: kv_pb2.UpdateRequest.Expiry.ValueType, ttl: Duration | None
-) -> None:
-    if ttl is not None:
-        update.expiry, update.ttl_ms = expiry, ms_of(ttl_of(ttl))
 
 
 @dataclass(frozen=True, eq=False)
