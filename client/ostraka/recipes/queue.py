@@ -19,7 +19,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from ostraka._calls.scan import PAGE_KEYS
-from ostraka._codec import Bytes, Duration, Fence, as_bytes, seconds_of, ttl_of
+from ostraka._codec import Bytes, Duration, Fence, as_bytes, prefix_end, seconds_of, ttl_of
 from ostraka._leases.lease import logging_failure
 from ostraka.errors import AnswerLost, DeadlineExceeded, OutcomeUnknown, Retryable
 from ostraka.recipes.queue_claims import CLAIM, Claim, Keys, QueueClient
@@ -120,8 +120,8 @@ class Queue:
         Raises:
             Retryable: The cluster did not respond in time.
         """
-        seconds, count = self._client._seconds(timeout), 0
-        scan = self._client.range(prefix=self._keys.jobs, page_size=PAGE_KEYS, keys_only=True, timeout=seconds)
+        seconds, jobs, count = self._client._seconds(timeout), self._keys.jobs, 0
+        scan = self._client.range(jobs, prefix_end(jobs), page_size=PAGE_KEYS, keys_only=True, timeout=seconds)
         while rows := await scan.page():
             count += sum(not row.key.endswith(CLAIM) for row in rows)
         return count

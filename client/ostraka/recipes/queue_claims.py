@@ -4,7 +4,7 @@
     _recipes/queue/<name>/jobs/<id>          the job's value; its version is the number of deliveries plus 1
     _recipes/queue/<name>/jobs/<id>/claim    a random owner id, with a lease of its own, while a worker holds the job
 
-DESIGN.md lists the invariants.
+QUEUE.md lists the invariants.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from ostraka._codec import Bytes, Duration, as_bytes, ms_of
 from ostraka._leases.acquisition import CONFIRMED_BELOW
 from ostraka._leases.lease import Leasing
 from ostraka._leases.validity import HeldLease
-from ostraka.errors import JobLost, OstrakaError, OutcomeUnknown, Permanent, Retryable
+from ostraka.errors import AnswerLost, JobLost, OstrakaError, OutcomeUnknown, Permanent, Retryable
 from ostraka.position import Position
 from ostraka.recipes.keys import recipe_prefix
 from ostraka.txn import Delete, Get, Operation, Txn, absent, exists, value
-from ostraka.v1 import kv_pb2
+from ostraka.v1 import common_pb2, kv_pb2
 from ostraka.v1.kv_pb2 import UpdateRequest, UpdateResponse
-from ostraka.values import PutResult, TxnResult
+from ostraka.values import KeyValue, PutResult, TxnResult
 from ostraka.watches import Watch, Watching
 
 CLAIM: Final = b"/claim"
@@ -41,9 +41,11 @@ class QueueClient(Protocol):
 
     def _seconds(self, timeout: Any) -> float: ...
 
-    def range(self, *, prefix: bytes, page_size: int, keys_only: bool, timeout: float | None = None) -> Scan: ...
+    def range(self, start: bytes, end: bytes, *, page_size: int, keys_only: bool, timeout: Any = None) -> Scan: ...
 
     def watch(self, *, prefix: bytes, after: Position | None) -> Watch: ...
+
+    async def get(self, key: bytes) -> KeyValue | None: ...
 
     async def put(self, key: bytes, value: bytes, *, fence: Any, timeout: float) -> PutResult: ...
 
@@ -76,7 +78,9 @@ class Claim:
     The lease is not renewed once nothing references the claim, because no code could finish the job any more.
     """
 
-    def __init__(self, client: QueueClient, keys: Keys, job: kv_pb2.KeyValue, owner: bytes, held: HeldLease) -> None:
+    def __init__(
+        self, client: QueueClient, keys: Keys, job: common_pb2.KeyValue, owner: bytes, held: HeldLease
+    ) -> None:
         self.id = int(job.key[-ID_DIGITS:])
         self.value = job.value
         self.deliveries = job.version
@@ -121,6 +125,8 @@ class Claim:
                 otherwise=[Get(self._key)] if was_in_doubt else [],
                 timeout=timeout,
             )
+        except AnswerLost as lost:  # The transaction was applied, but its condition may have been false.
+            raise OutcomeUnknown(f"the response to the acknowledgement of {self.name} was lost: {lost.why}") from None
         except (Retryable, Permanent, TypeError, ValueError) as error:
             self._ack_is_in_doubt = was_in_doubt
             if was_in_doubt and isinstance(error, Retryable):

@@ -16,6 +16,7 @@ from ostraka._leases.lease import RETRY_PAUSE_S
 from ostraka.errors import Compacted, DeadlineExceeded, OstrakaError, QueueEmpty, Retryable
 from ostraka.position import Position
 from ostraka.recipes.queue_claims import CLAIM, Claim, Keys, QueueClient, claim_first
+from ostraka.recipes.queue_head import Head
 from ostraka.values import Event
 from ostraka.watches import Watch
 
@@ -53,8 +54,7 @@ class Dispatcher:
         self._failure: Retryable | None = None
         """The error of the latest round, if it failed."""
         self._contended_rounds = 0
-        self._claimed = 0
-        """The number of claimed jobs at the head of the queue in the latest read. It sizes the next read."""
+        self._head = Head(client, keys)
 
     @property
     def is_inherited(self) -> bool:
@@ -119,38 +119,16 @@ class Dispatcher:
         overdue = [taker for taker in self._takers if taker.is_overdue]
         candidates = CANDIDATES_MAX if self._contended_rounds else 1
         wanted = min(len(self._takers), TAKERS_MAX) + CANDIDATES_MAX
-        jobs, position = await self._available(wanted)
-        if jobs and len(position.revisions) > 1:
-            # Shards are read at different times, so the read may have missed a job that is older than one it found.
-            again, position = await self._available(wanted)
-            if again and again[0] > jobs[-1]:
-                return
-            jobs = [job for job in again if job <= jobs[-1]]
+        found = await self._head.available(wanted)
         self._failure = None
-        if jobs:
-            return await self._claim([jobs[at : at + candidates] for at in range(min(len(jobs), len(self._takers)))])
+        if not isinstance(found, Position):
+            return await self._claim([found[at : at + candidates] for at in range(min(len(found), len(self._takers)))])
         for taker in overdue:
             if taker in self._takers:
                 self._takers.remove(taker)
                 taker.result.set_result(QueueEmpty(f"{self._keys} had no available job within the timeout"))
         if self._takers and not any(taker.is_overdue for taker in self._takers):
-            await self._wait_for_a_job(position)
-
-    async def _available(self, wanted: int) -> tuple[list[bytes], Position]:
-        """Return the keys of the oldest unclaimed jobs, about `wanted` of them, and the position of the read."""
-        page_size = 2 * (self._claimed + CANDIDATES_MAX) + wanted
-        scan = self._client.range(prefix=self._keys.jobs, page_size=page_size, keys_only=True)
-        jobs, claimed = list[bytes](), 0
-        while len(jobs) <= wanted and not scan.ended:
-            for row in await scan.page():
-                if not row.key.endswith(CLAIM):
-                    jobs.append(row.key)
-                elif jobs and jobs[-1] + CLAIM == row.key:
-                    jobs.pop()
-                    claimed += 1
-        self._claimed = claimed
-        assert scan.position is not None
-        return jobs[:wanted], scan.position  # The last key of a page is cut off, because its claim may follow.
+            await self._wait_for_a_job(found)
 
     async def _claim(self, candidates: Sequence[Sequence[bytes]]) -> None:
         """Make one claim for each list of candidates. The client waits briefly for these tasks when it closes."""
