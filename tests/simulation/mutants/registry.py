@@ -20,6 +20,7 @@ from tests.simulation.mutants import (
     keeping,
     locking,
     moving,
+    queueing,
     retrying,
     sealing,
     serving,
@@ -238,6 +239,8 @@ MUTANTS: dict[str, Mutant] = {
     "departures missed": _recipe("R6", coordinating.departures_missed),
     "barrier counts departed parties": _recipe("R5", coordinating.barrier_counts_departed_parties),
     "barrier timeout ignores pass": _recipe("R5", coordinating.barrier_timeout_ignores_pass),
+    "ack ignores owner": _recipe("Q3", queueing.ack_ignores_owner),
+    "release deletes job": _recipe("Q1", queueing.release_deletes_job),
 }
 """Of each tier, first those of the table of goals, by its numbers."""
 

@@ -18,10 +18,11 @@ from tests.simulation.stack.cluster import Cluster, SimulatedClient
 from tests.simulation.stack.plan import StackPlan
 from tests.simulation.stack.recipes.barriers import Barriers
 from tests.simulation.stack.recipes.permits import ReadWriteLocks, Semaphores
+from tests.simulation.stack.recipes.queues import Queues
 from tests.simulation.stack.recipes.scene import Scene, Workload
 from tests.simulation.violation import Violation
 
-WORKLOADS: tuple[Callable[[Scene], Workload], ...] = (Semaphores, ReadWriteLocks, Barriers)
+WORKLOADS: tuple[Callable[[Scene], Workload], ...] = (Semaphores, ReadWriteLocks, Barriers, Queues)
 CLIENTS = 4
 SPLITS_MAX = 4
 FINISHED_WITHIN_S = 60.0

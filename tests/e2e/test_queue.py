@@ -1,0 +1,152 @@
+"""The work queue of the blocking client, against a real node."""
+
+import asyncio
+import gc
+import itertools
+import os
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import pytest
+
+from ostraka import Client, JobLost, QueueEmpty
+from ostraka.errors import ClientClosed
+from ostraka.recipes import sync_queue
+from ostraka.txn import Increment
+from tests.e2e.harness import configured
+
+pytestmark = pytest.mark.e2e
+
+HANG_S = 60
+"""A wait that takes this long has hung."""
+LONG_TTL_S = 3600
+"""No claim expires during a test, so a job that is delivered again was released."""
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    async def until_ready():
+        async with cluster.client() as client:
+            await cluster.until_ready(client)
+
+    with configured(tmp_path_factory.mktemp("queue") / "cluster", size=1) as cluster:
+        cluster.start()
+        asyncio.run(until_ready())
+        yield cluster
+
+
+@pytest.fixture
+def client(cluster):
+    with Client(cluster.endpoints, timeout=HANG_S) as client:
+        yield client
+
+
+@pytest.fixture
+def queue(client, request):
+    return client.queue(request.node.name, ttl=LONG_TTL_S)
+
+
+def test_threads_acknowledge_every_job_once(client, queue):
+    def work():
+        with suppress(QueueEmpty):
+            while True:
+                with queue.take(timeout=0) as job:
+                    job.ack(Increment("sum", job.json()))
+
+    assert [queue.put(str(number)) for number in range(50)] == list(range(1, 51))
+    with ThreadPoolExecutor(4) as pool:
+        for worker in [pool.submit(work) for _ in range(4)]:
+            worker.result()
+    assert (client.get("sum").json(), queue.size()) == (sum(range(50)), 0)
+
+
+def test_a_block_acknowledges_unless_it_raises(queue):
+    job_id = queue.put("text")
+    with pytest.raises(KeyError), queue.take():
+        raise KeyError
+    with queue.take(timeout=0) as job:
+        assert (job.id, job.value, job.text, job.deliveries, job.lost) == (job_id, b"text", "text", 2, False)
+        assert repr(job) == f"<ostraka job 1 of queue {queue.name!r}, delivery 2>"
+    assert queue.size() == 0
+
+
+def test_a_late_acknowledgement_is_rejected(client, queue):
+    queue.put("")
+    with pytest.raises(JobLost), queue.take() as job:
+        client.lease(id=job._inner._claim.held.id).revoke()
+    assert job.lost
+    assert queue.take(timeout=0).deliveries == 2
+
+
+def test_closing_the_client_releases_its_job_without_hiding_the_exception_of_the_block(cluster, queue):
+    queue.put("")
+    other = Client(cluster.endpoints, timeout=HANG_S)
+    with pytest.raises(KeyError), other.queue(queue.name, ttl=LONG_TTL_S).take() as job:  # noqa: PT012
+        other.close()
+        raise KeyError
+    with pytest.raises(ClientClosed):
+        job.ack()
+    assert queue.take(timeout=HANG_S).deliveries == 2
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+def test_an_interrupt_at_any_line_of_take_leaves_the_job_available(queue):
+    queue.put("")
+    for lines in itertools.count():
+        remaining = itertools.count(lines, -1)
+
+        def interrupt(frame, event, argument, remaining=remaining):
+            if event == "line" and next(remaining) == 0:
+                raise KeyboardInterrupt
+            return interrupt if frame.f_code.co_name in ("take", "run") else None
+
+        before = sys.gettrace()
+        try:
+            sys.settrace(interrupt)
+            job = queue.take()
+            break
+        except KeyboardInterrupt:
+            pass
+        finally:
+            sys.settrace(before)
+        queue.take(timeout=HANG_S).release()
+    job.ack()
+    gc.collect()  # A coroutine that was interrupted before its submission warns now, and not in a later test.
+    assert lines > 10
+
+
+def test_a_block_that_ends_without_its_exit_stops_the_renewal(queue, monkeypatch):
+    def interrupted(*arguments):
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(vars(sync_queue.Job)["__exit__"], "_method", interrupted)
+    queue.put("")
+    with suppress(KeyboardInterrupt), queue.take() as job:
+        in_use = job._inner._claim.held.in_use
+        assert in_use()
+    assert not in_use()
+
+
+FORKING = """
+import os, ostraka
+queue = ostraka.Client(os.environ["ENDPOINT"], timeout=60).queue("forked", ttl=3600)
+queue.put("first"), queue.put("second")
+with queue.take() as job:
+    if child := os.fork():
+        os.waitpid(child, 0)
+    print(job.lost, queue.size(), flush=True)
+if not child:
+    with queue.take() as own:
+        print(own.text, flush=True)
+    os._exit(0)
+print(queue.size())
+"""
+
+
+def test_a_child_process_takes_its_own_jobs_and_leaves_the_job_of_its_parent(cluster):
+    program = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", FORKING]
+    settings = os.environ | {"ENDPOINT": cluster.endpoints[0]}
+    printed = subprocess.check_output(program, env=settings, text=True, timeout=HANG_S)
+    assert printed.splitlines() == ["True 2", "second", "False 1", "0"]
