@@ -158,6 +158,18 @@ TABLES = {
             ),
         ],
     ),
+    "queues": Measurements(
+        ("Measurement", "Value:"),
+        [
+            ("queues", "Jobs/s to 8 asyncio tasks", "{tasks, jobs/s:,.0f}"),
+            ("queues", "Jobs/s to 8 threads", "{threads, jobs/s:,.0f}"),
+            ("queues", "Jobs/s to 8 processes", "{processes, jobs/s:,.0f}"),
+            ("queues", "p50 latency of `take` with 1,000 waiting jobs", "{take ms, short:.2f} ms"),
+            ("queues", "p50 latency of `take` with 10,000 waiting jobs", "{take ms, long:.2f} ms"),
+            ("queues", "Increments/s of one key by 100 asyncio tasks", "{increments/s:,.0f}"),
+            ("queues", "The same, relative to puts of 10,000 keys", "{increment ratio:.2f}"),
+        ],
+    ),
     "watch-latency": Measurements(
         ("Client", "Watched node", "Ostraka, p50 (ms):", "p99 (ms):", "etcd, p50 (ms):", "p99 (ms):", "Ratio of p50:"),
         _watch_rows({"leader": "Leader", "follower": "Follower"}, "p50 ms[0]", "p99 ms[0]", "p50 ms[1]", "p99 ms[1]"),

@@ -41,6 +41,7 @@ PARTS = (
     Part("txns-speed", "bench.txns_compare", "Compares cross-shard with single-shard transactions."),
     Part("locks", "bench.locks_compare --json", "Compares locks with those of redis-py."),
     Part("leases", "bench.leases --json", "Measures the cost of 100,000 leases."),
+    Part("queues", "bench.queues", "Measures the work queue, and increments of one key."),
     Part("watches", "bench.watches", "Compares watches with those of etcd, and measures their cost and a replay."),
     Part("balance", "bench.balance_compare", "Compares the balancers while one follower is slow."),
     Part("reads", "bench.reads_compare", "Compares reads from all replicas with reads from the leader alone."),
