@@ -88,7 +88,7 @@ class _Visit(NamedTuple):
 
 
 class _Visited(NamedTuple):
-    """What a write to one shard has revealed."""
+    """The result of a write to one shard."""
 
     named: Sequence[int]
     """The shards that its copies name."""
