@@ -37,10 +37,12 @@ TOPICS = {
     "Locks, leases and queues": {
         "lock": "locks:lock",
         "elect": "locks:elect",
+        "semaphore": "locks:semaphore",
         "locks": "locks:locks",
         "lock-info": "locks:lock_info",
         "unlock": "locks:unlock",
         "lease": "leases:lease",
+        "queue": "queues:queue",
     },
     "Import and export": {
         "load": "load:load",

@@ -1,4 +1,4 @@
-"""The commands for locks and elections: `lock`, `elect`, `locks`, `lock-info` and `unlock`."""
+"""The commands for locks and elections: `lock`, `elect`, `semaphore`, `locks`, `lock-info` and `unlock`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from ostraka.cli.exits import Exit
 from ostraka.cli.output.console import printable, write_json, write_table
 from ostraka.cli.output.messages import as_json
 from ostraka.cli.output.phrases import seconds
-from ostraka.cli.parameters import Seconds, TimeToLive, stacked
+from ostraka.cli.parameters import Seconds, TimeToLive, name_argument, stacked
 from ostraka.cli.process import child
 from ostraka.cli.process.guarded_command import Guard, GuardedCommand, StopPolicy, notify, report_start_error
 from ostraka.cli.process.signals import Signals
@@ -29,7 +29,7 @@ from ostraka.errors import LockError, OstrakaError
 
 if TYPE_CHECKING:
     from ostraka.aio import Client
-    from ostraka.locks import Lock
+    from ostraka.locks import BaseLock
     from ostraka.v1.lock_pb2 import LockInfo, LockOwner
 
 
@@ -70,12 +70,6 @@ class WrappingCommand(click.Command):
         return super().parse_args(ctx, [*options, *arguments, *rest])
 
 
-def _check_name(context: click.Context, parameter: click.Parameter, name: str) -> str:
-    if not name:  # The likely cause is an unset shell variable.
-        raise click.BadParameter("the name of a lock or election must not be empty")
-    return name
-
-
 def _strip_separator(context: click.Context, parameter: click.Parameter, command: Sequence[str]) -> Sequence[str]:
     if command[:1] != ("--",):
         return command
@@ -88,8 +82,6 @@ def _valid_utf8(context: click.Context, parameter: click.Parameter, text: str) -
     """Replace bytes that are not valid UTF-8 with escapes, because a protobuf string cannot contain them."""
     return os.fsencode(text).decode(errors="backslashreplace")
 
-
-name_argument = click.argument("name", callback=_check_name)
 
 holder_options = stacked(
     click.option(
@@ -125,7 +117,7 @@ holder_options = stacked(
 
 @dataclass(frozen=True)
 class HolderOptions:
-    """The command-line options that `ostraka lock` and `ostraka elect` share, such as --ttl and --wait."""
+    """The command-line options that `ostraka lock`, `elect` and `semaphore` share, such as --ttl and --wait."""
 
     ttl: float
     wait: float | None
@@ -162,7 +154,44 @@ def lock(session: Session, name: str, command: Sequence[str], **flags: Any) -> i
             os.fsencode(name), options.ttl, thread_local=False, label=options.label, on_lost=lambda _: lost.set()
         )
         async with _holding(client, held, name, options, signals):
-            return await _run_command(command, held.token, Guard(name, lambda: bool(held), lost), options, signals)
+            return await _run_command(command, held, Guard(name, lambda: bool(held), lost), options, signals)
+
+    return _run_with_signals(session, hold)
+
+
+@click.command(cls=WrappingCommand)
+@name_argument
+@click.argument("limit", type=click.IntRange(min=1))
+@click.argument("command", nargs=-1, type=click.UNPROCESSED, required=True, callback=_strip_separator)
+@holder_options
+@pass_session
+def semaphore(session: Session, name: str, limit: int, command: Sequence[str], **flags: Any) -> int:
+    """Run COMMAND as one of at most LIMIT holders.
+
+    This command waits for a permit of the semaphore NAME, and runs COMMAND as in `ostraka lock`. All holders must give
+    the same LIMIT. A semaphore is independent of a lock that has the same name.
+
+    OSTRAKA_LOCK_NAME and OSTRAKA_LOCK_TOKEN identify the permit, so that COMMAND can pass them to --fence. The tokens
+    of different permits cannot be compared.
+
+    \b
+    Examples:
+      ostraka semaphore exports 3 -- ./export.sh
+      ostraka semaphore --wait 0 restarts 2 -- systemctl restart web
+    """
+    options, lost = HolderOptions(**flags), asyncio.Event()
+
+    async def hold(client: Client, signals: Signals) -> int:
+        held = client.semaphore(
+            os.fsencode(name),
+            limit,
+            timeout=options.ttl,
+            thread_local=False,
+            label=options.label,
+            on_lost=lambda _: lost.set(),
+        )
+        async with _holding(client, held, name, options, signals, kind="semaphore"):
+            return await _run_command(command, held, Guard(name, lambda: bool(held), lost), options, signals)
 
     return _run_with_signals(session, hold)
 
@@ -201,7 +230,7 @@ def elect(session: Session, name: str, value: str | None, command: Sequence[str]
         async with _holding(client, held, name, options, signals):
             _print_leader(session, published)
             if command:
-                return await _run_command(command, held.token, Guard(name, lambda: bool(held), lost), options, signals)
+                return await _run_command(command, held, Guard(name, lambda: bool(held), lost), options, signals)
             await lost.wait()
             raise Failure(
                 f"the leadership of {name} was lost; run `ostraka elect` again to rejoin the election", Exit.REFUSED
@@ -223,15 +252,17 @@ def _run_with_signals(session: Session, work: Callable[[Client, Signals], Awaita
 
 @asynccontextmanager
 async def _holding(
-    client: Client, held: Lock, name: str, options: HolderOptions, signals: Signals
+    client: Client, held: BaseLock, name: str, options: HolderOptions, signals: Signals, kind: str = "lock"
 ) -> AsyncIterator[None]:
     """Hold the lock while the `with` block runs. Raises Failure if it is not acquired in time."""
     wait = options.wait
     async with _reporting_outages(client, held, name) as outage:
         is_acquired = await held.acquire(blocking_timeout=wait)
     if not is_acquired:
-        message = f"lock {name} was not acquired within {wait:g} s; run `ostraka lock-info {name}` to see its holder"
-        raise Failure(message, Exit.UNAVAILABLE)
+        remedy = (
+            f"`ostraka lock-info {name}` to see its holder" if kind == "lock" else "`ostraka locks` to see who uses it"
+        )
+        raise Failure(f"{kind} {name} was not acquired within {wait:g} s; run {remedy}", Exit.UNAVAILABLE)
     try:
         outage.recovered()
         yield
@@ -239,7 +270,7 @@ async def _holding(
         await _release(held, name, options.ttl, signals)
 
 
-def _reporting_outages(client: Client, wanted: Lock, name: str) -> AbstractAsyncContextManager[OutageReport]:
+def _reporting_outages(client: Client, wanted: BaseLock, name: str) -> AbstractAsyncContextManager[OutageReport]:
     """Print a message when the shard that stores the lock `name` becomes unavailable, and when it recovers.
 
     An outage means that the shard serves no reads, or rejects the request to acquire the lock.
@@ -255,7 +286,7 @@ def _reporting_outages(client: Client, wanted: Lock, name: str) -> AbstractAsync
 
 
 async def _run_command(
-    command: Sequence[str], token: int, guard: Guard, options: HolderOptions, signals: Signals
+    command: Sequence[str], held: BaseLock, guard: Guard, options: HolderOptions, signals: Signals
 ) -> int:
     """Run `command` under a held lock and return its exit code.
 
@@ -266,7 +297,8 @@ async def _run_command(
             f"lock {guard.name} was lost before {command[0]} was started; nothing was run, so it is safe to retry",
             Exit.REFUSED,
         )
-    environment = original_environment() | {"OSTRAKA_LOCK_NAME": guard.name, "OSTRAKA_LOCK_TOKEN": str(token)}
+    name, token = held.fence
+    environment = original_environment() | {"OSTRAKA_LOCK_NAME": os.fsdecode(name), "OSTRAKA_LOCK_TOKEN": str(token)}
     try:
         started = child.start(command, environment, signals.original_mask)
     except OSError as error:
@@ -278,7 +310,7 @@ async def _run_command(
     return code
 
 
-async def _release(held: Lock, name: str, ttl: float, signals: Signals) -> None:
+async def _release(held: BaseLock, name: str, ttl: float, signals: Signals) -> None:
     """Release the lock `name` if it is still held.
 
     A failure only prints a warning, so that `ostraka lock` still exits with the exit code of the user's command.

@@ -125,7 +125,7 @@ _VERBS: Final = {
     ),
     "increment": _Verb(
         "increment KEY [--by N] [--ttl SECONDS]",
-        lambda arguments, options: Increment(*arguments, **options),
+        lambda arguments, options: Increment(arguments[0], **options),
         range(1, 2),
         {"by": _amount, "ttl": _ttl},
     ),
