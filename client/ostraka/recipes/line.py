@@ -83,7 +83,7 @@ class Line:
 
 @dataclass
 class Place:
-    """One contender's place in a line."""
+    """Records a contender's lease, ticket and predecessors."""
 
     held: HeldLease
     """The lease of the contender's own lock, whose name is the contender's key."""

@@ -24,7 +24,7 @@ class Permit(BaseLock):
     """
 
     _role = b""
-    """The part of a contender's key that tells other contenders what it wants."""
+    """The part of a contender's key that distinguishes readers from writers."""
     _own_max = 1
     """The number of the caller's own holds at which waiting for another one is an error."""
 
