@@ -24,6 +24,7 @@ def _bytes(text: str) -> str:
 
 
 KEY, VALUE, END = _bytes("grpcurl/key"), _bytes("value"), _bytes("grpcurl/z")
+COUNTER = _bytes("grpcurl-counter")
 PUT = {"key": KEY, "value": VALUE, "prevKv": True}
 READ = {"key": KEY, "rangeEnd": END}
 TXN = {
@@ -60,6 +61,8 @@ REQUESTS: dict[str, Answer] = {
     "ostraka.v1.KV.Txn": TXN,
     "ostraka.v1.KV.Delete": READ,
     "ostraka.v1.KV.Compact": {},
+    "ostraka.v1.KV.Update": {"key": COUNTER, "increment": "-2", "expiry": "SET", "ttlMs": "60000", "prevKv": True},
+    "ostraka.v1.KV.Ttl": {"key": COUNTER},
     "ostraka.v1.Lease.Grant": {"lease": LEASE, "ttlMs": "60000"},
     "ostraka.v1.Lease.Put": {"lease": LEASE, "put": PUT},
     "ostraka.v1.Lease.Renew": {"leases": [LEASE]},
@@ -191,6 +194,7 @@ def test_every_rpc_answers_on_every_node(cluster: Cluster) -> None:
         assert [event["kv"]["key"] for event in answers["ostraka.v1.Watch.Watch"][0]["events"]] == [KEY]
         _check_transaction(answers["ostraka.v1.KV.Txn"][0])
         assert answers["ostraka.v1.KV.Delete"][0]["deleted"] == "1"
+        _check_update(answers["ostraka.v1.KV.Update"][0], answers["ostraka.v1.KV.Ttl"][0])
         assert answers["ostraka.v1.Lease.Describe"][0]["leases"][0]["keys"] == [KEY]
         assert answers["ostraka.v1.Lease.Revoke"][0]["deleted"] == "1"
         assert answers["ostraka.v1.Lock.Observe"][0]["locks"][0]["holder"]["owner"] == LEASE
@@ -207,6 +211,13 @@ def test_every_rpc_answers_on_every_node(cluster: Cluster) -> None:
         assert sorted(active) == [member.name for member in cluster]
         assert answers["grpc.health.v1.Health.Check"] == [{"status": "SERVING"}]
         assert answers["grpc.health.v1.Health.Watch"] == [{"status": "SERVING"}]
+
+
+def _check_update(update: Answer, ttl: Answer) -> None:
+    before = int(base64.b64decode(update["prevKv"]["value"])) if "prevKv" in update else 0
+    assert int(update["number"]) == before - 2
+    assert (ttl["exists"], ttl["lease"]) == (True, update["lease"])
+    assert 0 < int(ttl["remainingMs"]) <= 60_000
 
 
 def _check_transaction(answer: Answer) -> None:
