@@ -96,7 +96,9 @@ def test_every_field_that_a_release_lacks_has_a_declared_level(release):
 
 
 def test_the_declarations_are_checked_one_by_one(release):
-    newer = [name for name, feature in GUARDED.items() if feature.level > release.level]
+    """Each is checked against the last release that lacks it. An older one may lack the enclosing command as well."""
+    following = min((level for level in releases.RELEASED if level > release.level), default=HIGHEST)
+    newer = [name for name, feature in GUARDED.items() if release.level < feature.level <= following]
     assert newer or release.level == HIGHEST
     for name in newer:
         assert name in wrongly_declared(release, {key: GUARDED[key] for key in GUARDED.keys() - {name}})
