@@ -214,10 +214,10 @@ def test_every_rpc_answers_on_every_node(cluster: Cluster) -> None:
 
 
 def _check_update(update: Answer, ttl: Answer) -> None:
-    before = int(base64.b64decode(update["prevKv"]["value"])) if "prevKv" in update else 0
+    before = int(base64.b64decode(update["prev_kv"]["value"])) if "prev_kv" in update else 0
     assert int(update["number"]) == before - 2
     assert (ttl["exists"], ttl["lease"]) == (True, update["lease"])
-    assert 0 < int(ttl["remainingMs"]) <= 60_000
+    assert 0 < int(ttl["remaining_ms"]) <= 60_000
 
 
 def _check_transaction(answer: Answer) -> None:
