@@ -14,7 +14,7 @@ from ostraka.aio import Client
 @pytest.mark.parametrize(
     ("arguments", "error", "why"),
     [
-        ({"ttl": "5s"}, TypeError, "ttl must be a number of seconds; got '5s'"),
+        ({"ttl": "5s"}, TypeError, "ttl must be a number of seconds or a timedelta; got '5s'"),
         ({"ttl": True}, TypeError, "got True"),
         ({"ttl": 0}, ValueError, "^ttl must be between 0.1 seconds and 366 days; got 0$"),
         ({"ttl": math.nan}, ValueError, "got nan"),
@@ -32,7 +32,7 @@ def test_a_put(arguments: Any, error: type[Exception], why: str) -> None:
 
 def test_a_lock() -> None:
     client = Client("127.0.0.1:1")
-    with pytest.raises(TypeError, match="timeout must be a number of seconds; got '5s'"):
+    with pytest.raises(TypeError, match="timeout must be a number of seconds or a timedelta; got '5s'"):
         client.lock("door", "5s")
     with pytest.raises(ValueError, match="the name of a lock must not be empty"):
         client.lock("")
