@@ -540,7 +540,7 @@ def _actor() -> object:
         return None
 
 
-def _can_release(owner: object, lock: Lock) -> Callable[[], bool]:
+def _can_release(owner: object, lock: BaseLock) -> Callable[[], bool]:
     """Return a function that checks whether the program can still release the lock that `owner` has acquired."""
     if isinstance(owner, asyncio.Task):
         its_lock = weakref.ref(lock)

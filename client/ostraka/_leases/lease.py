@@ -18,7 +18,7 @@ from typing import Any, Final, Self, TypeVar
 
 from ostraka._calls.batcher import Batcher
 from ostraka._calls.caller import Caller
-from ostraka._codec import ms_of, ttl_of
+from ostraka._codec import Duration, ms_of, seconds_of, ttl_of
 from ostraka._leases.call_site import CallSite
 from ostraka._leases.copies import LeaseCall
 from ostraka._leases.keepalive import LeaseKeeper
@@ -225,7 +225,7 @@ class Lease:
     failure to revoke is logged instead of raised.
     """
 
-    def __init__(self, leasing: Leasing, lease: int | None, ttl: float, on_lost: Lost | None, near: bytes) -> None:
+    def __init__(self, leasing: Leasing, lease: int | None, ttl: Duration, on_lost: Lost | None, near: bytes) -> None:
         """Create a lease that is not yet granted. Applications use `Client.lease` instead."""
         self._leasing = leasing
         self._is_foreign = lease is not None
@@ -274,7 +274,7 @@ class Lease:
         with logging_failure(unless=error is None):
             await self.revoke()
 
-    async def grant(self, *, renew: bool = True, timeout: float | None = None) -> None:
+    async def grant(self, *, renew: bool = True, timeout: Duration | None = None) -> None:
         """Start the lease, or reset its TTL if it already exists.
 
         The lease is renewed until it is revoked, even if the program keeps no reference to it.
@@ -323,12 +323,12 @@ class Lease:
             self._held.renewed_at = 0.0
         return revoked
 
-    async def _grant(self, site: CallSite, renew: bool = True, timeout: float | None = None) -> None:
+    async def _grant(self, site: CallSite, renew: bool = True, timeout: Duration | None = None) -> None:
         if self._is_inherited:
             self._held = HeldLease(self._given_id or self._leasing.draw(), self._held.key, self._ttl)
             self._is_foreign, self._is_inherited = self._given_id is not None, False
         leasing, before = self._leasing, self._held
-        call = leasing.call(timeout)
+        call = leasing.call(seconds_of(timeout))
         held = await call.find(self.id) if self._is_foreign or before.renewed_at else None
         if held is None or not await call.renew(held, ms_of(self._ttl)):
             held = HeldLease(self.id, before.key, self._ttl)

@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import select
 import socket
+import sys
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
@@ -184,7 +185,7 @@ def _is_from_socket(error: OSError) -> bool:
 
 def _readiness_of(sock: socket.socket) -> Callable[[float], object]:
     """Return a function that waits up to N seconds for the socket to be readable, and returns whether it is."""
-    if not hasattr(select, "poll"):
+    if sys.platform == "win32" or not hasattr(select, "poll"):
         return lambda seconds: select.select([sock], [], [], seconds)[0]
     poller = select.poll()  # On POSIX, `select.select` fails for file descriptors above 1023.
     poller.register(sock, select.POLLIN)
