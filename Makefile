@@ -66,7 +66,7 @@ static-types-darwin:
 	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin -p ostraka -p ostraka_server
 
 static-types-win32:
-	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 -p ostraka --exclude 'cli/(dev/|commands/(dev|serve))'
+	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 -p ostraka --exclude 'cli/(dev/|commands/(dev|serve))|ostraka/testing/'
 
 unit: tools $(DEV) ## Run all tests except the simulation, fuzz and end-to-end tests
 	$(BIN)/python -m pytest -q -n auto --dist worksteal -m 'not simulation and not fuzz and not e2e'
