@@ -60,9 +60,9 @@ if TYPE_CHECKING:
         WrongShard,
     )
     from ostraka.position import Position
-    from ostraka.recipes.sync_queue import Job, Queue
     from ostraka.sync import Client, Rows
     from ostraka.sync_locks import Election, Lease, Lock
+    from ostraka.sync_queue import Job, Queue
     from ostraka.sync_recipes import Barrier, Permit, ReadWriteLock, Semaphore
     from ostraka.sync_transactions import Transaction
     from ostraka.sync_watches import Cache, Subscription, Watch
@@ -143,8 +143,8 @@ _HOMES = {
     "Permit": "ostraka.sync_recipes",
     "ReadWriteLock": "ostraka.sync_recipes",
     "Semaphore": "ostraka.sync_recipes",
-    "Job": "ostraka.recipes.sync_queue",
-    "Queue": "ostraka.recipes.sync_queue",
+    "Job": "ostraka.sync_queue",
+    "Queue": "ostraka.sync_queue",
     "Client": "ostraka.sync",
     "Rows": "ostraka.sync",
     "Transaction": "ostraka.sync_transactions",

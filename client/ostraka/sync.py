@@ -29,8 +29,8 @@ from ostraka._sync.loop_thread import Portal
 from ostraka._transactional import decorate
 from ostraka.balancing import Balancing
 from ostraka.position import Position
-from ostraka.recipes.sync_queue import Queue
 from ostraka.sync_locks import Election, Lease, Lock, in_a_thread
+from ostraka.sync_queue import Queue
 from ostraka.sync_recipes import Barrier, ReadWriteLock, Semaphore
 from ostraka.sync_transactions import Transaction, transact
 from ostraka.sync_watches import Cache, Subscription, Watch

@@ -11,9 +11,8 @@ from contextlib import suppress
 
 import pytest
 
-from ostraka import Client, JobLost, QueueEmpty
+from ostraka import Client, JobLost, QueueEmpty, sync_queue
 from ostraka.errors import ClientClosed
-from ostraka.recipes import sync_queue
 from ostraka.txn import Increment
 from tests.e2e.harness import configured
 

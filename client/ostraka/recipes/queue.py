@@ -1,4 +1,4 @@
-"""A work queue for asyncio. `ostraka.recipes.sync_queue` provides the same queue for threads.
+"""A work queue for asyncio. `ostraka.sync_queue` provides the same queue for threads.
 
     queue = client.queue("emails")
     await queue.put("ada@example.com")
