@@ -13,7 +13,7 @@ from ostraka._codec import Duration
 from ostraka._sync.blocking import Wrapper, blocking_method, documented_like
 from ostraka.errors import ClientClosed
 from ostraka.recipes import queue
-from ostraka.sync_locks import _block_exit, _releasing, _Resource
+from ostraka.sync_locks import _block_exit, _releasing, _Resource, cancelling
 
 
 @documented_like(queue.Job)
@@ -75,6 +75,7 @@ class Job(_Resource[queue.Job]):
 class Queue(Wrapper[queue.Queue]):
     put = blocking_method(queue.Queue.put)
     size = blocking_method(queue.Queue.size)
+    cancel = cancelling(queue.Queue.cancel)
 
     def __repr__(self) -> str:
         return repr(self._inner)

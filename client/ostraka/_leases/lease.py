@@ -87,6 +87,8 @@ class Leasing(process.Local):
 
         It detects a caller that would wait for itself.
         """
+        self.departures: dict[asyncio.Task[None], bytes] = {}
+        """The tasks that remove this client's abandoned arrivals from barriers, each with its barrier's prefix."""
         self._batcher = batcher
         self._callbacks: set[asyncio.Future[Any]] = set()
         self._tasks: set[asyncio.Task[Any]] = set()

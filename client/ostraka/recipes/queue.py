@@ -21,6 +21,7 @@ from typing import Any, Self
 from ostraka._calls.scan import PAGE_KEYS
 from ostraka._codec import Bytes, Duration, Fence, as_bytes, prefix_end, seconds_of, ttl_of
 from ostraka._leases.lease import logging_failure
+from ostraka._leases.waits import Waits
 from ostraka.errors import AnswerLost, DeadlineExceeded, OutcomeUnknown, Retryable
 from ostraka.recipes.queue_claims import CLAIM, Claim, Keys, QueueClient
 from ostraka.recipes.queue_dispatcher import Dispatcher
@@ -48,6 +49,7 @@ class Queue:
         self._keys = Keys(name)
         self._ttl = ttl_of(ttl)
         self._dispatcher = Dispatcher(client, self._keys, self._ttl)
+        self._waits = Waits()
 
     def __repr__(self) -> str:
         return f"<ostraka {self._keys}>"
@@ -103,6 +105,7 @@ class Queue:
 
         Raises:
             QueueEmpty: No job became available in time.
+            WaitCancelled: `cancel` was called.
             Retryable: The cluster was unavailable when the time ran out.
 
         Example:
@@ -110,6 +113,10 @@ class Queue:
                 print(job.text)
         """
         return PendingJob(self._take(_wait_of(timeout)))
+
+    def cancel(self) -> None:
+        """Make the calls of `take` that are waiting on this object raise `WaitCancelled`, as `Lock.cancel` does."""
+        self._waits.cancel()
 
     async def size(self, *, timeout: Duration | None = None) -> int:
         """Count the jobs that have not been acknowledged, including running ones. This reads the key of every job.
@@ -131,7 +138,9 @@ class Queue:
         if self._dispatcher.is_inherited:
             process.retain(self._dispatcher)
             self._dispatcher = Dispatcher(self._client, self._keys, self._ttl)
-        return Job(await self._dispatcher.take(seconds))
+        async with self._waits.cancellable("queue", self.name):
+            claim = await self._dispatcher.take(seconds)
+        return Job(claim)
 
 
 class Job:

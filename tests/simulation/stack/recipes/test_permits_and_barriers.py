@@ -5,7 +5,7 @@ from datetime import timedelta
 
 import pytest
 
-from ostraka.errors import ClientClosed, Fenced, LockError, LockNotOwnedError, WaitCancelled
+from ostraka.errors import ClientClosed, Fenced, LockError, LockNotOwnedError, OutcomeUnknown, WaitCancelled
 from tests.simulation.stack.cluster import run
 
 pytestmark = pytest.mark.simulation
@@ -182,6 +182,47 @@ def test_a_party_that_is_paused_beyond_its_ttl_still_learns_that_it_has_passed()
         await cluster.sleep(4)
         slow.process.resume()
         assert await waiting == token
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_a_party_that_waits_again_after_an_outage_is_not_counted_twice(is_cancelled):
+    async def scenario(cluster):
+        client = cluster.client()
+        waiting = await started(cluster, client.barrier("b", 2, ttl=600).wait(1))
+        for node in cluster.nodes:
+            node.kill()
+        if is_cancelled:
+            waiting.cancel()
+        with pytest.raises(asyncio.CancelledError if is_cancelled else OutcomeUnknown):
+            await waiting
+        await cluster.sleep(10)
+        for node in cluster.nodes:
+            node.start()
+        with pytest.raises(TimeoutError):
+            await client.barrier("b", 2).wait(10)
+        first, second = await asyncio.gather(*(client.barrier("b", 2).wait() for _ in range(2)))
+        assert first == second
+
+    run(scenario)
+
+
+def test_cancel_ends_the_waits_for_a_job_but_not_later_ones():
+    async def scenario(cluster):
+        queue = cluster.client().queue("q")
+
+        async def take():
+            return await queue.take()
+
+        waits = [await started(cluster, take()) for _ in range(2)]
+        queue.cancel()
+        for wait in waits:
+            with pytest.raises(WaitCancelled, match="queue 'q'"):
+                await wait
+        await queue.put("job")
+        async with queue.take() as job:
+            assert job.deliveries == 1
 
     run(scenario)
 
