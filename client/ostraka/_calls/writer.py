@@ -43,6 +43,7 @@ from ostraka.errors import (
     AnswerLost,
     ClientClosed,
     DeadlineExceeded,
+    NotUpgraded,
     OstrakaError,
     OutcomeUnknown,
     Retryable,
@@ -235,7 +236,8 @@ class Writer:
                 if error.detail.never_done:
                     raise
                 why, detail = f"{doubt.why}; then {error.what}: {error.why}", error.detail
-                is_transient = isinstance(error, OutcomeUnknown | Retryable) or detail.retry_after_ms
+                # A node rejects a feature before it looks up the session, and its level may lag behind.
+                is_transient = isinstance(error, OutcomeUnknown | Retryable | NotUpgraded) or detail.retry_after_ms
                 if not is_transient or isinstance(error, SessionExpired):
                     raise OutcomeUnknown(why, detail=detail) from None
 

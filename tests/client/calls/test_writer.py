@@ -142,6 +142,15 @@ def test_what_later_tries_are_told_clears_up_nothing(later: Behaviour) -> None:
 
 
 @virtual_time
+async def test_a_write_in_doubt_is_repeated_after_a_node_has_reported_a_lower_feature_level(clock):
+    cluster = FakeCluster(1)
+    (node,) = cluster.nodes
+    async with client_of(cluster, clock) as client:
+        script(node, lost(node), failing(Status.FAILED_PRECONDITION, pb.NOT_UPGRADED))
+        assert (await client.put("k", "v")).revision == cluster.revision == 2
+
+
+@virtual_time
 async def test_that_the_answer_is_lost_ends_the_doubt(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     (node,) = cluster.nodes
