@@ -18,11 +18,13 @@ from ostraka._routing.policies import policy
 from ostraka._routing.router import Router
 from ostraka.aio import Client
 from ostraka.errors import OstrakaError, Status, from_wire, to_wire
+from ostraka.recipes.queue import Job
 from ostraka.transport import DETAIL_KEY, EXCHANGE, TransportError
 from ostraka.transport.http2 import Http2, status_of
 from ostraka.v1.cluster_pb2 import MembersResponse, ShardsResponse, StatusResponse
 from ostraka.v1.common_pb2 import NOT_LEADER, ErrorDetail
 from ostraka.v1.exchange_pb2 import ExchangeResponse
+from ostraka.values import KeyValue
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.fuzz.decoder import Decoder
 from tests.fuzz.traffic import Traffic
@@ -36,6 +38,8 @@ def decoders(traffic: Traffic) -> list[Decoder]:
     answers, refusals = traffic.samples("response"), (OstrakaError,)
     unary = ("ostraka.transport:Method.call",)
     routing = (*unary, "ostraka.transport.identity:_cluster_of")
+    frames = tuple(f"ostraka.transport.http2:Http2.{name}" for name in ("_receive_frames", "_divide_into_messages"))
+    documents = [b'{"to": "ada", "tries": [1, 2.5, null]}', '\ufeff"é"'.encode()]
     return [
         Decoder(
             "frame of replies", ("ostraka.transport.connection:Connection._read",), _replies,
@@ -52,8 +56,18 @@ def decoders(traffic: Traffic) -> list[Decoder]:
             "detail of an error", ("ostraka.transport.http2:_detail_of",), _detail, [detail.SerializeToString()],
             shape=ErrorDetail,
         ),
-        Decoder("HTTP/2 from a node", ("ostraka.transport.http2:Http2._receive_data",), _http2, _http2_samples()),
+        Decoder("HTTP/2 from a node", frames, _http2, _http2_samples()),
+        Decoder("value as JSON", ("ostraka.values:_json",), _value_as_json, documents, (ValueError,), share=1),
+        Decoder("job as JSON", ("ostraka.recipes.queue:Job.json",), _job_as_json, documents, (ValueError,), share=1),
     ]  # fmt: skip
+
+
+def _value_as_json(data: bytes) -> object:
+    return KeyValue(b"key", data, 1, 1, 1).json()
+
+
+def _job_as_json(data: bytes) -> object:
+    return Job(Mock(value=data)).json()
 
 
 class _Stream:

@@ -94,4 +94,6 @@ def _scalar(field: FieldDescriptor, random: Random) -> object:
         return random.choice((0, 1, 2, 3, 13, 99, 2**31 - 1, -1))
     if field.type == FieldDescriptor.TYPE_DOUBLE:
         return random.choice((0.0, 0.5, 1.0, -1.0, 1e308, 1e-308, math.inf, -math.inf, math.nan))
+    if field.type == FieldDescriptor.TYPE_SINT64:
+        return random.choice((magnitude := number(random, 63), -magnitude - 1))
     return number(random, _BITS[field.type])

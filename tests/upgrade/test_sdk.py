@@ -44,6 +44,7 @@ VALUES = {
     "descending": [True],
     "mod_revisions": [(4, None)],
     "create_revisions": [(None, 4)],
+    "without_count": [True],
     "timeout": [20.0],
 }
 """Example values for the parameters of reads and of the read operations of transactions."""
@@ -151,6 +152,26 @@ async def with_cache(client):
         return cache.snapshot()
 
 
+async def holding(permit):
+    async with permit:
+        return permit.token
+
+
+async def with_job(client):
+    queue = client.queue("jobs")
+    await queue.put("job")
+    async with queue.take(timeout=20) as job:
+        return job.value
+
+
+async def applied(call):
+    return (await call).applied
+
+
+async def values(call):
+    return [kv and kv.value for kv in await call]
+
+
 async def done(call):
     """Await a call whose result contains revisions or ids that differ between clusters."""
     await call
@@ -163,8 +184,17 @@ OTHER_CALLS = {
         lambda client: done(client.put("expires", "1", ttl=600)),
         lambda client: client.put("fenced", "1", fence=("door", 1)),
         lambda client: client.put("leased", "1", lease=1),
+        lambda client: applied(client.put("once", "1", if_absent=True)),
+        lambda client: applied(client.put("once", "2", if_value="0")),
     ],
-    "delete": [lambda client: done(client.delete("k/e", prev=True)), lambda c: c.delete("k/a", fence=("door", 1))],
+    "delete": [
+        lambda client: done(client.delete("k/e", prev=True)),
+        lambda client: client.delete("k/a", fence=("door", 1)),
+        lambda client: applied(client.delete("once", if_value="1")),
+    ],
+    "put_many": [lambda client: done(client.put_many({"bulk/a": "1", "bulk/b": "2"}))],
+    "get_many": [lambda client: values(client.get_many(["bulk/b", "bulk/c", "bulk/a"]))],
+    "ping": [lambda client: done(client.ping())],
     "txn": [
         lambda client: done(client.txn([txn.lease("k/a") == 0], then=[txn.Put("k/a", "4")])),
         lambda client: done(client.txn([txn.held(("door", 1))])),
@@ -196,6 +226,17 @@ OTHER_CALLS = {
 }
 """Calls of every other method. The split comes last, so that the reads can be repeated across two shards."""
 
+LEVEL_10_CALLS = {
+    "increment": lambda client: client.increment("counter", ttl=600),
+    "expire": lambda client: client.expire("k/a", 600),
+    "ttl": lambda client: client.ttl("k/a"),
+    "semaphore": lambda client: holding(client.semaphore("s", 1)),
+    "rwlock": lambda client: holding(client.rwlock("rw").write()),
+    "barrier": lambda client: client.barrier("b", 1).wait(),
+    "queue": with_job,
+}
+"""Calls that every release rejects. They come last, because they make the revisions of the two clusters differ."""
+
 WATCHES = ["watch", "on_change", "cache"]
 
 NOT_COMPARED = {"status", "close", "balancer", "from_url", "from_env"}
@@ -204,7 +245,7 @@ NOT_COMPARED = {"status", "close", "balancer", "from_url", "from_env"}
 
 def test_every_method_of_the_client_is_compared():
     public = {name for name in dir(Client) if not name.startswith("_")}
-    assert public == READS.keys() | OTHER_CALLS.keys() | NOT_COMPARED
+    assert public == READS.keys() | OTHER_CALLS.keys() | LEVEL_10_CALLS.keys() | NOT_COMPARED
 
 
 async def outcome(call, client):
@@ -246,6 +287,7 @@ def test_a_call_has_todays_result_or_raises_not_upgraded(release, tmp_path):
             rejected_others = await compare(others, *clients)
             if release.level >= Level.SHARDS:
                 rejected_reads += await compare(reads(), *clients)
+            assert await compare(LEVEL_10_CALLS.items(), *clients) == list(LEVEL_10_CALLS)
             return rejected_reads, rejected_others
 
     rejected_reads, rejected_others = asyncio.run(run())

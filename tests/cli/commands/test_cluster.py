@@ -130,6 +130,7 @@ def test_shards(cluster: Runner, client: FakeClient) -> None:
         "leader_node": "n1",
         "leader_address": "h:7401",
         "replica_nodes": ["n1", "n2", "n3"],
+        "feature_level": 0,
         "keys": 7,
         "bytes": 3 << 20,
         "writes_per_s": 50,
@@ -169,6 +170,7 @@ def test_messages_of_the_cluster_are_whole_in_json() -> None:
         "leader_node": "",
         "leader_address": "",
         "replica_nodes": [],
+        "feature_level": 0,
     }
 
 

@@ -355,7 +355,7 @@ def test_concurrent_puts_bring_their_lease_to_each_shard_once(by_id):
         client, write, kinds = cluster.client(), Batcher.write, Counter()
 
         async def counted(batcher, command, *arguments, **options):
-            kinds[command.WhichOneof("request")] += 1
+            kinds.update(each.WhichOneof("request") for each in command.batch.commands or [command])
             return await write(batcher, command, *arguments, **options)
 
         for key in "bcd":
