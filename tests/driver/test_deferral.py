@@ -6,11 +6,10 @@ from contextlib import asynccontextmanager
 
 from ostraka_server.driver.deferral import DEFERRED_BYTES_MAX, DEFERRED_S
 from ostraka_server.paxos.leadership import SPARE_RESET_ENTRIES
-from ostraka_server.paxos.messages import Accept, Heartbeat, HeartbeatAck, Nack
+from ostraka_server.paxos.messages import Accept
 from ostraka_server.shard.reads.read_index import ReadIndexRequest, ReadIndexResponse
-from ostraka_server.values import Ballot
 from tests.client.virtual_time import turns, virtual_time
-from tests.shard.asking import Asked, get, put
+from tests.shard.asking import Asked, put
 from tests.shard.script import new_group
 from tests.shard.turner import Turner
 
@@ -122,96 +121,3 @@ async def test_a_write_takes_one_turn_to_propose_and_one_to_apply(clock):
         await turner.accepted(2, 3)
         await turner.accepted(3, 3)
         assert call.reply.HasField("put") and turner.turns == before + 2
-
-
-@asynccontextmanager
-async def reading(clock):
-    """A leader whose previous read was confirmed by n2."""
-    async with leading(clock) as turner:
-        await read(turner)
-        await acknowledge(turner, 2)
-        turner.transport.sent.clear()
-        yield turner
-
-
-async def read(turner):
-    call = Asked(get())
-    turner.group.submit(call)
-    await turns()
-    return call
-
-
-def heartbeats(turner, node):
-    return [each for to, each in turner.transport.sent if to == node and isinstance(each, Heartbeat)]
-
-
-def heartbeat_counts(turner):
-    return len(heartbeats(turner, "n2")), len(heartbeats(turner, "n3"))
-
-
-async def acknowledge(turner, follower):
-    """Respond to the last heartbeat that the follower has received."""
-    last = heartbeats(turner, f"n{follower}")[-1]
-    await turner.hear(follower, HeartbeatAck(last.ballot, last.nonce, last.decided_through))
-
-
-@virtual_time
-async def test_a_read_takes_one_heartbeat_and_one_iteration(clock):
-    async with reading(clock) as turner:
-        before = turner.turns
-        call = await read(turner)
-        assert not call.is_done
-        await acknowledge(turner, 2)
-        assert call.reply.HasField("get") and turner.turns == before + 1
-        await clock.sleep(1.1 * DEFERRED_S)
-        assert heartbeat_counts(turner) == (1, 0)
-
-
-@virtual_time
-async def test_another_follower_confirms_reads_when_the_fastest_one_stalls(clock):
-    async with reading(clock) as turner:
-        await read(turner)
-        await acknowledge(turner, 2)
-        await clock.sleep(DEFERRED_S / 4)
-        call = await read(turner)
-        await clock.sleep(0.9 * DEFERRED_S)
-        assert heartbeat_counts(turner) == (2, 0)
-        await clock.sleep(0.11 * DEFERRED_S)
-        await acknowledge(turner, 3)
-        assert call.reply.HasField("get")
-        await read(turner)
-        assert heartbeat_counts(turner) == (2, 2)
-
-
-@virtual_time
-async def test_a_regular_heartbeat_and_the_round_after_it_reach_all_followers(clock):
-    async with reading(clock) as turner:
-        await clock.sleep(turner.group.replica.config.heartbeat_s)
-        await read(turner)
-        assert heartbeat_counts(turner) == (2, 2)
-
-
-@virtual_time
-async def test_an_acknowledgement_confirms_no_later_read_but_starts_its_round(clock):
-    async with reading(clock) as turner:
-        first, second = await read(turner), await read(turner)
-        await acknowledge(turner, 2)
-        assert (first.is_done, second.is_done) == (True, False)
-        await acknowledge(turner, 2)
-        assert second.reply.HasField("get")
-
-
-@virtual_time
-async def test_a_deposed_leader_sends_no_withheld_heartbeat(clock):
-    async with reading(clock) as turner:
-        call = await read(turner)
-        await turner.hear(2, Nack(turner.ballot, Ballot(1, 9, 3)))
-        await clock.sleep(1.1 * DEFERRED_S)
-        assert heartbeat_counts(turner) == (1, 0) and turner.rerouted == [call]
-
-
-@virtual_time
-async def test_a_follower_receives_the_heartbeat_that_confirms_its_own_read(clock):
-    async with reading(clock) as turner:
-        await turner.hear(3, ReadIndexRequest(Ballot(1, 1, 2), 1))  # With an older promise, it needs a round.
-        assert heartbeat_counts(turner) == (1, 1)

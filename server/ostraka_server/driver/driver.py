@@ -338,8 +338,6 @@ class Driver:
         elif isinstance(message, SnapshotMessage):
             self._hosted[number].receive_snapshot_message(sender, message)
             self._schedule.wake(group)
-        elif isinstance(message, HeartbeatAck) and group.confirm_reads(sender, message):
-            return
         elif not self._handle_idle_heartbeat(group, sender, message):
             group.receive(sender, message, size)
             self._schedule.wake(group)

@@ -265,7 +265,7 @@ class Leadership:
         self.heartbeat_at = due_at
 
     def _heartbeat(self, now: float, again_at: float) -> Heartbeat:
-        self.heartbeat_at, self.reads.fastest = again_at, ()
+        self.heartbeat_at = again_at
         if self.next_slot >= self._spare_reset_slot + SPARE_RESET_ENTRIES:
             self.spare, self._spare_reset_slot = (), self.next_slot
         self._heartbeat_times.append((self._next_nonce(), now))

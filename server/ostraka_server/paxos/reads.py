@@ -16,7 +16,7 @@ See Ongaro, "Consensus: Bridging Theory and Practice", section 6.4.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from ostraka_server.values import ReplicaId
@@ -39,8 +39,6 @@ class ReadRounds:
         self._waiting: list[int] = []
         self._round: Round | None = None
         self._acknowledged: dict[ReplicaId, int] = {}
-        self.fastest: Collection[ReplicaId] = ()
-        """The followers that confirmed the latest round. The leader clears this with each regular heartbeat."""
 
     def add(self, read: int) -> None:
         """Queue a read for the next round of heartbeats."""
@@ -55,10 +53,6 @@ class ReadRounds:
     def wants_round(self) -> bool:
         """Whether a round of heartbeats should begin now."""
         return self._round is None and bool(self._waiting)
-
-    def awaits(self, nonce: int) -> bool:
-        """Return whether the heartbeat with this nonce began the round that is in flight."""
-        return self._round is not None and self._round.nonce == nonce
 
     def begin(self, nonce: int, read_index: int) -> None:
         """Begin one round of heartbeats for all waiting reads. The caller then sends `nonce` to all followers."""
@@ -76,10 +70,10 @@ class ReadRounds:
         current = self._round
         if current is None:
             return None
-        responders = [replica for replica, nonce in self._acknowledged.items() if nonce >= current.nonce]
-        if len(responders) < self._others_needed:
+        answers = sum(nonce >= current.nonce for nonce in self._acknowledged.values())
+        if answers < self._others_needed:
             return None
-        self._round, self.fastest = None, responders[: self._others_needed]
+        self._round = None
         return current
 
     def abandon(self) -> Iterable[int]:

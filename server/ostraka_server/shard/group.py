@@ -19,7 +19,7 @@ from ostraka_server.disk.store import DamagedStore
 from ostraka_server.epochs import SEAL_TAG, Configuration, Voters
 from ostraka_server.machine import Machine
 from ostraka_server.paxos import Ready, Replica
-from ostraka_server.paxos.messages import Fetch, HeartbeatAck, Message, Send
+from ostraka_server.paxos.messages import Fetch, Message, Send
 from ostraka_server.shard.applier import Applier
 from ostraka_server.shard.budgets import ApplyBudget, MemoryBudget
 from ostraka_server.shard.proposals import Proposer
@@ -273,18 +273,6 @@ class Group:
         if not is_handled or (reads.pending.has_queued and not reads.request_from_leader(self._clock.now())):
             self._host.wake()
 
-    def confirm_reads(self, sender: ReplicaId, ack: HeartbeatAck) -> bool:
-        """Count an acknowledgement and serve the reads that it confirms. Return False if no read waits for one."""
-        replica, leadership = self.replica, self.replica.leadership
-        if leadership is None or leadership.reads.is_empty:
-            return False
-        replica.step(sender, ack, self._clock.now())
-        self.read_index.take_confirmed(replica.take_confirmed())
-        self._serve_reads()
-        if replica.has_output() or not leadership.is_idle:
-            self._host.wake()
-        return True
-
     @property
     def deadline(self) -> float:
         """The time at which `step` has work even without new input."""
@@ -414,7 +402,7 @@ class Group:
 
     def _apply(self, ready: Ready, durable: Iterable[Entry]) -> None:
         self.applier.apply(durable)
-        self.read_index.take_confirmed(ready.confirmed)
+        self.read_index.take_confirmed(ready)
         self._serve_reads()
 
     def _on_applied(self, entry: Entry, results: Sequence[Result]) -> None:

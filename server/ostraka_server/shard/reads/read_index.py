@@ -24,7 +24,7 @@ from ostraka.v1.common_pb2 import SERIALIZABLE
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.machine import Machine
-from ostraka_server.paxos import Replica
+from ostraka_server.paxos import Ready, Replica
 from ostraka_server.values import Ballot, ReplicaId
 
 BACKOFF_DOUBLINGS = 4
@@ -151,10 +151,6 @@ class IncomingRequests:
         if self._waiting:
             self._confirming[number] = self._waiting
             self._waiting = {}
-
-    def is_confirming(self, replica: ReplicaId) -> bool:
-        """Return whether a request of this follower has been assigned to a round of heartbeats that has not ended."""
-        return any(replica in requests for requests in self._confirming.values())
 
     def confirm(self, number: int, slot: int, ballot: Ballot) -> Sequence[tuple[ReplicaId, ReadIndexResponse]]:
         """Return the responses to the followers that waited for the heartbeat round `number`.
@@ -284,10 +280,6 @@ class ReadIndex:
         """Return the followers that are serving reads or watches."""
         return [replica for replica, until in self._reads_until.items() if now < until]
 
-    def is_confirming_for(self, follower: ReplicaId) -> bool:
-        """Return whether this leader is confirming a read index for the follower with a round of heartbeats."""
-        return self._incoming.is_confirming(follower)
-
     @property
     def deadline(self) -> float:
         """The time at which `step` must repeat a read index request."""
@@ -359,13 +351,13 @@ class ReadIndex:
             (sender, response), self._decided = self._decided, None
             self._replica.receive_decided(sender, response.ballot, response.slot, now)
 
-    def take_confirmed(self, confirmed: list[tuple[int, int]]) -> None:
+    def take_confirmed(self, ready: Ready) -> None:
         """Consume the read indexes that the leader's heartbeat rounds have confirmed, and respond to the followers."""
-        for number, slot in confirmed:
+        for number, slot in ready.confirmed:
             self.pending.confirm(number, slot)
             for replica, message in self._incoming.confirm(number, slot, self._replica.ballot):
                 self._send(replica, message)
-        confirmed.clear()
+        ready.confirmed.clear()
 
     def is_recent_enough(self, call: Call, machine: Machine, now: float) -> bool:
         """Return whether a serializable or bounded read can be served from the machine without a read index."""
