@@ -49,6 +49,8 @@ INSTALLS = "pip install"
 """A block that contains this text runs outside the private network, because it downloads packages."""
 KILLS_A_NODE = "getting-started.md"
 """This page runs last, because other pages have commands that need every node."""
+NEEDS_PYTEST = "import pytest"
+"""A block that contains this text is a test module of a user. tests/testing/test_plugin.py runs it with pytest."""
 _BLOCK = re.compile(r"^(<!-- setup -->\n)?```(\w*)\n(.*?)^```$", flags=re.DOTALL | re.MULTILINE)
 
 
@@ -68,7 +70,7 @@ def examples(markdown: str) -> list[Example]:
     for is_setup, language, text in _BLOCK.findall(markdown):
         if language == "output":
             found[-1] = replace(found[-1], output=text)
-        elif language not in NOT_EXECUTED:
+        elif language not in NOT_EXECUTED and NEEDS_PYTEST not in text:
             found.append(Example(language, setup.get(language, "") + text))
             if is_setup:
                 setup[language] = found[-1].code
