@@ -87,8 +87,10 @@ class Leasing(process.Local):
 
         It detects a caller that would wait for itself.
         """
-        self.departures: dict[asyncio.Task[None], bytes] = {}
-        """The tasks that remove this client's abandoned arrivals from barriers, each with its barrier's prefix."""
+        self.name = 0
+        """A random number that marks this client's keys at barriers, or 0 until it is needed."""
+        self.arrivals: set[bytes] = set()
+        """The key prefix of each of this client's waits at a barrier that is in progress."""
         self._batcher = batcher
         self._callbacks: set[asyncio.Future[Any]] = set()
         self._tasks: set[asyncio.Task[Any]] = set()

@@ -11,7 +11,7 @@ from ostraka._leases.acquisition import release
 from ostraka._leases.lease import RETRY_PAUSE_S
 from ostraka._leases.validity import HeldLease
 from ostraka._leases.waits import Waits, limit_of
-from ostraka.errors import AnswerLost, DeadlineExceeded, OstrakaError, OutcomeUnknown, Retryable, WaitCancelled
+from ostraka.errors import AnswerLost, OstrakaError, OutcomeUnknown, Retryable, WaitCancelled
 from ostraka.recipes.line import Contention, Line, Place, Store, count_of
 from ostraka.txn import Delete, Get, Operation, Put, Range, exists
 
@@ -76,6 +76,8 @@ class Barrier:
         """
         limit = limit_of(timeout, "timeout")
         arrival = _Arrival(self._line, self._parties, self._ttl, self._label, limit)
+        arrivals = self._line.store._leasing.arrivals
+        arrivals.add(arrival._stem)
         try:
             try:
                 async with self._waits.cancellable("barrier", self.name):
@@ -85,7 +87,8 @@ class Barrier:
                     raise
             token = token or await arrival.settle()
         finally:
-            arrival.abandon()
+            arrivals.discard(arrival._stem)
+            arrival.withdraw()
         if token is None:
             raise TimeoutError(f"fewer than {self._parties} parties arrived at barrier {self.name!r} in {limit:g} s")
         return token
@@ -99,7 +102,11 @@ class _Arrival(Contention[int]):
     """One call of `Barrier.wait`. Its result is the round's token."""
 
     def __init__(self, line: Line, parties: int, ttl: float, label: str, limit: float) -> None:
-        super().__init__(line, b"", ttl, label, limit)
+        leasing = line.store._leasing
+        leasing.name = leasing.name or leasing.draw()
+        super().__init__(line, b"%016x-%016x-" % (leasing.name, leasing.draw()), ttl, label, limit)
+        self._own_prefix = b"%b%016x-" % (line.contenders, leasing.name)
+        """The prefix of the keys of all waits of this client."""
         self._parties = parties
         self._unsettled: HeldLease | None = None
         """The lease of the latest attempt that may have joined the line, until it is known whether that one passed."""
@@ -115,30 +122,12 @@ class _Arrival(Contention[int]):
         except (Retryable, OutcomeUnknown) as error:
             raise OutcomeUnknown(f"barrier {self._line.name!r} may have opened for this party: {error.why}") from error
 
-    def abandon(self) -> None:
-        """Leave the line in the background, if this party may still be in it."""
-        leasing = self._leasing
-        if (held := self._unsettled) is None or leasing.is_closed:
-            self.withdraw()
-            return
-        task = leasing.begin(self._depart(held))
-        leasing.departures[task] = self._line.prefix
-        task.add_done_callback(leasing.departures.pop)
-
-    async def _depart(self, held: HeldLease) -> None:
-        while True:
-            with suppress(Retryable, OutcomeUnknown):
-                await release(self._leasing, held.key, held.id)
-                return
-            await self._leasing.caller.pause(self._clock.now() + RETRY_PAUSE_S)
-
-    async def _wait_for_departures(self) -> None:
-        """Wait until this client's abandoned arrivals have left the line, because they would count as other parties."""
-        until = self._clock.now() + self._request_s()
-        for task in [task for task, prefix in self._leasing.departures.items() if prefix == self._line.prefix]:
-            await self._leasing.caller.pause(until, task)
-            if not task.done():
-                raise DeadlineExceeded(f"an earlier wait at barrier {self._line.name!r} could not be withdrawn in time")
+    async def _remove_abandoned(self) -> None:
+        """Release the places of this client's waits that have ended, because they would count as other parties."""
+        own = Range(prefix=self._own_prefix, keys_only=True)
+        for row in (await self._store.txn(then=[own], timeout=self._request_s()))[own].kvs:
+            if row.key[: len(self._stem)] not in self._leasing.arrivals:
+                await release(self._leasing, row.key, 0, "abandoned wait at a barrier", self._request_s())
 
     async def _join(self, held: HeldLease, lock_token: int) -> Place | None:
         self._unsettled = held
@@ -147,7 +136,7 @@ class _Arrival(Contention[int]):
     async def _attempt(self) -> int | None:
         if token := await self._collect(self._request_s()):
             return token
-        await self._wait_for_departures()
+        await self._remove_abandoned()
         async with self._in_line() as place:
             while place is not None and await self._wait_until(place, self._must_act) and self._name in place.keys:
                 try:

@@ -44,7 +44,7 @@ KEPT: Mapping[str, Set[str]] = {
     "writer.Writer": set(),
     "writer.Session": {"client", "shard", "key", "_next", "_lowest", "_slot"},
     "connection.Connection": {"address", "_expiry_at", "_retiring"},
-    "lease.Leasing": {"timeout", "holds"},
+    "lease.Leasing": {"timeout", "holds", "name"},
 }
 """By module and class: times, names, settings, and what only ever rises."""
 
