@@ -138,6 +138,8 @@ class ShardDescriptor:
     """The names of the nodes whose replicas vote. Learners serve no requests, so they are not listed."""
     leader: str | None = None
     """The name of the leader's node, or None if it is unknown."""
+    feature_level: int = 0
+    """A feature level that the shard has reached, or 0 if none is known."""
 
 
 class RoutingTable:

@@ -202,6 +202,8 @@ class Notice(_message.Message):
     RECEIVED_BYTES_FIELD_NUMBER: _builtins.int
     SNAPSHOT_BYTES_FIELD_NUMBER: _builtins.int
     MOVE_WAITS_FOR_FIELD_NUMBER: _builtins.int
+    LEARNERS_FIELD_NUMBER: _builtins.int
+    CHILDREN_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     start: _builtins.bytes
     """The group's key range, and the slot and revision of the split that created it. They are valid if `has_store` is set."""
@@ -228,6 +230,14 @@ class Notice(_message.Message):
     """Set by a leader that has been asked for a move: what the move is waiting for, in words for an operator."""
     @_builtins.property
     def voters(self) -> _containers.RepeatedCompositeFieldContainer[_entry_pb2.Voter]: ...
+    @_builtins.property
+    def learners(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Set by a leader that has been asked for a move: the replicas that must copy the group before they can vote."""
+
+    @_builtins.property
+    def children(self) -> _containers.RepeatedCompositeFieldContainer[Global___Child]:
+        """The shards that were split from this one."""
+
     def __init__(
         self,
         *,
@@ -249,14 +259,45 @@ class Notice(_message.Message):
         received_bytes: _builtins.int = ...,
         snapshot_bytes: _builtins.int = ...,
         move_waits_for: _builtins.str = ...,
+        learners: _abc.Iterable[_builtins.int] | None = ...,
+        children: _abc.Iterable[Global___Child] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_slot", b"applied_slot", "decided_through", b"decided_through", "end", b"end", "epoch", b"epoch", "epoch_began", b"epoch_began", "feature_level", b"feature_level", "group", b"group", "has_store", b"has_store", "move_waits_for", b"move_waits_for", "received_bytes", b"received_bytes", "round", b"round", "serving", b"serving", "snapshot_bytes", b"snapshot_bytes", "split_revision", b"split_revision", "split_slot", b"split_slot", "start", b"start", "store_bytes", b"store_bytes", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_slot", b"applied_slot", "children", b"children", "decided_through", b"decided_through", "end", b"end", "epoch", b"epoch", "epoch_began", b"epoch_began", "feature_level", b"feature_level", "group", b"group", "has_store", b"has_store", "learners", b"learners", "move_waits_for", b"move_waits_for", "received_bytes", b"received_bytes", "round", b"round", "serving", b"serving", "snapshot_bytes", b"snapshot_bytes", "split_revision", b"split_revision", "split_slot", b"split_slot", "start", b"start", "store_bytes", b"store_bytes", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Notice: _TypeAlias = Notice  # noqa: Y015
+
+@_typing.final
+class Child(_message.Message):
+    """A shard that was split from another one."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    START_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    start: _builtins.bytes
+    """The first key of the shard."""
+    revision: _builtins.int
+    """The revision of the split."""
+    def __init__(
+        self,
+        *,
+        group: _builtins.int = ...,
+        start: _builtins.bytes = ...,
+        revision: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "revision", b"revision", "start", b"start"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Child: _TypeAlias = Child  # noqa: Y015
 
 @_typing.final
 class Move(_message.Message):
