@@ -61,8 +61,8 @@ class StatusResponse(_message.Message):
     feature_level: _builtins.int
     """The highest feature level that the node supports. 0 means level 4."""
     declines_shards: _builtins.bool
-    """True if automatic leader placement skips this node, because its disk is full or because a leadership was recently
-    moved away from it manually.
+    """True if automatic leader placement skips this node, because it is drained, its disk is full, or a leadership was
+    recently moved away from it manually.
     """
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
@@ -685,6 +685,9 @@ class NodesResponse(_message.Message):
     MOVES_FIELD_NUMBER: _builtins.int
     GROUPS_FIELD_NUMBER: _builtins.int
     SETTLED_FIELD_NUMBER: _builtins.int
+    PAUSED_FIELD_NUMBER: _builtins.int
+    SUSPENDED_FIELD_NUMBER: _builtins.int
+    SHARDS_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """The version of the node directory that the responding node knows. It is 0 below feature level 10."""
     replication_factor: _builtins.int
@@ -692,7 +695,11 @@ class NodesResponse(_message.Message):
     groups: _builtins.int
     """The number of groups: all shards and the system group."""
     settled: _builtins.bool
-    """True if no node is leaving, no move remains, and every reachable node has a current copy of every group."""
+    """True if no node is leaving, no move remains, and every reachable voter has a current copy of its group."""
+    paused: _builtins.bool
+    """True if an operator has paused automatic placement."""
+    suspended: _builtins.str
+    """Why placement starts no automatic moves, with the remedy. It is empty during normal operation."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -701,7 +708,13 @@ class NodesResponse(_message.Message):
 
     @_builtins.property
     def moves(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShardMove]:
-        """The changes of voters that remain to be done."""
+        """The changes of voters that remain to be done: first the running ones, then the planned ones in their order, and
+        then the blocked ones. A shard can have several. Planned moves can change until they start.
+        """
+
+    @_builtins.property
+    def shards(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShardPlacement]:
+        """The system group, followed by the shards in the order of their numbers."""
 
     def __init__(
         self,
@@ -713,14 +726,70 @@ class NodesResponse(_message.Message):
         moves: _abc.Iterable[Global___ShardMove] | None = ...,
         groups: _builtins.int = ...,
         settled: _builtins.bool = ...,
+        paused: _builtins.bool = ...,
+        suspended: _builtins.str = ...,
+        shards: _abc.Iterable[Global___ShardPlacement] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["groups", b"groups", "header", b"header", "moves", b"moves", "nodes", b"nodes", "replication_factor", b"replication_factor", "settled", b"settled", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["groups", b"groups", "header", b"header", "moves", b"moves", "nodes", b"nodes", "paused", b"paused", "replication_factor", b"replication_factor", "settled", b"settled", "shards", b"shards", "suspended", b"suspended", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodesResponse: _TypeAlias = NodesResponse  # noqa: Y015
+
+@_typing.final
+class ShardPlacement(_message.Message):
+    """The voters of one group."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHARD_FIELD_NUMBER: _builtins.int
+    VOTERS_FIELD_NUMBER: _builtins.int
+    LIVE_VOTERS_FIELD_NUMBER: _builtins.int
+    LEADER_NODE_FIELD_NUMBER: _builtins.int
+    WANTED_VOTERS_FIELD_NUMBER: _builtins.int
+    BYTES_FIELD_NUMBER: _builtins.int
+    BLOCKED_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    shard: _builtins.int
+    """The shard, or 0 for the system group."""
+    leader_node: _builtins.str
+    """The node that leads the group, or empty if none is known."""
+    wanted_voters: _builtins.int
+    """The number of voters that the group should have. It is under-replicated if it has fewer live voters."""
+    bytes: _builtins.int
+    """The size of one replica."""
+    blocked: _builtins.str
+    """Why the group cannot get the voters that it needs, with the remedy. It is empty if the group is not blocked."""
+    epoch: _builtins.int
+    @_builtins.property
+    def voters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The nodes that vote in the group. It is empty if no reachable node has a replica of the group."""
+
+    @_builtins.property
+    def live_voters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The voters that the responding node is in contact with."""
+
+    def __init__(
+        self,
+        *,
+        shard: _builtins.int = ...,
+        voters: _abc.Iterable[_builtins.str] | None = ...,
+        live_voters: _abc.Iterable[_builtins.str] | None = ...,
+        leader_node: _builtins.str = ...,
+        wanted_voters: _builtins.int = ...,
+        bytes: _builtins.int = ...,
+        blocked: _builtins.str = ...,
+        epoch: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocked", b"blocked", "bytes", b"bytes", "epoch", b"epoch", "leader_node", b"leader_node", "live_voters", b"live_voters", "shard", b"shard", "voters", b"voters", "wanted_voters", b"wanted_voters"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ShardPlacement: _TypeAlias = ShardPlacement  # noqa: Y015
 
 @_typing.final
 class Node(_message.Message):
@@ -767,6 +836,13 @@ class Node(_message.Message):
     COPIED_BYTES_FIELD_NUMBER: _builtins.int
     TOTAL_BYTES_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
+    REPLICAS_FIELD_NUMBER: _builtins.int
+    LEADERS_FIELD_NUMBER: _builtins.int
+    FREE_BYTES_FIELD_NUMBER: _builtins.int
+    DRAINED_FIELD_NUMBER: _builtins.int
+    DRAIN_LEFT_MS_FIELD_NUMBER: _builtins.int
+    DEAD_FIELD_NUMBER: _builtins.int
+    LEADS_SYSTEM_GROUP_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     """The name of the node. A replacement may have the same name as the node that it replaces."""
     id: _builtins.int
@@ -781,15 +857,29 @@ class Node(_message.Message):
     successor: _builtins.int
     """The ID of the node that replaces this one, or 0."""
     votes: _builtins.int
-    """The number of groups in which the node votes."""
+    """The number of groups in which the node votes, including the system group."""
     copies: _builtins.int
     """The number of groups of which the node has a current copy."""
     copied_bytes: _builtins.int
     """The size of the data that the node has, including the received parts of snapshots."""
     total_bytes: _builtins.int
-    """The size of the data that the node has when its copies are complete."""
+    """The size of the data that the node has when its running and planned copies are complete."""
     problem: _builtins.str
     """For a pending node, why it cannot be admitted. It is empty if the node can be admitted."""
+    replicas: _builtins.int
+    """The number of shards in which the node votes."""
+    leaders: _builtins.int
+    """The number of shards that the node leads."""
+    free_bytes: _builtins.int
+    """The free disk space beyond the node's reserve. It is 0 if the node is unreachable."""
+    drained: _builtins.bool
+    """True if an operator has drained the node."""
+    drain_left_ms: _builtins.int
+    """The approximate time until the drain ends."""
+    dead: _builtins.bool
+    """True if the node has been unreachable for `placement.dead_after_ms`, so that its replicas are rebuilt elsewhere."""
+    leads_system_group: _builtins.bool
+    """True if the node leads the system group, and therefore makes the placement decisions."""
     def __init__(
         self,
         *,
@@ -807,10 +897,17 @@ class Node(_message.Message):
         copied_bytes: _builtins.int = ...,
         total_bytes: _builtins.int = ...,
         problem: _builtins.str = ...,
+        replicas: _builtins.int = ...,
+        leaders: _builtins.int = ...,
+        free_bytes: _builtins.int = ...,
+        drained: _builtins.bool = ...,
+        drain_left_ms: _builtins.int = ...,
+        dead: _builtins.bool = ...,
+        leads_system_group: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_address", b"client_address", "copied_bytes", b"copied_bytes", "copies", b"copies", "http_address", b"http_address", "id", b"id", "node", b"node", "problem", b"problem", "reachable", b"reachable", "replica_address", b"replica_address", "state", b"state", "successor", b"successor", "total_bytes", b"total_bytes", "votes", b"votes", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_address", b"client_address", "copied_bytes", b"copied_bytes", "copies", b"copies", "dead", b"dead", "drain_left_ms", b"drain_left_ms", "drained", b"drained", "free_bytes", b"free_bytes", "http_address", b"http_address", "id", b"id", "leaders", b"leaders", "leads_system_group", b"leads_system_group", "node", b"node", "problem", b"problem", "reachable", b"reachable", "replica_address", b"replica_address", "replicas", b"replicas", "state", b"state", "successor", b"successor", "total_bytes", b"total_bytes", "votes", b"votes", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -822,19 +919,68 @@ class ShardMove(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    class _Reason:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _ReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[ShardMove._Reason.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        REASON_UNSPECIFIED: ShardMove._Reason.ValueType  # 0
+        REPAIR: ShardMove._Reason.ValueType  # 1
+        """The group has a dead voter, or fewer voters than it should have."""
+        DECOMMISSION: ShardMove._Reason.ValueType  # 2
+        """A voter is leaving the cluster."""
+        SURPLUS: ShardMove._Reason.ValueType  # 3
+        """The group has more voters than it should have."""
+        REQUESTED: ShardMove._Reason.ValueType  # 4
+        """An operator has requested the move."""
+        ZONES: ShardMove._Reason.ValueType  # 5
+        """The move spreads the voters over more zones."""
+        SPACE: ShardMove._Reason.ValueType  # 6
+        """A voter is running out of disk space."""
+        BALANCE: ShardMove._Reason.ValueType  # 7
+        """The move evens out the number of replicas per node."""
+
+    class Reason(_Reason, metaclass=_ReasonEnumTypeWrapper): ...
+    REASON_UNSPECIFIED: ShardMove.Reason.ValueType  # 0
+    REPAIR: ShardMove.Reason.ValueType  # 1
+    """The group has a dead voter, or fewer voters than it should have."""
+    DECOMMISSION: ShardMove.Reason.ValueType  # 2
+    """A voter is leaving the cluster."""
+    SURPLUS: ShardMove.Reason.ValueType  # 3
+    """The group has more voters than it should have."""
+    REQUESTED: ShardMove.Reason.ValueType  # 4
+    """An operator has requested the move."""
+    ZONES: ShardMove.Reason.ValueType  # 5
+    """The move spreads the voters over more zones."""
+    SPACE: ShardMove.Reason.ValueType  # 6
+    """A voter is running out of disk space."""
+    BALANCE: ShardMove.Reason.ValueType  # 7
+    """The move evens out the number of replicas per node."""
+
     SHARD_FIELD_NUMBER: _builtins.int
     FROM_NODES_FIELD_NUMBER: _builtins.int
     TO_NODES_FIELD_NUMBER: _builtins.int
     COPIED_BYTES_FIELD_NUMBER: _builtins.int
     TOTAL_BYTES_FIELD_NUMBER: _builtins.int
     WAITS_FOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    RUNNING_FIELD_NUMBER: _builtins.int
+    BLOCKED_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
     """The shard, or 0 for the system group."""
     copied_bytes: _builtins.int
     """How much of the shard's data the new voters have received."""
     total_bytes: _builtins.int
     waits_for: _builtins.str
-    """What the move is waiting for, or empty if it is making progress."""
+    """What the move is waiting for, or empty if it is making progress or only waits for its turn."""
+    reason: Global___ShardMove.Reason.ValueType
+    running: _builtins.bool
+    """True if the move has started."""
+    blocked: _builtins.bool
+    """True if the move cannot start until a node returns or an operator acts. `waits_for` has the cause and the remedy,
+    and `to_nodes` may be empty.
+    """
     @_builtins.property
     def from_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The nodes that stop voting."""
@@ -852,10 +998,13 @@ class ShardMove(_message.Message):
         copied_bytes: _builtins.int = ...,
         total_bytes: _builtins.int = ...,
         waits_for: _builtins.str = ...,
+        reason: Global___ShardMove.Reason.ValueType = ...,
+        running: _builtins.bool = ...,
+        blocked: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copied_bytes", b"copied_bytes", "from_nodes", b"from_nodes", "shard", b"shard", "to_nodes", b"to_nodes", "total_bytes", b"total_bytes", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocked", b"blocked", "copied_bytes", b"copied_bytes", "from_nodes", b"from_nodes", "reason", b"reason", "running", b"running", "shard", b"shard", "to_nodes", b"to_nodes", "total_bytes", b"total_bytes", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -930,7 +1079,7 @@ class RemoveNodesRequest(_message.Message):
     DRY_RUN_FIELD_NUMBER: _builtins.int
     FORWARDED_FIELD_NUMBER: _builtins.int
     cancel: _builtins.bool
-    """Makes leaving nodes active again instead. Votes that have already moved are not moved back."""
+    """Makes leaving nodes active again instead. Balancing then gives them replicas again."""
     dry_run: _builtins.bool
     """Checks the request and returns its moves without changing anything."""
     forwarded: _builtins.bool
@@ -956,8 +1105,122 @@ class RemoveNodesRequest(_message.Message):
 Global___RemoveNodesRequest: _TypeAlias = RemoveNodesRequest  # noqa: Y015
 
 @_typing.final
+class DrainNodeRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: _builtins.int
+    DURATION_MS_FIELD_NUMBER: _builtins.int
+    CANCEL_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    FORWARDED_FIELD_NUMBER: _builtins.int
+    node: _builtins.str
+    """The name of the node."""
+    duration_ms: _builtins.int
+    """How long the drain lasts. The default is 1 hour. Repeating the request starts this time again."""
+    cancel: _builtins.bool
+    """Ends the drain instead."""
+    dry_run: _builtins.bool
+    """Checks the request without changing anything."""
+    forwarded: _builtins.bool
+    """Set by a node that forwards the call. The receiver returns NOT_LEADER instead of forwarding it again."""
+    def __init__(
+        self,
+        *,
+        node: _builtins.str = ...,
+        duration_ms: _builtins.int = ...,
+        cancel: _builtins.bool = ...,
+        dry_run: _builtins.bool = ...,
+        forwarded: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "dry_run", b"dry_run", "duration_ms", b"duration_ms", "forwarded", b"forwarded", "node", b"node"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DrainNodeRequest: _TypeAlias = DrainNodeRequest  # noqa: Y015
+
+@_typing.final
+class MoveReplicaRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHARD_FIELD_NUMBER: _builtins.int
+    FROM_NODE_FIELD_NUMBER: _builtins.int
+    TO_NODE_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    FORWARDED_FIELD_NUMBER: _builtins.int
+    shard: _builtins.int
+    from_node: _builtins.str
+    """The name of the node that stops voting."""
+    to_node: _builtins.str
+    """The name of the node that starts voting."""
+    dry_run: _builtins.bool
+    """Checks the request and returns its moves without changing anything."""
+    forwarded: _builtins.bool
+    """Set by a node that forwards the call. The receiver returns NOT_LEADER instead of forwarding it again."""
+    def __init__(
+        self,
+        *,
+        shard: _builtins.int = ...,
+        from_node: _builtins.str = ...,
+        to_node: _builtins.str = ...,
+        dry_run: _builtins.bool = ...,
+        forwarded: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "forwarded", b"forwarded", "from_node", b"from_node", "shard", b"shard", "to_node", b"to_node"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MoveReplicaRequest: _TypeAlias = MoveReplicaRequest  # noqa: Y015
+
+@_typing.final
+class ConfigurePlacementRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPLICATION_FACTOR_FIELD_NUMBER: _builtins.int
+    ALLOW_LOWER_FIELD_NUMBER: _builtins.int
+    PAUSED_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    FORWARDED_FIELD_NUMBER: _builtins.int
+    replication_factor: _builtins.int
+    """The number of voters of each shard: 1, 3, 5 or 7. If it is not set, the factor stays as it is."""
+    allow_lower: _builtins.bool
+    """Confirms a replication factor that is lower than the current one."""
+    paused: _builtins.bool
+    """True pauses automatic placement, and false resumes it. Moves that operators request continue during a pause."""
+    dry_run: _builtins.bool
+    """Checks the request and returns its moves without changing anything."""
+    forwarded: _builtins.bool
+    """Set by a node that forwards the call. The receiver returns NOT_LEADER instead of forwarding it again."""
+    def __init__(
+        self,
+        *,
+        replication_factor: _builtins.int | None = ...,
+        allow_lower: _builtins.bool = ...,
+        paused: _builtins.bool | None = ...,
+        dry_run: _builtins.bool = ...,
+        forwarded: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_paused", b"_paused", "_replication_factor", b"_replication_factor", "paused", b"paused", "replication_factor", b"replication_factor"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_paused", b"_paused", "_replication_factor", b"_replication_factor", "allow_lower", b"allow_lower", "dry_run", b"dry_run", "forwarded", b"forwarded", "paused", b"paused", "replication_factor", b"replication_factor"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__paused: _TypeAlias = _typing.Literal["paused"]  # noqa: Y015
+    _WhichOneofArgType__paused: _TypeAlias = _typing.Literal["_paused", b"_paused"]  # noqa: Y015
+    _WhichOneofReturnType__replication_factor: _TypeAlias = _typing.Literal["replication_factor"]  # noqa: Y015
+    _WhichOneofArgType__replication_factor: _TypeAlias = _typing.Literal["_replication_factor", b"_replication_factor"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__paused) -> _WhichOneofReturnType__paused | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__replication_factor) -> _WhichOneofReturnType__replication_factor | None: ...
+
+Global___ConfigurePlacementRequest: _TypeAlias = ConfigurePlacementRequest  # noqa: Y015
+
+@_typing.final
 class ChangeResponse(_message.Message):
-    """The result of a request to add, replace or remove nodes."""
+    """The result of a request to change the nodes or the placement."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -976,8 +1239,8 @@ class ChangeResponse(_message.Message):
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
     def joining(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The IDs of the nodes that join. The change is complete when they have a copy of every group, the nodes in `leaving`
-        are removed, and no move remains.
+        """The IDs of the nodes that join. The change is complete when they have a copy of the system group, the nodes in
+        `leaving` are removed, and no move remains.
         """
 
     @_builtins.property
@@ -986,7 +1249,7 @@ class ChangeResponse(_message.Message):
 
     @_builtins.property
     def moves(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShardMove]:
-        """The moves that the change still needs."""
+        """The moves that remain to be done after the change."""
 
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

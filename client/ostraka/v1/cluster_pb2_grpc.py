@@ -85,6 +85,21 @@ class ClusterStub(object):
                 request_serializer=ostraka_dot_v1_dot_cluster__pb2.RemoveNodesRequest.SerializeToString,
                 response_deserializer=ostraka_dot_v1_dot_cluster__pb2.ChangeResponse.FromString,
                 _registered_method=True)
+        self.DrainNode = channel.unary_unary(
+                '/ostraka.v1.Cluster/DrainNode',
+                request_serializer=ostraka_dot_v1_dot_cluster__pb2.DrainNodeRequest.SerializeToString,
+                response_deserializer=ostraka_dot_v1_dot_cluster__pb2.ChangeResponse.FromString,
+                _registered_method=True)
+        self.MoveReplica = channel.unary_unary(
+                '/ostraka.v1.Cluster/MoveReplica',
+                request_serializer=ostraka_dot_v1_dot_cluster__pb2.MoveReplicaRequest.SerializeToString,
+                response_deserializer=ostraka_dot_v1_dot_cluster__pb2.ChangeResponse.FromString,
+                _registered_method=True)
+        self.ConfigurePlacement = channel.unary_unary(
+                '/ostraka.v1.Cluster/ConfigurePlacement',
+                request_serializer=ostraka_dot_v1_dot_cluster__pb2.ConfigurePlacementRequest.SerializeToString,
+                response_deserializer=ostraka_dot_v1_dot_cluster__pb2.ChangeResponse.FromString,
+                _registered_method=True)
 
 
 class ClusterServicer(object):
@@ -137,14 +152,15 @@ class ClusterServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Nodes(self, request, context):
-        """Returns every node with its state, including the nodes that wait to be admitted, and the progress of any change.
+        """Returns every node with its state, including the nodes that wait to be admitted, the voters of every shard, and the
+        moves that are running or planned.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AddNode(self, request, context):
-        """The next three RPCs need feature level 10. Each records a change and returns, and the cluster then carries it out.
+        """The remaining RPCs need feature level 10. Each records a change and returns, and the cluster then carries it out.
         Follow it with Nodes. Repeating a request changes nothing.
 
         Admits a pending node, which is one that was started with `join`.
@@ -162,6 +178,27 @@ class ClusterServicer(object):
 
     def RemoveNodes(self, request, context):
         """Moves the votes of nodes to the remaining nodes, and removes them.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DrainNode(self, request, context):
+        """Moves all leaders away from a node for maintenance, and suspends the repair of its replicas. It also ends a drain.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def MoveReplica(self, request, context):
+        """Moves one replica of a shard to another node. Balancing then skips that shard for 1 hour.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ConfigurePlacement(self, request, context):
+        """Sets the replication factor, and pauses or resumes automatic placement.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -218,6 +255,21 @@ def add_ClusterServicer_to_server(servicer, server):
             'RemoveNodes': grpc.unary_unary_rpc_method_handler(
                     servicer.RemoveNodes,
                     request_deserializer=ostraka_dot_v1_dot_cluster__pb2.RemoveNodesRequest.FromString,
+                    response_serializer=ostraka_dot_v1_dot_cluster__pb2.ChangeResponse.SerializeToString,
+            ),
+            'DrainNode': grpc.unary_unary_rpc_method_handler(
+                    servicer.DrainNode,
+                    request_deserializer=ostraka_dot_v1_dot_cluster__pb2.DrainNodeRequest.FromString,
+                    response_serializer=ostraka_dot_v1_dot_cluster__pb2.ChangeResponse.SerializeToString,
+            ),
+            'MoveReplica': grpc.unary_unary_rpc_method_handler(
+                    servicer.MoveReplica,
+                    request_deserializer=ostraka_dot_v1_dot_cluster__pb2.MoveReplicaRequest.FromString,
+                    response_serializer=ostraka_dot_v1_dot_cluster__pb2.ChangeResponse.SerializeToString,
+            ),
+            'ConfigurePlacement': grpc.unary_unary_rpc_method_handler(
+                    servicer.ConfigurePlacement,
+                    request_deserializer=ostraka_dot_v1_dot_cluster__pb2.ConfigurePlacementRequest.FromString,
                     response_serializer=ostraka_dot_v1_dot_cluster__pb2.ChangeResponse.SerializeToString,
             ),
     }
@@ -491,6 +543,87 @@ class Cluster(object):
             target,
             '/ostraka.v1.Cluster/RemoveNodes',
             ostraka_dot_v1_dot_cluster__pb2.RemoveNodesRequest.SerializeToString,
+            ostraka_dot_v1_dot_cluster__pb2.ChangeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DrainNode(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/ostraka.v1.Cluster/DrainNode',
+            ostraka_dot_v1_dot_cluster__pb2.DrainNodeRequest.SerializeToString,
+            ostraka_dot_v1_dot_cluster__pb2.ChangeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def MoveReplica(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/ostraka.v1.Cluster/MoveReplica',
+            ostraka_dot_v1_dot_cluster__pb2.MoveReplicaRequest.SerializeToString,
+            ostraka_dot_v1_dot_cluster__pb2.ChangeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ConfigurePlacement(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/ostraka.v1.Cluster/ConfigurePlacement',
+            ostraka_dot_v1_dot_cluster__pb2.ConfigurePlacementRequest.SerializeToString,
             ostraka_dot_v1_dot_cluster__pb2.ChangeResponse.FromString,
             options,
             channel_credentials,

@@ -51,9 +51,11 @@ class ClusterStub:
     an error that lists what is missing.
     """
     Nodes: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.NodesRequest, _cluster_pb2.NodesResponse]
-    """Returns every node with its state, including the nodes that wait to be admitted, and the progress of any change."""
+    """Returns every node with its state, including the nodes that wait to be admitted, the voters of every shard, and the
+    moves that are running or planned.
+    """
     AddNode: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.AddNodeRequest, _cluster_pb2.ChangeResponse]
-    """The next three RPCs need feature level 10. Each records a change and returns, and the cluster then carries it out.
+    """The remaining RPCs need feature level 10. Each records a change and returns, and the cluster then carries it out.
     Follow it with Nodes. Repeating a request changes nothing.
 
     Admits a pending node, which is one that was started with `join`.
@@ -62,6 +64,12 @@ class ClusterStub:
     """Admits a pending node, moves the votes of an existing node to it, and removes the existing node."""
     RemoveNodes: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.RemoveNodesRequest, _cluster_pb2.ChangeResponse]
     """Moves the votes of nodes to the remaining nodes, and removes them."""
+    DrainNode: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.DrainNodeRequest, _cluster_pb2.ChangeResponse]
+    """Moves all leaders away from a node for maintenance, and suspends the repair of its replicas. It also ends a drain."""
+    MoveReplica: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.MoveReplicaRequest, _cluster_pb2.ChangeResponse]
+    """Moves one replica of a shard to another node. Balancing then skips that shard for 1 hour."""
+    ConfigurePlacement: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ConfigurePlacementRequest, _cluster_pb2.ChangeResponse]
+    """Sets the replication factor, and pauses or resumes automatic placement."""
 
 @_typing.type_check_only
 class ClusterAsyncStub(ClusterStub):
@@ -86,9 +94,11 @@ class ClusterAsyncStub(ClusterStub):
     an error that lists what is missing.
     """
     Nodes: _aio.UnaryUnaryMultiCallable[_cluster_pb2.NodesRequest, _cluster_pb2.NodesResponse]  # type: ignore[assignment]
-    """Returns every node with its state, including the nodes that wait to be admitted, and the progress of any change."""
+    """Returns every node with its state, including the nodes that wait to be admitted, the voters of every shard, and the
+    moves that are running or planned.
+    """
     AddNode: _aio.UnaryUnaryMultiCallable[_cluster_pb2.AddNodeRequest, _cluster_pb2.ChangeResponse]  # type: ignore[assignment]
-    """The next three RPCs need feature level 10. Each records a change and returns, and the cluster then carries it out.
+    """The remaining RPCs need feature level 10. Each records a change and returns, and the cluster then carries it out.
     Follow it with Nodes. Repeating a request changes nothing.
 
     Admits a pending node, which is one that was started with `join`.
@@ -97,6 +107,12 @@ class ClusterAsyncStub(ClusterStub):
     """Admits a pending node, moves the votes of an existing node to it, and removes the existing node."""
     RemoveNodes: _aio.UnaryUnaryMultiCallable[_cluster_pb2.RemoveNodesRequest, _cluster_pb2.ChangeResponse]  # type: ignore[assignment]
     """Moves the votes of nodes to the remaining nodes, and removes them."""
+    DrainNode: _aio.UnaryUnaryMultiCallable[_cluster_pb2.DrainNodeRequest, _cluster_pb2.ChangeResponse]  # type: ignore[assignment]
+    """Moves all leaders away from a node for maintenance, and suspends the repair of its replicas. It also ends a drain."""
+    MoveReplica: _aio.UnaryUnaryMultiCallable[_cluster_pb2.MoveReplicaRequest, _cluster_pb2.ChangeResponse]  # type: ignore[assignment]
+    """Moves one replica of a shard to another node. Balancing then skips that shard for 1 hour."""
+    ConfigurePlacement: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ConfigurePlacementRequest, _cluster_pb2.ChangeResponse]  # type: ignore[assignment]
+    """Sets the replication factor, and pauses or resumes automatic placement."""
 
 class ClusterServicer(metaclass=_abc_1.ABCMeta):
     """Inspects and administers the cluster. The results reflect the view of the node that receives the call."""
@@ -160,7 +176,9 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.NodesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.NodesResponse, _abc.Awaitable[_cluster_pb2.NodesResponse]]:
-        """Returns every node with its state, including the nodes that wait to be admitted, and the progress of any change."""
+        """Returns every node with its state, including the nodes that wait to be admitted, the voters of every shard, and the
+        moves that are running or planned.
+        """
 
     @_abc_1.abstractmethod
     def AddNode(
@@ -168,7 +186,7 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.AddNodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.ChangeResponse, _abc.Awaitable[_cluster_pb2.ChangeResponse]]:
-        """The next three RPCs need feature level 10. Each records a change and returns, and the cluster then carries it out.
+        """The remaining RPCs need feature level 10. Each records a change and returns, and the cluster then carries it out.
         Follow it with Nodes. Repeating a request changes nothing.
 
         Admits a pending node, which is one that was started with `join`.
@@ -189,5 +207,29 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.ChangeResponse, _abc.Awaitable[_cluster_pb2.ChangeResponse]]:
         """Moves the votes of nodes to the remaining nodes, and removes them."""
+
+    @_abc_1.abstractmethod
+    def DrainNode(
+        self,
+        request: _cluster_pb2.DrainNodeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cluster_pb2.ChangeResponse, _abc.Awaitable[_cluster_pb2.ChangeResponse]]:
+        """Moves all leaders away from a node for maintenance, and suspends the repair of its replicas. It also ends a drain."""
+
+    @_abc_1.abstractmethod
+    def MoveReplica(
+        self,
+        request: _cluster_pb2.MoveReplicaRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cluster_pb2.ChangeResponse, _abc.Awaitable[_cluster_pb2.ChangeResponse]]:
+        """Moves one replica of a shard to another node. Balancing then skips that shard for 1 hour."""
+
+    @_abc_1.abstractmethod
+    def ConfigurePlacement(
+        self,
+        request: _cluster_pb2.ConfigurePlacementRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cluster_pb2.ChangeResponse, _abc.Awaitable[_cluster_pb2.ChangeResponse]]:
+        """Sets the replication factor, and pauses or resumes automatic placement."""
 
 def add_ClusterServicer_to_server(servicer: ClusterServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

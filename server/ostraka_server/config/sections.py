@@ -13,6 +13,9 @@ KiB = 1024
 MiB = 1024 * KiB
 WEEK_MS = 7 * 24 * 3600 * 1000
 
+REPLICATION_FACTORS = (1, 3, 5, 7)
+"""An even number of voters tolerates no more failures than the odd number below it."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Paxos:
@@ -149,8 +152,33 @@ class Split:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Placement:
-    """Admission of new nodes, copying of shards to them, and removal of nodes."""
+    """Admission and removal of nodes, and the placement of shards on them. Use the same values on all nodes."""
 
+    replicas: Annotated[
+        int,
+        About(
+            "Replication factor of a newly formed cluster: the number of nodes that store each shard. It must be 1, 3, "
+            "5 or 7. Use `ostraka placement --replicas` to change the factor of an existing cluster.",
+            high=max(REPLICATION_FACTORS),
+        ),
+    ] = 3
+    dead_after_ms: Annotated[
+        int,
+        About(
+            "Rebuild the replicas of a node on other nodes once it has been unreachable for this long. 0 disables "
+            "automatic repair.",
+            low=0,
+            high=WEEK_MS,
+        ),
+    ] = 300_000
+    stable_after_ms: Annotated[
+        int,
+        About(
+            "A node that was unreachable receives new replicas only after it has been reachable again for this long.",
+            low=0,
+            high=WEEK_MS,
+        ),
+    ] = 30_000
     admit: Annotated[
         Literal["manual", "auto"],
         About(
