@@ -70,6 +70,8 @@ class Cluster:
         self,
         nodes: int = 3,
         *,
+        replicas: int | None = None,
+        zones: int | None = None,
         split_at: Iterable[str] = (),
         settings: Mapping[str, str | int | bool] | None = None,
         timeout: float = 60.0,
@@ -78,6 +80,8 @@ class Cluster:
 
         Args:
             nodes: The number of nodes, from 1 to 9. One node starts fastest, and three tolerate one fault.
+            replicas: The number of nodes that store each shard: 1, 3, 5 or 7. The default is the most possible.
+            zones: The number of zones, named z1, z2, ..., to which the nodes are assigned in turn.
             split_at: The keys at which further shards start.
             settings: Settings for every node, such as {"limits.value_bytes_max": "1KiB"}.
             timeout: The time limit in seconds of the start, and of each method that waits for the cluster.
@@ -89,6 +93,10 @@ class Cluster:
         self._split_at = [split_at] if isinstance(split_at, str) else list(split_at)
         if type(nodes) is not int or not 1 <= nodes <= NODES_MAX:
             raise ValueError(f"nodes must be between 1 and {NODES_MAX}; got {nodes!r}")
+        if replicas is not None and (type(replicas) is not int or replicas not in plan.FACTORS or replicas > nodes):
+            raise ValueError(f"replicas must be 1, 3, 5 or 7, and at most the number of nodes; got {replicas!r}")
+        if zones is not None and (type(zones) is not int or not 1 <= zones <= NODES_MAX):
+            raise ValueError(f"zones must be between 1 and {NODES_MAX}; got {zones!r}")
         if not all(key and isinstance(key, str) for key in self._split_at):
             raise ValueError(f"split_at must contain only non-empty strings; got {self._split_at!r}")
         if not timeout > 0:
@@ -96,6 +104,9 @@ class Cluster:
         environment = _environment({**SETTINGS, **(settings or {})})
         if problem := unable_to_run_nodes() if sys.platform == "win32" else missing(["server"]):
             raise ClusterError(f"ostraka.testing cannot run nodes: {problem}")
+        if replicas is None and (factor := (settings or {}).get("placement.replicas")) is not None:
+            replicas = int(factor)
+        self._placement = plan.Placement.of(nodes, replicas, zones)
         self._timeout = timeout
         self._clock = BootClock()
         self._pid = os.getpid()
@@ -123,11 +134,13 @@ class Cluster:
         self._nodes: list[Node] = []
         for each in planned:
             each.directory.mkdir()
-            each.config_file.write_text(plan.node_toml(each, planned, "test", self._split_at), "utf-8")
+            text = plan.node_toml(each, planned, "test", self._split_at, placement=self._placement)
+            each.config_file.write_text(text, "utf-8")
             self._nodes.append(Node(each, launcher, environment))
             undo.callback(self._nodes[-1]._close)
         self._admin = undo.enter_context(Client(self.endpoints, timeout=self._timeout))
-        self._layout = _layout(self._wait("the cluster did not start", self._healthy_shards))
+        self._wait("the cluster did not start", self._placed_shards)
+        self._layout = self._wait("the cluster did not start", self._current_layout)
 
     def __repr__(self) -> str:
         return f"<ostraka.testing.Cluster at {self.endpoints}>"
@@ -262,7 +275,7 @@ class Cluster:
 
         self.heal()
         self._clients.close()
-        if _layout(self._wait("the cluster cannot be reset", self._shards)) != self._layout:
+        if self._wait("the cluster cannot be reset", self._current_layout) != self._layout:
             raise ClusterError("the cluster cannot be reset, because its shards or nodes have changed: start a new one")
         self._wait("the cluster cannot be reset", empty)
         for node in self._nodes:
@@ -308,6 +321,18 @@ class Cluster:
             raise _NotYet(f"no shard starts at {min(absent)!r}")
         return shards
 
+    def _current_layout(self) -> tuple[dict[bytes, int], set[str]]:
+        """Return what a test must not change for the next one. Replicas may move, because the cluster balances them."""
+        members = self._admin.members(timeout=STATUS_TIMEOUT_S).members
+        return {shard.start: len(shard.replica_nodes) for shard in self._shards()}, {each.node for each in members}
+
+    def _placed_shards(self) -> list[Shard]:
+        shards = self._healthy_shards()
+        for shard in shards:
+            if len(shard.replica_nodes) > (self._placement.replicas or NODES_MAX):
+                raise _NotYet(f"shard {shard.shard} still has {len(shard.replica_nodes)} replicas")
+        return shards
+
     def _healthy_shards(self) -> list[Shard]:
         statuses = self._statuses()
         for node, status in statuses.items():
@@ -322,19 +347,13 @@ class Cluster:
 
 
 def _agreed_leader(shard: int, statuses: Mapping[Node, StatusResponse]) -> Node:
-    """Return the running node that all running nodes report as the leader of a shard."""
-    reported = {
-        next((replica.leader_node for replica in status.replicas if replica.shard == shard), "")
-        for status in statuses.values()
-    }
+    """Return the running node that all running voters of a shard report as its leader."""
+    replicas = (replica for status in statuses.values() for replica in status.replicas)
+    reported = {replica.leader_node for replica in replicas if replica.shard == shard and replica.role != "learner"}
     for node in statuses:
         if reported == {node.name}:
             return node
     raise _NotYet(f"the nodes do not agree on a running leader of shard {shard}")
-
-
-def _layout(shards: Iterable[Shard]) -> dict[bytes, set[str]]:
-    return {shard.start: set(shard.replica_nodes) for shard in shards}
 
 
 def _environment(settings: Mapping[str, object]) -> dict[str, str]:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from ostraka.cli.commands.dev import banner, environment
-from ostraka.cli.dev.plan import Node, Saved, node_toml, nodes_in, plan, write_cluster_json
+from ostraka.cli.dev.plan import Node, Placement, Saved, node_toml, nodes_in, plan, write_cluster_json
 from ostraka_server.config import Config
 from tests.cli.fakes import Runner
 
@@ -88,3 +88,21 @@ def test_another_number_of_nodes_than_before_is_refused(ostraka: Runner, nodes: 
     outcome = ostraka("dev", "--nodes", "5", "--data-dir", str(tmp_path))
     assert outcome.code == 2
     assert b"contains a cluster of 3 nodes: use --nodes 3 or another --data-dir" in outcome.err
+
+
+def test_the_nodes_get_the_replication_factor_and_take_the_zones_in_turn(tmp_path: Path) -> None:
+    nodes, placement, found = plan(4, tmp_path, 7400), Placement(replicas=3, zones=3), []
+    variables = environment({"OSTRAKA_ZONE": "x", "OSTRAKA_PLACEMENT_REPLICAS": "1"}, nodes, (), placement)
+    for node in nodes:
+        node.directory.mkdir()
+        node.config_file.write_text(node_toml(node, nodes, "dev", ["m"], placement=placement))
+        config = Config.from_sources(node.config_file, variables, {})
+        found.append((config.zone, config.placement.replicas))
+    assert found == [("z1", 3), ("z2", 3), ("z3", 3), ("z1", 3)]
+
+
+@pytest.mark.parametrize(("replicas", "problem"), [("5", b"add --nodes 5"), ("2", b"is not one of")])
+def test_an_impossible_replication_factor_is_rejected(ostraka: Runner, tmp_path: Path, replicas, problem) -> None:
+    outcome = ostraka("dev", "--replicas", replicas, "--data-dir", str(tmp_path), "--base-port", "0")
+    assert outcome.code == 2
+    assert problem in outcome.err

@@ -58,3 +58,14 @@ def test_the_keys_come_from_the_option_or_else_the_environment(monkeypatch, tmp_
     monkeypatch.setattr(dev, "is_pending", lambda _: False)
     monkeypatch.setenv("OSTRAKA_SPLIT_AT", variable)
     assert dev.run_cluster(plan(1, tmp_path, 7400), tmp_path, lambda _: [], option) is ready
+
+
+def test_no_shard_may_have_more_than_the_requested_replicas(client: FakeClient) -> None:
+    first, second = client.shards_response.shards
+    first.replica_nodes[:] = ["n1", "n2", "n3"]
+    second.replica_nodes[:] = ["n1", "n2", "n3", "n4"]
+    assert not probe.is_ready(NODE, [], replicas=3)
+    del second.replica_nodes[1]
+    assert probe.is_ready(NODE, [], replicas=3)
+    client.failures = [ConnectionLost("connection refused")]
+    assert not probe.is_ready(NODE, [], replicas=3)

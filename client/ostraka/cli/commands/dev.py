@@ -17,7 +17,18 @@ from click.core import ParameterSource
 from ostraka.cli.commands.certs import Subject, create_certificates
 from ostraka.cli.dev.control import Request, is_listening
 from ostraka.cli.dev.files import ClusterFiles
-from ostraka.cli.dev.plan import CLUSTER, NAME, Node, Saved, next_name, nodes_in, plan_named, settings
+from ostraka.cli.dev.plan import (
+    CLUSTER,
+    FACTORS,
+    NAME,
+    Node,
+    Placement,
+    Saved,
+    next_name,
+    nodes_in,
+    plan_named,
+    settings,
+)
 from ostraka.cli.dev.ports import in_use, in_use_message
 from ostraka.cli.dev.probe import is_pending, is_ready
 from ostraka.cli.exits import Exit
@@ -29,11 +40,17 @@ from ostraka.clock import BootClock
 from ostraka_server.config import Config, ConfigError
 from ostraka_server.config.settings import variable_of
 
-START_OPTIONS = ("nodes", "base_port", "split_at", "tls")
+START_OPTIONS = ("nodes", "replicas", "zones", "base_port", "split_at", "tls")
 
 
 @click.command()
 @click.option("--nodes", type=click.IntRange(1, 9), default=3, show_default=True, help="Number of nodes.")
+@click.option(
+    "--replicas",
+    type=click.Choice(FACTORS),
+    help="Number of nodes that store each shard of a new cluster. The default is the most that --nodes allows.",
+)
+@click.option("--zones", type=click.IntRange(1, 9), help="Assign the nodes to this many zones, named z1, z2, ...")
 @click.option(
     "--data-dir",
     type=PathType("cluster.json", file_okay=False, path_type=Path),
@@ -66,6 +83,8 @@ START_OPTIONS = ("nodes", "base_port", "split_at", "tls")
 )
 def dev(
     nodes: int,
+    replicas: int | None,
+    zones: int | None,
     data_dir: Path,
     base_port: int,
     split_at: tuple[str, ...],
@@ -92,6 +111,7 @@ def dev(
       ostraka dev --nodes 5 --data-dir /tmp/five --base-port 9000
       ostraka dev --base-port 0
       ostraka dev --split-at orders/ --split-at users/
+      ostraka dev --nodes 6 --replicas 3 --zones 3 --split-at g --split-at n --split-at t
       ostraka dev --tls
       ostraka dev --add-node
       ostraka dev --replace-node n2
@@ -107,6 +127,8 @@ def dev(
         return _change_running(data_dir, replace_node, pending=pending)
     if pending:
         raise click.UsageError("--pending requires --add-node or --replace-node")
+    if replicas is not None and replicas > nodes:
+        raise click.UsageError(f"--replicas {replicas} needs at least {replicas} nodes: add --nodes {replicas}")
     with _locked(
         data_dir, f"another `ostraka dev` is already running in {data_dir}: stop it or use another --data-dir"
     ):
@@ -114,7 +136,10 @@ def dev(
         planned = plan_named(names, data_dir, base_port, data_dir / "certs" if tls else None)
         if busy := in_use(port for node in planned for port in node.ports):
             raise Failure(in_use_message(busy, data_dir), Exit.REFUSED)
-        return run_cluster(planned, data_dir, lambda node: node.command, split_at, base_port, founders)
+        if replicas is not None and any(node.data.exists() for node in planned):
+            click.echo("the existing cluster keeps its replication factor; `ostraka placement --replicas` changes it")
+        placement = Placement.of(nodes, replicas, zones)
+        return run_cluster(planned, data_dir, lambda node: node.command, split_at, base_port, founders, placement)
 
 
 def _saved(data_dir: Path) -> Saved | None:
@@ -177,6 +202,7 @@ def run_cluster(
     split_at: Sequence[str] = (),
     base_port: int = 0,
     founders: int | None = None,
+    placement: Placement | None = None,
 ) -> int:
     """Write the configuration files, run `command` for each node until stopped, and return the exit code.
 
@@ -187,11 +213,13 @@ def run_cluster(
     def certify(certs: Path, names: Sequence[str]) -> None:
         create_certificates(certs, [Subject(name) for name in names])
 
-    files = ClusterFiles(list(nodes), data_dir, base_port, split_at, certify, founders)
+    files = ClusterFiles(list(nodes), data_dir, base_port, split_at, certify, founders, placement)
     files.write()
+    is_new = not any(node.data.exists() for node in nodes)
+    replicas = placement.replicas if placement is not None and is_new else None
 
     def probe(node: Node) -> bool:
-        if is_ready(node, keys):
+        if is_ready(node, keys, replicas):
             return True
         if waits := is_pending(node):  # The rest of the cluster is usable meanwhile.
             click.echo(f"{node.name} is pending until it is admitted with `ostraka node add` or `ostraka node replace`")
@@ -200,18 +228,20 @@ def run_cluster(
     def ready() -> None:
         click.echo(banner([node.endpoint for node in files.nodes], data_dir, nodes[0].certs))
 
-    variables = environment(os.environ, nodes, split_at)
+    variables = environment(os.environ, nodes, split_at, placement)
     keys = _split_keys(nodes[0], variables)
     processes = Processes(files, command, variables, probe=probe, log=click.echo, ready=ready, clock=BootClock())
     click.echo(f"starting {counted(len(nodes), 'node')} in {data_dir}")
     return processes.run()
 
 
-def environment(environ: Mapping[str, str], nodes: Sequence[Node], split_at: Sequence[str] = ()) -> dict[str, str]:
+def environment(
+    environ: Mapping[str, str], nodes: Sequence[Node], split_at: Sequence[str] = (), placement: Placement | None = None
+) -> dict[str, str]:
     """Return the nodes' environment: `environ` without the variables that would override node.toml."""
     tls = ("tls.cert", "tls.key", "tls.ca", "tls.client_ca", "tls.http_ca")
     names = ("members", "join", *settings(nodes[0], CLUSTER), *(("split_at",) if split_at else ()), *tls)
-    written = {variable_of(name) for name in names}
+    written = {variable_of(name) for name in (*names, *(placement or Placement()).settings(nodes[0]))}
     return {name: text for name, text in environ.items() if name not in written}
 
 

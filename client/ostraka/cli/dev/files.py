@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from ostraka.cli.dev.plan import CLUSTER, Node, node_toml, plan_named, write_cluster_json
+from ostraka.cli.dev.plan import CLUSTER, Node, Placement, node_toml, plan_named, write_cluster_json
 from ostraka.cli.dev.ports import in_use
 
 
@@ -27,6 +27,7 @@ class ClusterFiles:
     """Creates certificates for the named nodes in a directory."""
     founders: int | None = None
     """The number of nodes with which the cluster was formed, or None if its nodes have never changed."""
+    placement: Placement | None = None
 
     def write(self) -> None:
         """Write every node's configuration and certificate."""
@@ -65,7 +66,9 @@ class ClusterFiles:
         for node in self.nodes:
             node.directory.mkdir(parents=True, exist_ok=True)
             partial = node.config_file.with_suffix(".partial")  # A restarting node may be reading the file.
-            partial.write_text(node_toml(node, self.nodes, CLUSTER, self.split_at, join=bool(self.founders)), "utf-8")
+            join = bool(self.founders)
+            text = node_toml(node, self.nodes, CLUSTER, self.split_at, join=join, placement=self.placement)
+            partial.write_text(text, "utf-8")
             partial.replace(node.config_file)
 
     def _certify(self, nodes: Sequence[Node]) -> None:

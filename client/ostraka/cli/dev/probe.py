@@ -5,20 +5,33 @@ from __future__ import annotations
 import http.client
 import ssl
 from collections.abc import Collection
+from typing import TYPE_CHECKING
 
 from ostraka.cli.dev.plan import Node
 from ostraka.cli.dev.ports import HOST
+
+if TYPE_CHECKING:
+    from ostraka.v1.cluster_pb2 import Shard
 
 _HTTP_TIMEOUT_S = 0.2
 _RPC_TIMEOUT_S = 1.0
 
 
-def is_ready(node: Node, split_at: Collection[bytes]) -> bool:
-    """Return whether `node` passes its readiness check, and each key of `split_at` starts a shard with a leader."""
+def is_ready(node: Node, split_at: Collection[bytes], replicas: int | None = None) -> bool:
+    """Return whether `node` passes its readiness check, and each key of `split_at` starts a shard with a leader.
+
+    If `replicas` is given, no shard may have more voters than that.
+    """
     if not _passes_readiness_check(node):
         return False
-    # The second check covers the shards that were created after the first.
-    return not split_at or (set(split_at) <= _shard_starts(node) and _passes_readiness_check(node))
+    if not split_at and replicas is None:
+        return True
+    shards = _shards(node)
+    if not {b"", *split_at} <= {shard.start for shard in shards if shard.leader_node}:
+        return False
+    if replicas is not None and any(len(shard.replica_nodes) > replicas for shard in shards):
+        return False
+    return _passes_readiness_check(node)  # This second check covers the shards that were created after the first.
 
 
 def is_pending(node: Node) -> bool:
@@ -47,21 +60,21 @@ def _request_readiness(node: Node) -> tuple[bool, bytes]:
         connection.close()
 
 
-def _shard_starts(node: Node) -> set[bytes]:
-    """Return the first keys of the shards whose leader the node knows. The set is empty if the request fails."""
-    import asyncio  # These imports are slow, and only a cluster with split keys needs them.
+def _shards(node: Node) -> list[Shard]:
+    """Return the shards that the node knows. The list is empty if the request fails."""
+    import asyncio  # These imports are slow, and the default cluster does not need them.
 
     from ostraka.aio import Client
     from ostraka.errors import OstrakaError
 
-    async def request() -> set[bytes]:
+    async def request() -> list[Shard]:
         ca = None if node.certs is None else node.certs / "ca.crt"
         async with Client(node.endpoint, timeout=_RPC_TIMEOUT_S, ca=ca) as client:
             response = await client.shards()
         is_from_node = response.header.node == node.name  # The client may have failed over to another node.
-        return {shard.start for shard in response.shards if is_from_node and shard.leader_node}
+        return list(response.shards) if is_from_node else []
 
     try:
         return asyncio.run(request())
     except OstrakaError:
-        return set()
+        return []
