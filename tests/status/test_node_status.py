@@ -5,10 +5,14 @@ from __future__ import annotations
 from dataclasses import replace
 from itertools import count
 
+import pytest
+
 from ostraka.v1.transaction_pb2 import Attempt
+from ostraka_server.gateway.routing import Shard, ShardDescriptor
 from ostraka_server.machine.txn.staging import Commit
 from ostraka_server.membership.directory import NodeRecord, State
 from ostraka_server.status.node_status import STARTUP_S
+from ostraka_server.wire.replica_pb2 import Report
 from tests.metered_node import MeteredNode
 
 
@@ -38,19 +42,80 @@ def test_a_replacement_is_not_ready_until_the_node_that_it_replaces_is_removed()
     old = NodeRecord(98, 99, roster.own.name, state=State.LEAVING, successor=roster.own.id)
     roster.directory = roster.directory.with_nodes(old)
     assert not node.status.ready
-    assert f"taking over the votes of the former {old.name}" in node.status.peer_problems()[0]
+    assert f"taking over the votes of the former {old.name}" in node.status.problems()[0]
     roster.directory = roster.directory.with_nodes(replace(old, state=State.REMOVED))
     assert node.status.ready
 
 
-def test_members_include_the_replicas_of_shards_that_splits_created() -> None:
+def with_remote_shard(node: MeteredNode, leader: str | None, voters: tuple[str, ...] = ("n2", "n3", "n4")) -> None:
+    """Tell the node about shard 5, of which it has no replica."""
+    node.replicas.local.table.update(ShardDescriptor(Shard(5, 5, b"m", b""), 2, voters, leader, feature_level=10))
+
+
+def test_a_starting_node_waits_for_the_leaders_of_remote_shards_but_does_not_depend_on_them_later() -> None:
     node = MeteredNode()
     node.serve()
-    (before,) = node.status.members
-    node.replicas.groups[5] = node.group  # A new shard has the replica IDs of its parent.
-    (after,) = node.status.members
-    assert [(each.group, each.replica) for each in after.replicas] == [(0, 1), (1, 11), (5, 11)]
-    assert after.replicas[:2] == before.replicas[:]
+    with_remote_shard(node, None)
+    assert node.status.problems() == ["shard 5: no leader is known here"]
+    with_remote_shard(node, "n2")
+    assert node.status.ready
+    with_remote_shard(node, None)
+    assert node.status.ready
+    assert (node.value("ostraka_shards"), node.value("ostraka_shards_without_leader")) == (2, 1)
+
+
+def test_a_node_that_starts_while_a_remote_shard_is_down_becomes_ready_after_a_limited_time() -> None:
+    node = MeteredNode()
+    node.serve()
+    with_remote_shard(node, None)
+    assert not node.status.ready
+    node.clock.advance(STARTUP_S)
+    assert node.status.ready
+
+
+def test_a_voter_without_its_replica_is_not_ready() -> None:
+    node = MeteredNode()
+    node.serve()
+    with_remote_shard(node, "n2", voters=("n1", "n2", "n3"))
+    assert node.status.problems() == ["shard 5: this node is a voter, but has not created its replica yet"]
+
+
+def test_a_copying_learner_does_not_affect_readiness_although_its_outdated_epoch_names_it_as_a_voter() -> None:
+    node = MeteredNode()
+    node.serve()
+    node.group.applier.lose()
+    assert (node.status.ready, node.value("ostraka_group_voter", group="1")) == (False, 1)
+    node.replicas.local.table.update(ShardDescriptor(Shard(1, 1, b"", b""), 9, ("n2", "n3", "n4"), "n2"))
+    assert (node.status.ready, node.value("ostraka_group_voter", group="1")) == (True, 0)
+    assert node.status.report().replicas[1].role == "learner"
+
+
+def test_members_and_shards_describe_the_shards_of_other_nodes() -> None:
+    node = MeteredNode()
+    node.serve()
+    node.roster.adopt(node.roster.directory.with_nodes(NodeRecord(21, 20, "n2")))
+    with_remote_shard(node, "n2")
+    replicas = [[(each.group, each.replica) for each in member.replicas] for member in node.status.members]
+    assert replicas == [[(0, 1), (1, 11)], [(0, 20), (5, 21)]]
+    remote = node.status.shards().shards[1]
+    assert (remote.leader_node, remote.replica_nodes, remote.feature_level) == ("n2", ["n2", "n3", "n4"], 10)
+
+
+@pytest.mark.parametrize(
+    ("linked", "relays", "is_healthy"),
+    [(2, [], True), (1, [], False), (3, ["n2"], False)],
+    ids=["a minority is down", "it is in the minority", "a running node is not linked"],
+)
+def test_a_node_that_lacks_links_is_healthy_only_if_it_is_not_cut_off(monkeypatch, linked, relays, is_healthy) -> None:
+    node = MeteredNode()
+    node.serve()
+    assert node.status.is_healthy()
+    node.roster.adopt(node.roster.directory.with_nodes(*(NodeRecord(n * 10, n * 11, f"n{n}") for n in (2, 3, 4, 5))))
+    links = node.status._links
+    monkeypatch.setattr(links, "problems", lambda: ["this node has no connection to n5"])
+    monkeypatch.setattr(links, "report", lambda: Report(peers=[{"is_linked": True}] * linked))
+    monkeypatch.setattr(links, "relays", lambda node: relays)
+    assert (node.status.ready, node.status.is_healthy()) == (False, is_healthy)
 
 
 def test_the_age_of_a_new_transaction_is_zero_although_the_clock_advances_during_the_request(monkeypatch) -> None:

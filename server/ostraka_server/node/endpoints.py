@@ -56,7 +56,7 @@ class MachinePorts:
         if certificates is not None:
             metric_definitions.show_certificates(self._metrics, certificates)
         self._overview = Overview(node.status, node.surroundings.clients, clock)
-        handlers = pages(self._metrics.exposition, partial(node_problems, node.gateway, node.status.peer_problems))
+        handlers = pages(self._metrics.exposition, partial(node_problems, node.gateway, node.status.problems))
         if config.status_page:
             handlers |= status_page(self._overview.document)
         self._http = HttpServer(handlers, clock, certificates.http if certificates else None)
@@ -88,7 +88,7 @@ class MachinePorts:
 
     def serve(self, serving: Serving) -> None:
         metric_definitions.show_serving(self._metrics, serving)
-        serving.replicas.driver.for_each_group(self._health.serve)
+        self._health.serve(serving.replicas.local.table)
         serving.reporter.listeners.append(self._health.refresh)
 
     def retire(self) -> None:

@@ -10,8 +10,8 @@ table below, and add a row to docs/metrics.md. A new table must also be passed t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import TypeVar
+from collections.abc import Mapping
+from typing import NamedTuple, TypeVar
 
 from prometheus_client.core import CounterMetricFamily as C
 from prometheus_client.core import GaugeMetricFamily as G
@@ -27,7 +27,9 @@ from ostraka_server.disk.directory.disk_reserve import DiskReserve
 from ostraka_server.disk.log import AcceptorLog
 from ostraka_server.driver.driver import Driver
 from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.gateway.routing import RoutingTable
 from ostraka_server.hosting.hosted_group import HostedGroup
+from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.levels import HIGHEST
 from ostraka_server.metrics.registry import Labelled, Labels, Metric, Metrics
 from ostraka_server.peers.connections import Peers
@@ -92,21 +94,28 @@ def handled(rpcs: MethodStats) -> Labelled:
     return {(code_name(code),): count for code, count in rpcs.handled.items()}
 
 
-def of_group(read: Callable[[AcceptorLog, int], float]) -> Callable[[AcceptorLog], Labelled]:
-    """Turn a function of the shared log and a group number into a metric with one sample per group."""
-    return lambda log: {(str(group),): read(log, group) for group in log.groups}
+class GroupLog(NamedTuple):
+    """One group's part of the shared log."""
+
+    log: AcceptorLog
+    group: int
 
 
-def held_entries(log: AcceptorLog, group: int) -> int:
-    return log.held(group).entries
+def found_faulty(part: GroupLog) -> int:
+    return len(part.log.recovered[part.group].faulty) if part.group in part.log.recovered else 0
 
 
-def held_bytes(log: AcceptorLog, group: int) -> int:
-    return log.held(group).bytes
+def group_logs(replicas: Replicas) -> Mapping[int, GroupLog]:
+    """Return the logs of the existing replicas. The log also keeps a tombstone for each deleted one."""
+    return {group: GroupLog(replicas.log, group) for group in replicas.log.groups if group in replicas.groups}
 
 
-def found_faulty(log: AcceptorLog, group: int) -> int:
-    return len(log.recovered[group].faulty) if group in log.recovered else 0
+def leaderless(table: RoutingTable) -> int:
+    return sum(table.leader_of(shard.group) is None for shard in table.layout.shards)
+
+
+def voting(node: NodeStatus) -> Labelled:
+    return {(str(group),): node.votes_in(group) for group in node.groups}
 
 
 OF_GROUP: tuple[Metric[Group], ...] = (
@@ -257,28 +266,28 @@ OF_DRIVER: tuple[Metric[Driver], ...] = (
 )
 OF_LOG: tuple[Metric[AcceptorLog], ...] = (
     Metric(G, "ostraka_log_segments", "Number of log segment files.", lambda log: log.segments),
+)
+OF_GROUP_LOG: tuple[Metric[GroupLog], ...] = (
     Metric(
-        G,
-        "ostraka_log_base_slot",
-        "Last slot that has been truncated from the log.",
-        of_group(AcceptorLog.base),
-        BY_GROUP,
+        G, "ostraka_log_base_slot", "Last slot that has been truncated from the log.", lambda p: p.log.base(p.group)
     ),
-    Metric(G, "ostraka_log_entries", "Number of entries in the log.", of_group(held_entries), BY_GROUP),
-    Metric(G, "ostraka_log_bytes", "Size of the entries in the log.", of_group(held_bytes), BY_GROUP),
+    Metric(G, "ostraka_log_entries", "Number of entries in the log.", lambda p: p.log.held(p.group).entries),
+    Metric(G, "ostraka_log_bytes", "Size of the entries in the log.", lambda p: p.log.held(p.group).bytes),
     Metric(
         G,
         "ostraka_log_faulty_slots",
         "Corrupt log entries that have not been repaired yet.",
-        of_group(AcceptorLog.unreadable),
-        BY_GROUP,
+        lambda p: p.log.unreadable(p.group),
     ),
+    Metric(C, "ostraka_log_faulty_slots_found_total", "Corrupt log entries found when the node started.", found_faulty),
+)
+OF_ROUTING: tuple[Metric[RoutingTable], ...] = (
+    Metric(G, "ostraka_shards", "Shards of the whole cluster.", lambda t: len(t.layout.shards)),
     Metric(
-        C,
-        "ostraka_log_faulty_slots_found_total",
-        "Corrupt log entries found when the node started.",
-        of_group(found_faulty),
-        BY_GROUP,
+        G,
+        "ostraka_shards_without_leader",
+        "Shards of the whole cluster whose leader this node does not know.",
+        leaderless,
     ),
 )
 OF_HOSTED_GROUP: tuple[Metric[HostedGroup], ...] = (
@@ -294,6 +303,7 @@ OF_HOSTED_GROUP: tuple[Metric[HostedGroup], ...] = (
         "Time to sync the store before the log is truncated.",
         lambda h: h.flusher.checkpoint_seconds,
     ),
+    Metric(G, "ostraka_store_bytes", "Size of the store, including history.", lambda h: h.store_bytes),
     Metric(G, "ostraka_store_past_rows", "Old key versions in the store.", lambda h: h.flusher.store.past_rows),
     Metric(
         H,
@@ -418,6 +428,7 @@ OF_NODE: tuple[Metric[NodeStatus], ...] = (
     ),
     Metric(G, "ostraka_feature_level", "Highest feature level that this node's release supports.", lambda n: HIGHEST),
     Metric(G, "ostraka_ready", "1 if the node is ready, as reported by /readyz.", lambda n: n.ready),
+    Metric(G, "ostraka_group_voter", "1 if this node's replica votes, and 0 if it is a learner.", voting, BY_GROUP),
     Metric(
         G,
         "ostraka_member_reachable",
@@ -494,6 +505,8 @@ def show_serving(metrics: Metrics, serving: Serving) -> None:
     replicas = serving.replicas
     metrics.show(OF_DRIVER, replicas.driver)
     metrics.show(OF_LOG, replicas.log)
+    metrics.show_each(OF_GROUP_LOG, BY_GROUP, lambda: by_group(group_logs(replicas)))
+    metrics.show(OF_ROUTING, replicas.local.table)
     metrics.show(OF_DISK, replicas.reserve)
     metrics.show(OF_TRANSACTIONS, serving.transactions)
     metrics.show_each(OF_GROUP, BY_GROUP, lambda: by_group(replicas.groups))

@@ -82,9 +82,9 @@ class NodeLoad:
         )
 
     def _lag(self) -> float:
-        """Return the largest number of decided but unapplied entries in any replica, divided by the window size."""
+        """Return the largest number of decided but unapplied entries in any voter, divided by the window size."""
         groups = () if (serving := self._serving()) is None else serving.replicas.groups.values()
-        usable = ((group.replica, group.machine) for group in groups if not group.lost)
+        usable = ((group.replica, group.machine) for group in groups if group.serves_reads)
         lags = ((each.decided_through - machine.applied_slot) / each.config.window_entries for each, machine in usable)
         return max(lags, default=0.0)
 

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from importlib.metadata import version
+from math import inf
 
 from ostraka.clock import Clock
 from ostraka.v1 import cluster_pb2 as pb
 from ostraka.v1.common_pb2 import ResponseHeader
 from ostraka_server.config import Config, Member
 from ostraka_server.disk.directory.data_directory import cluster_id
-from ostraka_server.gateway.routing import SHARDS
+from ostraka_server.gateway.routing import SHARDS, SYSTEM_GROUP
 from ostraka_server.levels import HIGHEST
 from ostraka_server.membership.directory import Contact, State
 from ostraka_server.membership.roster import Roster
@@ -19,11 +21,11 @@ from ostraka_server.peers.handshake import Handshake
 from ostraka_server.peers.links import Links
 from ostraka_server.shard.group import Group
 from ostraka_server.status.nodes import VoterCount, count_voters, report_nodes
-from ostraka_server.status.readiness import replacement_problems, shard_problems
+from ostraka_server.status.readiness import replacement_problems, replica_problems, routing_problems, votes_in
 from ostraka_server.status.serving import Serving
 
 STARTUP_S = 60.0
-"""How long after opening its groups a node reports itself unhealthy while waiting for some of its shards."""
+"""How long after opening its groups a node waits for shards that only affect it while it is starting."""
 
 FIRST_NOTICES_S = 2.0
 """How long after opening its groups a node may still lack the first notices of a running node."""
@@ -63,11 +65,12 @@ class NodeStatus:
         self._samples = samples
         self._clock = clock
         self._started_at = clock.now()
-        self._starting_until: float | None = None
+        self._starting_until = inf
+        self._has_routes = self._has_started = False
 
     @property
     def groups(self) -> Mapping[int, Group]:
-        """This node's replicas by group number. There are none before it serves."""
+        """This node's replicas by group number. There are none before it serves, and they change as shards move."""
         return {} if (serving := self.serving()) is None else serving.replicas.groups
 
     @property
@@ -84,31 +87,54 @@ class NodeStatus:
 
     @property
     def ready(self) -> bool:
-        """Whether this node can serve every group and its connections to other nodes work. /readyz lists problems."""
-        return bool(self.groups) and not shard_problems(self.groups) and not self.peer_problems()
+        """Whether this node serves, and `problems` finds nothing."""
+        return self.serving() is not None and not self.problems()
 
-    def peer_problems(self) -> list[str]:
-        """Return the reasons why the other nodes cannot rely on this one if one of them stops."""
-        return [*self._links.problems(), *replacement_problems(self.roster)]
+    def problems(self) -> list[str]:
+        """Return the reasons why a node that serves is not ready, as /readyz lists them.
+
+        Call this regularly, because it also records that the node has known a leader of every shard. From then on, or
+        after `STARTUP_S`, the shards of other nodes do not count.
+        """
+        if (serving := self.serving()) is None:
+            return []
+        local, unroutable = serving.replicas.local, []
+        if not self._has_routes:
+            unroutable = routing_problems(local, self.name) if self._is_starting() else []
+            self._has_routes = not unroutable
+        own = replica_problems(local, self.name)
+        return [*own, *unroutable, *self._links.problems(), *replacement_problems(self.roster)]
 
     def is_healthy(self) -> bool:
         """Return whether gRPC health checks may report the node as serving.
 
         Call this regularly once the groups are open. A starting node is healthy only when it is `ready`, so that a
         rolling restart can wait for gRPC health as well as for /readyz. Once it has been ready, or after `STARTUP_S`,
-        only its connections to the other nodes count, because one failed shard must not take every node out of
-        rotation.
+        it is healthy unless it is cut off, because one failed shard must not take every node out of rotation.
         """
-        if not self.groups:
+        if self.serving() is None:
             return False
+        if not self._has_started and self._is_starting() and not self.ready:
+            return False
+        self._has_started = True
+        return not self._is_cut_off()
+
+    def _is_starting(self) -> bool:
         now = self._clock.now()
-        if self._starting_until is None:
-            self._starting_until = now + STARTUP_S
-        if now < self._starting_until:
-            if not self.ready:
-                return False
-            self._starting_until = now
-        return not self._links.problems()
+        self._starting_until = min(self._starting_until, now + STARTUP_S)
+        return now < self._starting_until
+
+    def _is_cut_off(self) -> bool:
+        """Return whether the node lacks links, for another reason than that a minority of all nodes is down."""
+        if not self._links.problems():
+            return False
+        linked = sum(peer.is_linked for peer in self._links.report().peers)
+        return bool(self._links.relays(None)) or 2 * (1 + linked) <= len(self.roster.directory.occupants)
+
+    def votes_in(self, group: int) -> bool:
+        """Return whether this node votes in the latest epoch of a group that it knows."""
+        serving = self.serving()
+        return serving is not None and votes_in(serving.replicas.local, self.name, group)
 
     @property
     def awaited(self) -> list[str]:
@@ -132,15 +158,26 @@ class NodeStatus:
             return [self._configured_member(each) for each in self._config.members]
         if directory.node(self.roster.own.id) is None:
             return []
-        groups = sorted({*SHARDS, *self.groups})
-        members = []
+        shards, members = self._shards_by_voter(), []
         for node in directory.occupants.values():
             if node.name == self.name and self.is_removed:
                 continue
             member = self._member(node.name, self.roster.contact(node))
+            groups = SYSTEM_GROUP, *sorted(shards[node.name])
             member.replicas.extend(pb.MemberReplica(group=group, replica=node.replica_in(group)) for group in groups)
             members.append(member)
         return members
+
+    def _shards_by_voter(self) -> defaultdict[str, list[int]]:
+        """Return the groups of the shards in which each node votes. Without a node directory, every node votes."""
+        if (serving := self.serving()) is None:
+            return defaultdict(lambda: [] if self.roster.directory.version else [*SHARDS.keys() - {SYSTEM_GROUP}])
+        table, shards = serving.replicas.local.table, defaultdict(list)
+        for shard in table.layout.shards:
+            descriptor = table.descriptor(shard.group)
+            for node in () if descriptor is None else descriptor.replicas:
+                shards[node].append(shard.group)
+        return shards
 
     def _configured_member(self, member: Member) -> pb.Member:
         configured = Contact(str(member.replica_address), str(member.client_address))
@@ -199,8 +236,9 @@ class NodeStatus:
                 shard.leader_node = descriptor.leader or ""
                 shard.leader_address = addresses.get(shard.leader_node, "")
                 shard.replica_nodes.extend(descriptor.replicas)
-            if (group := serving.replicas.local.groups.get(each.group)) is not None:
-                shard.feature_level = group.machine.level
+                shard.feature_level = descriptor.feature_level
+            if (group := self.groups.get(each.group)) is not None and not group.lost:
+                shard.feature_level = max(shard.feature_level, group.machine.level)
         return response
 
     def report(self, *, with_samples: bool = False) -> pb.StatusResponse:
@@ -215,7 +253,8 @@ class NodeStatus:
             samples=self._samples if with_samples else (),
         )
         if (serving := self.serving()) is not None:
-            response.replicas.extend(_replica_status(serving, group) for group in self.groups.values())
+            groups = (group for number, group in sorted(self.groups.items()) if number in serving.replicas.hosted)
+            response.replicas.extend(_replica_status(serving, group, self.votes_in(group.id)) for group in groups)
             response.declines_shards = serving.control.balancer.declines_shards
             for each in serving.transactions.unfinished()[:TRANSACTIONS_MAX]:
                 response.transactions.add(
@@ -229,14 +268,14 @@ class NodeStatus:
         return response
 
 
-def _replica_status(serving: Serving, group: Group) -> pb.ReplicaStatus:
+def _replica_status(serving: Serving, group: Group, votes: bool) -> pb.ReplicaStatus:
     replica, machine = group.replica, group.machine
     hosted, check = serving.replicas.hosted[group.id], serving.replicas.digest_checks[group.id]
     status = pb.ReplicaStatus(
         group=group.id,
         shard=group.shard,
         replica=replica.id,
-        role=replica.role,
+        role=replica.role if votes else "learner",
         leader_node=group.leader_node or "",
         epoch=replica.epoch,
         ballot_round=replica.ballot.round,

@@ -1,26 +1,23 @@
-"""Explains why a node is not ready."""
+"""Explains why a node is not ready. DESIGN.md states the rules and the reasons for them."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 
 from ostraka_server.cluster.layout_publisher import published_shards
 from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.gateway.routing import SYSTEM_GROUP
+from ostraka_server.gateway.local import LocalReplicas
+from ostraka_server.gateway.routing import SYSTEM_GROUP, SYSTEM_SHARD
 from ostraka_server.membership.directory import State
 from ostraka_server.membership.roster import Roster
-from ostraka_server.shard.group import Group
 from ostraka_server.shard.status import why_not_ready
 
-_NOT_HERE = "this node has not yet applied the split that created the shard"
+_NO_REPLICA = "this node is a voter, but has not created its replica yet"
 
 
-def node_problems(gateway: Gateway, peer_problems: Callable[[], Sequence[str]]) -> list[str]:
-    """Return the reasons why the node is not ready, or none if it is. `peer_problems` is `NodeStatus.peer_problems`."""
-    if gateway.rejection is not None:
-        return [gateway.rejection.error.message]
-    assert gateway.backend is not None, "a gateway must reject all calls until it is opened"
-    return [*shard_problems(gateway.backend.shards.local.groups), *peer_problems()]
+def node_problems(gateway: Gateway, problems: Callable[[], Sequence[str]]) -> list[str]:
+    """Return the reasons why the node is not ready, or none if it is. `problems` is `NodeStatus.problems`."""
+    return list(problems()) if gateway.rejection is None else [gateway.rejection.error.message]
 
 
 def replacement_problems(roster: Roster) -> list[str]:
@@ -34,12 +31,42 @@ def replacement_problems(roster: Roster) -> list[str]:
     return [f"this node is still taking over the votes of {name}: see `ostraka node list`" for name in names]
 
 
-def shard_problems(groups: Mapping[int, Group]) -> list[str]:
-    """Return one problem for each shard that a node with these groups cannot serve.
+def votes_in(local: LocalReplicas, node: str, number: int) -> bool:
+    """Return whether this node, whose name is `node`, votes in the latest known epoch of a group.
 
-    A shard of the stored shard layout without a local replica counts too, because it needs this node's vote if another
-    node stops.
+    The local replica alone cannot tell. A new one knows only the founders, and an outdated one may have been replaced.
     """
-    reasons = {group.shard: why_not_ready(group) for group in groups.values()}
-    reasons |= {each.shard: _NOT_HERE for each in published_shards(groups[SYSTEM_GROUP]) if each.group not in groups}
-    return [f"shard {shard}: {why}" for shard, why in reasons.items() if why]
+    group, descriptor = local.groups.get(number), local.table.descriptor(number)
+    if group is not None and (descriptor is None or descriptor.epoch <= group.replica.configuration.epoch):
+        return group.replica.is_voter
+    return descriptor is not None and node in descriptor.replicas
+
+
+def replica_problems(local: LocalReplicas, node: str) -> list[str]:
+    """Return one problem for each group in which this node's vote is missing, or which it cannot serve as a voter.
+
+    Learners do not count, except that every node needs the state of the system group.
+    """
+    table, system = local.table, local.groups[SYSTEM_GROUP]
+    reasons: dict[int, str | None] = {}
+    if system.lost or votes_in(local, node, SYSTEM_GROUP):
+        reasons[SYSTEM_SHARD] = why_not_ready(system)
+    for shard in table.layout.shards:
+        if votes_in(local, node, shard.group):
+            group = local.groups.get(shard.group)
+            reasons[shard.shard] = _NO_REPLICA if group is None else why_not_ready(group)
+    for shard in published_shards(system):  # A new shard has the voters of its parent.
+        if table.descriptor(shard.group) is None and votes_in(local, node, table.layout.shard_of(shard.start).group):
+            reasons[shard.shard] = _NO_REPLICA
+    return [f"shard {shard}: {why}" for shard, why in sorted(reasons.items()) if why]
+
+
+def routing_problems(local: LocalReplicas, node: str) -> list[str]:
+    """Return one problem for each shard of other nodes to which this node cannot forward requests."""
+    table = local.table
+    shards = {each.shard: each.group for each in (*published_shards(local.groups[SYSTEM_GROUP]), *table.layout.shards)}
+    return [
+        f"shard {shard}: no leader is known here"
+        for shard, group in sorted(shards.items())
+        if table.leader_of(group) is None and not votes_in(local, node, group)
+    ]

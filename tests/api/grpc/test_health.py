@@ -12,8 +12,10 @@ from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from grpc_health.v1.health_pb2_grpc import HealthStub
 
 from ostraka_server.api.grpc.health import NODE, NOT_SERVING, SERVING, UNKNOWN, Health
+from ostraka_server.gateway.routing import RoutingTable, Shard, ShardDescriptor
 from tests.api.cluster import Cluster
 from tests.api.serving import serving
+from tests.gateway.wiring import hosting
 
 KV = "ostraka.v1.KV"
 
@@ -30,8 +32,7 @@ def test_before_the_node_serves_it_has_no_shards_and_is_not_serving() -> None:
 @pytest.mark.parametrize("node", ["n1", "n2"], ids=["leader", "follower"])
 def test_whoever_reaches_a_quorum_serves(node: str) -> None:
     cluster, health = Cluster(), Health([KV])
-    for group in cluster.nodes[node].values():
-        health.serve(group)
+    health.serve(hosting(cluster.nodes[node]).table)
     assert set(statuses(health).values()) == {NOT_SERVING}
     cluster.elect("n1")
     assert set(statuses(health).values()) == {SERVING}
@@ -40,8 +41,7 @@ def test_whoever_reaches_a_quorum_serves(node: str) -> None:
 @pytest.mark.parametrize("node", ["n1", "n2"], ids=["leader", "follower"])
 def test_whoever_is_cut_off_stops_serving_within_two_election_timeouts(node: str) -> None:
     cluster, health = Cluster(), Health([KV])
-    for group in cluster.nodes[node].values():
-        health.serve(group)
+    health.serve(hosting(cluster.nodes[node]).table)
     cluster.elect("n1")
     cluster.cut_off = {node}
     cluster.elapse(2.1)
@@ -52,8 +52,7 @@ def test_a_shard_without_quorum_does_not_take_the_node_with_it() -> None:
     cluster, health = Cluster(), Health([KV])
     cluster.elect("n1")
     alone = Cluster().nodes["n1"][1]  # has elected nobody
-    for group in [cluster.nodes["n1"][0], alone]:
-        health.serve(group)
+    health.serve(hosting({0: cluster.nodes["n1"][0], 1: alone}).table)
     assert statuses(health) == {NODE: SERVING, KV: SERVING, "shard-0": SERVING, "shard-1": NOT_SERVING}
 
 
@@ -61,8 +60,7 @@ def test_a_node_with_a_broken_link_is_not_serving_although_its_shards_are() -> N
     problems = ["n3 has no connection to this node"]
     cluster, health = Cluster(), Health([KV], lambda: not problems)
     cluster.elect("n1")
-    for group in cluster.nodes["n2"].values():
-        health.serve(group)
+    health.serve(hosting(cluster.nodes["n2"]).table)
     assert statuses(health) == {NODE: NOT_SERVING, KV: NOT_SERVING, "shard-0": SERVING, "shard-1": SERVING}
     problems.clear()
     assert set(statuses(health).values()) == {SERVING}
@@ -71,8 +69,7 @@ def test_a_node_with_a_broken_link_is_not_serving_although_its_shards_are() -> N
 def test_a_node_that_retires_serves_nothing() -> None:
     cluster, health = Cluster(), Health([KV])
     cluster.elect("n1")
-    for group in cluster.nodes["n1"].values():
-        health.serve(group)
+    health.serve(hosting(cluster.nodes["n1"]).table)
     health.retire()
     assert set(statuses(health).values()) == {NOT_SERVING}
 
@@ -89,8 +86,7 @@ async def client(health: Health) -> AsyncIterator[HealthStub]:
 def test_check_answers_the_status_and_names_what_there_is_where_it_knows_no_such_name() -> None:
     async def main() -> None:
         health = Health([KV])
-        for group in Cluster().nodes["n1"].values():
-            health.serve(group)
+        health.serve(hosting(Cluster().nodes["n1"]).table)
         async with client(health) as stub:
             assert await stub.Check(HealthCheckRequest(service=KV)) == HealthCheckResponse(status=NOT_SERVING)
             with pytest.raises(grpc.aio.AioRpcError) as caught:
@@ -107,8 +103,7 @@ def test_check_answers_the_status_and_names_what_there_is_where_it_knows_no_such
 def test_watch_tells_the_status_now_and_each_change() -> None:
     async def main() -> None:
         cluster, health = Cluster(), Health([KV])
-        for group in cluster.nodes["n1"].values():
-            health.serve(group)
+        health.serve(hosting(cluster.nodes["n1"]).table)
         async with client(health) as stub:
             watch = stub.Watch(HealthCheckRequest(service="shard-1"))
             assert (await watch.read()).status == NOT_SERVING
@@ -128,8 +123,7 @@ def test_a_shard_that_is_not_known_yet_can_be_watched() -> None:
         async with client(health) as stub:
             watch = stub.Watch(HealthCheckRequest(service="shard-1"))
             assert (await watch.read()).status == UNKNOWN
-            for group in cluster.nodes["n1"].values():
-                health.serve(group)
+            health.serve(hosting(cluster.nodes["n1"]).table)
             assert (await watch.read()).status == NOT_SERVING
             watch.cancel()
 
@@ -141,8 +135,7 @@ def test_the_end_of_one_watch_leaves_the_others() -> None:
 
     async def main() -> None:
         cluster, health = Cluster(), Health([KV])
-        for group in cluster.nodes["n1"].values():
-            health.serve(group)
+        health.serve(hosting(cluster.nodes["n1"]).table)
         async with client(health) as stub:
             first, second = (stub.Watch(HealthCheckRequest(service=KV)) for _ in range(2))
             assert (await first.read()).status == (await second.read()).status == NOT_SERVING
@@ -152,3 +145,11 @@ def test_the_end_of_one_watch_leaves_the_others() -> None:
             second.cancel()
 
     asyncio.run(main())
+
+
+def test_a_shard_without_a_local_replica_is_serving_while_its_leader_is_known() -> None:
+    table, health = RoutingTable(), Health([KV])
+    health.serve(table)
+    for leader, status in [("n4", SERVING), (None, NOT_SERVING)]:
+        table.update(ShardDescriptor(Shard(5, 5, b"m", b""), 1, ("n4",), leader))
+        assert (health.status("shard-5"), health.status(NODE)) == (status, status)

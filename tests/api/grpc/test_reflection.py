@@ -24,6 +24,7 @@ from tests.api.cluster import Cluster
 from tests.api.cluster_node import ClusterNode
 from tests.api.serving import serving
 from tests.e2e.harness import tool
+from tests.gateway.wiring import hosting
 
 V1 = "grpc.reflection.v1.ServerReflection"
 V1ALPHA = "grpc.reflection.v1alpha.ServerReflection"
@@ -36,8 +37,7 @@ def add_all(server: grpc.aio.Server, *, reflection: bool = True) -> None:
     cluster.elect("n1")
     node = ClusterNode(cluster, "n1")
     health = Health(SERVICES)
-    for group in cluster.nodes["n1"].values():
-        health.serve(group)
+    health.serve(hosting(cluster.nodes["n1"]).table)
     load = NodeLoad(node.gateway, cluster.clock, float, lambda: None)
     services = Services(node.gateway, node.status, load, Limits(), cluster.clock, Random(0))
     add_services(server, services, health, LoadService(load, cluster.clock), reflection=reflection)

@@ -11,14 +11,18 @@ from ostraka_server.api.http.server import Page
 from ostraka_server.cluster.layout_publisher import LayoutPublisher
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.routing import SYSTEM_GROUP
-from ostraka_server.status.readiness import node_problems
+from ostraka_server.status.readiness import node_problems, replica_problems
 from tests.api.cluster import Cluster
 from tests.client.virtual_time import VirtualClock, virtual_time
 from tests.gateway.lone_node import LoneNode
 
 
 def page(gateway: Gateway, path: str) -> Page:
-    return pages(lambda: b"up 1\n", lambda: node_problems(gateway, tuple))[path]()
+    def problems() -> list[str]:
+        assert gateway.backend is not None
+        return replica_problems(gateway.backend.shards.local, "n1")
+
+    return pages(lambda: b"up 1\n", lambda: node_problems(gateway, problems))[path]()
 
 
 def missing(gateway: Gateway) -> list[str]:
@@ -75,7 +79,7 @@ async def test_a_node_is_not_ready_while_it_lacks_a_shard_that_was_published(clo
     LayoutPublisher(node.groups[SYSTEM_GROUP], node.local.table, clock).publish()
     assert missing(node.gateway) == []
     del node.groups[2]
-    assert missing(node.gateway) == ["shard 2: this node has not yet applied the split that created the shard"]
+    assert missing(node.gateway) == ["shard 2: this node is a voter, but has not created its replica yet"]
 
 
 def test_a_node_with_a_broken_link_is_not_ready_and_says_why() -> None:

@@ -1,9 +1,9 @@
 """The service grpc.health.v1: for this node, for each of its services, and for each shard (`shard-<number>`).
 
-A shard is SERVING if this node's replica reaches a quorum. The node and its services are SERVING if at least one shard
-is SERVING and the node is healthy: it has finished starting, and its connections to the other nodes work
-(`peers/links.py`). One shard that has lost its quorum must not take every node out of rotation, but a node that is cut
-off must leave it. Nothing is SERVING before the cluster is formed or while the node is stopping.
+A shard is SERVING if this node knows its leader, whether or not the node has a replica of it. The node and its services
+are SERVING if at least one shard is SERVING and the node is healthy: it has finished starting, and is not cut off from
+the other nodes. One shard that has lost its quorum must not take every node out of rotation. Nothing is SERVING before
+the cluster is formed or while the node is stopping.
 
 The servicer of grpcio-health-checking is not used. When one of its Watch RPCs ends, the other watchers of that service
 stop receiving updates. It also needs every status to be pushed into it, whereas this one computes them on demand.
@@ -18,8 +18,7 @@ from typing import Any
 import grpc
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 
-from ostraka_server.shard.group import Group
-from ostraka_server.shard.status import reaches_quorum
+from ostraka_server.gateway.routing import SYSTEM_GROUP, RoutingTable
 
 NODE = ""
 """The service name with which a gRPC health check asks about the node as a whole."""
@@ -41,15 +40,25 @@ class Health:
         self._is_healthy = is_healthy
         self._was_healthy = False
         self._names = {NODE, *services}
-        self._shards: dict[str, Group] = {}
+        self._shards: dict[str, bool] = {}
+        """Whether each shard has a known leader, by service name."""
         self._retired = False
         self._changed = asyncio.Event()
 
-    def serve(self, group: Group) -> None:
-        """Start answering health checks for the shard of a Paxos group, under the service name `shard-<number>`."""
-        self._shards[f"shard-{group.shard}"] = group
-        group.listeners.append(self._wake_watchers)
-        self._wake_watchers()
+    def serve(self, table: RoutingTable) -> None:
+        """Start answering health checks for all present and future shards, under the names `shard-<number>`."""
+
+        def update(group: int) -> None:
+            if (descriptor := table.descriptor(group)) is None:
+                return
+            name, has_leader = f"shard-{descriptor.shard.shard}", descriptor.leader is not None
+            if self._shards.get(name) != has_leader:
+                self._shards[name] = has_leader
+                self._wake_watchers()
+
+        table.subscribe(update)
+        for group in (SYSTEM_GROUP, *(shard.group for shard in table.layout.shards)):
+            update(group)
 
     def refresh(self) -> None:
         """Check the node's health again, and wake the health service's Watch RPCs if it has changed."""
@@ -66,9 +75,9 @@ class Health:
     def status(self, name: str) -> int:
         """Return the current `HealthCheckResponse.ServingStatus` of a service name."""
         if name in self._names:
-            serving = any(map(reaches_quorum, self._shards.values())) and self._is_healthy()
-        elif (group := self._shards.get(name)) is not None:
-            serving = reaches_quorum(group)
+            serving = any(self._shards.values()) and self._is_healthy()
+        elif name in self._shards:
+            serving = self._shards[name]
         else:
             return UNKNOWN
         return SERVING if serving and not self._retired else NOT_SERVING
