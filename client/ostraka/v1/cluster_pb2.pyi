@@ -53,11 +53,12 @@ class StatusResponse(_message.Message):
     TRANSACTIONS_FIELD_NUMBER: _builtins.int
     SAMPLES_FIELD_NUMBER: _builtins.int
     DECLINES_SHARDS_FIELD_NUMBER: _builtins.int
+    LOCKS_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     """The version of the node's software."""
     uptime_ms: _builtins.int
     ready: _builtins.bool
-    """True if every replica on the node can serve and the node's links work in both directions, as in /readyz."""
+    """True if the node is ready to serve requests, as in /readyz."""
     feature_level: _builtins.int
     """The highest feature level that the node supports. 0 means level 4."""
     declines_shards: _builtins.bool
@@ -76,6 +77,10 @@ class StatusResponse(_message.Message):
     def samples(self) -> _containers.RepeatedCompositeFieldContainer[Global___CallSample]:
         """Recent call statistics, oldest first, if the request asked for them."""
 
+    @_builtins.property
+    def locks(self) -> _containers.RepeatedCompositeFieldContainer[Global___ContendedLock]:
+        """The 20 most contended locks in the shards that this node leads, if the request asked for samples."""
+
     def __init__(
         self,
         *,
@@ -88,14 +93,49 @@ class StatusResponse(_message.Message):
         transactions: _abc.Iterable[Global___UnfinishedTransaction] | None = ...,
         samples: _abc.Iterable[Global___CallSample] | None = ...,
         declines_shards: _builtins.bool = ...,
+        locks: _abc.Iterable[Global___ContendedLock] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["declines_shards", b"declines_shards", "feature_level", b"feature_level", "header", b"header", "ready", b"ready", "replicas", b"replicas", "samples", b"samples", "transactions", b"transactions", "uptime_ms", b"uptime_ms", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["declines_shards", b"declines_shards", "feature_level", b"feature_level", "header", b"header", "locks", b"locks", "ready", b"ready", "replicas", b"replicas", "samples", b"samples", "transactions", b"transactions", "uptime_ms", b"uptime_ms", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StatusResponse: _TypeAlias = StatusResponse  # noqa: Y015
+
+@_typing.final
+class ContendedLock(_message.Message):
+    """A held lock, as the status page lists it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    SHARD_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
+    HELD_MS_FIELD_NUMBER: _builtins.int
+    WAITERS_FIELD_NUMBER: _builtins.int
+    name: _builtins.bytes
+    shard: _builtins.int
+    holder: _builtins.str
+    """The holder's host, process ID and label, as text."""
+    held_ms: _builtins.int
+    waiters: _builtins.int
+    def __init__(
+        self,
+        *,
+        name: _builtins.bytes = ...,
+        shard: _builtins.int = ...,
+        holder: _builtins.str = ...,
+        held_ms: _builtins.int = ...,
+        waiters: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["held_ms", b"held_ms", "holder", b"holder", "name", b"name", "shard", b"shard", "waiters", b"waiters"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ContendedLock: _TypeAlias = ContendedLock  # noqa: Y015
 
 @_typing.final
 class CallSample(_message.Message):
@@ -208,6 +248,8 @@ class ReplicaStatus(_message.Message):
     UPGRADE_WAITS_FOR_FIELD_NUMBER: _builtins.int
     MISMATCHES_FIELD_NUMBER: _builtins.int
     VERIFIED_SLOT_FIELD_NUMBER: _builtins.int
+    LOCKS_HELD_FIELD_NUMBER: _builtins.int
+    LOCK_WAITERS_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     """The Paxos group that the replica belongs to."""
     shard: _builtins.int
@@ -241,6 +283,10 @@ class ReplicaStatus(_message.Message):
     """Reads served by this replica per second."""
     verified_slot: _builtins.int
     """The last slot at which this replica's digest matched a majority, or 0 if none has since the node started."""
+    locks_held: _builtins.int
+    """The number of locks that are held in the shard."""
+    lock_waiters: _builtins.int
+    """The number of clients that wait for a lock in the shard."""
     @_builtins.property
     def upgrade_waits_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The reasons, as this node sees them, why the group is not yet at the highest feature level that any node supports."""
@@ -272,10 +318,12 @@ class ReplicaStatus(_message.Message):
         upgrade_waits_for: _abc.Iterable[_builtins.str] | None = ...,
         mismatches: _abc.Iterable[Global___DigestMismatch] | None = ...,
         verified_slot: _builtins.int = ...,
+        locks_held: _builtins.int = ...,
+        lock_waiters: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_slot", b"applied_slot", "ballot_round", b"ballot_round", "bytes", b"bytes", "checkpoint_slot", b"checkpoint_slot", "decided_through", b"decided_through", "epoch", b"epoch", "feature_level", b"feature_level", "group", b"group", "keys", b"keys", "leader_node", b"leader_node", "mismatches", b"mismatches", "reads_per_s", b"reads_per_s", "replica", b"replica", "revision", b"revision", "role", b"role", "shard", b"shard", "state_digest", b"state_digest", "upgrade_waits_for", b"upgrade_waits_for", "verified_slot", b"verified_slot", "writes_per_s", b"writes_per_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_slot", b"applied_slot", "ballot_round", b"ballot_round", "bytes", b"bytes", "checkpoint_slot", b"checkpoint_slot", "decided_through", b"decided_through", "epoch", b"epoch", "feature_level", b"feature_level", "group", b"group", "keys", b"keys", "leader_node", b"leader_node", "lock_waiters", b"lock_waiters", "locks_held", b"locks_held", "mismatches", b"mismatches", "reads_per_s", b"reads_per_s", "replica", b"replica", "revision", b"revision", "role", b"role", "shard", b"shard", "state_digest", b"state_digest", "upgrade_waits_for", b"upgrade_waits_for", "verified_slot", b"verified_slot", "writes_per_s", b"writes_per_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -371,7 +419,9 @@ class Member(_message.Message):
     zone: _builtins.str
     """The zone in the node's configuration, or empty if it has none."""
     @_builtins.property
-    def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberReplica]: ...
+    def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberReplica]:
+        """The system group, and the shards in which the node votes."""
+
     def __init__(
         self,
         *,
@@ -481,7 +531,7 @@ class Shard(_message.Message):
     leader_address: _builtins.str
     """The leader's advertised client address."""
     feature_level: _builtins.int
-    """A feature level that the shard has reached. It is 0 if the responding node has no replica of the shard, or runs a
+    """A feature level that the shard has reached. It is 0 if the responding node knows of none, or runs a
     release of feature level 9 or lower.
     """
     @_builtins.property

@@ -48,7 +48,7 @@ class ControlPlane:
         system = replicas.groups[SYSTEM_GROUP]
         self.view = Survey(roster, board, replicas.notices, peers.is_reachable, clock).view
         """Returns this node's current view of all nodes and groups."""
-        store = DirectoryStore(system, roster, clock)
+        self.store = store = DirectoryStore(system, roster, clock)
         changes = NodeChanges(store, roster, self.view, clients, clock)
         publisher = LayoutPublisher(system, replicas.local.table, clock)
         self.splitter = Splitter(config, replicas.hosted, replicas.local.table, publisher.next_number, clock)

@@ -7,7 +7,7 @@ version never changes, so nodes may pass it to each other and simply keep the hi
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from enum import IntEnum
 
 from google.protobuf.message import DecodeError
@@ -23,7 +23,7 @@ DIRECTORY_BYTES_MAX = 300 << 10
 two log positions for each of its nodes, and a Hello that is too large would disconnect all nodes."""
 
 REPLICATION_FACTOR_MIN = 3
-"""The initial replication factor is this number or the number of founders, whichever is greater."""
+"""The replication factor of an upgraded cluster is this number or the number of founders, whichever is greater."""
 
 NodeId = ReplicaId
 """A node is identified by the replica ID that it uses in all shards. It is generated with the data directory."""
@@ -67,10 +67,30 @@ class NodeRecord:
     """The node that replaces this one, or 0."""
     changed_in: int = 0
     """The version of the directory that last changed this record."""
+    drained_until_ms: int = 0
+    """The Unix time at which the leader of the system group ends the node's drain, or 0 if it is not drained."""
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether an operator has announced that the node may stop for maintenance."""
+        return bool(self.drained_until_ms)
 
     def replica_in(self, group: int) -> ReplicaId:
         """Return the ID of the node's replica in a group. Group 0 is the system group."""
         return self.id if group else self.system_replica
+
+
+@dataclass(frozen=True, slots=True)
+class RequestedMove:
+    """An operator's request to move one replica of a group."""
+
+    group: int
+    epoch: int
+    """The request is pending while the group is in this epoch."""
+    source: NodeId
+    target: NodeId
+    expires_at_ms: int
+    """Balancing skips the group until this Unix time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +101,10 @@ class Directory:
     nodes: tuple[NodeRecord, ...]
     """All nodes in the order of their admission, including removed ones."""
     replication_factor: int
+    paused: bool = False
+    """Whether an operator has paused automatic placement."""
+    requested_moves: tuple[RequestedMove, ...] = ()
+    """The latest move that an operator has requested for each group, until it expires."""
     occupants: Mapping[str, NodeRecord] = field(init=False, repr=False, compare=False)
     """The admitted node that uses each name. During a replacement under one name, only the new node can connect."""
 
@@ -118,7 +142,9 @@ class Directory:
 
     def encode(self) -> bytes:
         """Return the serialized directory."""
-        stored = wire.Directory(version=self.version, replication_factor=self.replication_factor)
+        stored = wire.Directory(version=self.version, replication_factor=self.replication_factor, paused=self.paused)
+        for move in self.requested_moves:
+            stored.requested_moves.add(**asdict(move))
         for node in self.nodes:
             stored.nodes.add(
                 id=node.id,
@@ -128,6 +154,7 @@ class Directory:
                 state=node.state.name,
                 successor=node.successor,
                 changed_in=node.changed_in,
+                drained_until_ms=node.drained_until_ms,
             )
         return stored.SerializeToString()
 
@@ -138,7 +165,14 @@ class Directory:
             stored = wire.Directory.FromString(data)
             nodes = tuple(
                 NodeRecord(
-                    n.id, n.system_replica, n.name, decode_contact(n.contact), State(n.state), n.successor, n.changed_in
+                    n.id,
+                    n.system_replica,
+                    n.name,
+                    decode_contact(n.contact),
+                    State(n.state),
+                    n.successor,
+                    n.changed_in,
+                    n.drained_until_ms,
                 )
                 for n in stored.nodes
             )
@@ -147,7 +181,8 @@ class Directory:
         ids = [replica for node in nodes for replica in (node.id, node.system_replica)]
         if not ids or 0 in ids or len(set(ids)) < len(ids):
             raise MalformedDirectory("the node directory is empty, or has a replica ID that is 0 or not unique")
-        return cls(stored.version, nodes, stored.replication_factor)
+        moves = (RequestedMove(m.group, m.epoch, m.source, m.target, m.expires_at_ms) for m in stored.requested_moves)
+        return cls(stored.version, nodes, stored.replication_factor, stored.paused, tuple(moves))
 
 
 def encode_contact(contact: Contact) -> wire.Contact:

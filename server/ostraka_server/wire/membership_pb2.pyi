@@ -32,13 +32,21 @@ class Directory(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     NODES_FIELD_NUMBER: _builtins.int
     REPLICATION_FACTOR_FIELD_NUMBER: _builtins.int
+    PAUSED_FIELD_NUMBER: _builtins.int
+    REQUESTED_MOVES_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """It increases with every change."""
     replication_factor: _builtins.int
     """The number of voters that a shard has if there are enough nodes."""
+    paused: _builtins.bool
+    """True if an operator has paused automatic placement."""
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeRecord]:
         """The nodes in the order of their admission, including removed ones."""
+
+    @_builtins.property
+    def requested_moves(self) -> _containers.RepeatedCompositeFieldContainer[Global___RequestedMove]:
+        """The latest move that an operator has requested for each group, until it expires."""
 
     def __init__(
         self,
@@ -46,14 +54,51 @@ class Directory(_message.Message):
         version: _builtins.int = ...,
         nodes: _abc.Iterable[Global___NodeRecord] | None = ...,
         replication_factor: _builtins.int = ...,
+        paused: _builtins.bool = ...,
+        requested_moves: _abc.Iterable[Global___RequestedMove] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["nodes", b"nodes", "replication_factor", b"replication_factor", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["nodes", b"nodes", "paused", b"paused", "replication_factor", b"replication_factor", "requested_moves", b"requested_moves", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Directory: _TypeAlias = Directory  # noqa: Y015
+
+@_typing.final
+class RequestedMove(_message.Message):
+    """An operator's request to move one replica."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    TARGET_FIELD_NUMBER: _builtins.int
+    EXPIRES_AT_MS_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    epoch: _builtins.int
+    """The request is pending while the group is in this epoch."""
+    source: _builtins.int
+    target: _builtins.int
+    expires_at_ms: _builtins.int
+    """Balancing skips the group until this Unix time."""
+    def __init__(
+        self,
+        *,
+        group: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+        source: _builtins.int = ...,
+        target: _builtins.int = ...,
+        expires_at_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "expires_at_ms", b"expires_at_ms", "group", b"group", "source", b"source", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RequestedMove: _TypeAlias = RequestedMove  # noqa: Y015
 
 @_typing.final
 class NodeRecord(_message.Message):
@@ -81,6 +126,7 @@ class NodeRecord(_message.Message):
     STATE_FIELD_NUMBER: _builtins.int
     SUCCESSOR_FIELD_NUMBER: _builtins.int
     CHANGED_IN_FIELD_NUMBER: _builtins.int
+    DRAINED_UNTIL_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """The node's replica ID in all shards, which also identifies the node."""
     system_replica: _builtins.int
@@ -91,6 +137,8 @@ class NodeRecord(_message.Message):
     """The ID of the node that replaces this one, or 0."""
     changed_in: _builtins.int
     """The version of the directory that last changed this record."""
+    drained_until_ms: _builtins.int
+    """The Unix time at which the leader of the system group ends the node's drain, or 0 if the node is not drained."""
     @_builtins.property
     def contact(self) -> Global___Contact: ...
     def __init__(
@@ -103,10 +151,11 @@ class NodeRecord(_message.Message):
         state: Global___NodeRecord.State.ValueType = ...,
         successor: _builtins.int = ...,
         changed_in: _builtins.int = ...,
+        drained_until_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["contact", b"contact"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_in", b"changed_in", "contact", b"contact", "id", b"id", "name", b"name", "state", b"state", "successor", b"successor", "system_replica", b"system_replica"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_in", b"changed_in", "contact", b"contact", "drained_until_ms", b"drained_until_ms", "id", b"id", "name", b"name", "state", b"state", "successor", b"successor", "system_replica", b"system_replica"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -152,6 +201,7 @@ class Notices(_message.Message):
     DIRECTORY_VERSION_FIELD_NUMBER: _builtins.int
     FREE_BYTES_FIELD_NUMBER: _builtins.int
     MOVES_FIELD_NUMBER: _builtins.int
+    OBSERVATIONS_FIELD_NUMBER: _builtins.int
     directory_version: _builtins.int
     """The version of the node directory that the node uses."""
     free_bytes: _builtins.int
@@ -162,6 +212,8 @@ class Notices(_message.Message):
     def moves(self) -> _containers.RepeatedCompositeFieldContainer[Global___Move]:
         """The moves that the leader of the system group currently requests. Other nodes send none."""
 
+    @_builtins.property
+    def observations(self) -> Global___Observations: ...
     def __init__(
         self,
         *,
@@ -169,14 +221,100 @@ class Notices(_message.Message):
         directory_version: _builtins.int = ...,
         free_bytes: _builtins.int = ...,
         moves: _abc.Iterable[Global___Move] | None = ...,
+        observations: Global___Observations | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["observations", b"observations"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["directory_version", b"directory_version", "free_bytes", b"free_bytes", "moves", b"moves", "replicas", b"replicas"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["directory_version", b"directory_version", "free_bytes", b"free_bytes", "moves", b"moves", "observations", b"observations", "replicas", b"replicas"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Notices: _TypeAlias = Notices  # noqa: Y015
+
+@_typing.final
+class Observations(_message.Message):
+    """The inputs of placement that depend on time. With those of the system group's leader, every node derives its plan."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RESERVE_BYTES_FIELD_NUMBER: _builtins.int
+    UNREACHABLE_FIELD_NUMBER: _builtins.int
+    SILENT_FIELD_NUMBER: _builtins.int
+    UNSTABLE_FIELD_NUMBER: _builtins.int
+    AVOIDED_FIELD_NUMBER: _builtins.int
+    STALLED_FIELD_NUMBER: _builtins.int
+    DEPARTURES_FIELD_NUMBER: _builtins.int
+    reserve_bytes: _builtins.int
+    """The disk space that the sender keeps free."""
+    @_builtins.property
+    def unreachable(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The admitted nodes that the sender is not in contact with."""
+
+    @_builtins.property
+    def silent(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The nodes that have been unreachable for `placement.dead_after_ms`."""
+
+    @_builtins.property
+    def unstable(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The nodes that were unreachable within `placement.stable_after_ms`."""
+
+    @_builtins.property
+    def avoided(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Only the leader of the system group sets the remaining fields.
+
+        The targets of recently abandoned moves.
+        """
+
+    @_builtins.property
+    def stalled(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The groups whose move was abandoned moments ago."""
+
+    @_builtins.property
+    def departures(self) -> _containers.RepeatedCompositeFieldContainer[Global___Departure]:
+        """The replicas that rebalancing has recently moved away, and must not move back yet."""
+
+    def __init__(
+        self,
+        *,
+        reserve_bytes: _builtins.int = ...,
+        unreachable: _abc.Iterable[_builtins.int] | None = ...,
+        silent: _abc.Iterable[_builtins.int] | None = ...,
+        unstable: _abc.Iterable[_builtins.int] | None = ...,
+        avoided: _abc.Iterable[_builtins.int] | None = ...,
+        stalled: _abc.Iterable[_builtins.int] | None = ...,
+        departures: _abc.Iterable[Global___Departure] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["avoided", b"avoided", "departures", b"departures", "reserve_bytes", b"reserve_bytes", "silent", b"silent", "stalled", b"stalled", "unreachable", b"unreachable", "unstable", b"unstable"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Observations: _TypeAlias = Observations  # noqa: Y015
+
+@_typing.final
+class Departure(_message.Message):
+    """A replica that a node no longer has."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    node: _builtins.int
+    def __init__(
+        self,
+        *,
+        group: _builtins.int = ...,
+        node: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "node", b"node"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Departure: _TypeAlias = Departure  # noqa: Y015
 
 @_typing.final
 class Notice(_message.Message):
@@ -308,8 +446,11 @@ class Move(_message.Message):
     GROUP_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
     VOTERS_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     epoch: _builtins.int
+    reason: _builtins.int
+    """A value of `ostraka.v1.ShardMove.Reason`. The group's leader ignores it."""
     @_builtins.property
     def voters(self) -> _containers.RepeatedCompositeFieldContainer[_entry_pb2.Voter]:
         """The voters of the next epoch."""
@@ -320,10 +461,11 @@ class Move(_message.Message):
         group: _builtins.int = ...,
         epoch: _builtins.int = ...,
         voters: _abc.Iterable[_entry_pb2.Voter] | None = ...,
+        reason: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "group", b"group", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "group", b"group", "reason", b"reason", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
