@@ -31,6 +31,7 @@ from ostraka._codec import (
     key_range,
     leased_put,
     lowest,
+    position_range,
     put_increment,
     put_order_and_filters,
     put_result,
@@ -666,7 +667,10 @@ class KeyClient(WatchClient):
         command = Command(range=request)
         if request.HasField("position"):  # A node of the first release ignores the position and reads the revision.
             command.range.revision = single_revision(request)
-        reply = await self._caller.read(command.SerializeToString(), request.key, timeout=timeout, is_small=False)
+        key = request.key
+        if request.sort_order == kv_pb2.DESCENDING and request.sort_target == kv_pb2.BY_KEY:
+            key = self._caller.router.last_key_of(*position_range(request))  # The page begins in that shard.
+        reply = await self._caller.read(command.SerializeToString(), key, timeout=timeout, is_small=False)
         if request.HasField("position") and not command.range.revision and not reply.range.HasField("position"):
             raise NotUpgraded(
                 f"node {reply.range.header.node} runs an older release, which can read at a position only if the "

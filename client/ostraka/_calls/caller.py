@@ -78,9 +78,7 @@ class Caller:
             transport, clock, self._nodes.reported, _log_connection_failure, self._stream_ended
         )
         self._discovery = Discovery(router, self._connections, transport, clock)
-        self._hedged_reads = HedgedReads(
-            self._nodes, self._connections, clock, early=hedge, probe=self._discovery.probe
-        )
+        self._hedged_reads = HedgedReads(router, self._connections, clock, early=hedge, probe=self._discovery.probe)
         self._failover = Failover(router, self._connections, transport, clock)
         self.direct = DirectCalls(router, self._connections)
         self._reads_directly = reads_directly and not hedge
@@ -390,7 +388,7 @@ class Caller:
         """Make one attempt of a read, or complete the one that was `sent`. Raises TransportError."""
         connection, pending, began = sent or self._send(node.address, command, timeout, elsewhere=True)
         node.asked(began)
-        self._hedged_reads.begin(pending, node, connection, began, is_small=is_small)
+        self._hedged_reads.begin(pending, node, connection, key, began, is_small=is_small)
         abandon = functools.partial(connection.abandon, pending)
         attempt = self._failover.watch(node.address, key, began, abandon, checks=_HEDGED_CHECKS)
         try:
@@ -417,7 +415,7 @@ class Caller:
                 node.failed()
             raise TransportError(reply.error)
         (node.answered if other is None else node.outrun)(now, now - began)
-        self.router.record_read(key, getattr(reply, result).header.shard)
+        self.router.record_read(key, getattr(reply, result).header, (other or node).address, now)
         if other is None:
             self._reached(node.address)
         return reply
@@ -440,7 +438,7 @@ class Caller:
             if reply.error.detail.reason == NO_LEADER:
                 self.router.record_no_leader(self._nodes.at(address), key, self._clock.now())
             raise TransportError(reply.error)
-        self.router.record_read(key, reply.changes.header.shard)
+        self.router.record_read(key, reply.changes.header, address, self._clock.now())
         self._reached(address)
         return reply
 

@@ -105,7 +105,10 @@ class DirectCall:
         if (result := reply.WhichOneof("result")) is None or result == "error":
             return None
         header = getattr(reply, result).header
-        if header.shard != router.shard_of(key) or (to_leader and router.address_of(header.node) != address):
+        if header.shard != router.shard_of(key):
+            return None
+        is_forwarded = router.address_of(header.node) != address
+        if is_forwarded and (to_leader or router.suggests_move(key, header.node, address, began)):
             return None
         connection.record(frame)
         loan.give_back()

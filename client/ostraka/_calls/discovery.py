@@ -134,9 +134,12 @@ class Discovery:
                 shards = await SHARDS.call(self._transport, address, ShardsRequest(), REFRESH_TIMEOUT_S)
             except OtherCluster as other:
                 others[other.cluster] += address in self._nodes.seeds
+                self._nodes.replace_contact(address)
             except TransportError:
-                continue
+                self._nodes.replace_contact(address)
             else:
+                if not shards.shards or not all(shard.leader_node for shard in shards.shards):
+                    self._nodes.replace_contact(address)  # It may be cut off from the other nodes.
                 self._router.update(members.members, shards.shards, shards.layout)
                 self._find_weighted()
                 return None

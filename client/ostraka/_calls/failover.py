@@ -2,7 +2,8 @@
 
 A timeout cannot distinguish a frozen leader from a slow one, and resending to a slow leader only adds load. So when
 an attempt is overdue, the client asks its node for the shard leaders. If that node does not respond, or knows no
-leader, the client asks a second node, the witness. An attempt is abandoned only on one of these findings:
+leader, the client asks a second node, the witness. It prefers a voter of the shard, which learns of a new leader first.
+An attempt is abandoned only on one of these findings:
 
 1. A node reports another leader than the one that the client knew when it sent the attempt. This does not apply if
    the node that the client took for the leader says so itself: it is running, and it forwards the command.
@@ -127,14 +128,14 @@ class Failover:
         now = self._clock.now()
         self._timer = self._clock.call_at(now + OVERDUE_S, self._examine) if self._attempts else None
         overdue = self._overdue(now)
-        suspects = {
-            each.address for each in overdue if each.node_lacks_leader or each.address in self._unanswered_since
-        }
+        suspects = [each for each in overdue if each.node_lacks_leader or each.address in self._unanswered_since]
         self._unanswered_since = {each.address: self._unanswered_since.get(each.address, now) for each in overdue}
         for address in self._unanswered_since:
             self._query(address, now)
         if suspects:
-            witnesses = (each for each in self._router.nodes.each() if each not in self._queried)
+            keys = {each.key for each in suspects if each.key is not None}
+            voters = {address for key in keys for address in self._router.voters_of(key) or ()}
+            witnesses = (each for each in self._router.nodes.each(voters) if each not in self._queried)
             if (witness := next(witnesses, None)) is not None:
                 self._query(witness, now)
 

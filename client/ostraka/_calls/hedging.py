@@ -5,7 +5,8 @@
    probe fails.
 3. Hedges are limited to a fraction of all reads, so that they do not overload a slow cluster. A read that waits for an
    ejected node is always hedged.
-4. A permanent rejection by the second node ends the read, as it would have if that node had been asked first. After
+4. The second node is a voter of the read's shard if one is usable, because any other node may forward to the slow one.
+5. A permanent rejection by the second node ends the read, as it would have if that node had been asked first. After
    any other failure, the read is soon hedged again, possibly at the same node.
 """
 
@@ -17,8 +18,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
-from ostraka._routing.nodes import SILENT_S, Nodes
+from ostraka._routing.nodes import SILENT_S
 from ostraka._routing.retries import RetryBudget
+from ostraka._routing.router import Router
 from ostraka.background import Background
 from ostraka.balancing import Endpoint
 from ostraka.clock import Clock, Timer
@@ -41,6 +43,7 @@ BURST_MAX: Final = 10.0
 class _Read:
     node: Endpoint
     connection: Connection
+    key: bytes
     is_small: bool
     due: float
     tried: set[Endpoint] = field(default_factory=set)
@@ -54,7 +57,7 @@ class HedgedReads:
 
     def __init__(
         self,
-        nodes: Nodes,
+        router: Router,
         connections: ConnectionPool,
         clock: Clock,
         *,
@@ -65,7 +68,8 @@ class HedgedReads:
 
         `early` enables hedging at the p95 latency. `probe` starts a health check of the node at an address.
         """
-        self._nodes = nodes
+        self._router = router
+        self._nodes = router.nodes
         self._connections = connections
         self._clock = clock
         self._probe = probe
@@ -78,10 +82,12 @@ class HedgedReads:
         self._latencies: deque[float] | None = deque(maxlen=SAMPLES) if early else None
         self._delay = HEDGE_AFTER_S
 
-    def begin(self, pending: Pending, node: Endpoint, connection: Connection, now: float, *, is_small: bool) -> None:
+    def begin(
+        self, pending: Pending, node: Endpoint, connection: Connection, key: bytes, now: float, *, is_small: bool
+    ) -> None:
         """Start timing a read that was sent to `node`, so that it can also be sent to another node if it is slow."""
         due = now + (self._delay if is_small else HEDGE_AFTER_S)
-        self._in_flight[pending] = _Read(node, connection, is_small, due, {node})
+        self._in_flight[pending] = _Read(node, connection, key, is_small, due, {node})
         if self._timer is None or due < self._check_at:
             self._schedule(due)
 
@@ -129,7 +135,7 @@ class HedgedReads:
         if not is_ejected and not read.is_small:
             self._probe(read.node.address)
             return False
-        other = self._nodes.another(read.tried)
+        other = self._nodes.another(read.tried, self._router.voters_of(read.key))
         if other is None or not (is_ejected or self._budget.spend()):
             return False
         read.tried.add(other)

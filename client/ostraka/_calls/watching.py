@@ -1,6 +1,7 @@
 """Sends the requests of one watch, and finds another node for it after a failure.
 
-Rule 1. Each part of a watch stays with one node, which then has the part's next changes in memory.
+Rule 1. Each part of a watch stays with one node, which then has the part's next changes in memory. It leaves a
+node that is not a voter of its shard as soon as a voter is usable.
 Rule 2. After a failure, a request that does not wait finds the next node. A node that cannot serve the watch is
 therefore noticed within the client's timeout, and not only after a long poll.
 Rule 3. A watch that has started is retried for as long as the client is open. An outage is logged once.
@@ -87,9 +88,9 @@ class WatchSource:
             await self.call(probe)
             self._recovered(key)
         self._check_cluster()
-        data = command.SerializeToString()
-        reply = await self._caller.long_poll(self._addresses[key], data, key, LONG_POLL_S, attempt)
-        if reply is None:
+        data, address = command.SerializeToString(), self._addresses[key]
+        reply = await self._caller.long_poll(address, data, key, LONG_POLL_S, attempt)
+        if reply is None or not self._caller.router.is_good_for_reads(address, key):
             self._addresses.pop(key, None)
         return reply
 

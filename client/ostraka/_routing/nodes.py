@@ -12,6 +12,8 @@ This module does no I/O. `now` is always the time on the client's clock, in seco
    of the members are then ejected.
 5. A node that is no longer a member is forgotten. If its address is a seed, it remains one, because another node may
    take it over, but it is not probed while a member is usable.
+6. Requests that any node can serve go to `CONTACTS` nodes, so that a client of a large cluster needs few connections. A
+   contact is replaced when it is ejected, or when its view of the cluster is incomplete.
 """
 
 from __future__ import annotations
@@ -29,6 +31,7 @@ from ostraka.v1.load_pb2 import LoadReport
 EJECTION_MIN_S: Final = 0.5
 EJECTION_MAX_S: Final = 10.0
 SILENT_S: Final = 1.0
+CONTACTS: Final = 3
 JITTER: Final = 0.75, 1.25
 """The range of the random factor on the time for which an unhealthy node is avoided, so that clients do not all return
 to it together."""
@@ -87,6 +90,8 @@ class Nodes:
         self._ejection_counts: dict[str, int] = {}
         self._candidates: tuple[Endpoint, ...] = ()
         self._candidates_among: dict[frozenset[str], tuple[Endpoint, ...]] = {}
+        self.contacts: frozenset[str] | None = None
+        """The addresses that receive the requests which concern no shard, or None if all usable ones do."""
         self._update_candidates()
 
     # -- membership
@@ -153,12 +158,19 @@ class Nodes:
             raise TypeError(f"{self._policy!r}.pick returned {picked!r:.100}; it must return one of the endpoints")
         return picked
 
-    def another(self, tried: Collection[Endpoint]) -> Endpoint | None:
+    def is_preferred(self, address: str, among: frozenset[str]) -> bool:
+        """Return whether the address is one of `among`, or none of those is usable."""
+        return address in among or self._restricted_to(among)[0].address not in among
+
+    def another(self, tried: Collection[Endpoint], among: frozenset[str] | None = None) -> Endpoint | None:
         """Return a usable endpoint that is not in `tried`, if there is one.
 
-        The client's zone is preferred, and then voters.
+        The addresses `among` are preferred, then the client's zone, and then nodes that vote in some shard.
         """
-        for endpoints in (self._candidates, [self._all[address] for address in self._members]):
+        choices = [self._candidates, [self._all[address] for address in self._members]]
+        if among is not None:
+            choices[:0] = [[each for each in endpoints if each.address in among] for endpoints in choices]
+        for endpoints in choices:
             usable = [each for each in endpoints if each not in tried and each.address not in self._ejections]
             if usable:
                 return self._rng.choice([each for each in usable if each.address not in self._learners] or usable)
@@ -168,12 +180,22 @@ class Nodes:
         """Return whether a call could be sent to another endpoint than this one."""
         return len(self._candidates) > 1 or self._candidates[0].address != address or bool(self._zone)
 
-    def each(self) -> Iterator[str]:
-        """Yield the address of every known node, with the usable ones first and otherwise in random order."""
+    def each(self, first: Collection[str] | None = None) -> Iterator[str]:
+        """Yield the address of every known node, with the usable ones first and otherwise in random order.
+
+        The usable ones begin with the addresses `first`, or else with the contacts.
+        """
+        first = first or self.contacts or ()
         usable = [each.address for each in self._candidates]
         rest = [address for address in self._all if address not in usable]
-        for addresses in (usable, rest):
+        preferred = [address for address in usable if address in first]
+        for addresses in (preferred, [address for address in usable if address not in first], rest):
             yield from self._rng.sample(addresses, len(addresses))
+
+    def replace_contact(self, address: str) -> None:
+        """Use another node instead of this one for the requests that concern no shard."""
+        if self.contacts is not None and address in self.contacts:
+            self._choose_contacts(without=address)
 
     def is_ejected(self, address: str) -> bool:
         """Return whether the endpoint is currently excluded from calls."""
@@ -262,16 +284,28 @@ class Nodes:
 
         Members are preferred to the configured addresses. Ejected endpoints are used only if all are ejected.
         """
+        self._candidates = self._best_endpoints()
         self._candidates_among.clear()
+        self._choose_contacts()
+
+    def _best_endpoints(self) -> tuple[Endpoint, ...]:
         members = [self._all[address] for address in self._members]
         near = [each for each in members if each.zone == self._zone] if self._zone else []
         seeds = [self._all[address] for address in self._seeds]
         for endpoints in (near, members, seeds):
             if usable := [each for each in endpoints if each.address not in self._ejections]:
-                self._candidates = tuple(usable)
-                return
+                return tuple(usable)
         responding = [each for each in self._all.values() if self._responds(each)]
-        self._candidates = tuple(responding or self._all.values())
+        return tuple(responding or self._all.values())
+
+    def _choose_contacts(self, without: str = "") -> None:
+        if len(self._candidates) <= CONTACTS:
+            self.contacts = None
+            return
+        usable = [each.address for each in self._candidates if each.address != without]
+        kept = [address for address in usable if address in (self.contacts or ())]
+        others = [address for address in usable if address not in kept]
+        self.contacts = frozenset((*kept, *self._rng.sample(others, CONTACTS - len(kept))))
 
     def _responds(self, endpoint: Endpoint) -> bool:
         ejection = self._ejections.get(endpoint.address)

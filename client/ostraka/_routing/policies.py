@@ -96,10 +96,17 @@ class WeightedByLoad(SmoothWeighted):
         super().__init__(rng)
         self._weights: dict[str, float] = {}
         self._updated_at = -math.inf
+        self._offered: dict[Endpoint, None] = {}
+        """The endpoints of all picks since the last update. Each shard may have other ones."""
+        self._last_offered: Sequence[Endpoint] = ()
 
     def pick(self, endpoints: Sequence[Endpoint], now: float) -> Endpoint:
+        if endpoints is not self._last_offered:
+            self._last_offered = endpoints
+            self._offered |= dict.fromkeys(endpoints)
         if now >= self._updated_at + UPDATE_S:
-            self._weights |= _live_weights(endpoints, now)
+            offered, self._offered = self._offered, dict.fromkeys(endpoints)
+            self._weights |= _live_weights([*offered], now)
             self._updated_at = now
         return super().pick(endpoints, now)
 

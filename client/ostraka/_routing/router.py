@@ -5,9 +5,11 @@ members, it sets `stale`, which triggers a refresh. Any of this knowledge can be
 costs a forward or a retry, and never affects correctness.
 
 - A request that needs a leader goes to the known leader of its key's shard. If that node is ejected, it goes to another
-  node, which may be able to forward it.
-- Reads, and requests that any node can serve, go to the node that the balancer picks (`nodes.py`). For a read, it
-  picks among the voters of the shard, because a learner would only forward the read.
+  voter of the shard, which may be able to forward it.
+- A read goes to the voter of its shard that the balancer picks (`nodes.py`). Any other node would only forward it, and
+  is used if no voter is known or usable.
+- Moving a replica does not change the layout's number. The router notices the move when a supposed voter forwards a
+  read, or when the leader is not among the known voters.
 - Only a node that knows a leader can make the client forget other nodes. A node without one may have been cut off
   or removed, and may list only nodes that no longer exist.
 - A failure in one shard says nothing about the other shards on the same node.
@@ -15,11 +17,11 @@ costs a forward or a retry, and never affects correctness.
 
 from __future__ import annotations
 
+import math
 import random
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from itertools import takewhile
-from math import ceil
 from typing import Final
 
 from ostraka._routing.failures import root_cause
@@ -35,6 +37,10 @@ IMMEDIATE_REDIRECTS_MAX: Final = 3
 """The number of attempts that follow a redirect without backoff. Nodes may redirect to each other in a loop."""
 AVOIDED_S: Final = 5.0
 """The time for which a shard's reads avoid the node that last reported no leader for it."""
+FORWARD_PAUSE_MIN_S: Final = 0.25
+FORWARD_PAUSE_MAX_S: Final = 10.0
+"""The bounds of the time after a forwarded read in which further ones trigger no refresh. The time doubles until the
+voters change, because a voter that is still copying its shard also forwards reads."""
 SYSTEM_SHARD: Final = 0
 """The number of the system shard, which holds cluster metadata and no user keys."""
 
@@ -64,13 +70,26 @@ class Router:
         self._table = self._starts, self._shards  # Both lists in one attribute, which any thread can read.
         self._leaders: dict[int, str] = {}  # The address of each shard's leader.
         self._last_leaders: dict[int, str] = {}  # The same, but failures do not remove entries.
-        self._voters: dict[int, frozenset[str]] = {}  # The voters' addresses, for each shard that has learners.
+        self._voters: dict[int, frozenset[str]] = {}  # The voters' addresses, unless all members are voters.
+        self._forward_pause_s = FORWARD_PAUSE_MIN_S
+        self._ignores_forwards_until = -math.inf
         self._avoided: dict[int, tuple[Endpoint, float]] = {}  # For each shard, a node to avoid and until when.
 
     def pick(self, key: bytes | None, now: float) -> str:
         """Return the address for a request that needs the leader of the key's shard. If `key` is None, any node will
         do."""
-        return (key is not None and self.usable_leader(key)) or self.nodes.pick(now).address
+        if key is None:
+            return self.nodes.pick(now, self.nodes.contacts).address
+        return self.usable_leader(key) or self.nodes.pick(now, self.voters_of(key)).address
+
+    def voters_of(self, key: bytes) -> frozenset[str] | None:
+        """Return the addresses of the voters of the key's shard, or None if they are unknown or all members vote."""
+        return self._voters.get(self.shard_of(key)) if self._voters else None
+
+    def is_good_for_reads(self, address: str, key: bytes) -> bool:
+        """Return whether a node is a voter of the key's shard, or no usable voter is known."""
+        voters = self.voters_of(key)
+        return voters is None or self.nodes.is_preferred(address, voters)
 
     def usable_leader(self, key: bytes) -> str | None:
         """Return the address of the leader of the key's shard, if it is known and not ejected. This is thread-safe."""
@@ -97,7 +116,7 @@ class Router:
             if avoided[1] <= now:
                 self._avoided.pop(shard, None)
             elif avoided[0] is node:
-                return self.nodes.another((node,)) or node
+                return self.nodes.another((node,), self.voters_of(key)) or node
         return node
 
     def record_no_leader(self, node: Endpoint, key: bytes, now: float) -> None:
@@ -124,9 +143,13 @@ class Router:
         """Return the first key of a shard, which is empty for the first shard. Return None if the shard is unknown."""
         return self._starts[self._shards.index(shard)] if shard in self._shards else None
 
+    def last_key_of(self, start: bytes, end: bytes) -> bytes:
+        """Return a key of the last shard in a key range. An empty `end` is the end of the key space."""
+        return max(start, self._starts[bisect_left(self._starts, end) - 1 if end else -1])
+
     def sample_keys(self, limit: int) -> Sequence[bytes]:
         """Return the first keys of at most `limit` shards, evenly distributed over the list of shards."""
-        return self._starts[:: ceil(len(self._starts) / limit)]
+        return self._starts[:: math.ceil(len(self._starts) / limit)]
 
     def descendants(self, shard: int) -> Sequence[bytes]:
         """Return the first keys of the shards that were split from `shard`, directly or indirectly.
@@ -148,11 +171,11 @@ class Router:
             members = [*(known for known in self._members if known.client_address not in listed), *members]
         self._members = members
         self._addresses = {member.node: member.client_address for member in members}
-        voters = {s.shard: frozenset(m.client_address for m in members if m.node in s.replica_nodes) for s in present}
-        self._voters = {shard: each for shard, each in voters.items() if 0 < len(each) < len(members)}
+        voters = {s.shard: frozenset(filter(None, map(self._addresses.get, s.replica_nodes))) for s in present}
         self.nodes.learn(members, frozenset[str]().union(*voters.values()))
         if present and layout >= self._layout:
             self._layout = layout
+            self._adopt_voters({shard: each for shard, each in voters.items() if 0 < len(each) < len(members)})
             self.feature_level = min(shard.feature_level for shard in present)
             self.layout_changes += self._shards != [shard.shard for shard in present]
             self._starts = [shard.start for shard in present]
@@ -161,6 +184,11 @@ class Router:
             self._leaders = {s.shard: s.leader_address for s in present if s.leader_address}
             self._last_leaders |= self._leaders
         self.stale = layout < self._layout
+
+    def _adopt_voters(self, voters: dict[int, frozenset[str]]) -> None:
+        if voters != self._voters:
+            self._voters = voters
+            self._forward_pause_s, self._ignores_forwards_until = FORWARD_PAUSE_MIN_S, -math.inf
 
     def forget_cluster(self) -> None:
         """Forget the known nodes and leaders, because another cluster has replaced the one at the client's endpoints.
@@ -181,12 +209,28 @@ class Router:
             self.stale = True
         if address is not None:
             shard = shard if self._layout else SYSTEM_SHARD
+            if self._voters and self._last_leaders.get(shard) != address:
+                self.stale |= address not in self._voters.get(shard, (address,))
             self._leaders[shard] = self._last_leaders[shard] = address
 
-    def record_read(self, key: bytes, shard: int) -> None:
-        """Record that a replica of `shard` has served a read of `key`."""
-        if shard != self.shard_of(key):
+    def record_read(self, key: bytes, header: pb.ResponseHeader, address: str, now: float) -> None:
+        """Record the response that the node at `address` has returned for a read of `key`."""
+        if header.shard != self.shard_of(key):
             self.stale = True
+        elif self._addresses.get(header.node) != address and self.suggests_move(key, header.node, address, now):
+            self.stale = True
+            self._ignores_forwards_until = now + self._forward_pause_s
+            self._forward_pause_s = min(FORWARD_PAUSE_MAX_S, 2 * self._forward_pause_s)
+
+    def suggests_move(self, key: bytes, server: str, address: str, now: float) -> bool:
+        """Return whether a read that was sent to `address`, but served by the node `server`, calls for a refresh.
+
+        This is thread-safe.
+        """
+        if not server or now < self._ignores_forwards_until:
+            return False
+        voters = self.voters_of(key) or self.nodes.members
+        return address in voters or self._addresses.get(server) not in voters
 
     @property
     def is_up_to_date(self) -> bool:
