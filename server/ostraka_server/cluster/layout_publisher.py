@@ -7,14 +7,14 @@ shard's leader finds it in its own replica of the system group.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
 
 from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import Compare
 from ostraka_server.calls.call import Call
 from ostraka_server.disk.store import DamagedStore
-from ostraka_server.gateway.routing import FIRST_LAYOUT, LAYOUT_KEY, Layout, RoutingTable, Shard, allot
+from ostraka_server.gateway.local import published_shards
+from ostraka_server.gateway.routing import FIRST_LAYOUT, LAYOUT_KEY, Layout, RoutingTable, allot
 from ostraka_server.levels import Level
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.transfer import within
@@ -84,12 +84,3 @@ class LayoutPublisher:
         self._is_writing = False
         if not reply.HasField("error"):
             self._wake_up.set()
-
-
-def published_shards(system: Group) -> Sequence[Shard]:
-    """Return the shards that the local replica of the system group lists, or none if it has no usable store."""
-    try:
-        row = None if system.lost else system.applier.get(LAYOUT_KEY)
-    except DamagedStore:
-        return ()
-    return () if row is None else Layout.decode(row.value).shards

@@ -67,7 +67,9 @@ class Splitter:
 
         Return the first key of the new shard once that shard has a leader, or a reply that holds the error.
         """
-        hosted, was_proposed = self._hosted[group], False
+        hosted, was_proposed = self._hosted.get(group), False
+        if hosted is None:  # The shard has just moved to other nodes.
+            return errors.no_leader(group)
         if at is not None and _begins_with(hosted.group.machine.key_range, at):
             return at
         result: Reply | bytes = errors.deadline(surely_not_done=True)
@@ -155,7 +157,7 @@ class Splitter:
             return errors.split_interrupted(group.shard)
         if child.start != at:  # An earlier request had timed out with its entry in flight, and has used the number.
             return errors.wrong_shard(f"shard {group.shard} was split at another key in the meantime: try again")
-        while number not in self._hosted or not self._hosted[number].group.replica.leader:
+        while self._table.leader_of(number) is None:
             await self._clock.sleep(POLL_S)
         return at
 

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from math import inf
-from typing import Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from ostraka.clock import Clock, next_turn
 from ostraka_server.driver import codec
@@ -84,6 +84,7 @@ class Driver:
         self._subscribers: list[Callable[[Group], object]] = []
         self._truncations: dict[int, int] = {}
         self._truncations_done = asyncio.Event()
+        self._log_jobs: list[tuple[Callable[[], Any], asyncio.Future[Any]]] = []
         self._schedule = Schedule(clock)
         self._outbox = Outbox(transport)
         self._post_to = Deferral(self._outbox, clock).put
@@ -106,11 +107,16 @@ class Driver:
         group = hosted.group
         self._hosted[group.id] = hosted
         self._groups[group.id] = group
-        self._outbox.batches_heartbeats = len(self._groups) > UNBATCHED_GROUPS
+        self._outbox.batches_heartbeats |= len(self._groups) > UNBATCHED_GROUPS
         self._schedule.update(group)
         self._schedule.wake(group)
         for subscriber in self._subscribers:
             subscriber(group)
+
+    def remove(self, group: Group) -> None:
+        """Stop driving a group. If an iteration is waiting for the disk, it applies and serves nothing more for it."""
+        del self._hosted[group.id], self._groups[group.id]
+        self._schedule.remove(group)
 
     def for_each_group(self, subscriber: Callable[[Group], object]) -> None:
         """Call `subscriber` with every current group, and with every group that is added later."""
@@ -134,6 +140,16 @@ class Driver:
         """Remove a group's entries through `base` from the log, and return once the truncation is durable."""
         self.truncate(group, base)
         await self._truncations_done.wait()
+
+    async def use_log(self, work: Callable[[], T]) -> T:
+        """Run a blocking function on the log's thread, between two iterations, and return its result.
+
+        An exception in it is fatal for the node.
+        """
+        done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self._log_jobs.append((work, done))
+        self._schedule.request_iteration()
+        return await done
 
     def send(self, group: Group, to: ReplicaId, message: codec.AuxiliaryMessage) -> None:
         """Send a message that is not part of consensus, without waiting for an iteration of the driver.
@@ -172,12 +188,19 @@ class Driver:
         must_sync = self._persist(steps)
         if must_sync:
             await self._sync(steps)
+            groups = [group for group in groups if not group.is_closed]
+            steps = [step for step in steps if not step[0].is_closed]
         self._send(steps)
         self._apply(groups, steps)
 
         self._step_scans()
         if self._truncations:
             await self._truncate()
+        while self._log_jobs:
+            work, done = self._log_jobs.pop(0)
+            result = await self._on_disk(work)
+            if not done.cancelled():
+                done.set_result(result)
         self.iteration_seconds.observe(self._clock.now() - began)
         return must_sync
 
@@ -211,7 +234,8 @@ class Driver:
             if led := [(group, ready) for group, ready in steps if (ready.decided or ready.confirmed) and group.leads]:
                 await next_turn()  # This lets the sync start.
             for group, ready in led:
-                group.apply_durable(ready)
+                if not group.is_closed:
+                    group.apply_durable(ready)
             await self._wait_for_disk(syncing)
         finally:
             self.sync_seconds.observe(await syncing)
@@ -262,11 +286,7 @@ class Driver:
         truncations, self._truncations = self._truncations, {}
         done, self._truncations_done = self._truncations_done, asyncio.Event()
         for group, base in truncations.items():
-            truncating = self._start_on_disk(partial(self._log.truncate, group, base))
-            try:
-                await self._wait_for_disk(truncating)
-            finally:
-                await truncating
+            await self._on_disk(partial(self._log.truncate, group, base))
         done.set()
 
     # Waiting for the disk
@@ -276,6 +296,14 @@ class Driver:
         began = self._clock.now()
         self._log.flush()
         return self._clock.now() - began
+
+    async def _on_disk(self, work: Callable[[], T]) -> T:
+        working = self._start_on_disk(work)
+        try:
+            await self._wait_for_disk(working)
+        finally:
+            await working
+        return working.result()
 
     def _start_on_disk(self, work: Callable[[], T]) -> asyncio.Future[T]:
         working = asyncio.ensure_future(self._log_runner.run(work))

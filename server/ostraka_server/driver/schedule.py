@@ -52,6 +52,11 @@ class Schedule:
         self._awake[group] = None
         self.request_iteration()
 
+    def remove(self, group: Group) -> None:
+        """Forget a group. It must not be woken or updated again."""
+        for groups in (self._awake, self._deadlines, self._consensus_deadlines):
+            groups.pop(group, None)
+
     def request_iteration(self) -> None:
         """Make the driver run another iteration."""
         self.has_work = True

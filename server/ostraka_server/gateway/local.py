@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import lru_cache, partial
+from operator import attrgetter
 
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.request_levels import missing_feature
 from ostraka_server.commands.table import COMMIT, STAGE
-from ostraka_server.gateway.routing import FIRST_LAYOUT, SYSTEM_GROUP, RoutingTable, Shard, ShardDescriptor
+from ostraka_server.disk.store import DamagedStore
+from ostraka_server.gateway.routing import LAYOUT_KEY, Layout, RoutingTable, Shard, ShardDescriptor
 from ostraka_server.levels import HIGHEST
 from ostraka_server.machine import KeyRange
 from ostraka_server.shard.group import Group
@@ -33,38 +35,33 @@ class LocalReplicas:
         self.table = table
         self.groups = groups
         self._write_rejection = write_rejection
-        self._watched: set[int] = set()
-        self._reported: Mapping[int, ShardDescriptor] = {}
+        self._watched: dict[int, Group] = {}
+        self._reported: dict[int, ShardDescriptor] = {}
         self.refresh()
 
     def refresh(self) -> None:
-        """Update the routing table. Call this whenever a replica has been opened or its key range may have changed."""
-        shards = shards_of({number: group.machine.key_range for number, group in self.groups.items()})
-        by_group = {shard.group: shard for shard in (*self.table.layout.shards, *shards)}
-        self.table.update(*map(self._describe, (Shard(0, SYSTEM_GROUP, b"", b""), *by_group.values())))
-        for number in sorted(self.groups.keys() - self._watched):
-            self._watched.add(number)
-            self.groups[number].listeners.append(partial(self._leader_changed, number))
+        """Update the routing table, because a replica has been opened or deleted, or its key range may have changed."""
+        self.learn(shards_of({number: group.machine.key_range for number, group in self.groups.items()}))
+        for number in sorted(self.groups.keys() | self._watched.keys()):
+            self._update(number)
+        for number, group in self.groups.items():
+            if self._watched.get(number) is not group:
+                group.listeners.append(partial(self._update, number, always=True))
+        self._watched = dict(self.groups)
 
-    def is_behind(self, number: int, epoch: int) -> bool:
-        """Return whether another node knows more about a group than this one, given that it is in this epoch."""
-        group = self.groups.get(number)
-        if group is None or self.table.descriptor(number) is None:
-            return True
-        return group.replica.configuration.epoch < epoch
+    def learn(self, shards: Iterable[Shard]) -> None:
+        """Add those shards to the layout that it does not have yet."""
+        new = {each.group: each for each in sorted(shards, key=attrgetter("revision")) if not self.table.has(each)}
+        self.table.update(*(self._describe(replace(shard, next=0)) for shard in new.values()))
 
-    @property
-    def uses_reports(self) -> bool:
-        """Whether any descriptor currently comes from another node."""
-        return bool(self._reported)
-
-    def use_reports(self, reported: Mapping[int, ShardDescriptor]) -> None:
-        """Replace what other nodes report about the groups for which `is_behind` is true."""
-        before, self._reported = self._reported, reported
-        for number in sorted(before.keys() | reported.keys()):
-            known = self.table.descriptor(number)
-            if (descriptor := self._describe((known or reported[number]).shard)) != known:
-                self.table.update(descriptor)
+    def use_report(self, number: int, reported: ShardDescriptor | None) -> None:
+        """Replace what the other nodes report about a group. None means that none of them does."""
+        if reported is None:
+            self._reported.pop(number, None)
+        else:
+            self._reported[number] = reported
+            self.learn([reported.shard])
+        self._update(number)
 
     def try_execute(self, number: int, call: Call, submit: Submit, *, reaches_leader: bool) -> bool:
         """Execute a call at the local replica of a group. Return False if there is none or it cannot serve the call.
@@ -102,30 +99,46 @@ class LocalReplicas:
             )
         return None
 
-    def _describe(self, shard: Shard) -> ShardDescriptor:
-        group, reported = self.groups.get(shard.group), self._reported.get(shard.group)
-        if group is None:
-            return reported or self.table.descriptor(shard.group) or ShardDescriptor(shard)
-        epoch, voters, _ = group.replica.configuration
-        if reported is None or reported.epoch <= epoch:
-            return ShardDescriptor(shard, epoch, tuple(sorted(voters.values())), group.leader_node)
-        leader = group.leader_node if group.replica.epoch >= reported.epoch else reported.leader
-        return replace(reported, shard=shard, leader=leader)
+    def _update(self, number: int, *, always: bool = False) -> None:
+        """Describe a known group again. The table's listeners are called if the descriptor changes, or `always`."""
+        known = self.table.descriptor(number)
+        if known is not None and ((descriptor := self._describe(known.shard)) != known or always):
+            self.table.update(descriptor)
 
-    def _leader_changed(self, number: int) -> None:
-        if (known := self.table.descriptor(number)) is not None:
-            self.table.update(self._describe(known.shard))
+    def _describe(self, shard: Shard) -> ShardDescriptor:
+        """Combine the local replica, which may be absent or behind, with what the other nodes report."""
+        group = self.groups.get(shard.group)
+        known = self.table.descriptor(shard.group) or ShardDescriptor(shard)
+        reported = self._reported.get(shard.group) or replace(known, leader=None)
+        level = max(known.feature_level, reported.feature_level, group.machine.level if group and not group.lost else 0)
+        if group is None or group.replica.epoch < reported.epoch:
+            return replace(reported, shard=shard, feature_level=level)
+        epoch, voters, _ = group.replica.configuration
+        if epoch < reported.epoch:
+            return replace(reported, shard=shard, leader=group.leader_node or reported.leader, feature_level=level)
+        leader = group.leader_node
+        if leader is None and not group.replica.is_voter and epoch == reported.epoch:
+            leader = reported.leader
+        return ShardDescriptor(shard, epoch, tuple(sorted(voters.values())), leader, level)
 
 
 def shards_of(ranges: Mapping[int, KeyRange]) -> list[Shard]:
-    """Return the shards that descend from the first shard, according to the splits that local replicas have applied.
+    """Return the shards that these replicas hold or have split off. `ranges` is keyed by group number.
 
-    `ranges` is keyed by group number. A shard that has no entry keeps the key range with which it was created.
+    Only a parent knows the revision of a split. The routing table derives the ends of the shards from their starts.
     """
-    shards, remaining = [], list(FIRST_LAYOUT.shards)
-    while remaining:
-        shard = remaining.pop()
-        children = ranges[shard.group].children if shard.group in ranges else ()
-        shards.append(replace(shard, end=children[-1].start if children else shard.end))
-        remaining += [Shard(each.group, each.group, each.start, each.end, each.revision) for each in children]
-    return shards
+    own = (Shard(number, number, each.start, each.end) for number, each in ranges.items() if each.start)
+    children = (child for each in ranges.values() for child in each.children)
+    return [*own, *(Shard(each.group, each.group, each.start, each.end, each.revision) for each in children)]
+
+
+def published_shards(system: Group) -> Sequence[Shard]:
+    """Return the shards that the local replica of the system group lists, or none if it has no usable store."""
+    try:
+        row = None if system.lost else system.applier.get(LAYOUT_KEY)
+    except DamagedStore:
+        return ()
+    return () if row is None else _decode_layout(row.value).shards
+
+
+_decode_layout = lru_cache(maxsize=1)(Layout.decode)

@@ -1,8 +1,8 @@
 """The routing table: which shard holds which keys, and which nodes host and lead each shard.
 
 Everything in the table is a hint. A node that lags sends a request to the wrong place, and the replica that receives it
-has the last word. The system group also stores the shard layout (`cluster/layout_publisher.py`), but only to allocate
-each shard number once. Routing never waits for it.
+has the last word. The system group also stores the shard layout (`cluster/layout_publisher.py`), to allocate each
+shard number once and to tell a starting node about shards of which it has no replica. Routing never waits for it.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class Layout:
         """Return the serialized shard layout, which the system group stores under `LAYOUT_KEY`."""
         stored = StoredLayout(number=self.number, allotted=self.allotted)
         for s in self.shards:
-            stored.shards.add(shard=s.shard, group=s.group, start=s.start, end=s.end, next=s.next)
+            stored.shards.add(shard=s.shard, group=s.group, start=s.start, end=s.end, next=s.next, revision=s.revision)
         return stored.SerializeToString()
 
     @classmethod
@@ -91,7 +91,7 @@ class Layout:
             layout = StoredLayout.FromString(stored)
         except DecodeError as error:
             raise MalformedLayout("the stored shard layout cannot be decoded") from error
-        shards = tuple(Shard(s.shard, s.group, s.start, s.end, next=s.next) for s in layout.shards)
+        shards = tuple(Shard(s.shard, s.group, s.start, s.end, s.revision, s.next) for s in layout.shards)
         if not _cover_every_key_once(shards):
             raise MalformedLayout(f"the shards in layout {layout.number} overlap or leave a gap in the key space")
         return cls(layout.number, shards, layout.allotted)
@@ -164,9 +164,9 @@ class RoutingTable:
 
     def update(self, *descriptors: ShardDescriptor) -> None:
         """Add or replace descriptors. A new shard takes its keys from the shard that held its first key."""
-        known = len(self._descriptors)
+        changes_layout = not all(self.has(each.shard) for each in descriptors)
         self._descriptors.update((each.shard.group, each) for each in descriptors)
-        if len(self._descriptors) > known:
+        if changes_layout:
             shards = {
                 each.shard.start: each.shard for group, each in self._descriptors.items() if group != SYSTEM_GROUP
             }
@@ -175,6 +175,11 @@ class RoutingTable:
         for descriptor in descriptors:
             for listener in self._listeners:
                 listener(descriptor.shard.group)
+
+    def has(self, shard: Shard) -> bool:
+        """Return whether the layout has this shard, and knows the revision of its split if `shard` does."""
+        known = self._descriptors.get(shard.group)
+        return known is not None and known.shard.revision >= shard.revision
 
     def descriptor(self, group: int) -> ShardDescriptor | None:
         """Return the descriptor of a group, or None if this node does not know the group."""

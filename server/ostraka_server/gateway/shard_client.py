@@ -9,11 +9,12 @@ Rule 4. A call does not keep waiting for a node that is no longer the leader, or
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from math import inf
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Command, Reply
@@ -64,15 +65,26 @@ class KeyRouter(Protocol):
         """Route a call again after `group` has definitely not applied it."""
 
 
-@dataclass(slots=True, eq=False)
-class _InFlight:
+class _Route(NamedTuple):
     group: int
     node: str
-    """The node to which the call was sent, which is either the leader or a relay."""
+    """The node to which a call was sent: the leader, a relay, or any voter if it is a stale read."""
     leaders: tuple[str | None, ...]
     """The leaders that the call has been sent to so far, directly or not."""
+
+
+class _InFlight(NamedTuple):
+    route: _Route
     cancel: Cancel
-    abandon_at: float = inf
+    sent_at: float
+
+
+@dataclass(slots=True)
+class _Traffic:
+    """The calls in flight on one route. They are checked together, because thousands of watches may share it."""
+
+    calls: dict[Call, _InFlight] = field(default_factory=dict)
+    stranded_since: float = inf
 
 
 class ShardClient:
@@ -104,7 +116,8 @@ class ShardClient:
         self._addresses = addresses
         self._clock = clock
         self._in_flight: DeadlineQueue[_InFlight] = DeadlineQueue(clock, on_drop=self._cancel)
-        self._relayed = 0
+        self._routes: defaultdict[_Route, _Traffic] = defaultdict(_Traffic)
+        self._turn = 0
         self._is_check_scheduled = False
 
     async def request(
@@ -137,7 +150,7 @@ class ShardClient:
         if self.local.try_execute(group, call, submit, reaches_leader=leader is not None and not is_cut_off):
             return True
         if not call.forwarded or call.is_relayed:
-            return self._forward(group, call, (leader,))
+            return self._forward(group, call, (leader,)) or self._forward_stale_read(group, call)
         if leader is None or leader == self._node:
             return False
         call.respond(errors.not_leader(SHARDS.get(group, group), leader, self._addresses.get(leader, "")))
@@ -151,21 +164,37 @@ class ShardClient:
         """Send a call to the last of `leaders`, through a relay if necessary. Return whether that was possible."""
         node = leaders[-1]
         if relays := () if call.is_relayed else self._relays(node):
-            self._relayed += 1  # Take turns, because not every relay may reach a leader that is unknown here.
-            node = relays[self._relayed % len(relays)]
-        if node is None or node == self._node:
+            self._turn += 1  # Take turns, because not every relay may reach a leader that is unknown here.
+            node = relays[self._turn % len(relays)]
+        return node is not None and self._send_on(_Route(group, node, leaders), call, relay=bool(relays))
+
+    def _forward_stale_read(self, group: int, call: Call) -> bool:
+        """Send a read that needs no leader to any voter, if this node is not one. Return whether that was possible."""
+        descriptor, local = self.table.descriptor(group), self.local.groups.get(group)
+        if descriptor is None or not call.is_local_read or (local is not None and local.serves_reads):
             return False
-        cancel = self._remote.send(node, call, partial(self._receive, call), relay=bool(relays))
+        self._turn += 1
+        first = self._turn % max(1, len(descriptor.replicas))
+        voters = descriptor.replicas[first:] + descriptor.replicas[:first]
+        return any(self._send_on(_Route(group, node, (node,)), call, relay=False) for node in voters)
+
+    def _send_on(self, route: _Route, call: Call, *, relay: bool) -> bool:
+        if route.node == self._node:
+            return False
+        cancel = self._remote.send(route.node, call, partial(self._receive, call), relay=relay)
         if cancel is None:
             return False
-        if len(leaders) == 1 and not call.spec.internal:
+        if len(route.leaders) == 1 and not call.spec.internal:
             self.forwarded_calls += call.size
-        self._in_flight.add(call, _InFlight(group, node, leaders, cancel))
+        self._in_flight.add(call, sent := _InFlight(route, cancel, self._clock.now()))
+        if call in self._in_flight:
+            self._routes[route].calls[call] = sent
         self._schedule_check()
         return True
 
     def _receive(self, call: Call, reply: Reply) -> None:
-        sent = self._in_flight.remove(call)
+        sent = self._in_flight.remove(call).route
+        del self._routes[sent].calls[call]
         if not can_retry_elsewhere(reply, is_read=call.is_read):
             return call.respond(reply)
         leader = named_leader(reply)  # The other node may know of an election or a split that this node does not.
@@ -175,6 +204,7 @@ class ShardClient:
 
     def _cancel(self, call: Call, sent: _InFlight) -> None:
         """Cancel the remote request of a call that has been cancelled or has timed out."""
+        del self._routes[sent.route].calls[call]
         was_sent = sent.cancel()
         if not call.is_done:
             call.respond(errors.deadline(surely_not_done=not was_sent))
@@ -187,16 +217,23 @@ class ShardClient:
     def _abandon_stranded(self) -> None:
         """Stop waiting for nodes that no longer lead or cannot be reached. A slow leader is still waited for."""
         self._is_check_scheduled, now = False, self._clock.now()
-        for call, sent in self._in_flight.items():
-            leader = self.table.leader_of(sent.group)
-            is_superseded = leader is not None and leader not in sent.leaders
-            if call.is_done or not (is_superseded or self._relays(sent.node)):
-                sent.abandon_at = inf
-            elif now < sent.abandon_at:
-                sent.abandon_at = min(sent.abandon_at, now + FORMER_LEADER_GRACE_S)
+        for route, traffic in list(self._routes.items()):
+            leader = self.table.leader_of(route.group)
+            is_superseded = leader is not None and leader not in route.leaders
+            if not traffic.calls:
+                del self._routes[route]
+            elif not (is_superseded or self._relays(route.node)):
+                traffic.stranded_since = inf
+            elif now < traffic.stranded_since + FORMER_LEADER_GRACE_S:
+                traffic.stranded_since = min(traffic.stranded_since, now)
             else:
                 why = f"node {leader} has become the leader" if is_superseded else "the link to it is down"
-                reply = errors.connection_lost(sent.node, surely_not_done=not sent.cancel())
+                self._abandon(traffic, now - FORMER_LEADER_GRACE_S, why)
+        self._schedule_check()
+
+    def _abandon(self, traffic: _Traffic, sent_by: float, why: str) -> None:
+        for call, sent in list(traffic.calls.items()):
+            if sent.sent_at <= sent_by and traffic.calls.get(call) is sent:  # A reply may have cancelled this call.
+                reply = errors.connection_lost(sent.route.node, surely_not_done=not sent.cancel())
                 reply.error.message += f" (it did not respond, and {why})"
                 self._receive(call, reply)
-        self._schedule_check()

@@ -34,11 +34,12 @@ log = logging.getLogger("ostraka.group")
 class ChildShards:
     """Starts the child shards of one node."""
 
-    def __init__(self, host: Callable[[ChildShard], Awaitable[HostedGroup]], clock: Clock) -> None:
+    def __init__(self, host: Callable[[ChildShard], Awaitable[HostedGroup | None]], clock: Clock) -> None:
         """Create the component that starts the child shards that splits produce on this node.
 
         `host` returns the replica of a child shard, and opens it first if necessary. The log must record where the
-        child's entries start before that replica promises anything (rule 1 in `DESIGN.md`).
+        child's entries start before that replica promises anything (rule 1 in `DESIGN.md`). It returns None if this
+        node is not a first voter of the child, or if the child has since moved away.
         """
         self._host = host
         self._clock = clock
@@ -51,25 +52,16 @@ class ChildShards:
         split = parent.group.machine.key_range.children[-1]
         async with parent.flusher.frozen_at_split() as has_state:
             can_copy = has_state and parent.group.applier.stored_split == split  # False after a snapshot.
-            child = await self._host(split)
-            async with child.flusher.idle():  # This waits for any snapshot that is being installed.
-                if can_copy and child.group.lost and child.group.applier.base <= split.slot:
-                    try:
-                        child.borrow_store(parent)
-                        log.info(
-                            "new shard started after a split", extra=fields(group=split.group, parent=parent.group.id)
-                        )
-                        await self._copy_store(parent, child)
-                    except DamagedStore as damage:
-                        for hosted in (parent, child):
-                            hosted.group.applier.report_damage(damage)
-                    self.uncopied.discard(child)
+            if (child := await self._host(split)) is not None:
+                async with child.flusher.idle():  # This waits for any snapshot that is being installed.
+                    if can_copy and child.group.lost and _can_start_from_parent(child, split):
+                        await self._start_from(parent, child)
         parent.flusher.hurry()  # After this flush, the child's rows can be removed (rule 6).
 
     async def elect(self, parent: HostedGroup, split: ChildShard) -> None:
         """If this node leads the parent shard, make it lead the child without waiting for an election timeout."""
-        if parent.group.leads:
-            child = (await self._host(split)).group
+        if parent.group.leads and (hosted := await self._host(split)) is not None:
+            child = hosted.group
             for _ in range(CAMPAIGNS_MAX):
                 if child.replica.leader is not None:
                     return
@@ -77,15 +69,28 @@ class ChildShards:
                 await self._clock.sleep(CAMPAIGN_INTERVAL_S)
 
     async def await_stores(self, splits: Iterable[ChildShard]) -> None:
-        """Wait until each of these child shards has its own store on this node."""
+        """Wait until none of these child shards could still need to be created from its parent on this node."""
         for split in splits:
             child = await self._host(split)
-            while not child.has_own_store:
+            while child is not None and not child.has_own_store and _can_start_from_parent(child, split):
                 await self._clock.sleep(POLL_S)
 
+    async def _start_from(self, parent: HostedGroup, child: HostedGroup) -> None:
+        try:
+            child.borrow_store(parent)
+            log.info("new shard started after a split", extra=fields(group=child.group.id, parent=parent.group.id))
+            await self._copy_store(parent, child)
+        except DamagedStore as damage:
+            for hosted in (parent, child):
+                hosted.group.applier.report_damage(damage)
+        self.uncopied.discard(child)
+
     async def _copy_store(self, parent: HostedGroup, child: HostedGroup) -> None:
-        """Copy the parent shard's store, retrying until that succeeds. Raises DamagedStore."""
-        while True:
+        """Copy the parent shard's store, retrying until that succeeds or the child has moved away.
+
+        Raises DamagedStore.
+        """
+        while not child.is_unwanted:
             try:
                 return await child.copy_store(parent)
             except DamagedStore:
@@ -97,3 +102,10 @@ class ChildShards:
                 )
                 self.uncopied.add(child)
             await self._clock.sleep(COPY_RETRY_S)
+        child.group.applier.lose()  # The parent's store is about to change.
+        child.on_store_lost()
+
+
+def _can_start_from_parent(child: HostedGroup, split: ChildShard) -> bool:
+    """Return whether the replica's log could continue from the state at the split."""
+    return not child.group.is_closed and child.group.applier.base <= split.slot

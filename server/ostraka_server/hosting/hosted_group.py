@@ -14,7 +14,7 @@ from ostraka.clock import Clock, WallClock
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.config import Config
-from ostraka_server.disk.log import AcceptorLog
+from ostraka_server.disk.log import AcceptorLog, RecoveredGroup
 from ostraka_server.disk.store import (
     ConnectionFactory,
     DamagedStore,
@@ -62,6 +62,8 @@ class Descriptor:
     """The voters of the first epoch."""
     names: Mapping[ReplicaId, str]
     """The node of every replica that can be reached. The mapping is live."""
+    logged: RecoveredGroup | None = None
+    """The group's state in the log, if the replica is opened while the driver is using that log."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,10 +97,10 @@ class NodeServices(Protocol):
         """Start the child shard of a group that is paused at a split (`child_shards.py`)."""
 
     async def host_all(self, children: Sequence[ChildShard]) -> None:
-        """Open the replicas of these child shards, and let each one enter its first epoch."""
+        """Open the replicas of those child shards whose first epoch names this node, and let them enter it."""
 
     async def await_stores(self, children: Sequence[ChildShard]) -> None:
-        """Wait until each of these child shards has its own store on this node."""
+        """Wait until none of these child shards could still need to be created from its parent on this node."""
 
     def sources(self, group: int) -> Sources:
         """Return the other replicas of a group that can send a snapshot."""
@@ -119,6 +121,8 @@ class HostedGroup:
         self._factory = factory
         self._node = node
         config, clock, driver = node.config, node.clock, node.driver
+        self.is_unwanted = False
+        """Whether the replica is about to be deleted."""
         self._owner = _owner(descriptor, node)
         self.store = self._open_store()
         self.group = self._open_group(self._machine_over(self.store))
@@ -187,6 +191,27 @@ class HostedGroup:
             for each in (self._compactor, self.flusher, self.reclaimer, self.source, self.sink):
                 tasks.create_task(each.run())
 
+    async def remove_files(self) -> None:
+        """Delete the store and all temporary copies. The group must be closed, and `run` must have ended."""
+        node, store = self._node, self.store
+
+        def remove_store() -> None:
+            store.close_writer()
+            self._factory.remove()
+
+        node.caches.end(self.group.id)
+        await self.sink.close()
+        await self.source.close()
+        await node.snapshot_runner.run(lambda: None)  # A cancelled task may have left work in that thread.
+        store.close_reader()
+        try:
+            await node.store_runner.run(remove_store)
+        except OSError as error:
+            log.warning(
+                "the store of a shard that has moved away could not be deleted: check this node's disk",
+                extra=fields(group=self.group.id, why=str(error)),
+            )
+
     def measure(self) -> None:
         """Update `load`. Call this periodically. The averages restart after a snapshot or a split."""
         measured = self.group.machine, self.group.machine.key_range.range
@@ -239,9 +264,7 @@ class HostedGroup:
     async def _install(self, image: Image, slot: int) -> bool:
         """Install a snapshot once all child shards that it names have their own stores.
 
-        The snapshot replaces the state from which those children can be created (rule 4 in `DESIGN.md`). A replica
-        with an empty store and a truncated log waits only for the children of which it is a first voter. It may still
-        get that state from its own parent's store, and those children rely on it.
+        The snapshot replaces the state from which those children can be created (rule 4 in `DESIGN.md`).
         """
         try:
             records = await self._node.snapshot_runner.run(lambda: records_in(image))
@@ -252,27 +275,22 @@ class HostedGroup:
             return False
         children = children_in(records, self._descriptor.group)
         await self._node.services.host_all(children)
-        if self.group.applier.base and not self.group.machine.applied_slot:
-            children = tuple(filter(self._is_first_voter, children))
         await self._node.services.await_stores(children)
         installed = await self._installer.install(image, slot)
         self._node.services.refresh()
         return installed
 
-    def _is_first_voter(self, child: ChildShard) -> bool:
-        """Return whether this node votes in the first epoch of a child shard, where it has the same replica ID."""
-        voters = self._descriptor.founders if child.configuration is None else child.configuration.voters
-        return self._descriptor.replica in voters
-
     # Called by the group
 
     def wake(self) -> None:
         """Include the group in the driver's next iteration."""
-        self._node.driver.wake(self.group)
+        if not self.group.is_closed:
+            self._node.driver.wake(self.group)
 
     def send(self, to: ReplicaId, message: SnapshotMessage | ReadIndexMessage) -> None:
         """Send a message to another replica of the group without waiting for an iteration of the driver."""
-        self._node.driver.send(self.group, to, message)
+        if not self.group.is_closed:
+            self._node.driver.send(self.group, to, message)
 
     def reroute(self, call: Call) -> None:
         """Route a call again that had no effect in this group."""
@@ -354,7 +372,11 @@ class HostedGroup:
     def _recover(self, applied_slot: int) -> Durable:
         """Return the durable state of the replica. Decided entries that the store lacks are applied later."""
         number, acceptor_log = self._descriptor.group, self._node.log
-        if number not in acceptor_log.recovered:  # A new group. The driver may be using the log.
+        if (logged := self._descriptor.logged) is not None:  # A new group or a tombstone, without decided entries.
+            through = max(applied_slot, logged.decided_through)
+            entries = tuple(each for each in logged.entries if each.slot > through)
+            return Durable(logged.promised, through, entries, _faulty_above(logged, through))
+        if number not in acceptor_log.recovered:  # A new group.
             return Durable(decided_through=max(applied_slot, acceptor_log.base(number)))
         acceptor_log.truncate(number, self.store.installed_slot())  # This completes an interrupted install.
         recovered, base = acceptor_log.recovered[number], acceptor_log.base(number)
@@ -365,7 +387,7 @@ class HostedGroup:
             acceptor_log.truncate(number, lacks)
         covered = max(applied_slot, acceptor_log.base(number))
         decided_through = max(recovered.decided_through, covered)
-        faulty = tuple(Faulty(each.slot, each.ballot) for each in recovered.faulty if each.slot > covered)
+        faulty = _faulty_above(recovered, covered)
         # A decided slot without a readable entry must be fetched before any later slot can be applied. Such an entry is
         # faulty, or was never logged: early releases could record its slot as decided when they started a segment.
         while (lacking := acceptor_log.last_missing_slot(number, decided_through)) > covered:
@@ -375,6 +397,10 @@ class HostedGroup:
         last = acceptor_log.read(number, decided_through, decided_through, 0) if decided_through > covered else ()
         is_sealed = any(entry.ballot.epoch >= recovered.promised.epoch and ends_epoch(entry) for entry in last)
         return Durable(recovered.promised, decided_through, entries, faulty, is_sealed, recovered.decided_through)
+
+
+def _faulty_above(logged: RecoveredGroup, slot: int) -> tuple[Faulty, ...]:
+    return tuple(Faulty(each.slot, each.ballot) for each in logged.faulty if each.slot > slot)
 
 
 def _owner(descriptor: Descriptor, node: NodeParts) -> Owner:

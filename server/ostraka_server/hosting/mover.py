@@ -14,6 +14,7 @@ from math import inf
 
 from ostraka.clock import Clock
 from ostraka_server.epochs import Voters
+from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.directory import NodeId, State
@@ -64,6 +65,8 @@ class Mover:
         """Create the mover of one node. `groups` is a live mapping by group number."""
         self.waits_for: dict[int, str] = {}
         """What each move in progress is waiting for, by group. The text completes the phrase "waiting for"."""
+        self.learners: dict[int, list[ReplicaId]] = {}
+        """The new voters of each move in progress, by group. Notices name them, so that their nodes copy the group."""
         self._groups = groups
         self._roster = roster
         self._board = board
@@ -111,6 +114,10 @@ class Mover:
         decided = DecidedSlots(SILENCE_MAX_S + config.election_timeout_s)
         may_transfer = True
         while voters := self._requested_voters(group):
+            learners = [each for each in voters if each not in group.voters and self._is_active(group, each)]
+            if learners != self.learners.get(group.id):
+                self.learners[group.id] = learners
+                self._board.on_news()
             self.waits_for[group.id] = self._obstacle(group, voters, decided)
             if not self.waits_for[group.id]:
                 if may_transfer and (successor := self._successor(group, voters, decided)) is not None:
@@ -120,6 +127,7 @@ class Mover:
                     await self._seal(group, decided)
             await self._clock.sleep(CHECK_INTERVAL_S)
         del self.waits_for[group.id]
+        self.learners.pop(group.id, None)
 
     def _successor(self, group: Group, voters: Voters, decided: DecidedSlots) -> ReplicaId | None:
         """If this replica is being removed, return a voter that stays and can take over."""
@@ -182,6 +190,8 @@ class Mover:
             return "respond"
         if not notice.has_store:
             return "receive a snapshot"
+        if group.id != SYSTEM_GROUP and replica not in group.voters and replica not in notice.learners:
+            return "confirm that it keeps its copy"
         needed = decided.at(heard_at - group.replica.config.election_timeout_s)
         if notice.round != group.replica.ballot.round or notice.applied_slot < needed:
             return "catch up"
@@ -191,11 +201,16 @@ class Mover:
     def _uncopied_child(self, group: Group) -> str:
         """Describe a child shard of this epoch for which no quorum of the voters has a store, or return ""."""
         for child in group.machine.key_range.children:
-            if child.slot > group.replica.configuration.began:
+            if child.slot > group.replica.configuration.began and not self._has_moved(child.group, group):
                 lacking = sorted(self._without_store(group.voters, child.group))
                 if len(group.voters) - len(lacking) < group.replica.quorum:
                     return f"node {' or '.join(lacking)} to copy shard {child.group}, which was split from this shard"
         return ""
+
+    def _has_moved(self, child: int, parent: Group) -> bool:
+        """Return whether a child shard has decided an entry in a later epoch, and so needs no store of its parent."""
+        notices = (self._board.of_replica(node, child) for node, _ in self._board.current())
+        return any(each is not None and each.serving and each.epoch > parent.replica.epoch for each in notices)
 
     def _without_store(self, voters: Voters, group: int) -> Iterable[str]:
         return (name for replica, name in voters.items() if not self._notice(replica, group)[0].has_store)

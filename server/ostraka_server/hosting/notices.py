@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Iterable
 
 from ostraka_server.disk.log import MAX_GROUPS
-from ostraka_server.epochs import encode_voters
+from ostraka_server.epochs import Configuration, encode_voters
 from ostraka_server.gateway.routing import SHARDS, Shard, ShardDescriptor
 from ostraka_server.hosting.hosted_group import HostedGroup
-from ostraka_server.membership.directory import Directory
-from ostraka_server.membership.notices import NoticeBoard
-from ostraka_server.membership.roster import Roster
-from ostraka_server.shard.snapshots.sink import Sources
+from ostraka_server.values import ReplicaId
 from ostraka_server.wire.membership_pb2 import Notice
 
 
-def notice_of(hosted: HostedGroup, split_revision: int, move_waits_for: str) -> Notice:
+def notice_of(hosted: HostedGroup, split_revision: int, move_waits_for: str, learners: Iterable[ReplicaId]) -> Notice:
     """Return the current state of a replica. `split_revision` is the revision at which its shard was split off."""
     group = hosted.group
     replica, machine = group.replica, group.machine
@@ -33,11 +30,14 @@ def notice_of(hosted: HostedGroup, split_revision: int, move_waits_for: str) -> 
         received_bytes=received_bytes,
         snapshot_bytes=snapshot_bytes,
         move_waits_for=move_waits_for,
+        learners=learners,
     )
     if not group.lost:
         notice.start, notice.end = machine.key_range.range
         notice.split_slot, notice.split_revision = machine.key_range.began, split_revision
         notice.feature_level, notice.applied_slot = machine.level, machine.applied_slot
+        for child in machine.key_range.children:
+            notice.children.add(group=child.group, start=child.start, revision=child.revision)
     return notice
 
 
@@ -47,38 +47,26 @@ def describes_group(notice: Notice) -> bool:
         return False
     if notice.group in SHARDS:
         return not notice.start
-    return notice.group < MAX_GROUPS and bool(notice.start) and notice.split_slot > 0
+    return _is_child(notice.group, notice.start) and notice.split_slot > 0
 
 
-def reported_shards(
-    board: NoticeBoard, directory: Directory, is_wanted: Callable[[Notice], bool]
-) -> dict[int, ShardDescriptor]:
-    """Return a descriptor for each group with a wanted notice, taken from the notice with the latest ballot."""
-    names = {node.id: node.name for node in directory.admitted}
-    latest: dict[int, tuple[Notice, str]] = {}
-    for node, notices in board.current():
-        for notice in notices.replicas if node in names else ():
-            if is_wanted(notice) and describes_group(notice):
-                known = latest.get(notice.group)
-                if known is None or _recency(notice) > _recency(known[0]):
-                    latest[notice.group] = notice, names[node]
-    return {group: _descriptor(notice, sender) for group, (notice, sender) in latest.items()}
+def configuration_in(notice: Notice) -> Configuration:
+    """Return the epoch and the voters that a notice reports."""
+    return Configuration(notice.epoch, {voter.replica: voter.node for voter in notice.voters}, notice.epoch_began)
 
 
-def snapshot_sources(board: NoticeBoard, roster: Roster, group: int) -> Sources:
-    """Return the other replicas of a group that report a store, and the leader among them."""
-    others = (node for node in roster.directory.admitted if node.id != roster.own.id)
-    notices = {node.replica_in(group): board.of_replica(node.id, group) or Notice() for node in others}
-    with_store = [replica for replica, notice in notices.items() if notice.has_store]
-    leaders = (replica for replica in with_store if notices[replica].serving)
-    return Sources(max(leaders, key=lambda replica: notices[replica].round, default=None), with_store)
-
-
-def _recency(notice: Notice) -> tuple[int, bool, int]:
-    return notice.epoch, notice.serving, notice.round
-
-
-def _descriptor(notice: Notice, sender: str) -> ShardDescriptor:
+def descriptor_in(notice: Notice, sender: str) -> ShardDescriptor:
+    """Return the routing information in a notice from the node `sender`."""
     shard = Shard(SHARDS.get(notice.group, notice.group), notice.group, notice.start, notice.end, notice.split_revision)
     voters = tuple(sorted(voter.node for voter in notice.voters))
-    return ShardDescriptor(shard, notice.epoch, voters, sender if notice.serving else None)
+    return ShardDescriptor(shard, notice.epoch, voters, sender if notice.serving else None, notice.feature_level)
+
+
+def children_in_notice(notice: Notice) -> list[Shard]:
+    """Return the shards that were split from the one that a notice describes. Their ends are not known."""
+    children = (each for each in notice.children if _is_child(each.group, each.start))
+    return [Shard(each.group, each.group, each.start, b"", each.revision) for each in children]
+
+
+def _is_child(group: int, start: bytes) -> bool:
+    return group not in SHARDS and group < MAX_GROUPS and bool(start)

@@ -4,18 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ostraka_server.gateway.routing import FIRST_GROUP, SHARDS
+from ostraka_server.gateway.routing import FIRST_GROUP, SHARDS, SYSTEM_GROUP
+from ostraka_server.hosting.reports import GroupReports
 from ostraka_server.membership.roster import Roster
 from ostraka_server.shard.group import Group
 from ostraka_server.values import ReplicaId
 
 
 class PeerReplicas:
-    """Follows the node directory, and gives each group its peers and the names under which they are reached."""
+    """Gives each group its peers and the names under which they are reached.
 
-    def __init__(self, roster: Roster, groups: Mapping[int, Group]) -> None:
+    Every admitted node is a peer in the system group. The peers in a shard are its voters and the nodes that report a
+    replica of it, so that the heartbeats of a shard do not grow with the cluster.
+    """
+
+    def __init__(self, roster: Roster, reports: GroupReports, groups: Mapping[int, Group]) -> None:
         """Start following the directory. `groups` is a live mapping by group number."""
         self._roster = roster
+        self._reports = reports
         self._groups = groups
         self._names: dict[int, dict[ReplicaId, str]] = {number: {} for number in SHARDS}
         self._update()
@@ -27,13 +33,17 @@ class PeerReplicas:
 
     def introduce(self, group: Group) -> None:
         """Give a group its current peers."""
-        group.set_peers(self._roster.replicas_in(group.id))
+        if group.id == SYSTEM_GROUP:
+            group.set_peers(node.system_replica for node in self._roster.directory.admitted)
+        else:
+            group.set_peers(self._reports.replicas(group.id))
 
     def _update(self) -> None:
         # During a replacement under one name, that name reaches only the newer node.
-        occupants = {node.name: node for node in self._roster.directory.admitted}.values()
+        occupants = self._roster.directory.occupants.values()
         for number, names in self._names.items():
             names.clear()
             names.update((node.replica_in(number), node.name) for node in (*occupants, self._roster.own))
+        self._reports.expire()
         for group in self._groups.values():
             self.introduce(group)

@@ -1,4 +1,4 @@
-"""The life cycle of a node's replicas: opening them, adding one after a split, running them and closing them."""
+"""The life cycle of a node's replicas: opening, running, deleting and closing them."""
 
 from __future__ import annotations
 
@@ -16,16 +16,20 @@ from ostraka_server.config import Config
 from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.disk.directory.disk_reserve import DiskReserve
 from ostraka_server.disk.directory.storage import Storage, open_log
+from ostraka_server.disk.log import RecoveredGroup
 from ostraka_server.driver.driver import Driver
 from ostraka_server.driver.outbox import Transport
+from ostraka_server.epochs import FIRST_EPOCH, round_before
 from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.gateway.local import LocalReplicas
+from ostraka_server.gateway.local import LocalReplicas, published_shards
 from ostraka_server.gateway.routing import FIRST_GROUP, SHARDS, SYSTEM_GROUP, RoutingTable
-from ostraka_server.hosting.child_shards import ChildShards
+from ostraka_server.hosting.assignments import Assignments
+from ostraka_server.hosting.child_shards import POLL_S, ChildShards
 from ostraka_server.hosting.hosted_group import Descriptor, HostedGroup, NodeParts
 from ostraka_server.hosting.mover import Mover
-from ostraka_server.hosting.notices import describes_group, notice_of, reported_shards, snapshot_sources
+from ostraka_server.hosting.notices import children_in_notice, configuration_in, descriptor_in, notice_of
 from ostraka_server.hosting.peer_replicas import PeerReplicas
+from ostraka_server.hosting.reports import GroupReports
 from ostraka_server.levels import UnknownLevel
 from ostraka_server.logging_setup import fields
 from ostraka_server.machine import Caches, ChildShard
@@ -40,10 +44,15 @@ from ostraka_server.shard.snapshots.copy_queue import CopyQueue
 from ostraka_server.shard.snapshots.sink import Sources
 from ostraka_server.shard.transfer import hand_over, within
 from ostraka_server.shard.watches.buffer import ChangeBuffers
+from ostraka_server.values import Ballot
 from ostraka_server.wire.membership_pb2 import Notice, Notices
 
 STOP_GRACE_S = 5.0
 """How long a stopping node waits for requests in flight and for the transfer of its leaderships."""
+
+REVIEW_INTERVAL_S = 1.0
+"""How often a node checks all shards for expired notices and for replicas to open or delete. A notice that has changed
+is acted on immediately."""
 
 log = logging.getLogger("ostraka.node")
 
@@ -111,13 +120,19 @@ class Replicas:
         self._hosting = asyncio.Lock()
         self._tasks: asyncio.TaskGroup | None = None
         self._mover = Mover(self.groups, roster, board, clock)
-        self._peers = PeerReplicas(roster, self.groups)
+        self._reports = GroupReports(roster, board)
+        self._peers = PeerReplicas(roster, self._reports, self.groups)
+        self._shard_replica = dict(members.identity.replicas)[FIRST_GROUP]
+        self._assignments = Assignments(self._shard_replica, clock)
+        self._running: dict[int, asyncio.Task[None]] = {}
+        self._changing: set[int] = set()
+        """The shards that are being opened or deleted because of a notice."""
         self.driver.for_each_group(_log_changes)
         self.driver.for_each_group(lambda group: group.listeners.append(self._send_news))
 
     @property
     def groups(self) -> Mapping[int, Group]:
-        """The open groups by number. The mapping is live: it grows when a shard is split."""
+        """The open groups by number. The mapping is live: it changes when shards are split and moved."""
         return self.driver.groups
 
     def lacks_space(self) -> bool:
@@ -127,31 +142,48 @@ class Replicas:
     def notices(self) -> Notices:
         """Return the current state of all replicas on this node, to be sent to the other nodes."""
         revisions = {shard.group: shard.revision for shard in self.local.table.layout.shards}
+        waits_for = self._mover.waits_for
         return Notices(
             replicas=[
-                notice_of(hosted, revisions.get(number, 0), self._mover.waits_for.get(number, ""))
+                notice_of(hosted, revisions.get(number, 0), waits_for.get(number, ""), self._learners(hosted.group))
                 for number, hosted in self.hosted.items()
             ],
             directory_version=self._roster.directory.version,
             free_bytes=max(0, self.reserve.free_bytes - self.reserve.needed_bytes),
         )
 
+    def _learners(self, group: Group) -> Sequence[int]:
+        is_learner = self._assignments.is_learner(group.id, group.replica.epoch)
+        return [group.replica.id] if is_learner else self._mover.learners.get(group.id, ())
+
     def receive(self, sender: NodeRecord, messages: Iterable[bytes]) -> None:
         """Handle replica messages from the node that has identified itself as `sender` on its connection."""
         self.driver.receive(sender, messages)
 
     async def open(self) -> None:
-        """Open the initial groups and every group in the log. Raises StoreError if a store cannot be opened."""
+        """Open the system group and this node's shards. Raises StoreError if a store cannot be opened."""
         self._gateway.reject_all(errors.loading())
-        if self._members.identity not in self._members.members:
-            for number in SHARDS:  # A replica whose log lacks a slot requests a snapshot instead of replaying the log.
-                await self._log_runner.run(partial(self.log.truncate, number, 1))
-        for number in sorted({*SHARDS, *self.log.groups}):
-            await self._open(number)
+        if not self._is_founder:  # A replica whose log lacks a slot requests a snapshot instead of replaying the log.
+            await self._log_runner.run(partial(self.log.truncate, SYSTEM_GROUP, 1))
+        for number in sorted({*(SHARDS if self._is_founder else ()), *self.log.groups}):
+            if not self._is_tombstone(number):
+                await self._open(number)
         self.local.refresh()
+        self.local.learn(published_shards(self.groups[SYSTEM_GROUP]))
         await self.reserve.check()
 
-    async def _open(self, number: int) -> HostedGroup:
+    @property
+    def _is_founder(self) -> bool:
+        return self._members.identity in self._members.members
+
+    def _is_tombstone(self, number: int) -> bool:
+        """Return whether only a promise and a truncation are left of a shard that may have moved away."""
+        promised, decided_through, base = self.log.state(number)
+        if number == SYSTEM_GROUP or (self._is_founder and promised.epoch <= FIRST_EPOCH):
+            return False
+        return decided_through == base and not self._storage.store(number).size
+
+    async def _open(self, number: int, logged: RecoveredGroup | None = None) -> HostedGroup:
         """Open one group. A child shard has the same founders and replica IDs as the first shard."""
         formed_as = number if number in SHARDS else FIRST_GROUP
         descriptor = Descriptor(
@@ -160,6 +192,7 @@ class Replicas:
             replica=dict(self._members.identity.replicas)[formed_as],
             founders=members_of(self._members.members, formed_as),
             names=self._peers.names_in(number),
+            logged=logged,
         )
         hosted = await HostedGroup.open(descriptor, self._storage.store(number), self._parts)
         self._peers.introduce(hosted.group)
@@ -180,11 +213,9 @@ class Replicas:
                 self._board.listeners.append(self._on_notices)
                 tasks.create_task(self.driver.run())
                 tasks.create_task(self._mover.run())
+                tasks.create_task(self._review_periodically())
                 for hosted in list(self.hosted.values()):
-                    tasks.create_task(hosted.run())
-                    tasks.create_task(self.host_all(hosted.group.machine.key_range.children))
-                    if hosted.group.applier.is_paused_at_split:
-                        self.on_split(hosted)
+                    self._start(hosted)
                 try:
                     await asyncio.Future()  # The first task that fails cancels this wait.
                 finally:
@@ -200,31 +231,119 @@ class Replicas:
             await background.cancel()
             self.reserve.close()
 
-    # Notices
+    def _start(self, hosted: HostedGroup) -> None:
+        assert self._tasks is not None
+        self._running[hosted.group.id] = self._tasks.create_task(hosted.run())
+        self._tasks.create_task(self.host_all(hosted.group.machine.key_range.children))
+        if hosted.group.applier.is_paused_at_split:
+            self.on_split(hosted)
+
+    # Following the notices of other nodes
 
     def _send_news(self) -> None:
         self._board.on_news()
 
     def _on_notices(self, node: NodeId, notices: Notices) -> None:
-        """Use another node's notices for the groups of which the local replicas know too little."""
-        ahead = [notice for notice in notices.replicas if self._is_ahead(notice) and describes_group(notice)]
-        if ahead or self.local.uses_reports:
-            self.local.use_reports(reported_shards(self._board, self._roster.directory, self._is_ahead))
-        unknown = [
-            ChildShard(each.split_slot, each.group, each.start, each.end, each.split_revision)
-            for each in ahead
-            if each.group not in self.hosted and not self._has_state_for(each.start)
-        ]
-        if unknown and self._tasks is not None and not self._hosting.locked():
-            self._tasks.create_task(self.host_all(unknown))
+        for number in self._reports.update(node, notices):
+            self._review(number)
 
-    def _is_ahead(self, notice: Notice) -> bool:
-        return self.local.is_behind(notice.group, notice.epoch)
+    async def _review_periodically(self) -> None:
+        while True:
+            await self._clock.sleep(REVIEW_INTERVAL_S)
+            self._reports.expire()
+            self.local.learn(published_shards(self.groups[SYSTEM_GROUP]))
+            for number in sorted({*self._reports.groups, *self.groups}):
+                self._review(number)
 
-    def _has_state_for(self, key: bytes) -> bool:
-        """Return whether a local shard still holds `key`. If so, its log or snapshot will reveal any split."""
-        shards = (group for number, group in self.groups.items() if number != SYSTEM_GROUP)
-        return any(not group.lost and group.machine.key_range.has(key) for group in shards)
+    def _review(self, number: int) -> None:
+        """Update a group's routing and peers from the latest notices, and open or delete its replica if necessary."""
+        report, hosted = self._reports.latest(number), self.hosted.get(number)
+        if hosted is not None:
+            self._peers.introduce(hosted.group)
+        if report is None:
+            return self.local.use_report(number, None)
+        notice = report.notice
+        self.local.learn(children_in_notice(notice))
+        self.local.use_report(number, descriptor_in(notice, report.sender.name))
+        if number == SYSTEM_GROUP:
+            return None
+        if self._assignments.observe(notice):
+            self._send_news()
+        if number in self._changing:
+            return None
+        assert self._tasks is not None
+        is_voter = self._assignments.is_voter(notice)
+        if hosted is None:
+            if self._must_open(notice):
+                self._changing.add(number)
+                self._tasks.create_task(self._open_for(notice))
+        elif self._releasing_notice(hosted) is not None:
+            self._changing.add(number)
+            self._tasks.create_task(self._delete(hosted))
+        elif notice.epoch == hosted.group.replica.epoch and hosted.group.lost and not is_voter:
+            hosted.group.configure(configuration_in(notice))  # Without a store, it would assume the founders.
+        return None
+
+    def _must_open(self, notice: Notice) -> bool:
+        """Return whether a notice requires a new replica, and no local parent shard is about to create it."""
+        if not self._assignments.needs_replica(notice, self.log.state(notice.group).promised.epoch):
+            return False
+        is_first_voter = notice.epoch_began <= notice.split_slot and self._assignments.is_voter(notice)
+        shards = (group for number, group in self.groups.items() if number != SYSTEM_GROUP and not group.lost)
+        return not (is_first_voter and any(group.machine.key_range.has(notice.start) for group in shards))
+
+    async def _open_for(self, notice: Notice) -> None:
+        """Open a replica without state. It pulls a snapshot, because its log starts where the notice's epoch does."""
+        epoch = 0 if self._assignments.is_voter(notice) else notice.epoch  # A voter enters its epoch only with a store.
+        await self._open_running(notice.group, epoch, max(notice.epoch_began, notice.split_slot, 1))
+        self._changing.remove(notice.group)
+        self._review(notice.group)
+
+    async def _open_running(self, number: int, epoch: int, base: int) -> None:
+        """Open a shard while the driver is running, unless it is open already. See `_skip_to` for the arguments."""
+        async with self._hosting:
+            if number not in self.hosted:
+                logged = await self.driver.use_log(partial(self._skip_to, number, epoch, base))
+                self._start(await self._open(number, logged))
+                self.refresh()
+
+    def _releasing_notice(self, hosted: HostedGroup) -> Notice | None:
+        report = self._reports.latest(hosted.group.id)
+        if report is None or not self._assignments.releases(report.notice, hosted.group.replica.epoch):
+            return None
+        return report.notice
+
+    async def _delete(self, hosted: HostedGroup) -> None:
+        """Delete a replica that has moved away: stop it, write its tombstone, and only then remove its store."""
+        group, number = hosted.group, hosted.group.id
+        hosted.is_unwanted = True
+        async with hosted.flusher.idle():  # This waits until no child shard uses the store.
+            if (notice := self._releasing_notice(hosted)) is None:
+                hosted.is_unwanted = False
+                return self._changing.remove(number)
+            self.driver.remove(group)
+            del self.hosted[number], self.digest_checks[number]
+            self.refresh()
+            group.close()
+            (running := self._running.pop(number)).cancel()
+            await asyncio.wait([running])
+        await self.driver.use_log(partial(self._skip_to, number, notice.epoch, notice.decided_through))
+        await hosted.remove_files()
+        log.info("deleted the replica of a shard that has moved away", extra=fields(group=number, epoch=notice.epoch))
+        self._changing.remove(number)
+        return self._review(number)
+
+    def _skip_to(self, number: int, epoch: int, base: int) -> RecoveredGroup:
+        """Durably promise an epoch, unless it is 0, and drop a shard's decided entries, at least those through `base`.
+
+        Return the state that remains in the log. This runs on the log's thread.
+        """
+        state = self.log.state(number)
+        if epoch > max(state.promised.epoch, FIRST_EPOCH):
+            self.log.promise(number, Ballot(epoch, round_before(epoch), 0))
+        self.log.truncate(number, max(base, state.decided_through))
+        self.log.flush()
+        return self.log.recover(number)
 
     # The groups call these methods. See `hosted_group.NodeServices`.
 
@@ -245,24 +364,27 @@ class Replicas:
             await self._host(child)
 
     def sources(self, group: int) -> Sources:
-        return snapshot_sources(self._board, self._roster, group)
+        return self._reports.sources(group)
 
     def refresh(self) -> None:
         self.local.refresh()
         self._send_news()
 
-    async def _host(self, child: ChildShard) -> HostedGroup:
-        """Return the replica of a child shard, opening it if necessary."""
-        async with self._hosting:
-            if child.group not in self.hosted:
-                assert self._tasks is not None
-                await self.driver.truncate_and_wait(child.group, child.slot)
-                hosted = await self._open(child.group)
-                self._tasks.create_task(hosted.run())
-                self.local.refresh()
-        hosted = self.hosted[child.group]
-        if child.configuration is not None:
-            hosted.group.configure(child.configuration)
+    async def _host(self, child: ChildShard) -> HostedGroup | None:
+        """Return the replica of a child shard, opening it if necessary.
+
+        Return None if this node is not one of its first voters, or if the replica has been deleted since.
+        """
+        first = child.configuration
+        if not (self._is_founder if first is None else self._shard_replica in first.voters):
+            return None
+        while child.group in self._changing and child.group not in self.hosted:
+            await self._clock.sleep(POLL_S)
+        if child.group not in self.hosted and self.log.state(child.group).decided_through <= child.slot:
+            await self._open_running(child.group, 0, child.slot)
+        hosted = self.hosted.get(child.group)
+        if hosted is not None and first is not None:
+            hosted.group.configure(first)
         return hosted
 
     async def retire(self) -> None:

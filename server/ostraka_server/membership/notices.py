@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from ostraka.clock import Clock
 from ostraka_server.membership.directory import NodeId
-from ostraka_server.wire.membership_pb2 import Move, Notice, Notices
+from ostraka_server.wire.membership_pb2 import Move, Notice, Notices, Observations
 
 EXPIRY_S = 3.5
 """A node's notices are disregarded once they are this old. They are sent at least once per second."""
@@ -31,6 +31,8 @@ class NoticeBoard:
         """Called with each set of notices that is posted."""
         self.requested_moves: Sequence[Move] = ()
         """The moves that this node requests with its own notices. Only the leader of the system group sets any."""
+        self.observations = Observations()
+        """What this node has observed about the other nodes, which it sends with its notices."""
         self.on_news: Callable[[], object] = lambda: None
         """Call this when one of this node's notices or its `requested_moves` has changed, to send them promptly."""
         self._clock = clock

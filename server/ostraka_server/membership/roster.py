@@ -60,10 +60,6 @@ class Roster:
         """The client address of every admitted node, by name."""
         return self._client_addresses
 
-    def replicas_in(self, group: int) -> frozenset[ReplicaId]:
-        """Return the IDs of the replicas that the admitted nodes have in a group, as voters or learners."""
-        return frozenset(node.replica_in(group) for node in self.directory.admitted)
-
     def contact(self, node: NodeRecord) -> Contact:
         """Return the most recently learned addresses and zone of a node."""
         return self._contacts.get(node.id, node.contact)

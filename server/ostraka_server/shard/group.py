@@ -7,6 +7,7 @@ done.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from math import inf
 from typing import Protocol
 
 from ostraka.clock import Clock, WallClock
@@ -99,6 +100,8 @@ class Group:
         self.stats = GroupStats()
         self.listeners: list[Callable[[], None]] = []
         """Called when the known leader or the voters change, or this replica starts or stops serving as the leader."""
+        self.is_closed = False
+        """Whether the replica has been deleted from this node. It is then also `lost`, and is never used again."""
         self._host, self._replies, self._clock = host, replies, clock
         self.applier = Applier(
             group,
@@ -233,9 +236,11 @@ class Group:
     # Epochs
 
     def set_peers(self, replicas: Iterable[ReplicaId]) -> None:
-        """Name the replicas of all admitted nodes. Those that are not voters are learners."""
+        """Name the replicas that other nodes have. Those that are not voters are learners."""
+        before = self.replica.peers
         self.replica.set_peers(replicas)
-        self._host.wake()
+        if self.replica.peers != before:
+            self._host.wake()
 
     def configure(self, configuration: Configuration) -> None:
         """Enter an epoch, unless the replica already knows a later one.
@@ -367,6 +372,19 @@ class Group:
         for call in self.proposer.writes.forget(machine.applied_slot):
             call.respond(errors.outcome_unknown(self.shard))
         self._serve_reads()
+
+    def close(self) -> None:
+        """Stop using the replica, and return its calls to the gateway, which must not know the replica any more."""
+        self.is_closed = True
+        self.listeners.clear()
+        self.applier.lose()
+        self.replica.resign(self._clock.now())
+        self.watches.reset()
+        self._waits.close()
+        self._reroute([*self.proposer.writes.take_queued(), *self.read_index.pending.take_all()])
+        self._reroute(self._local.take_all())
+        for call in self.proposer.writes.forget(inf):
+            call.respond(errors.outcome_unknown(self.shard))
 
     # Internals
 

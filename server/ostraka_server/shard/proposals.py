@@ -145,7 +145,7 @@ class PendingWrites:
                 lost.extend(calls)
         return carried, lost
 
-    def forget(self, through: int) -> list[Call]:
+    def forget(self, through: float) -> list[Call]:
         """Remove and return the writes proposed for slots up to `through`, which a snapshot has skipped."""
         skipped = [slot for slot in self._proposed if slot <= through]
         return [call for slot in skipped for _, calls in self._take_slot(slot) for call in calls]

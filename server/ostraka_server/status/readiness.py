@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from ostraka_server.cluster.layout_publisher import published_shards
 from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.gateway.local import LocalReplicas
+from ostraka_server.gateway.local import LocalReplicas, published_shards
 from ostraka_server.gateway.routing import SYSTEM_GROUP, SYSTEM_SHARD
 from ostraka_server.membership.directory import State
 from ostraka_server.membership.roster import Roster

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 from ostraka.clock import Clock
 from ostraka_server.logging_setup import fields
@@ -19,13 +19,14 @@ from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.links import Links
 from ostraka_server.shard.divergence import DigestCheck
 from ostraka_server.shard.transfer import within
+from ostraka_server.wire.entry_pb2 import Voter
 from ostraka_server.wire.membership_pb2 import Notices
 from ostraka_server.wire.replica_pb2 import Report
 
 REPORT_INTERVAL_S = 1.0
 
 BUSY_INTERVAL_S = 0.1
-"""Reports are sent this often until the node is connected to enough other nodes, and while any move is requested."""
+"""Reports are sent this often until the node is connected to enough other nodes, and while a move names it."""
 
 NEWS_INTERVAL_S = 0.025
 """The shortest time between two reports. It limits the rate at which changed notices are sent."""
@@ -95,7 +96,7 @@ class Reporter:
                     report.digests.add(group=number, slot=slot, digest=digest)
                 check.compare(now)
             self._peers.send_report(report)
-            is_busy = not report.has_joined or any(each.moves for _, each in self._board.current())
+            is_busy = not report.has_joined or any(self._is_moving_here(each) for _, each in self._board.current())
             await within(self._clock, now + (BUSY_INTERVAL_S if is_busy else REPORT_INTERVAL_S), self._news.wait())
             if (pause_s := now + NEWS_INTERVAL_S - self._clock.now()) > 0:
                 await self._clock.sleep(pause_s)
@@ -103,10 +104,17 @@ class Reporter:
     def _post_own_notices(self) -> Notices:
         notices = self._notices()
         notices.moves.extend(self._board.requested_moves)
+        notices.observations.CopyFrom(self._board.observations)
         self._board.post(self._roster.own.id, notices)
-        voters = {tuple((voter.replica, voter.node) for voter in each.voters) for each in notices.replicas}
+        own = self._roster.own
+        voting = (each for each in notices.replicas if each.has_store and _names(each.voters, own, each.group))
+        voters = {tuple((voter.replica, voter.node) for voter in each.voters) for each in voting}
         self._links.quorums = {frozenset(self._name_of(*voter) for voter in each) for each in voters if each}
         return notices
+
+    def _is_moving_here(self, notices: Notices | None) -> bool:
+        """Return whether a requested move names this node. The leader of its group then needs recent notices."""
+        return notices is not None and any(_names(move.voters, self._roster.own, move.group) for move in notices.moves)
 
     def _name_of(self, replica: int, name: str) -> str:
         """Return a voter's name, marked if another node has taken it. A link to that node is no link to the voter."""
@@ -116,8 +124,7 @@ class Reporter:
     def _receive(self, peer: NodeRecord, report: Report) -> None:
         node = peer.name
         if report.HasField("notices"):
-            earlier = self._board.of_node(peer.id)
-            if report.notices.moves and not (earlier is not None and earlier.moves):
+            if self._is_moving_here(report.notices) and not self._is_moving_here(self._board.of_node(peer.id)):
                 self._news.set()
             self._board.post(peer.id, report.notices)
         for request in report.digest_requests:
@@ -144,3 +151,7 @@ class Reporter:
     def _notify(self) -> None:
         for listener in self.listeners:
             listener()
+
+
+def _names(voters: Iterable[Voter], node: NodeRecord, group: int) -> bool:
+    return any(voter.replica == node.replica_in(group) for voter in voters)

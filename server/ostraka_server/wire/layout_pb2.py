@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n ostraka_server/wire/layout.proto\x12\x13ostraka_server.wire\"\xae\x01\n\x06Layout\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x31\n\x06shards\x18\x02 \x03(\x0b\x32!.ostraka_server.wire.Layout.Shard\x12\x10\n\x08\x61llotted\x18\x03 \x01(\r\x1aO\n\x05Shard\x12\r\n\x05shard\x18\x01 \x01(\r\x12\r\n\x05group\x18\x02 \x01(\r\x12\r\n\x05start\x18\x03 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x04 \x01(\x0c\x12\x0c\n\x04next\x18\x05 \x01(\rb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n ostraka_server/wire/layout.proto\x12\x13ostraka_server.wire\"\xc0\x01\n\x06Layout\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x31\n\x06shards\x18\x02 \x03(\x0b\x32!.ostraka_server.wire.Layout.Shard\x12\x10\n\x08\x61llotted\x18\x03 \x01(\r\x1a\x61\n\x05Shard\x12\r\n\x05shard\x18\x01 \x01(\r\x12\r\n\x05group\x18\x02 \x01(\r\x12\r\n\x05start\x18\x03 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x04 \x01(\x0c\x12\x0c\n\x04next\x18\x05 \x01(\r\x12\x10\n\x08revision\x18\x06 \x01(\x04\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,7 +32,7 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'ostraka_server.wire.layout_
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_LAYOUT']._serialized_start=58
-  _globals['_LAYOUT']._serialized_end=232
+  _globals['_LAYOUT']._serialized_end=250
   _globals['_LAYOUT_SHARD']._serialized_start=153
-  _globals['_LAYOUT_SHARD']._serialized_end=232
+  _globals['_LAYOUT_SHARD']._serialized_end=250
 # @@protoc_insertion_point(module_scope)

@@ -33,12 +33,15 @@ class Layout(_message.Message):
         START_FIELD_NUMBER: _builtins.int
         END_FIELD_NUMBER: _builtins.int
         NEXT_FIELD_NUMBER: _builtins.int
+        REVISION_FIELD_NUMBER: _builtins.int
         shard: _builtins.int
         group: _builtins.int
         start: _builtins.bytes
         end: _builtins.bytes
         next: _builtins.int
         """The number reserved for the next child of this shard, or 0 if none has been reserved yet."""
+        revision: _builtins.int
+        """The revision of the split that created the shard, or 0 if a release below feature level 10 wrote the layout."""
         def __init__(
             self,
             *,
@@ -47,10 +50,11 @@ class Layout(_message.Message):
             start: _builtins.bytes = ...,
             end: _builtins.bytes = ...,
             next: _builtins.int = ...,
+            revision: _builtins.int = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "group", b"group", "next", b"next", "shard", b"shard", "start", b"start"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "group", b"group", "next", b"next", "revision", b"revision", "shard", b"shard", "start", b"start"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -370,7 +370,9 @@ class Notice(_message.Message):
     def voters(self) -> _containers.RepeatedCompositeFieldContainer[_entry_pb2.Voter]: ...
     @_builtins.property
     def learners(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Set by a leader that has been asked for a move: the replicas that must copy the group before they can vote."""
+        """A leader that has been asked for a move names the replicas that must copy the group before they can vote. Such a
+        replica names itself, to confirm that it will keep its copy.
+        """
 
     @_builtins.property
     def children(self) -> _containers.RepeatedCompositeFieldContainer[Global___Child]:

@@ -90,10 +90,7 @@ class AcceptorLog:
         self._failure: str | None = None
         self.recovered_sequence = found.last.sequence
         """The number of synced writes that the log had completed in its lifetime when it was opened."""
-        self.recovered: Mapping[int, RecoveredGroup] = {
-            group: RecoveredGroup(*state, self.above(group, state.decided_through), self._reader.faulty(group))
-            for group, state in self._states.items()
-        }
+        self.recovered: Mapping[int, RecoveredGroup] = {group: self.recover(group) for group in self._states}
         """The state of each group when the log was opened. It is not updated afterwards."""
 
     @classmethod
@@ -207,6 +204,15 @@ class AcceptorLog:
     def above(self, group: int, slot: int) -> list[Entry]:
         """Return all durable, readable entries above `slot`, in slot order. Raises EntryDamaged."""
         return list(self._reader.above(group, slot))
+
+    def recover(self, group: int) -> RecoveredGroup:
+        """Return the current state of a group with its undecided entries. Raises EntryDamaged."""
+        state = self.state(group)
+        return RecoveredGroup(*state, self.above(group, state.decided_through), self._reader.faulty(group))
+
+    def state(self, group: int) -> GroupState:
+        """Return a group's promise, last decided slot and last truncated slot. This is safe to call during a flush."""
+        return self._states.get(group, _NO_STATE)
 
     def base(self, group: int) -> int:
         """Return the highest slot of the group that has been truncated."""

@@ -114,6 +114,9 @@ class ConnectionFactory(Protocol):
         All connections must be closed. Raises OSError.
         """
 
+    def remove(self) -> None:
+        """Durably delete the store and its temporary copies. All connections must be closed. Raises OSError."""
+
     def replace(self, image: Image) -> None:
         """Durably replace the store with `image`, a synced temporary database from `receive` or `begin`.
 
@@ -256,6 +259,12 @@ class FileFactory:
                 os.rename(f"{self._path}{part}", f"{damaged}{part}")
         self._sync_directory()
 
+    def remove(self) -> None:
+        self.clean()
+        for part in ("-shm", "-wal", ""):  # The database goes last, as in `set_aside`.
+            Path(f"{self._path}{part}").unlink(missing_ok=True)
+        self._sync_directory()
+
     def replace(self, image: Image) -> None:
         assert isinstance(image, FileImage)
         for leftover in ("-wal", "-shm"):  # These remain only if closing the store failed.
@@ -343,6 +352,10 @@ class MemoryFactory:
 
     def set_aside(self) -> None:
         self._image = self._connection = None
+
+    def remove(self) -> None:
+        self._image = self._connection = None
+        self._saved(b"")
 
     def replace(self, image: Image) -> None:
         assert isinstance(image, MemoryImage)

@@ -92,6 +92,10 @@ class Caches:
         cache = self._of[group] = Cache(self._bytes_max, self._take)
         return cache
 
+    def end(self, group: int) -> None:
+        """Release the row cache of a replica that has been deleted."""
+        del self._of[group]
+
     def _take(self, size: int) -> None:
         self._spare_bytes -= size
         while self._spare_bytes < 0:

@@ -231,6 +231,10 @@ class PendingReads:
             lambda call, number: number == self._next_number and not (only_for_leader and call.spec.any_replica)
         )
 
+    def take_all(self) -> list[Call]:
+        """Remove and return all reads."""
+        return self._calls.take()
+
     def take_ready(self, applied_slot: int) -> list[Call]:
         """Remove and return the reads whose read index has been confirmed and applied."""
         if not self._confirmed:

@@ -139,6 +139,11 @@ class SnapshotSink:
             else:
                 await self._on_chunk(received[0], received[1])
 
+    async def close(self) -> None:
+        """Release the disk space and the turn of any transfer. The group must be closed, and `run` must have ended."""
+        self._copies.remove(self._request)
+        await self._discard()
+
     async def _next(self) -> tuple[ReplicaId, Delivery] | None:
         """Return the next message, or None if the transfer has stalled."""
         if self._transfer is None:
@@ -156,13 +161,13 @@ class SnapshotSink:
     def request_snapshot(self) -> None:
         """Keep requesting a snapshot for as long as the store is unusable."""
         self._request()
-        if self._group.lost:
+        if self._group.lost and not self._group.is_closed:
             self._clock.call_at(self._clock.now() + REQUEST_INTERVAL_S, self.request_snapshot)
 
     def _request(self) -> None:
         """Request a snapshot once, if the replica needs one and has its turn."""
         replica = self._group.replica
-        source = self._choose_source() if self._group.lost else None
+        source = self._choose_source() if self._group.lost and not self._group.is_closed else None
         if source is None or replica.is_voter:
             self._copies.remove(self._request)
         if source is not None and (replica.is_voter or self._copies.has_turn(self._request)):

@@ -94,6 +94,12 @@ class SnapshotSource:
                 else:
                     await self._send_chunk(sender, request)
 
+    async def close(self) -> None:
+        """Remove the snapshot. `run` must have ended."""
+        while not self._requests.empty():
+            self._requests.get_nowait()
+        await self._remove()
+
     async def _offer(self, to: ReplicaId, want: WantSnapshot) -> None:
         if self._applier.lost:
             return

@@ -169,6 +169,11 @@ class Waits:
         """After a shard split, reroute the waiting calls whose keys or locks may now be in the new shard."""
         self._reroute_all((*self._locks.take_foreign(self._applier.machine.key_range.has), *self._claims.take_all()))
 
+    def close(self) -> None:
+        """Reroute all waiting calls, because the replica is being deleted."""
+        self.follow()
+        self._reroute_all(self._claims.take_all())
+
     def _take_long_poll(self, call: Call) -> bool:
         applier = self._applier
         return (

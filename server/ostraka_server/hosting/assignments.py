@@ -1,0 +1,63 @@
+"""Decides, from the notices of other nodes, which shards this node must open and which it may delete.
+
+The rules are numbered in `DESIGN.md`. Nothing here performs I/O.
+"""
+
+from __future__ import annotations
+
+from math import inf
+
+from ostraka.clock import Clock
+from ostraka_server.gateway.routing import SYSTEM_GROUP
+from ostraka_server.values import ReplicaId
+from ostraka_server.wire.membership_pb2 import Notice
+
+LEARNER_KEPT_S = 60.0
+"""How long a learner keeps its copy after the last notice that named it. Its move may continue under a new leader."""
+
+
+class Assignments:
+    """Interprets the latest notice of each shard for one node, and remembers where that node is a learner."""
+
+    def __init__(self, replica: ReplicaId, clock: Clock) -> None:
+        """Create the component. `replica` is the ID that this node has in every shard."""
+        self._replica = replica
+        self._clock = clock
+        self._named: dict[int, tuple[int, float]] = {}
+        """For each group, the epoch in which a leader last named this node as a learner, and the time."""
+
+    def observe(self, notice: Notice) -> bool:
+        """Record the latest notice of a shard. Return whether it newly names this node as a learner."""
+        if not self._names_learner(notice):
+            return False
+        is_new = not self.is_learner(notice.group, notice.epoch)
+        self._named[notice.group] = notice.epoch, self._clock.now()
+        return is_new
+
+    def is_learner(self, group: int, epoch: int) -> bool:
+        """Return whether this node was named as a learner of the epoch so recently that it keeps its copy for long."""
+        return self._since_named(group, epoch) < LEARNER_KEPT_S / 2
+
+    def is_voter(self, notice: Notice) -> bool:
+        """Return whether this node votes in the epoch of a notice."""
+        return any(voter.replica == self._replica for voter in notice.voters)
+
+    def needs_replica(self, notice: Notice, promised_epoch: int) -> bool:
+        """Return whether a notice requires this node to have a replica, given the epoch that its log has promised."""
+        return notice.epoch >= promised_epoch and (self.is_voter(notice) or self._names_learner(notice))
+
+    def releases(self, notice: Notice, promised_epoch: int) -> bool:
+        """Return whether a notice proves that the shard does not need this node's replica.
+
+        A serving leader has decided an entry in its epoch, so a quorum of that epoch has the state.
+        """
+        if notice.group == SYSTEM_GROUP or not notice.serving or notice.epoch < promised_epoch:
+            return False
+        return not self.is_voter(notice) and self._since_named(notice.group, notice.epoch) >= LEARNER_KEPT_S
+
+    def _names_learner(self, notice: Notice) -> bool:
+        return notice.serving and self._replica in notice.learners
+
+    def _since_named(self, group: int, epoch: int) -> float:
+        named_in, at = self._named.get(group, (0, -inf))
+        return self._clock.now() - at if named_in == epoch else inf
