@@ -73,15 +73,15 @@ def test_the_layout_only_grows_in_whatever_order_nodes_learn_of_splits() -> None
             assert before.number == after.number or set(bounds(before)) < set(bounds(after))
 
 
-def test_a_shard_whose_parent_does_not_know_of_it_yet_has_no_keys() -> None:
+def test_a_local_shard_is_in_the_layout_even_if_its_parent_does_not_know_of_it() -> None:
     domains = domains_after((1, b"m"), (2, b"t"))
     domains[1] = known(domains[1], 0)
-    assert layout_of(domains) == FIRST_LAYOUT
+    assert bounds(layout_of(domains)) == [(b"", 1), (b"m", 2), (b"t", 3)]
 
 
 def test_a_shard_that_is_not_here_has_the_keys_that_it_began_with() -> None:
     domains = domains_after((1, b"m"), (2, b"t"))
-    del domains[2]
+    del domains[2], domains[3]
     assert bounds(layout_of(domains)) == [(b"", 1), (b"m", 2)]
 
 

@@ -79,7 +79,7 @@ def test_the_table_follows_the_leader_that_a_local_replica_knows() -> None:
     table.subscribe(updated.append)
     assert table.leader_of(1) is None
     script.lead()
-    assert table.descriptor(1) == ShardDescriptor(FIRST_LAYOUT.shards[0], 1, ("n1", "n2", "n3"), "n1")
+    assert table.descriptor(1) == ShardDescriptor(FIRST_LAYOUT.shards[0], 1, ("n1", "n2", "n3"), "n1", 4)
     assert set(updated) == {1}
 
 

@@ -18,7 +18,7 @@ from ostraka_server.gateway.shard_client import REDIRECTS_MAX
 from ostraka_server.wire.replica_pb2 import Request
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.gateway.wiring import OtherNodes, connect, hosting
-from tests.shard.asking import get, put
+from tests.shard.asking import get, local_get, put
 
 DONE = Reply(put={})
 STAGE = Command(stage={"start": b"a", "end": b"z"})
@@ -241,3 +241,17 @@ async def test_a_step_whose_keys_were_split_returns_to_its_coordinator(clock: Vi
     node.learn("n3", 2, b"m")
     node.sent[0].reply(errors.wrong_shard("split"))
     assert outcome([await task]) == (Reason.WRONG_SHARD, True)
+
+
+@virtual_time
+async def test_without_a_leader_a_serializable_read_goes_to_the_connected_voters_in_turn(clock: VirtualClock) -> None:
+    node = Node(clock)
+    node.learn(None)
+    node.others.disconnected.add("n2")
+    node.submit(get())
+    assert not node.sent
+    for _ in range(3):
+        replies = node.submit(local_get())
+        node.sent[-1].reply(Reply(get={}))
+        assert replies == [Reply(get={})]
+    assert {name for name, _ in node.route} == {"n3", "n4"}

@@ -76,6 +76,14 @@ class Node:
     def notice(self, number=FIRST_GROUP):
         return next(notice for notice in self.replicas.notices().replicas if notice.group == number)
 
+    @property
+    def shards(self):
+        return sorted(self.replicas.groups.keys() - {0})
+
+    @property
+    def stores(self):
+        return sorted(number for number, factory in self.disk.factories.items() if number and factory.size)
+
     def send(self, name, messages):
         self.sent += [(to, message) for data in messages for _, _, to, message in codec.decode_all(data)]
         receiver = self._nodes[self._nodes.directory.named(name).id]
@@ -103,9 +111,11 @@ class Nodes(dict):
     def running(self):
         return [node for node in self.values() if node.running]
 
+    def hosts(self, group=FIRST_GROUP):
+        return [node for node in self.running if group in node.replicas.groups]
+
     def leader(self, group=FIRST_GROUP):
-        hosts = (node for node in self.running if group in node.replicas.groups)
-        return next((node for node in hosts if node.group(group).replica.serving), None)
+        return next((node for node in self.hosts(group) if node.group(group).replica.serving), None)
 
     def change(self, record):
         self.directory = self.directory.with_nodes(record)
@@ -129,6 +139,10 @@ class Nodes(dict):
         epoch = self.leader(group).group(group).replica.epoch
         self.request(voters, group, epoch)
         await self.until(lambda: (leader := self.leader(group)) and leader.group(group).replica.epoch > epoch)
+
+    async def split(self, parent, child, at):
+        assert self.leader(parent).group(parent).proposer.split(child, at)
+        await self.until(lambda: self.leader(child) and self.leader(child).group(child).has_own_store)
 
     async def until(self, condition, within_s=20.0):
         deadline = self.clock.now() + within_s

@@ -261,7 +261,8 @@ class FakeChild:
     """Has a leader, or a store, once the test says so."""
 
     def __init__(self):
-        self.group = self.replica = self
+        self.group = self.replica = self.applier = self
+        self.is_closed, self.base = False, 0
         self.leader = None
         self.has_own_store = False
         self.asked = 0

@@ -49,13 +49,14 @@ def test_a_group_moves_to_any_voters_and_is_without_a_leader_only_briefly(founde
                 paused_s += 0.0 if (leader := nodes.leader(group)) and leader.group(group).replica.has_room else 0.01
             await moving
             assert paused_s < 0.25
-            await nodes.until(lambda: all(node.notice(group).epoch == 2 for node in nodes.values()))
-            assert {number for number, node in nodes.items() if node.group(group).replica.is_voter} == set(voters)
+            await nodes.until(lambda: all(node.notice(group).epoch == 2 for node in nodes.hosts(group)))
+            assert {node.record.id for node in nodes.hosts(group) if node.group(group).replica.is_voter} == set(voters)
             assert (await nodes.leader().call(get(b"k"))).get.kv.value == b"v"
             await clock.sleep(1.0)
-            assert {(node.notice(group).epoch, node.notice(group).move_waits_for) for node in nodes.values()} == {
-                (2, "")
-            }
+            notices = [node.notice(group) for node in nodes.hosts(group)]
+            assert [(each.epoch, each.move_waits_for) for each in notices] == [(2, "")] * len(
+                voters if group else nodes
+            )
 
     virtual_time(scenario)()
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from random import Random
 
@@ -19,21 +19,22 @@ from ostraka_server.disk.directory.storage import Storage, open_log
 from ostraka_server.disk.log import RecoveredGroup
 from ostraka_server.driver.driver import Driver
 from ostraka_server.driver.outbox import Transport
-from ostraka_server.epochs import FIRST_EPOCH, round_before
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.local import LocalReplicas, published_shards
 from ostraka_server.gateway.routing import FIRST_GROUP, SHARDS, SYSTEM_GROUP, RoutingTable
 from ostraka_server.hosting.assignments import Assignments
-from ostraka_server.hosting.child_shards import POLL_S, ChildShards
+from ostraka_server.hosting.child_shards import ChildShards
 from ostraka_server.hosting.hosted_group import Descriptor, HostedGroup, NodeParts
 from ostraka_server.hosting.mover import Mover
-from ostraka_server.hosting.notices import children_in_notice, configuration_in, descriptor_in, notice_of
+from ostraka_server.hosting.notices import notice_of
 from ostraka_server.hosting.peer_replicas import PeerReplicas
+from ostraka_server.hosting.reconciler import Reconciler
 from ostraka_server.hosting.reports import GroupReports
+from ostraka_server.hosting.tombstones import is_tombstone, skip_to
 from ostraka_server.levels import UnknownLevel
 from ostraka_server.logging_setup import fields
 from ostraka_server.machine import Caches, ChildShard
-from ostraka_server.membership.directory import NodeId, NodeRecord
+from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
 from ostraka_server.paxos.formation import Announcement, members_of
@@ -44,15 +45,10 @@ from ostraka_server.shard.snapshots.copy_queue import CopyQueue
 from ostraka_server.shard.snapshots.sink import Sources
 from ostraka_server.shard.transfer import hand_over, within
 from ostraka_server.shard.watches.buffer import ChangeBuffers
-from ostraka_server.values import Ballot
 from ostraka_server.wire.membership_pb2 import Notice, Notices
 
 STOP_GRACE_S = 5.0
 """How long a stopping node waits for requests in flight and for the transfer of its leaderships."""
-
-REVIEW_INTERVAL_S = 1.0
-"""How often a node checks all shards for expired notices and for replicas to open or delete. A notice that has changed
-is acted on immediately."""
 
 log = logging.getLogger("ostraka.node")
 
@@ -125,8 +121,8 @@ class Replicas:
         self._shard_replica = dict(members.identity.replicas)[FIRST_GROUP]
         self._assignments = Assignments(self._shard_replica, clock)
         self._running: dict[int, asyncio.Task[None]] = {}
-        self._changing: set[int] = set()
-        """The shards that are being opened or deleted because of a notice."""
+        self._deleting: set[int] = set()
+        self._reconciler = Reconciler(self, self._assignments, self._reports, self._peers, board, clock)
         self.driver.for_each_group(_log_changes)
         self.driver.for_each_group(lambda group: group.listeners.append(self._send_news))
 
@@ -166,7 +162,8 @@ class Replicas:
         if not self._is_founder:  # A replica whose log lacks a slot requests a snapshot instead of replaying the log.
             await self._log_runner.run(partial(self.log.truncate, SYSTEM_GROUP, 1))
         for number in sorted({*(SHARDS if self._is_founder else ()), *self.log.groups}):
-            if not self._is_tombstone(number):
+            store = self._storage.store(number)
+            if number == SYSTEM_GROUP or not is_tombstone(self.log, number, store, is_founder=self._is_founder):
                 await self._open(number)
         self.local.refresh()
         self.local.learn(published_shards(self.groups[SYSTEM_GROUP]))
@@ -175,13 +172,6 @@ class Replicas:
     @property
     def _is_founder(self) -> bool:
         return self._members.identity in self._members.members
-
-    def _is_tombstone(self, number: int) -> bool:
-        """Return whether only a promise and a truncation are left of a shard that may have moved away."""
-        promised, decided_through, base = self.log.state(number)
-        if number == SYSTEM_GROUP or (self._is_founder and promised.epoch <= FIRST_EPOCH):
-            return False
-        return decided_through == base and not self._storage.store(number).size
 
     async def _open(self, number: int, logged: RecoveredGroup | None = None) -> HostedGroup:
         """Open one group. A child shard has the same founders and replica IDs as the first shard."""
@@ -210,16 +200,14 @@ class Replicas:
         try:
             async with asyncio.TaskGroup() as tasks:
                 self._tasks = tasks
-                self._board.listeners.append(self._on_notices)
                 tasks.create_task(self.driver.run())
                 tasks.create_task(self._mover.run())
-                tasks.create_task(self._review_periodically())
+                tasks.create_task(self._reconciler.run())
                 for hosted in list(self.hosted.values()):
                     self._start(hosted)
                 try:
                     await asyncio.Future()  # The first task that fails cancels this wait.
                 finally:
-                    self._board.listeners.remove(self._on_notices)
                     # Cancelling the tasks may take long if the disk hangs. New requests are rejected meanwhile.
                     self._gateway.reject_all(errors.shutting_down(self._members.identity.node))
         except BaseExceptionGroup as failures:
@@ -238,112 +226,37 @@ class Replicas:
         if hosted.group.applier.is_paused_at_split:
             self.on_split(hosted)
 
-    # Following the notices of other nodes
-
     def _send_news(self) -> None:
         self._board.on_news()
 
-    def _on_notices(self, node: NodeId, notices: Notices) -> None:
-        for number in self._reports.update(node, notices):
-            self._review(number)
+    # Adding and deleting replicas. See `reconciler.Host`.
 
-    async def _review_periodically(self) -> None:
-        while True:
-            await self._clock.sleep(REVIEW_INTERVAL_S)
-            self._reports.expire()
-            self.local.learn(published_shards(self.groups[SYSTEM_GROUP]))
-            for number in sorted({*self._reports.groups, *self.groups}):
-                self._review(number)
-
-    def _review(self, number: int) -> None:
-        """Update a group's routing and peers from the latest notices, and open or delete its replica if necessary."""
-        report, hosted = self._reports.latest(number), self.hosted.get(number)
-        if hosted is not None:
-            self._peers.introduce(hosted.group)
-        if report is None:
-            return self.local.use_report(number, None)
-        notice = report.notice
-        self.local.learn(children_in_notice(notice))
-        self.local.use_report(number, descriptor_in(notice, report.sender.name))
-        if number == SYSTEM_GROUP:
-            return None
-        if self._assignments.observe(notice):
-            self._send_news()
-        if number in self._changing:
-            return None
-        assert self._tasks is not None
-        is_voter = self._assignments.is_voter(notice)
-        if hosted is None:
-            if self._must_open(notice):
-                self._changing.add(number)
-                self._tasks.create_task(self._open_for(notice))
-        elif self._releasing_notice(hosted) is not None:
-            self._changing.add(number)
-            self._tasks.create_task(self._delete(hosted))
-        elif notice.epoch == hosted.group.replica.epoch and hosted.group.lost and not is_voter:
-            hosted.group.configure(configuration_in(notice))  # Without a store, it would assume the founders.
-        return None
-
-    def _must_open(self, notice: Notice) -> bool:
-        """Return whether a notice requires a new replica, and no local parent shard is about to create it."""
-        if not self._assignments.needs_replica(notice, self.log.state(notice.group).promised.epoch):
-            return False
-        is_first_voter = notice.epoch_began <= notice.split_slot and self._assignments.is_voter(notice)
-        shards = (group for number, group in self.groups.items() if number != SYSTEM_GROUP and not group.lost)
-        return not (is_first_voter and any(group.machine.key_range.has(notice.start) for group in shards))
-
-    async def _open_for(self, notice: Notice) -> None:
-        """Open a replica without state. It pulls a snapshot, because its log starts where the notice's epoch does."""
-        epoch = 0 if self._assignments.is_voter(notice) else notice.epoch  # A voter enters its epoch only with a store.
-        await self._open_running(notice.group, epoch, max(notice.epoch_began, notice.split_slot, 1))
-        self._changing.remove(notice.group)
-        self._review(notice.group)
-
-    async def _open_running(self, number: int, epoch: int, base: int) -> None:
-        """Open a shard while the driver is running, unless it is open already. See `_skip_to` for the arguments."""
+    async def add(self, number: int, epoch: int, base: int) -> None:
         async with self._hosting:
             if number not in self.hosted:
-                logged = await self.driver.use_log(partial(self._skip_to, number, epoch, base))
+                logged = await self.driver.use_log(partial(skip_to, self.log, number, epoch, base))
                 self._start(await self._open(number, logged))
                 self.refresh()
 
-    def _releasing_notice(self, hosted: HostedGroup) -> Notice | None:
-        report = self._reports.latest(hosted.group.id)
-        if report is None or not self._assignments.releases(report.notice, hosted.group.replica.epoch):
-            return None
-        return report.notice
-
-    async def _delete(self, hosted: HostedGroup) -> None:
+    async def delete(self, hosted: HostedGroup, release: Callable[[], Notice | None]) -> None:
         """Delete a replica that has moved away: stop it, write its tombstone, and only then remove its store."""
         group, number = hosted.group, hosted.group.id
         hosted.is_unwanted = True
         async with hosted.flusher.idle():  # This waits until no child shard uses the store.
-            if (notice := self._releasing_notice(hosted)) is None:
+            if (notice := release()) is None:
                 hosted.is_unwanted = False
-                return self._changing.remove(number)
+                return
+            self._deleting.add(number)
             self.driver.remove(group)
             del self.hosted[number], self.digest_checks[number]
             self.refresh()
             group.close()
             (running := self._running.pop(number)).cancel()
             await asyncio.wait([running])
-        await self.driver.use_log(partial(self._skip_to, number, notice.epoch, notice.decided_through))
+        await self.driver.use_log(partial(skip_to, self.log, number, notice.epoch, notice.decided_through))
         await hosted.remove_files()
+        self._deleting.remove(number)
         log.info("deleted the replica of a shard that has moved away", extra=fields(group=number, epoch=notice.epoch))
-        self._changing.remove(number)
-        return self._review(number)
-
-    def _skip_to(self, number: int, epoch: int, base: int) -> RecoveredGroup:
-        """Durably promise an epoch, unless it is 0, and drop a shard's decided entries, at least those through `base`.
-
-        Return the state that remains in the log. This runs on the log's thread.
-        """
-        state = self.log.state(number)
-        if epoch > max(state.promised.epoch, FIRST_EPOCH):
-            self.log.promise(number, Ballot(epoch, round_before(epoch), 0))
-        self.log.truncate(number, max(base, state.decided_through))
-        self.log.flush()
-        return self.log.recover(number)
 
     # The groups call these methods. See `hosted_group.NodeServices`.
 
@@ -378,10 +291,10 @@ class Replicas:
         first = child.configuration
         if not (self._is_founder if first is None else self._shard_replica in first.voters):
             return None
-        while child.group in self._changing and child.group not in self.hosted:
-            await self._clock.sleep(POLL_S)
-        if child.group not in self.hosted and self.log.state(child.group).decided_through <= child.slot:
-            await self._open_running(child.group, 0, child.slot)
+        if child.group not in self.hosted:
+            if child.group in self._deleting or self.log.state(child.group).decided_through > child.slot:
+                return None
+            await self.add(child.group, 0, child.slot)
         hosted = self.hosted.get(child.group)
         if hosted is not None and first is not None:
             hosted.group.configure(first)

@@ -1,0 +1,135 @@
+"""Follows the notices of the other nodes: updates routing and peers, and opens and deletes this node's replicas."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Mapping
+from functools import partial
+from typing import Protocol
+
+from ostraka.clock import Clock
+from ostraka_server.disk.log import AcceptorLog
+from ostraka_server.gateway.local import LocalReplicas, published_shards
+from ostraka_server.gateway.routing import SYSTEM_GROUP
+from ostraka_server.hosting.assignments import Assignments
+from ostraka_server.hosting.hosted_group import HostedGroup
+from ostraka_server.hosting.notices import children_in_notice, configuration_in, descriptor_in
+from ostraka_server.hosting.peer_replicas import PeerReplicas
+from ostraka_server.hosting.reports import GroupReports
+from ostraka_server.membership.directory import NodeId
+from ostraka_server.membership.notices import NoticeBoard
+from ostraka_server.wire.membership_pb2 import Notice, Notices
+
+REVIEW_INTERVAL_S = 1.0
+"""How often all shards are reviewed, because notices and learners expire. A changed notice is reviewed immediately."""
+
+
+class Host(Protocol):
+    """The replicas of the node (`replicas.py`)."""
+
+    @property
+    def hosted(self) -> Mapping[int, HostedGroup]: ...
+    @property
+    def local(self) -> LocalReplicas: ...
+    @property
+    def log(self) -> AcceptorLog: ...
+
+    async def add(self, number: int, epoch: int, base: int) -> None:
+        """Open a replica without state, whose log has promised `epoch` and starts after `base`."""
+
+    async def delete(self, hosted: HostedGroup, release: Callable[[], Notice | None]) -> None:
+        """Delete a replica if `release` still returns a notice once no child shard uses its store."""
+
+
+class Reconciler:
+    """Makes the set of this node's shards match the latest notices."""
+
+    def __init__(
+        self,
+        host: Host,
+        assignments: Assignments,
+        reports: GroupReports,
+        peers: PeerReplicas,
+        board: NoticeBoard,
+        clock: Clock,
+    ) -> None:
+        self._host = host
+        self._assignments = assignments
+        self._reports = reports
+        self._peers = peers
+        self._board = board
+        self._clock = clock
+        self._tasks = asyncio.TaskGroup()
+        self._changing: set[int] = set()
+        """The shards that are being opened or deleted."""
+
+    async def run(self) -> None:
+        """Follow the notices until cancelled. This can be called only once."""
+        async with self._tasks:
+            self._board.listeners.append(self._on_notices)
+            try:
+                while True:
+                    await self._clock.sleep(REVIEW_INTERVAL_S)
+                    self._review_all()
+            finally:
+                self._board.listeners.remove(self._on_notices)
+
+    def _on_notices(self, node: NodeId, notices: Notices) -> None:
+        for number in self._reports.update(node, notices):
+            self._review(number)
+
+    def _review_all(self) -> None:
+        local = self._host.local
+        self._reports.expire()
+        local.learn(published_shards(local.groups[SYSTEM_GROUP]))
+        for number in sorted({*self._reports.groups, *local.groups}):
+            self._review(number)
+
+    def _review(self, number: int) -> None:
+        local, report = self._host.local, self._reports.latest(number)
+        if (group := local.groups.get(number)) is not None:
+            self._peers.introduce(group)
+        if report is None:
+            return local.use_report(number, None)
+        local.learn(children_in_notice(report.notice))
+        local.use_report(number, descriptor_in(report.notice, report.sender.name))
+        if self._assignments.observe(report.notice):
+            self._board.on_news()
+        if number != SYSTEM_GROUP and number not in self._changing:
+            self._reconcile(report.notice)
+
+    def _reconcile(self, notice: Notice) -> None:
+        number, is_voter = notice.group, self._assignments.is_voter(notice)
+        hosted = self._host.hosted.get(number)
+        if hosted is None:
+            if self._must_open(notice):
+                epoch = 0 if is_voter else notice.epoch  # A voter enters its epoch only with its own store.
+                base = max(notice.epoch_began, notice.split_slot, 1)  # Without slot 1, a replica requests a snapshot.
+                self._change(number, partial(self._host.add, number, epoch, base))
+        elif self._releasing_notice(hosted) is not None:
+            self._change(number, partial(self._host.delete, hosted, partial(self._releasing_notice, hosted)))
+        elif notice.epoch == hosted.group.replica.epoch and hosted.group.lost and not is_voter:
+            hosted.group.configure(configuration_in(notice))  # Without a store, it would assume the founders.
+
+    def _must_open(self, notice: Notice) -> bool:
+        """Return whether a notice requires a new replica, and no local parent shard is about to create it."""
+        if not self._assignments.needs_replica(notice, self._host.log.state(notice.group).promised.epoch):
+            return False
+        is_first_voter = notice.epoch_began <= notice.split_slot and self._assignments.is_voter(notice)
+        shards = (group for group in self._host.local.groups.values() if group.id != SYSTEM_GROUP and not group.lost)
+        return not (is_first_voter and any(group.machine.key_range.has(notice.start) for group in shards))
+
+    def _releasing_notice(self, hosted: HostedGroup) -> Notice | None:
+        report = self._reports.latest(hosted.group.id)
+        if report is None or not self._assignments.releases(report.notice, hosted.group.replica.epoch):
+            return None
+        return report.notice
+
+    def _change(self, number: int, work: Callable[[], Coroutine[None, None, None]]) -> None:
+        async def change() -> None:
+            await work()
+            self._changing.remove(number)
+            self._review(number)
+
+        self._changing.add(number)
+        self._tasks.create_task(change())

@@ -1,0 +1,35 @@
+"""The log state of a shard whose replica has been deleted: a promise and a truncation, without a store.
+
+The promise keeps a later replica of the same shard from voting in an earlier epoch. The truncation keeps it from
+starting with an older state, such as that of a parent shard which applies its split late.
+"""
+
+from __future__ import annotations
+
+from ostraka_server.disk.log import AcceptorLog, RecoveredGroup
+from ostraka_server.disk.store import ConnectionFactory
+from ostraka_server.epochs import FIRST_EPOCH, round_before
+from ostraka_server.values import Ballot
+
+
+def skip_to(log: AcceptorLog, group: int, epoch: int, base: int) -> RecoveredGroup:
+    """Durably promise an epoch, and drop a group's decided entries. Return the state that remains. This blocks.
+
+    All slots through `base` must be decided. An `epoch` that is not above the promise leaves the promise as it is.
+    """
+    state = log.state(group)
+    if epoch > max(state.promised.epoch, FIRST_EPOCH):
+        log.promise(group, Ballot(epoch, round_before(epoch), 0))
+    log.truncate(group, max(base, state.decided_through))
+    log.flush()
+    return log.recover(group)
+
+
+def is_tombstone(log: AcceptorLog, group: int, store: ConnectionFactory, *, is_founder: bool) -> bool:
+    """Return whether a starting node leaves a shard closed, because it has neither a store nor decided entries of it.
+
+    A voter whose store is missing can look the same. It has nothing to serve, and the first notice reopens it. That
+    does not apply to a founder in the first epoch, because its peers may run a release that sends no notices.
+    """
+    promised, decided_through, base = log.state(group)
+    return not (is_founder and promised.epoch <= FIRST_EPOCH) and decided_through == base and not store.size
