@@ -208,3 +208,18 @@ async def test_a_parent_moves_after_its_child_has_left_all_of_its_voters(clock):
         await nodes.until(lambda: nodes[1].stores == [1])
         await nodes.move((2,))
         await nodes.until(lambda: (nodes[1].stores, nodes[2].stores) == ([], [1, 2]))
+
+
+@virtual_time
+async def test_a_divergence_is_no_longer_reported_once_its_replica_is_deleted(clock):
+    async with started(clock) as nodes:
+        leader, diverged = nodes.leader(), follower(nodes)
+        check = leader.replicas.digest_checks[1]
+        for node in nodes.values():
+            check.add(node.record.name, 1, b"wrong" if node is diverged else b"right", clock.now())
+        assert list(check.mismatches) == [diverged.record.name]
+        await nodes.move(sorted(nodes.keys() - {diverged.record.id}))
+        await nodes.until(lambda: not diverged.stores)
+        await clock.sleep(1.0)
+        check.compare(clock.now())
+        assert not check.mismatches and diverged.record.name not in check.nodes

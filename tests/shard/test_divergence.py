@@ -24,6 +24,7 @@ def test_a_complete_round_is_judged_even_if_the_next_one_starts_before_the_perio
 def test_learners_are_judged_but_do_not_outvote_voters():
     group = new_group()
     group.names = {**group.voters, 4: "n4", 5: "n5"}
+    group.set_peers((4, 5))
     check = DigestCheck(group)
     for node in ("n4", "n5", "n3", "n2", "n1"):
         check.add(node, 10, b"right" if node in ("n1", "n2") else b"wrong", 0.0)

@@ -64,7 +64,8 @@ class DigestCheck:
     @property
     def nodes(self) -> list[str]:
         """The nodes that have a replica of the group."""
-        return sorted(set(self._group.names.values()))
+        replica, names = self._group.replica, self._group.names
+        return sorted(names[each] for each in (replica.id, *replica.peers) if each in names)
 
     def start_round(self) -> int | None:
         """If this replica leads, request its own state digest at the last proposed slot and return that slot."""
@@ -106,7 +107,8 @@ class DigestCheck:
 
     def compare(self, now: float) -> None:
         """Update `mismatches`. Call this periodically too, because a mismatch without a majority is reported late."""
-        for removed in (self.mismatches.keys() | self._unjudged.keys()).difference(self._group.names.values()):
+        judged = self.mismatches.keys() | self._unjudged.keys()
+        for removed in judged.difference(self.nodes) if judged else ():
             self.mismatches.pop(removed, None)
             self._unjudged.pop(removed, None)
         for node, slot in tuple(self._unjudged.items()):
