@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Sequence
 from dataclasses import replace
 from itertools import count
 
@@ -9,30 +11,40 @@ from ostraka_server.epochs import encode_voters
 from ostraka_server.membership.directory import Contact, Directory, NodeId, NodeRecord, State
 from ostraka_server.membership.roster import Applicant
 from ostraka_server.placement.changes import Change, Changes
-from ostraka_server.placement.moves import due_moves, due_removals, plan
+from ostraka_server.placement.moves import due_moves, due_removals
+from ostraka_server.placement.planner import plan
 from ostraka_server.placement.view import View
-from ostraka_server.wire.membership_pb2 import Move, Notice, Notices
+from ostraka_server.wire.membership_pb2 import Move, Notice, Notices, Observations
 
 STORE_BYTES = 1000
-FREE_BYTES = 1_000_000
+RESERVE_BYTES = 500
+DISK_BYTES = 1 << 40
 
 
 class Model:
-    """The founders are named n1, n2 and so on. Each character of `zones` is the zone of one founder."""
+    """The founders are named n1, n2 and so on. Each character of `zones` is the zone of one founder.
 
-    def __init__(self, founders: int = 3, shards: int = 2, zones: str = "") -> None:
+    Every founder votes in every group. Without `factor`, the replication factor is that of an upgraded cluster.
+    """
+
+    def __init__(self, founders: int = 3, shards: int = 2, zones: str = "", factor: int = 0) -> None:
         self._ids = count(1)
         nodes = [self._record(f"n{index + 1}", zones[index : index + 1]) for index in range(founders)]
-        self.directory = Directory.of_founders(nodes).with_nodes()
+        directory = Directory.of_founders(nodes).with_nodes()
+        self.directory = replace(directory, replication_factor=factor or directory.replication_factor)
         self.founders = [node.name for node in nodes]
         self.with_join = {nodes[0].id}
         self.applicants: dict[str, Applicant] = {}
         self.voters = {group: frozenset(node.id for node in nodes) for group in range(shards + 1)}
         self.epochs = dict.fromkeys(self.voters, 1)
+        self.sizes = dict.fromkeys(self.voters, STORE_BYTES)
         self.down: set[NodeId] = set()
-        self.copying: set[NodeId] = set()
-        """The nodes that have no stores yet."""
-        self.free_bytes: dict[NodeId, int] = {}
+        self.disk_bytes: dict[NodeId, int] = {}
+        """The space for shards beyond the reserve."""
+        self.observed = Observations()
+        """The observations of the system group's leader. A node that is down is dead if `silent` lists it."""
+        self.requested: Sequence[Move] = ()
+        """The running moves."""
 
     def _record(self, name: str, zone: str) -> NodeRecord:
         number = next(self._ids)
@@ -44,35 +56,60 @@ class Model:
         return node.id
 
     def voter_names(self, group: int) -> list[str]:
-        return self.view().names(self.voters[group])
+        return sorted(node.name for node in self.directory.nodes if node.id in self.voters[group])
 
-    def start(self, name: str, zone: str = "", problem: str = "", free_bytes: int | None = FREE_BYTES) -> None:
+    def place(self, group: int, names: str) -> None:
+        """Set the voters of a group to the nodes with these space-separated names."""
+        self.voters[group] = frozenset(map(self.id_of, names.split()))
+
+    def replicas(self) -> dict[str, int]:
+        """Return the number of shards on each active node."""
+        counts = Counter(node for group, voters in self.voters.items() if group for node in voters)
+        return {node.name: counts[node.id] for node in self.directory.in_state(State.ACTIVE)}
+
+    def free_bytes(self, node: NodeId) -> int:
+        used = sum(self.sizes[group] for group, voters in self.voters.items() if group and node in voters)
+        return max(0, self.disk_bytes.get(node, DISK_BYTES) - used)
+
+    def start(self, name: str, zone: str = "", problem: str = "", free_bytes: int | None = DISK_BYTES) -> None:
         """Start a pending node."""
         self.applicants[name] = Applicant(self._record(name, zone), problem, free_bytes)
 
-    def kill(self, *names: str) -> None:
+    def kill(self, *names: str, for_long: bool = False) -> None:
         self.down.update(map(self.id_of, names))
+        if for_long:
+            self.observed.silent.extend(map(self.id_of, names))
 
     def notices(self) -> dict[NodeId, Notices]:
-        up = {node.id for node in self.directory.admitted if self.directory.named(node.name) is node} - self.down
+        up = {node.id for node in self.directory.occupants.values()} - self.down
+        records = {node.id: node for node in self.directory.nodes}
+        observed = Observations(reserve_bytes=RESERVE_BYTES, unreachable=self.down)
+        observed.MergeFrom(self.observed)
         notices = {
-            node: Notices(directory_version=self.directory.version, free_bytes=self.free_bytes.get(node, FREE_BYTES))
+            node: Notices(
+                directory_version=self.directory.version,
+                free_bytes=self.free_bytes(node),
+                observations=observed,
+                moves=self.requested,
+            )
             for node in up
         }
         for group, voters in self.voters.items():
-            names = {node.replica_in(group): node.name for node in self.directory.nodes if node.id in voters}
+            names = {records[node].replica_in(group): records[node].name for node in voters}
             leader = min(voters & up) if 2 * len(voters & up) > len(voters) else None
-            start = bytes([group]) if group > 1 else b""
-            end = bytes([group + 1]) if group and group + 1 in self.voters else b""
+            start = group.to_bytes(2) if group > 1 else b""
+            end = (group + 1).to_bytes(2) if group and group + 1 in self.voters else b""
             full = Notice(group=group, epoch=self.epochs[group], voters=encode_voters(names), start=start, end=end)
-            full.has_store, full.store_bytes, full.feature_level = True, STORE_BYTES, 10
-            for node in up:
-                notices[node].replicas.append(Notice(group=group) if node in self.copying else full)
+            full.has_store, full.store_bytes, full.feature_level = True, self.sizes[group], 10
+            for node in up & voters if group else up:
+                notices[node].replicas.append(full)
                 notices[node].replicas[-1].serving = node == leader
         return notices
 
-    def view(self) -> View:
-        return View(self.directory, self.notices())
+    def view(self, notices: dict[NodeId, Notices] | None = None) -> View:
+        notices = self.notices() if notices is None else notices
+        routed = {group: self.voter_names(group) for group in self.voters if group}
+        return View(self.directory, notices, routed=routed, observer=min(notices, default=0))
 
     @property
     def changes(self) -> Changes:
@@ -111,5 +148,5 @@ class Model:
             for move in due:
                 self.seal(move)
             seals += len(due)
-            assert seals <= 2 * len(self.voters), "placement does not terminate"
+            assert seals <= 15 * len(self.voters), "placement does not terminate"
         return seals

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from ostraka_server.placement.moves import CONCURRENT_MOVES_MAX, due_moves, due_removals, is_settled, plan
+from ostraka_server.placement.moves import CONCURRENT_MOVES_MAX, due_moves, due_removals, is_settled
+from ostraka_server.placement.planner import plan
 from ostraka_server.placement.view import LAG_SLOTS_MAX, View
 from tests.placement.model import STORE_BYTES, Model
 

@@ -9,7 +9,8 @@ import pytest
 
 from ostraka_server.membership.directory import State
 from ostraka_server.placement.changes import Rejection
-from ostraka_server.placement.moves import is_settled, plan
+from ostraka_server.placement.moves import is_settled
+from ostraka_server.placement.planner import plan
 from tests.placement.model import Model
 
 NAMES = [f"n{number}" for number in range(1, 9)]

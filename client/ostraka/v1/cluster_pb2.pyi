@@ -1281,10 +1281,14 @@ class ChangeResponse(_message.Message):
     LEAVING_FIELD_NUMBER: _builtins.int
     MOVES_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    DRAINING_FIELD_NUMBER: _builtins.int
+    REQUESTED_FIELD_NUMBER: _builtins.int
     changed: _builtins.bool
     """False for a dry run, and if the change had been recorded before."""
     version: _builtins.int
     """A NodesResponse reflects the change if its version is at least this one."""
+    draining: _builtins.int
+    """For DrainNode, the ID of the node whose leaders move away. The change is complete when it leads no group."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -1305,6 +1309,10 @@ class ChangeResponse(_message.Message):
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Risks that do not prevent the change, each with its remedy."""
 
+    @_builtins.property
+    def requested(self) -> Global___ShardMove:
+        """For MoveReplica, the requested move. The change is complete when the shard has the new voter instead of the old one."""
+
     def __init__(
         self,
         *,
@@ -1315,10 +1323,12 @@ class ChangeResponse(_message.Message):
         leaving: _abc.Iterable[_builtins.int] | None = ...,
         moves: _abc.Iterable[Global___ShardMove] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        draining: _builtins.int = ...,
+        requested: Global___ShardMove | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "requested", b"requested"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "header", b"header", "joining", b"joining", "leaving", b"leaving", "moves", b"moves", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "draining", b"draining", "header", b"header", "joining", b"joining", "leaving", b"leaving", "moves", b"moves", "requested", b"requested", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

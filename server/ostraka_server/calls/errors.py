@@ -76,10 +76,10 @@ def no_such_node(node: str) -> Reply:
 
 
 def not_a_voter(node: str, shard: int, voters: Sequence[str]) -> Reply:
-    """Build the error for a leadership transfer to a node that is a learner of the shard, or is leaving the cluster."""
+    """Build the error for a leadership transfer to a node that does not vote in the shard, is drained or is leaving."""
     return Condition.NO_SUCH_NODE.reply(
-        f"node {node} cannot lead shard {shard}, because it does not vote in that shard or is leaving the cluster: "
-        f"choose one of {', '.join(voters)}"
+        f"node {node} cannot lead shard {shard}, because it does not vote in that shard, is drained or is leaving the "
+        f"cluster: choose one of {', '.join(voters)}"
     )
 
 
@@ -316,6 +316,11 @@ def unknown_node(message: str) -> Reply:
     return Condition.NO_SUCH_NODE.reply(message)
 
 
+def unknown_shard(message: str) -> Reply:
+    """Build the error for a request to move a shard that does not exist."""
+    return Condition.NO_SUCH_SHARD.reply(message)
+
+
 def change_rejected(message: str) -> Reply:
     """Build the error for a change of nodes that is not possible in the cluster's current state."""
     return Condition.CHANGE_REJECTED.reply(message)
@@ -326,7 +331,8 @@ def no_system_quorum(unreachable: Sequence[str]) -> Reply:
     cause = f"cannot reach {', '.join(unreachable)}" if unreachable else "reaches all nodes, so an election may be due"
     return Condition.NO_LEADER.reply(
         f"nodes can be changed only while the system group has a quorum, but this node knows of no leader and {cause}: "
-        "make sure that a majority of the voters is running, and try again"
+        "make sure that a majority of the voters is running and try again, or run `ostraka recover --lost NAME...` if "
+        "their data is lost"
     )
 
 

@@ -87,7 +87,7 @@ class Admin:
             return await self._forward(TRANSFER_LEADER, descriptor.shard.group, request, timeout_s)
         target = node.replica_in(group.id)
         active = self._roster.directory.in_state(State.ACTIVE)
-        eligible = [each for each in active if each.replica_in(group.id) in group.voters]
+        eligible = [each for each in active if each.replica_in(group.id) in group.voters and not each.is_drained]
         if node not in eligible:
             return errors.not_a_voter(request.node, request.shard, sorted(each.name for each in eligible))
         is_balanced = group.id != SYSTEM_GROUP and not self._table.has_one_shard and target != group.replica.id
@@ -124,7 +124,7 @@ class Admin:
     async def change_nodes(
         self, method: Method[pb.ChangeResponse], request: ChangeRequest, timeout_s: float
     ) -> pb.ChangeResponse | Reply:
-        """Record a request to add, replace or remove nodes. `method` is the RPC that has delivered it."""
+        """Record a request to change the nodes or the placement. `method` is the RPC that has delivered it."""
         system = self._local.groups[SYSTEM_GROUP]
         if system.leads:
             return await self._changes.execute(request, self._clock.now() + TIMEOUT_FRACTION * timeout_s)
@@ -134,7 +134,7 @@ class Admin:
         known = view.groups.get(SYSTEM_GROUP)
         if not view.directory.version and (known is None or known.feature_level < Level.MEMBERSHIP):
             # The leader may run a release that does not have this RPC.
-            return errors.needs_upgrade("changing the nodes of a cluster", Level.MEMBERSHIP)
+            return errors.needs_upgrade("changing the nodes or the placement of a cluster", Level.MEMBERSHIP)
         return await self._forward(method, SYSTEM_GROUP, request, timeout_s)
 
     async def finish_upgrade(self, without: Collection[str], timeout_s: float) -> pb.FinishUpgradeResponse | Reply:

@@ -46,14 +46,20 @@ class ControlPlane:
         `clients` connects to the client ports of the other nodes.
         """
         system = replicas.groups[SYSTEM_GROUP]
-        self.view = Survey(roster, board, replicas.notices, peers.is_reachable, clock).view
+        survey = Survey(config.placement, replicas, levels, peers.is_reachable, clock, roster=roster, board=board)
+        self.view = survey.view
         """Returns this node's current view of all nodes and groups."""
         self.store = store = DirectoryStore(system, roster, clock)
         changes = NodeChanges(store, roster, self.view, clients, clock)
         publisher = LayoutPublisher(system, replicas.local.table, clock)
         self.splitter = Splitter(config, replicas.hosted, replicas.local.table, publisher.next_number, clock)
         self.balancer = LeaderBalancer(
-            replicas, OneCluster(clients, replicas.cluster), roster, clock, config.paxos.election_timeout_ms / 1000
+            replicas,
+            OneCluster(clients, replicas.cluster),
+            roster,
+            board,
+            clock,
+            config.paxos.election_timeout_ms / 1000,
         )
         self.upgrade = Upgrade(config, replicas.groups, levels, peers, clock, roster=roster, board=board)
         replicas.driver.for_each_group(self.upgrade.follow)
@@ -70,11 +76,12 @@ class ControlPlane:
         )
 
         # These run only while this node leads the system group.
-        leader_tasks: list[Task] = [publisher.run, Placer(store, roster, board, self.view, clock).run]
+        leader_tasks: list[Task] = [publisher.run, Placer(config.placement, store, roster, board, survey, clock).run]
         if config.placement.admit == "auto":
             leader_tasks.append(changes.admit_automatically)
         self.tasks: list[Task] = [
             store.run,
+            survey.run,
             self.upgrade.run,
             self.splitter.run,
             self.balancer.run,

@@ -1,4 +1,4 @@
-"""Balances shard leaders across nodes, and moves leaders away from a node that is full or too slow.
+"""Balances shard leaders across nodes, and moves leaders away from a node that is drained, full or too slow.
 
 Each node decides only about the groups that it leads. DESIGN.md lists the rules.
 """
@@ -16,12 +16,14 @@ from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.directory import State
+from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.transfer import transfer
 
 CHECK_INTERVAL_S = 1.0
-"""The time between two checks of the leader balance. Each check transfers at most one leadership."""
+"""The time between two checks of the leader balance. Each check transfers at most one leadership, unless the
+node is drained."""
 
 COOLDOWN_S = 60.0
 """A node transfers the same shard at most once in this time. It also declines shards for this long after an operator
@@ -47,6 +49,7 @@ class LeaderBalancer:
         replicas: Replicas,
         transport: Transport,
         roster: Roster,
+        board: NoticeBoard,
         clock: Clock,
         election_timeout_s: float,
     ) -> None:
@@ -58,6 +61,7 @@ class LeaderBalancer:
         self._table = replicas.local.table
         self._transport = transport
         self._roster = roster
+        self._board = board
         self._clock = clock
         self._election_timeout_s = election_timeout_s
         self._late_checks = 0
@@ -72,7 +76,12 @@ class LeaderBalancer:
     def declines_shards(self) -> bool:
         """Whether other nodes must not transfer leadership to this node automatically."""
         until = self._drained_at + (DRAINED_S if self._is_fully_drained else COOLDOWN_S)
-        return self._replicas.lacks_space() or self._clock.now() < until
+        return self._is_drained or self._replicas.lacks_space() or self._clock.now() < until
+
+    @property
+    def _is_drained(self) -> bool:
+        own = self._roster.directory.node(self._roster.own.id)
+        return own is not None and own.is_drained
 
     def drain(self) -> None:
         """Record that an operator has transferred a shard's leadership away from this node."""
@@ -91,12 +100,23 @@ class LeaderBalancer:
             shards = [group for number, group in groups.items() if number != SYSTEM_GROUP]
             self._led_since = {group: self._led_since.get(group, due) for group in shards if group.leads}
             self._is_fully_drained = self._is_fully_drained and not self._led_since
-            if not self._table.has_one_shard and (move := self._choose(groups[SYSTEM_GROUP])) is not None:
+            if self._is_drained:
+                await self._evacuate(groups[SYSTEM_GROUP])
+            elif not self._table.has_one_shard and (move := self._choose(groups[SYSTEM_GROUP])) is not None:
                 await self._offer(*move)
+
+    async def _evacuate(self, system: Group) -> None:
+        """Try to transfer each leadership of this node, one after the other."""
+        for _ in range(len(self._led_since) + 1):
+            if not self._is_drained or (move := self._choose(system)) is None:
+                return
+            await self._offer(*move)
 
     async def _offer(self, group: Group, target: int) -> None:
         node = group.voters[target]
         why = await self._reason_to_decline(node)
+        if not group.leads or target not in group.voters:  # The group has moved in the meantime.
+            return
         if why is None:
             self._transferred_at[group.id] = now = self._clock.now()
             failure = await transfer(group, target, self._clock, now + 2 * self._election_timeout_s)
@@ -116,7 +136,7 @@ class LeaderBalancer:
         except TransportError as failed:
             return f"the status request to its client address {address} failed: {failed}"
         if status.declines_shards:
-            return "its disk is full, or an operator recently transferred leadership away from it"
+            return "it is drained, its disk is full, or an operator recently transferred leadership away from it"
         return None
 
     def _handle_late_check(self, late_s: float) -> None:
@@ -136,17 +156,22 @@ class LeaderBalancer:
         led = Counter(self._table.leader_of(shard.group) for shard in self._table.layout.shards)
         now = self._clock.now()
         declined = {node for node, at in self._declined_at.items() if now < at + DECLINED_S}
-        active = self._roster.directory.in_state(State.ACTIVE)
-        is_full, own = self._replicas.lacks_space(), sorted(self._led_since, key=self._led_since.__getitem__)
-        for group in [*own, system] if is_full else own:
+        directory = self._roster.directory
+        active = [node for node in directory.in_state(State.ACTIVE) if not node.is_drained]
+        must_leave = self._is_drained or self._replicas.lacks_space()
+        if directory.paused and not must_leave:
+            return None
+        moving = {move.group for _, notices in self._board.current() for move in notices.moves}
+        own = sorted(self._led_since, key=self._led_since.__getitem__)
+        for group in [*own, system] if must_leave else own:
             lead = group.replica.leadership
             is_cooling_down = now < self._transferred_at.get(group.id, -inf) + COOLDOWN_S
-            if lead is None or not lead.serving or (is_cooling_down and not is_full):
+            if lead is None or not lead.serving or ((is_cooling_down or group.id in moving) and not must_leave):
                 continue
             eligible = {node.replica_in(group.id) for node in active if node.name not in declined}
             willing = [other for other in group.replica.others if other in eligible]
             responsive = [other for other in willing if lead.is_responsive(other, now)]
             target = min(responsive, key=lambda other: led[group.voters[other]], default=None)
-            if target is not None and (is_full or led[group.voters[target]] + 2 <= led[group.leader_node]):
+            if target is not None and (must_leave or led[group.voters[target]] + 2 <= led[group.leader_node]):
                 return group, target
         return None

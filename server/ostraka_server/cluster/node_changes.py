@@ -1,4 +1,4 @@
-"""Records requests to add, replace and remove nodes in the node directory. It runs on the system group's leader."""
+"""Records requests to change the nodes or the placement in the node directory. It runs on the system group's leader."""
 
 from __future__ import annotations
 
@@ -7,19 +7,37 @@ from collections.abc import Callable
 
 from ostraka.clock import Clock
 from ostraka.transport import STATUS, Transport, TransportError
-from ostraka.v1.cluster_pb2 import AddNodeRequest, ChangeResponse, RemoveNodesRequest, ReplaceNodeRequest, StatusRequest
+from ostraka.v1.cluster_pb2 import (
+    AddNodeRequest,
+    ChangeResponse,
+    ConfigurePlacementRequest,
+    DrainNodeRequest,
+    MoveReplicaRequest,
+    RemoveNodesRequest,
+    ReplaceNodeRequest,
+    ShardMove,
+    StatusRequest,
+)
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
 from ostraka_server.cluster.directory_store import DirectoryStore
 from ostraka_server.cluster.survey import describe_moves
 from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
+from ostraka_server.membership.directory import Directory
 from ostraka_server.membership.roster import Roster
 from ostraka_server.peers.hellos import printable
 from ostraka_server.placement.changes import Cause, Change, Changes, Rejection
 from ostraka_server.placement.view import View
 
-ChangeRequest = AddNodeRequest | ReplaceNodeRequest | RemoveNodesRequest
+ChangeRequest = (
+    AddNodeRequest
+    | ReplaceNodeRequest
+    | RemoveNodesRequest
+    | DrainNodeRequest
+    | MoveReplicaRequest
+    | ConfigurePlacementRequest
+)
 
 GRACE_S = 2.0
 """How long a request waits for a node or a group that is not ready, such as a node that has just been started."""
@@ -37,6 +55,7 @@ CLIENT_PORT_TIMEOUT_S = 1.0
 _ERRORS: dict[Cause, Callable[[str], Reply]] = {
     Cause.INVALID: errors.invalid,
     Cause.UNKNOWN_NODE: errors.unknown_node,
+    Cause.UNKNOWN_SHARD: errors.unknown_shard,
     Cause.CONFLICT: errors.change_rejected,
     Cause.NOT_READY: errors.change_rejected,
 }
@@ -75,15 +94,15 @@ class NodeChanges:
                 await self._clock.sleep(POLL_S)
             elif decision.directory.version == view.directory.version or request.dry_run:
                 warnings = await self._check_client_addresses(decision, view, deadline)
-                return _response(decision, view.directory.version, warnings, changed=False)
+                return _response(request, decision, view.directory.version, warnings, changed=False)
             elif (written := await self._store.write(decision.directory, deadline)).HasField("error"):
                 return errors.change_not_recorded(surely_not_done=written.error.detail.surely_not_done)
             elif written.txn.succeeded:
-                _log_change(decision)
+                _log_change(view.directory, decision.directory)
                 warnings = await self._check_client_addresses(decision, view, deadline)
                 for warning in warnings:
                     log.warning("admitted a node that clients may not reach", extra=fields(why=warning))
-                return _response(decision, decision.directory.version, warnings, changed=True)
+                return _response(request, decision, decision.directory.version, warnings, changed=True)
 
     async def admit_automatically(self) -> None:
         """Admit every pending node until cancelled. A node that has the name of a stopped node replaces that node."""
@@ -127,26 +146,37 @@ class NodeChanges:
 
     def _decide(self, request: ChangeRequest, view: View) -> tuple[Change | Reply, bool]:
         """Return the change or the error, and whether that error may pass within moments."""
-        if not view.directory.version and not can_store_directory(view):
-            return errors.needs_upgrade("changing the nodes of a cluster", Level.MEMBERSHIP), True
+        if not view.directory.version and not view.can_store_directory:
+            return errors.needs_upgrade("changing the nodes or the placement of a cluster", Level.MEMBERSHIP), True
         changes = Changes(view, self._roster.applicants, self._roster.founders, self._roster.with_join)
         try:
-            if isinstance(request, AddNodeRequest):
-                return changes.add(request.node), False
-            if isinstance(request, ReplaceNodeRequest):
-                return changes.replace(request.old_node, request.new_node), False
-            return (changes.cancel if request.cancel else changes.remove)(list(request.nodes)), False
+            return _dispatch(changes, request), False
         except Rejection as rejection:
             return _ERRORS[rejection.cause](str(rejection)), rejection.cause is Cause.NOT_READY
 
 
-def can_store_directory(view: View) -> bool:
-    """Return whether every group is known to have the feature level that the first node directory needs."""
-    return view.is_complete and view.feature_level >= Level.MEMBERSHIP
+def _dispatch(changes: Changes, request: ChangeRequest) -> Change:
+    match request:
+        case AddNodeRequest():
+            return changes.add(request.node)
+        case ReplaceNodeRequest():
+            return changes.replace(request.old_node, request.new_node)
+        case RemoveNodesRequest():
+            return (changes.cancel if request.cancel else changes.remove)(list(request.nodes))
+        case DrainNodeRequest():
+            return changes.undrain(request.node) if request.cancel else changes.drain(request.node, request.duration_ms)
+        case MoveReplicaRequest():
+            return changes.move(request.shard, request.from_node, request.to_node)
+        case ConfigurePlacementRequest():
+            factor = request.replication_factor if request.HasField("replication_factor") else None
+            paused = request.paused if request.HasField("paused") else None
+            return changes.configure(factor, paused, allow_lower=request.allow_lower)
 
 
-def _response(change: Change, version: int, warnings: list[str], *, changed: bool) -> ChangeResponse:
-    return ChangeResponse(
+def _response(
+    request: ChangeRequest, change: Change, version: int, warnings: list[str], *, changed: bool
+) -> ChangeResponse:
+    response = ChangeResponse(
         changed=changed,
         version=version,
         joining=change.joining,
@@ -154,11 +184,22 @@ def _response(change: Change, version: int, warnings: list[str], *, changed: boo
         moves=describe_moves(change.view, change.moves),
         warnings=[*change.warnings, *warnings],
     )
+    if isinstance(request, DrainNodeRequest) and not request.cancel:
+        response.draining = change.directory.occupants[request.node].id
+    elif isinstance(request, MoveReplicaRequest):
+        source, target = [request.from_node], [request.to_node]
+        response.requested.CopyFrom(
+            ShardMove(shard=request.shard, from_nodes=source, to_nodes=target, reason=ShardMove.REQUESTED)
+        )
+    return response
 
 
-def _log_change(change: Change) -> None:
-    version = change.directory.version
-    for node in change.directory.nodes:
-        if node.changed_in == version:
-            what = fields(node=node.name, id=f"{node.id:016x}", state=node.state.name.lower(), version=version)
+def _log_change(before: Directory, after: Directory) -> None:
+    for node in after.nodes:
+        if node.changed_in == after.version:
+            state = "drained" if node.is_drained else node.state.name.lower()
+            what = fields(node=node.name, id=f"{node.id:016x}", state=state, version=after.version)
             log.info("changed the node directory", extra=what)
+    if (before.replication_factor, before.paused) != (after.replication_factor, after.paused):
+        what = fields(replicas=after.replication_factor, paused=after.paused, version=after.version)
+        log.info("changed the placement settings", extra=what)

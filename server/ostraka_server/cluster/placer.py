@@ -1,73 +1,129 @@
-"""Executes the changes in the node directory: requests the moves that are due, and then removes the leaving nodes."""
+"""Executes the placement plan: requests the moves that are due, and keeps the node directory up to date."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from ostraka.clock import Clock
 from ostraka_server.cluster.directory_store import DirectoryStore
-from ostraka_server.cluster.node_changes import can_store_directory
+from ostraka_server.cluster.survey import Survey
+from ostraka_server.config.sections import Placement
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.directory import State
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
-from ostraka_server.placement.moves import due_moves, due_removals, plan
+from ostraka_server.placement.history import MoveHistory
+from ostraka_server.placement.moves import PlannedMove, Reason, due_moves, due_removals
+from ostraka_server.placement.planner import plan
 from ostraka_server.placement.view import View
 from ostraka_server.shard.transfer import within
-from ostraka_server.wire.membership_pb2 import Move
+from ostraka_server.wire.membership_pb2 import Move, Observations
 
 IDLE_INTERVAL_S, BUSY_INTERVAL_S = 1.0, 0.1
-"""The time between two checks while no change is in progress, and during a change."""
+"""The time between two checks while nothing can happen soon, and while moves are running or about to start."""
 
 WRITE_TIMEOUT_S = 1.0
+
+PIN_S = 3600.0
+"""How long balancing skips a shard after an operator has requested a move of it."""
 
 log = logging.getLogger("ostraka.node")
 
 
 class Placer:
-    """A task of the system group's leader. It keeps no state, so a new leader continues where the last one stopped."""
+    """A task of the system group's leader. A new leader derives the remaining moves from the directory and notices."""
 
     def __init__(
-        self, store: DirectoryStore, roster: Roster, board: NoticeBoard, view: Callable[[], View], clock: Clock
+        self,
+        settings: Placement,
+        store: DirectoryStore,
+        roster: Roster,
+        board: NoticeBoard,
+        survey: Survey,
+        clock: Clock,
     ) -> None:
+        self._settings = settings
         self._store = store
         self._board = board
-        self._view = view
+        self._survey = survey
         self._clock = clock
+        self._was_blocked = False
         self._wake_up = asyncio.Event()
         roster.listeners.append(self._wake_up.set)
 
     async def run(self) -> None:
         """Work until cancelled, and then withdraw the requested moves."""
+        history = MoveHistory(self._settings)
         try:
             while True:
                 self._wake_up.clear()
-                interval_s = BUSY_INTERVAL_S if await self._check() else IDLE_INTERVAL_S
+                interval_s = BUSY_INTERVAL_S if await self._check(history) else IDLE_INTERVAL_S
                 await within(self._clock, self._clock.now() + interval_s, self._wake_up.wait())
         finally:
-            self._request(())
+            self._request((), Observations())
 
-    async def _check(self) -> bool:
-        """Take the steps that are due, and return whether a change is in progress. A failed write is tried again."""
-        view, deadline = self._view(), self._clock.now() + WRITE_TIMEOUT_S
-        directory = view.directory
-        if not directory.version:
-            if can_store_directory(view):
-                await self._store.write(directory.with_nodes(), deadline)
+    async def _check(self, history: MoveHistory) -> bool:
+        """Take the steps that are due, and return whether more are due soon. A failed write is tried again."""
+        view = self._survey.view()
+        if not view.directory.version:
+            if view.can_store_directory:
+                await self._store.write(view.directory.with_nodes(), self._clock.now() + WRITE_TIMEOUT_S)
             return False
         planned = plan(view)
-        self._request(due_moves(view, planned))
-        if released := due_removals(view):
-            removed = (replace(node, state=State.REMOVED) for node in released)
-            if (await self._store.write(directory.with_nodes(*removed), deadline)).txn.succeeded:
-                for node in released:
-                    log.info("removed a node from the cluster", extra=fields(node=node.name, id=f"{node.id:016x}"))
-        return bool(planned or directory.in_state(State.LEAVING))
+        moves, abandoned = history.supervise(view, due_moves(view, planned), self._clock.now())
+        self._log(view, planned, moves, abandoned)
+        self._request(moves, history.observations)
+        failed = {move.group for move in abandoned if move.reason == Reason.REQUESTED}
+        failed |= {move.group.number for move in planned if move.reason is Reason.REQUESTED and move.obstacle}
+        await self._update_directory(view, failed)
+        if not planned:
+            return bool(view.directory.in_state(State.LEAVING))
+        return bool(view.starting) or any(not move.obstacle and not move.delay for move in planned)
 
-    def _request(self, moves: Sequence[Move]) -> None:
+    async def _update_directory(self, view: View, failed_requests: Collection[int]) -> None:
+        """Remove the released nodes, end the expired drains, and forget the expired and the failed requests."""
+        directory, age_ms = view.directory, self._survey.age_ms
+        released = due_removals(view)
+        undrained = [node for node in directory.admitted if 0 < node.drain_ms <= age_ms(node.changed_in)]
+        requests = tuple(
+            request
+            for request in directory.requested_moves
+            if request.group not in failed_requests
+            and (age_ms(request.made_in) < 1000 * PIN_S or request.group in view.running)
+        )
+        if not released and not undrained and requests == directory.requested_moves:
+            return
+        updated = replace(directory, requested_moves=requests).with_nodes(
+            *(replace(node, drain_ms=0) for node in undrained),
+            *(replace(node, state=State.REMOVED, drain_ms=0) for node in released),
+        )
+        if (await self._store.write(updated, self._clock.now() + WRITE_TIMEOUT_S)).txn.succeeded:
+            for node in undrained:
+                log.info("the drain of a node has expired", extra=fields(node=node.name))
+            for node in released:
+                log.info("removed a node from the cluster", extra=fields(node=node.name, id=f"{node.id:016x}"))
+
+    def _request(self, moves: Sequence[Move], observations: Observations) -> None:
+        self._survey.publish(observations)
         if list(moves) != list(self._board.requested_moves):
             self._board.requested_moves = moves
             self._board.on_news()
+
+    def _log(
+        self, view: View, planned: Sequence[PlannedMove], moves: Sequence[Move], abandoned: Sequence[Move]
+    ) -> None:
+        for move in moves:
+            if move not in self._board.requested_moves:
+                voters, why = ", ".join(voter.node for voter in move.voters), Reason(move.reason).name.lower()
+                log.info("starting a move", extra=fields(group=move.group, to=voters, why=why))
+        for move in abandoned:
+            details = fields(group=move.group, waited_for=view.groups[move.group].newest.move_waits_for)
+            log.warning("abandoned a move that made no progress", extra=details)
+        blocked = [move for move in planned if move.obstacle]
+        if blocked and not self._was_blocked:
+            details = fields(moves=len(blocked), group=blocked[0].group.number, why=blocked[0].obstacle)
+            log.warning("some moves are blocked: see `ostraka placement`", extra=details)
+        self._was_blocked = bool(blocked)

@@ -8,50 +8,111 @@ from math import inf
 
 from ostraka.clock import Clock
 from ostraka.v1.cluster_pb2 import ShardMove
+from ostraka_server.config.sections import Placement
+from ostraka_server.hosting.replicas import Replicas
+from ostraka_server.levels import Level
+from ostraka_server.membership.directory import Directory, NodeId
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
+from ostraka_server.peers.member_levels import MemberLevels
+from ostraka_server.placement.history import STARTING_S, NodeHistory
 from ostraka_server.placement.moves import PlannedMove
 from ostraka_server.placement.view import View, add_progress
-from ostraka_server.wire.membership_pb2 import Notices
+from ostraka_server.wire.membership_pb2 import Notices, Observations
 
-STARTING_S = 10.0
-"""How long a node counts as starting after its admission. It first has to learn of it, and to open its replicas."""
+OBSERVE_INTERVAL_S = 0.5
+"""How often a node records which other nodes it is in contact with."""
 
 
 class Survey:
-    """Collects what this node knows about the other nodes."""
+    """Collects what this node knows about the other nodes, and publishes its own observations of them."""
 
     def __init__(
         self,
-        roster: Roster,
-        board: NoticeBoard,
-        own_notices: Callable[[], Notices],
+        settings: Placement,
+        replicas: Replicas,
+        levels: MemberLevels,
         is_reachable: Callable[[str], bool],
         clock: Clock,
+        *,
+        roster: Roster,
+        board: NoticeBoard,
     ) -> None:
-        self._roster = roster
-        self._board = board
-        self._own_notices = own_notices
+        self._settings = settings
+        self._replicas = replicas
+        self._levels = levels
         self._is_reachable = is_reachable
         self._clock = clock
+        self._roster = roster
+        self._board = board
+        self._history = NodeHistory(settings)
+        self._of_nodes, self._of_moves = Observations(), Observations()
         self._admitted_at = {node.id: -inf for node in roster.directory.nodes}
-        roster.listeners.append(self._record_admissions)
+        self._adopted_at: dict[int, float] = {}
+        self._record_changes()
+        roster.listeners.append(self._record_changes)
+
+    async def run(self) -> None:
+        """Observe the other nodes until cancelled. Every node does, so that a new leader need not start from zero."""
+        while True:
+            if self._roster.directory.version:
+                nodes = [node.id for node in self._roster.directory.occupants.values()]
+                live = {self._roster.own.id, *self._notices_of_others()}
+                self._of_nodes = self._history.observe(nodes, live, self._clock.now())
+            self.publish(self._of_moves)
+            await self._clock.sleep(OBSERVE_INTERVAL_S)
+
+    def publish(self, of_moves: Observations) -> None:
+        """Send these observations of moves, and the latest ones of nodes, with this node's next notices."""
+        self._of_moves = of_moves
+        self._board.observations = Observations(reserve_bytes=self._replicas.reserve.needed_bytes)
+        self._board.observations.MergeFrom(self._of_nodes)
+        self._board.observations.MergeFrom(of_moves)
+        for node in self._roster.directory.admitted:
+            if node.is_drained:
+                self._board.observations.drain_left_ms[node.id] = max(0, node.drain_ms - self.age_ms(node.changed_in))
+
+    def age_ms(self, version: int) -> int:
+        """Return how long this node has known the drain or the requested move that this directory version recorded.
+
+        The clocks of two nodes are never compared, so a restart of this node starts the time again.
+        """
+        now = self._clock.now()
+        return round(1000 * (now - self._adopted_at.get(version, now)))
 
     def view(self) -> View:
         """Return the current view, with the current addresses and zones of the nodes."""
-        roster, directory = self._roster, self._roster.directory
-        nodes = tuple(replace(node, contact=roster.contact(node)) for node in directory.nodes)
-        notices = {roster.own.id: self._own_notices()}
-        for node in directory.admitted:
-            # A broken connection shows that a node is down several seconds before its notices expire.
-            if self._is_reachable(node.name) and (posted := self._board.of_node(node.id)) is not None:
-                notices.setdefault(node.id, posted)
-        recent = {node for node, at in self._admitted_at.items() if self._clock.now() < at + STARTING_S}
-        return View(replace(directory, nodes=nodes), notices, recent)
+        own, table = self._replicas.notices(), self._replicas.local.table
+        own.moves.extend(self._board.requested_moves)
+        own.observations.CopyFrom(self._board.observations)
+        descriptors = filter(None, (table.descriptor(shard.group) for shard in table.layout.shards))
+        return View(
+            self._directory(),
+            {**self._notices_of_others(), self._roster.own.id: own},
+            {node for node, at in self._admitted_at.items() if self._clock.now() < at + STARTING_S},
+            routed={each.shard.group: each.replicas for each in descriptors},
+            observer=self._roster.own.id,
+        )
 
-    def _record_admissions(self) -> None:
-        for node in self._roster.directory.nodes:
-            self._admitted_at.setdefault(node.id, self._clock.now())
+    def _directory(self) -> Directory:
+        """Return the directory. Until one is stored, this has the replication factor that the first one will have."""
+        directory = self._roster.directory
+        if not directory.version and self._levels.formed_with >= Level.MEMBERSHIP:
+            directory = replace(directory, replication_factor=self._settings.replicas)
+        return replace(directory, nodes=tuple(replace(n, contact=self._roster.contact(n)) for n in directory.nodes))
+
+    def _notices_of_others(self) -> dict[NodeId, Notices]:
+        """A broken connection shows that a node is down several seconds before its notices expire."""
+        connected = (node.id for node in self._roster.directory.admitted if self._is_reachable(node.name))
+        return {node: posted for node in connected if (posted := self._board.of_node(node)) is not None}
+
+    def _record_changes(self) -> None:
+        directory, now = self._roster.directory, self._clock.now()
+        for node in directory.nodes:
+            self._admitted_at.setdefault(node.id, now)
+        versions = [node.changed_in for node in directory.admitted if node.is_drained]
+        versions += [request.made_in for request in directory.requested_moves]
+        self._adopted_at = {version: self._adopted_at.get(version, now) for version in versions}
 
 
 def describe_moves(view: View, moves: Iterable[PlannedMove]) -> list[ShardMove]:
@@ -67,6 +128,9 @@ def describe_moves(view: View, moves: Iterable[PlannedMove]) -> list[ShardMove]:
                 copied_bytes=copied,
                 total_bytes=total,
                 waits_for=move.waits_for,
+                reason=ShardMove.Reason.Value(move.reason.name),
+                running=move.is_running,
+                blocked=bool(move.obstacle),
             )
         )
     return described

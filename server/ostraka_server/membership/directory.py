@@ -25,6 +25,12 @@ two log positions for each of its nodes, and a Hello that is too large would dis
 REPLICATION_FACTOR_MIN = 3
 """The replication factor of an upgraded cluster is this number or the number of founders, whichever is greater."""
 
+LINEAGE_SHIFT = 32
+"""A recovery raises the bits of the version from this one on, so that no lost version is reused."""
+
+RECOVERIES_SHIFT = 44
+"""The bits of the version from this one on count the recoveries."""
+
 NodeId = ReplicaId
 """A node is identified by the replica ID that it uses in all shards. It is generated with the data directory."""
 
@@ -67,13 +73,13 @@ class NodeRecord:
     """The node that replaces this one, or 0."""
     changed_in: int = 0
     """The version of the directory that last changed this record."""
-    drained_until_ms: int = 0
-    """The Unix time at which the leader of the system group ends the node's drain, or 0 if it is not drained."""
+    drain_ms: int = 0
+    """How long the node is drained from the last change of this record on, or 0 if it is not drained."""
 
     @property
     def is_drained(self) -> bool:
         """Whether an operator has announced that the node may stop for maintenance."""
-        return bool(self.drained_until_ms)
+        return bool(self.drain_ms)
 
     def replica_in(self, group: int) -> ReplicaId:
         """Return the ID of the node's replica in a group. Group 0 is the system group."""
@@ -89,8 +95,8 @@ class RequestedMove:
     """The request is pending while the group is in this epoch."""
     source: NodeId
     target: NodeId
-    expires_at_ms: int
-    """Balancing skips the group until this Unix time."""
+    made_in: int
+    """The version of the directory that recorded the request."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +111,10 @@ class Directory:
     """Whether an operator has paused automatic placement."""
     requested_moves: tuple[RequestedMove, ...] = ()
     """The latest move that an operator has requested for each group, until it expires."""
+    recovery: bytes = b""
+    """The latest recovery from the loss of a quorum, as a serialized `RecoveryPlan`."""
+    retired_shards: int = 0
+    """Shard numbers up to this one may have been used by splits that a recovery has lost."""
     occupants: Mapping[str, NodeRecord] = field(init=False, repr=False, compare=False)
     """The admitted node that uses each name. During a replacement under one name, only the new node can connect."""
 
@@ -142,7 +152,13 @@ class Directory:
 
     def encode(self) -> bytes:
         """Return the serialized directory."""
-        stored = wire.Directory(version=self.version, replication_factor=self.replication_factor, paused=self.paused)
+        stored = wire.Directory(
+            version=self.version,
+            replication_factor=self.replication_factor,
+            paused=self.paused,
+            recovery=self.recovery,
+            retired_shards=self.retired_shards,
+        )
         for move in self.requested_moves:
             stored.requested_moves.add(**asdict(move))
         for node in self.nodes:
@@ -154,7 +170,7 @@ class Directory:
                 state=node.state.name,
                 successor=node.successor,
                 changed_in=node.changed_in,
-                drained_until_ms=node.drained_until_ms,
+                drain_ms=node.drain_ms,
             )
         return stored.SerializeToString()
 
@@ -172,7 +188,7 @@ class Directory:
                     State(n.state),
                     n.successor,
                     n.changed_in,
-                    n.drained_until_ms,
+                    n.drain_ms,
                 )
                 for n in stored.nodes
             )
@@ -181,8 +197,16 @@ class Directory:
         ids = [replica for node in nodes for replica in (node.id, node.system_replica)]
         if not ids or 0 in ids or len(set(ids)) < len(ids):
             raise MalformedDirectory("the node directory is empty, or has a replica ID that is 0 or not unique")
-        moves = (RequestedMove(m.group, m.epoch, m.source, m.target, m.expires_at_ms) for m in stored.requested_moves)
-        return cls(stored.version, nodes, stored.replication_factor, stored.paused, tuple(moves))
+        moves = (RequestedMove(m.group, m.epoch, m.source, m.target, m.made_in) for m in stored.requested_moves)
+        return cls(
+            stored.version,
+            nodes,
+            stored.replication_factor,
+            stored.paused,
+            tuple(moves),
+            stored.recovery,
+            stored.retired_shards,
+        )
 
 
 def encode_contact(contact: Contact) -> wire.Contact:

@@ -1,4 +1,4 @@
-"""Validates an operator's request to add, replace or remove nodes, and computes the next node directory.
+"""Validates an operator's request to change the nodes or the placement, and computes the next node directory.
 
 Each request is idempotent. If the directory already records it, the result is a `Change` without new records.
 """
@@ -11,14 +11,17 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 
 from ostraka_server.config.parsers import is_name
-from ostraka_server.membership.directory import DIRECTORY_BYTES_MAX, Directory, NodeId, NodeRecord, State
+from ostraka_server.config.sections import REPLICATION_FACTORS, WEEK_MS
+from ostraka_server.membership.directory import DIRECTORY_BYTES_MAX, Directory, NodeId, NodeRecord, RequestedMove, State
 from ostraka_server.membership.roster import Applicant
-from ostraka_server.placement.moves import PlannedMove, lack_of_space, no_quorum, plan
-from ostraka_server.placement.view import SYSTEM_GROUP, View
-from ostraka_server.wire.membership_pb2 import Notices
+from ostraka_server.placement.explanations import NO_REPLICA, lack_of_space, no_quorum
+from ostraka_server.placement.moves import PlannedMove, Reason
+from ostraka_server.placement.planner import plan
+from ostraka_server.placement.view import SYSTEM_GROUP, UNKNOWN_SPACE, View
+from ostraka_server.wire.membership_pb2 import Notices, Observations
 
-_UNKNOWN_SPACE = 1 << 62
-"""The free space that is assumed for a pending node that has not reported any."""
+DRAIN_MS = 3_600_000
+"""The default duration of a drain."""
 
 
 class Cause(Enum):
@@ -28,6 +31,8 @@ class Cause(Enum):
     """The request is malformed."""
     UNKNOWN_NODE = auto()
     """The cluster has no node with that name."""
+    UNKNOWN_SHARD = auto()
+    """The cluster has no shard with that number."""
     CONFLICT = auto()
     """The request contradicts the directory."""
     NOT_READY = auto()
@@ -81,7 +86,8 @@ class Changes:
             )
         if member is None:
             new = self._pending(name)
-            return self._change([new], joining=[new], warnings=self._formation_warnings())
+            change = self._change([new], joining=[new], warnings=self._formation_warnings())
+            return replace(change, warnings=[*change.warnings, *_idle_node_warnings(change, new)])
         if member.state is State.LEAVING:
             raise Rejection(
                 Cause.CONFLICT, f"node {name} is leaving: run `ostraka node remove --cancel {name}` to keep it"
@@ -105,11 +111,12 @@ class Changes:
             raise Rejection(
                 Cause.CONFLICT,
                 f"the name {new_name} is taken by a node of the cluster: give the new node another name, or run "
-                f"`ostraka node remove {old_name}` to move the votes of {old_name} to the existing nodes",
+                f"`ostraka node remove {old_name}` to move the replicas of {old_name} to the existing nodes",
             )
         new = self._pending(new_name)
         # A node that was waiting for `old` to take over its votes now hands them to `new`.
         leaving = [old, *(node for node in self._leaving if node.successor == old.id)]
+        self._require_space_to_succeed(new, leaving)
         records = [new, *(replace(node, state=State.LEAVING, successor=new.id) for node in leaving)]
         change = self._change(records, joining=[new], leaving=leaving, warnings=self._formation_warnings())
         return self._require_feasible(change)
@@ -138,6 +145,77 @@ class Changes:
                 )
         return self._change([replace(n, state=State.ACTIVE, successor=0) for n in nodes if n.state is State.LEAVING])
 
+    def drain(self, name: str, duration_ms: int = 0) -> Change:
+        """Announce that a node may stop for `duration_ms`, so that it gives up its leaderships and is not repaired."""
+        _require_names([name])
+        if duration_ms > WEEK_MS:
+            raise Rejection(
+                Cause.INVALID, "a drain lasts at most 7 days: use a shorter duration, or `ostraka node remove`"
+            )
+        node = self._member(name)
+        self._require_quorums_without(node)
+        return self._change([replace(node, drain_ms=duration_ms or DRAIN_MS)])
+
+    def undrain(self, name: str) -> Change:
+        """End the drain of a node."""
+        _require_names([name])
+        node = self._member(name)
+        return self._change([replace(node, drain_ms=0)] if node.is_drained else [])
+
+    def move(self, shard: int, source_name: str, target_name: str) -> Change:
+        """Move the replica of a shard from one node to another."""
+        _require_names([source_name, target_name])
+        view, source, target = self._view, self._member(source_name), self._member(target_name)
+        if shard in view.unreported:
+            raise _cannot_move(shard, NO_REPLICA)
+        if (group := view.groups.get(shard)) is None:
+            raise Rejection(Cause.UNKNOWN_SHARD, f"the cluster has no shard {shard}: see `ostraka shards`")
+        earlier = view.requests.get(shard)
+        is_repeated = earlier is not None and (earlier.source, earlier.target) == (source.id, target.id)
+        if is_repeated and (
+            view.pending_request(group) or (target.id in group.voters and source.id not in group.voters)
+        ):
+            return self._change([])
+        what, voters = _group_name(shard), ", ".join(view.names(group.voters))
+        if source.id not in group.voters:
+            raise Rejection(
+                Cause.CONFLICT, f"node {source.name} has no replica of {what}: move it from one of {voters}"
+            )
+        if target.id in group.voters:
+            raise Rejection(
+                Cause.CONFLICT, f"node {target.name} already has a replica of {what}: choose a node other than {voters}"
+            )
+        request = RequestedMove(shard, group.epoch, source.id, target.id, self._directory.version + 1)
+        requests = tuple({**view.requests, shard: request}.values())
+        change = self._change([], settings=replace(self._directory, requested_moves=requests))
+        planned = next((m for m in change.moves if m.group.number == shard and m.reason is Reason.REQUESTED), None)
+        if planned is None or shard in view.running or view.pending_request(group):
+            raise Rejection(
+                Cause.NOT_READY, f"{what} is already moving: wait until `ostraka placement` shows no move for it"
+            )
+        if planned.obstacle:
+            raise _cannot_move(shard, planned.obstacle)
+        return change
+
+    def configure(self, factor: int | None = None, paused: bool | None = None, *, allow_lower: bool = False) -> Change:
+        """Set the replication factor, and pause or resume automatic placement. None leaves a setting as it is."""
+        current, warnings = self._directory.replication_factor, []
+        if factor is not None and factor != current:
+            self._require_valid_factor(factor, allow_lower)
+            if factor == 1:
+                warnings.append("with one replica, the loss of any node loses the data of its shards: keep backups")
+        settings = replace(
+            self._directory,
+            replication_factor=current if factor is None else factor,
+            paused=self._directory.paused if paused is None else paused,
+        )
+        change = self._change([], settings=settings, warnings=warnings)
+        blocked = [move for move in change.moves if move.obstacle]
+        if blocked and settings.replication_factor > current:
+            warning = f"{len(blocked)} of the moves cannot start, because {blocked[0].obstacle}"
+            return replace(change, warnings=[*change.warnings, warning])
+        return change
+
     @property
     def _leaving(self) -> list[NodeRecord]:
         return self._directory.in_state(State.LEAVING)
@@ -149,18 +227,29 @@ class Changes:
         joining: Sequence[NodeRecord] = (),
         leaving: Sequence[NodeRecord] = (),
         warnings: Sequence[str] = (),
+        settings: Directory | None = None,
     ) -> Change:
-        directory = self._directory.with_nodes(*records) if records else self._directory
-        notices = dict(self._view.live)
-        for node in joining:
-            if node.id not in self._view.nodes:
-                free_bytes = self._applicants[node.name].free_bytes
-                notices[node.id] = Notices(free_bytes=_UNKNOWN_SPACE if free_bytes is None else free_bytes)
-        view = View(directory, notices, self._view.starting)
+        """Return the change that stores `records`. `settings` is the current directory with other fields changed."""
+        directory = settings or self._directory
+        if is_new := bool(records) or directory != self._directory:
+            directory = directory.with_nodes(*records)
+        admitted = {node.id: self._first_notices(node) for node in joining if node.id not in self._view.nodes}
+        view = self._view.after(directory, admitted)
         moves = plan(view)
-        if records:
-            warnings = [*warnings, *_resilience_warnings(view, moves)]
+        if is_new and directory.replication_factor == self._directory.replication_factor:
+            warnings = [*warnings, *_zone_warnings(view, moves)]
+        if is_new and (joining or leaving):
+            warnings = [*warnings, *_size_warnings(view)]
         return Change(directory, [n.id for n in joining], [n.id for n in leaving], view, moves, warnings)
+
+    def _first_notices(self, pending: NodeRecord) -> Notices:
+        """Return the notices that a pending node is expected to send. It is assumed to have the smallest reserve."""
+        free_bytes = self._applicants[pending.name].free_bytes
+        reserve_bytes = min((each.observations.reserve_bytes for each in self._view.live.values()), default=0)
+        return Notices(
+            free_bytes=UNKNOWN_SPACE if free_bytes is None else free_bytes,
+            observations=Observations(reserve_bytes=reserve_bytes),
+        )
 
     def _recorded_replacement(self, old_name: str, new_name: str) -> Change | None:
         """Return the result for a replacement that is in progress or complete, or None if the request is a new one."""
@@ -224,10 +313,46 @@ class Changes:
                 f"the node directory is full, because it records all {len(self._directory.nodes)} nodes that were "
                 "ever admitted: move the data to a new cluster with `ostraka dump` and `ostraka load`",
             )
-        _, needed = self._view.progress(applicant.record.id)
-        if applicant.free_bytes is not None and applicant.free_bytes < needed:
-            raise Rejection(Cause.NOT_READY, f"node {name} has {lack_of_space(applicant.free_bytes, needed)}")
         return replace(applicant.record, state=State.ACTIVE, successor=0)
+
+    def _require_space_to_succeed(self, new: NodeRecord, leaving: Iterable[NodeRecord]) -> None:
+        old, notices = {node.id for node in leaving}, self._first_notices(new)
+        inherited = (g for g in self._view.groups.values() if g.number == SYSTEM_GROUP or old & g.voters)
+        needed = sum(group.size_bytes for group in inherited) + notices.observations.reserve_bytes
+        if needed > notices.free_bytes:
+            raise Rejection(Cause.NOT_READY, lack_of_space(new.name, needed - notices.free_bytes))
+
+    def _require_valid_factor(self, factor: int, allow_lower: bool) -> None:
+        current, active = self._directory.replication_factor, len(self._directory.in_state(State.ACTIVE))
+        if factor not in REPLICATION_FACTORS:
+            raise Rejection(Cause.INVALID, f"the replication factor must be 1, 3, 5 or 7, not {factor}")
+        if factor > active:
+            raise Rejection(
+                Cause.CONFLICT,
+                f"a replication factor of {factor} needs {factor} active nodes, but the cluster has {active}: add "
+                "nodes first",
+            )
+        if factor < current and not allow_lower:
+            raise Rejection(
+                Cause.CONFLICT,
+                f"lowering the replication factor from {current} to {factor} deletes replicas, so that fewer failures "
+                "are tolerated: confirm it with --yes (allow_lower in the API)",
+            )
+
+    def _require_quorums_without(self, node: NodeRecord) -> None:
+        """Reject a drain if a group needs the node for its quorum. Other drained nodes count as stopped."""
+        view = self._view
+        running = {each for each in view.live if each != node.id and not view.nodes[each].is_drained}
+        for group in view.groups.values():
+            upcoming = view.running[group.number].voters if group.number in view.running else group.voters
+            for voters in group.voters, upcoming:
+                if node.id in voters and 2 * len(voters & running) <= len(voters):
+                    absent = ", ".join(view.names(voters - running - {node.id}))
+                    remedy = f"first start or undrain {absent}" if absent else "first give it at least three voters"
+                    raise Rejection(
+                        Cause.NOT_READY,
+                        f"stopping node {node.name} would cost {_group_name(group.number)} its quorum: {remedy}",
+                    )
 
     def _require_no_other_change(self, nodes: Iterable[NodeRecord]) -> None:
         """Reject a change while a node is leaving, unless it only replaces or removes the successor of such a node."""
@@ -270,6 +395,8 @@ class Changes:
         for group in view.groups.values():
             if not view.has_quorum(group):
                 raise _cannot_move(group.number, no_quorum(view, group))
+        for number in view.unreported:
+            raise _cannot_move(number, NO_REPLICA)
         if not view.is_complete:
             raise Rejection(
                 Cause.NOT_READY,
@@ -290,9 +417,12 @@ class Changes:
         ]
 
 
+def _group_name(group: int) -> str:
+    return "the system group" if group == SYSTEM_GROUP else f"shard {group}"
+
+
 def _cannot_move(group: int, obstacle: str) -> Rejection:
-    name = "the system group" if group == SYSTEM_GROUP else f"shard {group}"
-    return Rejection(Cause.NOT_READY, f"the voters of {name} cannot be changed: {obstacle}")
+    return Rejection(Cause.NOT_READY, f"the voters of {_group_name(group)} cannot be changed: {obstacle}")
 
 
 def _require_names(names: Sequence[str]) -> None:
@@ -306,23 +436,50 @@ def _require_names(names: Sequence[str]) -> None:
         raise Rejection(Cause.INVALID, f"node {name!r} is named more than once: name each node once")
 
 
-def _resilience_warnings(view: View, moves: Sequence[PlannedMove]) -> list[str]:
-    """Return the ways in which the cluster will tolerate fewer failures than an operator may expect."""
+def _zone_warnings(view: View, moves: Iterable[PlannedMove]) -> list[str]:
+    """Return a warning if some shards will span fewer zones once all moves are complete."""
 
     def zones(voters: Iterable[NodeId]) -> set[str]:
         return {zone for node in view.records(voters) if (zone := node.contact.zone)}
 
-    warnings = []
-    shard_moves = [move for move in moves if move.group.number != SYSTEM_GROUP]
-    if lost := [move for move in shard_moves if len(zones(move.voters)) < len(zones(move.group.voters))]:
-        names = ", ".join(sorted({zone for move in lost for zone in zones(move.group.voters) - zones(move.voters)}))
-        warnings.append(
-            f"the voters of {len(lost)} of the shards will span fewer zones, so the loss of one zone may stop them: "
-            f"use a new node in zone {names} instead"
-        )
-    if len(view.directory.in_state(State.ACTIVE)) == 2 and all(len(g.voters) == 1 for g in view.groups.values()):
-        warnings.append(
-            "a cluster of two nodes has only one voter, and stops if that node fails: add a third node, and all three "
-            "will vote"
-        )
-    return warnings
+    final = {group.number: group.voters for group in view.shards}
+    for move in moves:
+        if move.group.number in final and not move.obstacle:
+            final[move.group.number] = final[move.group.number] - move.departing | move.joining
+    spans = [(zones(group.voters), zones(final[group.number])) for group in view.shards]
+    if not (lost := [before - after for before, after in spans if len(after) < len(before)]):
+        return []
+    return [
+        f"the voters of {len(lost)} of the shards will span fewer zones, so the loss of one zone may stop them: "
+        f"use a new node in zone {', '.join(sorted(set().union(*lost)))} instead"
+    ]
+
+
+def _size_warnings(view: View) -> list[str]:
+    if view.directory.replication_factor == 1 or len(view.directory.in_state(State.ACTIVE)) != 2:
+        return []
+    if any(len(group.voters) > 1 for group in view.groups.values()):
+        return []
+    return [
+        "a cluster of two nodes has only one voter, and stops if that node fails: add a third node, and all three "
+        "will vote"
+    ]
+
+
+def _idle_node_warnings(change: Change, new: NodeRecord) -> list[str]:
+    """Return a warning that says why a new node will get no shard, if that is so."""
+    view = change.view
+    if any(new.id in move.joining for move in change.moves if move.group.number != SYSTEM_GROUP):
+        return []
+    smallest = min((group.size_bytes for group in view.shards), default=0)
+    if smallest > view.spare_bytes(new.id):
+        why = lack_of_space(new.name, smallest - view.spare_bytes(new.id))
+    elif view.suspension:
+        why = view.suspension
+    elif any(node.is_drained or not view.is_present(node.id) for node in view.directory.admitted):
+        why = "shards are not rebalanced while one of their voters is unreachable or drained: see `ostraka placement`"
+    elif _size_warnings(view):
+        return []
+    else:
+        why = f"there are too few shards ({len(view.shards)}): split one with `ostraka split`"
+    return [f"node {new.name} gets no shard for now, because {why}"]

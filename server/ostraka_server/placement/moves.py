@@ -1,72 +1,83 @@
-"""Chooses the next voters of each group, and decides which moves and removals are due."""
+"""Describes moves, and decides which of the planned moves and removals are due."""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
+from enum import IntEnum
 
+from ostraka.v1.cluster_pb2 import ShardMove
 from ostraka_server.epochs import encode_voters
 from ostraka_server.membership.directory import NodeId, NodeRecord, State
 from ostraka_server.placement.view import SYSTEM_GROUP, GroupView, View
 from ostraka_server.wire.membership_pb2 import Move
 
-SYSTEM_VOTERS = 5
-"""The system group has at least this many voters while that many nodes are active."""
-
 CONCURRENT_MOVES_MAX = 4
 """Each move costs an election. This limit keeps the elections of many shards from delaying each other."""
+
+SMALL_SHARD_BYTES = 16 << 20
+"""A shard up to this size is copied in under a second at the default rate, so the limits on copies do not apply."""
+
+
+class Reason(IntEnum):
+    """Why a group's voters change. `ShardMove.Reason` in the API describes each value."""
+
+    REPAIR = ShardMove.REPAIR
+    DECOMMISSION = ShardMove.DECOMMISSION
+    SURPLUS = ShardMove.SURPLUS
+    REQUESTED = ShardMove.REQUESTED
+    ZONES = ShardMove.ZONES
+    SPACE = ShardMove.SPACE
+    BALANCE = ShardMove.BALANCE
+
+    @property
+    def is_rebalancing(self) -> bool:
+        """Whether the move only improves a group that already has all the voters that it needs."""
+        return self in (Reason.ZONES, Reason.SPACE, Reason.BALANCE)
 
 
 @dataclass(frozen=True, slots=True)
 class PlannedMove:
-    """The next change of one group's voters."""
+    """One change of a group's voters, which takes one seal."""
 
     group: GroupView
-    voters: frozenset[NodeId]
+    reason: Reason
+    departing: frozenset[NodeId]
+    """The nodes that stop voting."""
+    joining: frozenset[NodeId]
+    """The nodes that start voting. A blocked move may have none."""
+    is_running: bool = False
     obstacle: str = ""
     """Why the move is blocked until a node returns or an operator acts, with the remedy. It is empty if it is not."""
-
-    @property
-    def joining(self) -> frozenset[NodeId]:
-        """The nodes that start voting."""
-        return self.voters - self.group.voters
-
-    @property
-    def departing(self) -> frozenset[NodeId]:
-        """The nodes that stop voting."""
-        return self.group.voters - self.voters
+    delay: str = ""
+    """Why the move must not start yet, although it will in time. It is empty if it may."""
 
     @property
     def waits_for(self) -> str:
-        """Why the move is not making progress, or "" if it is. The text does not name the group."""
-        if self.obstacle:
-            return self.obstacle
-        if awaited := self.group.newest.move_waits_for:
+        """Why the move is not making progress, or "" if it is or only waits for its turn. It names no group."""
+        if self.obstacle or self.delay:
+            return self.obstacle or self.delay
+        if self.is_running and (awaited := self.group.newest.move_waits_for):
             return f"the leader is waiting for {awaited}"
         return "a leader is being elected" if self.group.leader is None else ""
 
 
-def plan(view: View) -> list[PlannedMove]:
-    """Return the next move of every group that does not have the voters that it should have."""
-    planner = _Planner(view)
-    return [move for group in view.groups.values() if (move := planner.next_move(group)) is not None]
-
-
 def due_moves(view: View, planned: Iterable[PlannedMove]) -> list[Move]:
-    """Return the requests for those planned moves that the leaders of their groups can perform now.
-
-    A move that waits at its leader does not count towards the limit, so that it cannot hold up other groups.
-    """
-    requests, running = [], 0
+    """Return the requests for the running moves of a plan, and for those that the rate limits allow to start."""
+    limits, requests, seen = _Limits(view), [], set()
     for move in planned:
         group = move.group
-        if move.obstacle or group.leader is None or not all(map(group.has_store, move.joining)):
+        if move.obstacle or group.number in seen:
             continue
-        voters = {node.replica_in(group.number): node.name for node in view.records(move.voters)}
-        requests.append(Move(group=group.number, epoch=group.epoch, voters=encode_voters(voters)))
-        running += not move.waits_for
-        if running == CONCURRENT_MOVES_MAX:
+        seen.add(group.number)
+        if not move.is_running and (move.delay or group.leader is None or not limits.allow(move)):
+            continue
+        limits.count(move)
+        nodes = view.records(group.voters - move.departing | move.joining)
+        voters = encode_voters({node.replica_in(group.number): node.name for node in nodes})
+        requests.append(Move(group=group.number, epoch=group.epoch, voters=voters, reason=move.reason))
+        if len(requests) == CONCURRENT_MOVES_MAX:
             break
     return requests
 
@@ -84,107 +95,57 @@ def due_removals(view: View) -> list[NodeRecord]:
 
 
 def is_settled(view: View, planned: Iterable[PlannedMove]) -> bool:
-    """Return whether no node is leaving, no move remains, and every live node has a current copy of every group.
+    """Return whether no node is leaving, no move remains, and every live node has current copies of its groups.
 
     A move is finished only when its epoch has decided an entry. Until then, the group may need its former voters.
     """
     if any(planned) or view.starting or view.directory.in_state(State.LEAVING) or not view.is_complete:
         return False
-    if any(g.leader is None and g.newest.decided_through <= g.newest.epoch_began for g in view.groups.values()):
+    if not view.directory.version and view.can_store_directory:  # The first directory may change the factor.
         return False
-    return all(group.is_current(node) for group in view.groups.values() for node in view.live)
+    for group in view.groups.values():
+        if group.leader is None and group.newest.decided_through <= group.newest.epoch_began:
+            return False
+        holders = view.live if group.number == SYSTEM_GROUP else group.voters & view.live.keys()
+        if not all(map(group.is_current, holders)):
+            return False
+    return True
 
 
-class _Planner:
-    """Plans the groups one after the other, and counts the votes that the earlier moves will give to each node."""
+class _Limits:
+    """Counts the copies of the moves that are requested, and decides whether another copy may start."""
 
     def __init__(self, view: View) -> None:
         self._view = view
-        self._active = {node.id: node for node in view.directory.in_state(State.ACTIVE)}
-        self._votes = view.votes()
-        self._unusable = {node.id: why for node in self._active.values() if (why := self._why_unusable(node))}
+        self._receiving: set[NodeId] = set()
+        self._sending: set[NodeId | None] = set()
+        self._may_rebalance = True
+        self._incoming_bytes = Counter[NodeId]()
 
-    def next_move(self, group: GroupView) -> PlannedMove | None:
-        """Return the next move of a group, or None if it needs none."""
-        size, is_intact = self._wanted_size(group), group.voters <= self._active.keys()
-        if is_intact and size == len(group.voters):
-            return None
-        move = self._move(group, size)
-        if move.obstacle and not is_intact:  # A replacement must not wait for a change of size that is blocked.
-            same_size = self._move(group, len(group.voters))
-            move = move if same_size.obstacle else same_size
-        self._votes.update(move.joining)
-        self._votes.subtract(move.departing)
-        return move
+    def allow(self, move: PlannedMove) -> bool:
+        """Return whether a move may start. The plan counts on space that earlier moves will free, but this does not."""
+        group = move.group
+        if group.number == SYSTEM_GROUP:
+            return True
+        if any(self._incoming_bytes[n] + group.missing_bytes(n) > self._view.spare_bytes(n) for n in move.joining):
+            return False
+        if not _is_large_copy(move):
+            return True
+        if move.reason.is_rebalancing and not self._may_rebalance:
+            return False
+        if group.leader in self._sending or not self._receiving.isdisjoint(move.joining):
+            self._may_rebalance &= move.reason.is_rebalancing  # Rebalancing must not take the turn of a repair.
+            return False
+        return True
 
-    def _wanted_size(self, group: GroupView) -> int:
-        factor = self._view.directory.replication_factor
-        if group.number == SYSTEM_GROUP and len(self._active) >= SYSTEM_VOTERS:
-            return max(factor, SYSTEM_VOTERS)
-        return factor if len(self._active) >= factor else len(group.voters)
-
-    def _move(self, group: GroupView, size: int) -> PlannedMove:
-        chosen: set[NodeId] = set()
-        if size >= len(group.voters):
-            heirs = (voter if voter in self._active else self._view.nodes[voter].successor for voter in group.voters)
-            chosen = {heir for heir in heirs if heir in self._active}
-        while len(chosen) < min(size, len(self._active)):
-            chosen.add(self._best_candidate(group, chosen))
-        return PlannedMove(group, frozenset(chosen), self._obstacle(group, chosen, size))
-
-    def _best_candidate(self, group: GroupView, chosen: set[NodeId]) -> NodeId:
-        zones = Counter(zone for node in chosen if (zone := self._active[node].contact.zone))
-
-        def rank(node: NodeRecord) -> tuple[bool, int, bool, bool, int, str]:
-            is_new, is_follower = node.id not in group.voters, node.id != group.leader
-            is_unusable = node.id in self._unusable if is_new else node.id not in self._view.live
-            return is_unusable, zones[node.contact.zone], is_new, is_follower, self._votes[node.id], node.name
-
-        return min((node for node in self._active.values() if node.id not in chosen), key=rank).id
-
-    def _obstacle(self, group: GroupView, chosen: set[NodeId], size: int) -> str:
-        view = self._view
-        if not view.has_quorum(group):
-            return no_quorum(view, group)
-        if len(chosen) < size:
-            return (
-                f"{size} voters are needed, but only {len(chosen)} of the nodes would remain: add a node first, "
-                "or use `ostraka node replace`"
-            )
-        needed = chosen - group.voters
-        if view.count_live(chosen) < min(size, view.count_live(group.voters)):
-            needed |= chosen - view.live.keys()
-        return next((self._unusable[node.id] for node in view.records(needed) if node.id in self._unusable), "")
-
-    def _why_unusable(self, node: NodeRecord) -> str:
-        """Return why a node cannot take over a vote now, or "" if it can."""
-        if node.id in self._view.starting:
-            return f"node {node.name} is starting, which takes a few seconds"
-        if node.id not in self._view.live:
-            return f"node {node.name} is unreachable: start that node, or replace it"
-        missing = sum(group.newest.store_bytes for group in self._view.groups.values() if _lacks(group, node.id))
-        if missing > (free := self._view.live[node.id].free_bytes):
-            return f"node {node.name} has {lack_of_space(free, missing)}"
-        return ""
+    def count(self, move: PlannedMove) -> None:
+        """Record a move that is requested."""
+        self._incoming_bytes.update({node: move.group.missing_bytes(node) for node in move.joining})
+        if _is_large_copy(move):
+            self._receiving |= move.joining
+            self._sending.add(move.group.leader)
+            self._may_rebalance &= not move.reason.is_rebalancing
 
 
-def _lacks(group: GroupView, node: NodeId) -> bool:
-    """Return whether a node has neither a store of the group nor begun to receive one."""
-    return not group.has_store(node) and not group.progress(node)[0]
-
-
-def lack_of_space(free_bytes: int, needed_bytes: int) -> str:
-    """Describe a disk that is too small for a node's copies, and the remedy."""
-    return (
-        f"{free_bytes:,} bytes of free disk space beyond its reserve, but needs {needed_bytes:,} bytes for its copy "
-        "of the data: free some space or enlarge the volume"
-    )
-
-
-def no_quorum(view: View, group: GroupView) -> str:
-    """Describe a group that has lost its quorum, and the remedy."""
-    down = ", ".join(view.names(group.voters - view.live.keys()))
-    return (
-        f"there is no quorum, because {down} of the voters {', '.join(view.names(group.voters))} cannot be reached: "
-        "start those nodes, or restore a backup into a new cluster if their data is lost"
-    )
+def _is_large_copy(move: PlannedMove) -> bool:
+    return bool(move.joining) and move.group.number != SYSTEM_GROUP and move.group.size_bytes > SMALL_SHARD_BYTES

@@ -3,13 +3,23 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
+from typing import NamedTuple
 
-from ostraka_server.membership.directory import Directory, NodeId, NodeRecord
+from ostraka_server.levels import Level
+from ostraka_server.membership.directory import Directory, NodeId, NodeRecord, RequestedMove, State
+from ostraka_server.wire.entry_pb2 import Voter
 from ostraka_server.wire.membership_pb2 import Notice, Notices
 
 SYSTEM_GROUP = 0
+
+SYSTEM_VOTERS = 5
+"""The system group has at least this many voters while that many nodes are active."""
+
+UNKNOWN_SPACE = 1 << 62
+"""The free space that is assumed for a new node that has not reported any."""
 
 LAG_SLOTS_MAX = 4096
 """A copy counts as current within this many slots. The notices of two nodes can be a second apart, and a busy group
@@ -35,6 +45,16 @@ class GroupView:
         """The highest feature level that any replica has applied."""
         return max(notice.feature_level for notice in self.replicas.values())
 
+    @property
+    def size_bytes(self) -> int:
+        """The size of one replica."""
+        return self.newest.store_bytes
+
+    def missing_bytes(self, node: NodeId) -> int:
+        """Return how much a node has yet to receive for its copy."""
+        copied, total = self.progress(node)
+        return total - copied
+
     def has_store(self, node: NodeId) -> bool:
         """Return whether a live node has the group's state, however old it is."""
         return node in self.replicas and self.replicas[node].has_store
@@ -51,37 +71,117 @@ class GroupView:
         return (notice.store_bytes, notice.store_bytes) if notice.has_store else (0, self.newest.store_bytes)
 
 
+class RunningMove(NamedTuple):
+    """A move that the leader of the system group currently requests."""
+
+    voters: frozenset[NodeId]
+    reason: int
+
+
 class View:
-    """The state of the cluster as one node sees it at one point in time."""
+    """The state of the cluster as one node sees it at one point in time.
+
+    The running moves and the observations are those of the system group's leader, so every node derives the same plan.
+    """
 
     def __init__(
-        self, directory: Directory, notices: Mapping[NodeId, Notices], recent: Collection[NodeId] = ()
+        self,
+        directory: Directory,
+        notices: Mapping[NodeId, Notices],
+        recent: Collection[NodeId] = (),
+        *,
+        routed: Mapping[int, Sequence[str]] | None = None,
+        observer: NodeId = 0,
     ) -> None:
         """Combine a directory with the current notices of each node that is in contact with this one.
 
-        `recent` has the nodes that were admitted only moments ago.
+        `recent` has the nodes that were admitted only moments ago, and `routed` the last known voters of each shard.
+        The observations of `observer` are used while the system group has no leader.
         """
         self.directory = directory
+        self._routed, self._observer = routed or {}, observer
         self.nodes = {node.id: node for node in directory.nodes}
-        occupants = directory.occupants.values()
-        self.live = {node.id: notices[node.id] for node in occupants if node.id in notices}
+        occupants = {node.id for node in directory.occupants.values()}
+        self.live = {node: notices[node] for node in self.nodes if node in occupants and node in notices}
         """The notices of the live nodes."""
-        self.starting = {node.id for node in occupants if node.id in recent} - self.live.keys()
+        self.starting = {node for node in occupants if node in recent} - self.live.keys()
         """The new nodes that are not expected to send notices yet."""
+        self._owners = {replica: node.id for node in directory.nodes for replica in (node.id, node.system_replica)}
+        self._active_count = len(directory.in_state(State.ACTIVE))
         by_group: defaultdict[int, dict[NodeId, Notice]] = defaultdict(dict)
         for node, posted in self.live.items():
             for notice in posted.replicas:
                 by_group[notice.group][node] = notice
-        owners = {replica: node.id for node in directory.nodes for replica in (node.id, node.system_replica)}
-        groups = (_group(number, by_group[number], owners) for number in sorted(by_group))
+        groups = (self._group(number, by_group[number]) for number in sorted(by_group))
         self.groups = {group.number: group for group in groups if group is not None}
         """The groups whose voters are known, in ascending order."""
+        self.requests = {request.group: request for request in directory.requested_moves}
+        """The operators' moves that are pending or recent, by group."""
+
+        system = self.groups.get(SYSTEM_GROUP)
+        placer = self.live.get(system.leader if system and system.leader else observer, Notices())
+        self.running = {
+            move.group: RunningMove(voters, move.reason)
+            for move in placer.moves
+            if move.group in self.groups
+            and self.groups[move.group].epoch == move.epoch
+            and (voters := self.owners(move.voters))
+        }
+        """The moves that have started and have not ended their epoch yet, by group."""
+        observed = placer.observations
+        silent = {node for node in observed.silent if node in occupants and not self.nodes[node].is_drained}
+        self.dead = (self.nodes.keys() - occupants) | (silent - self.live.keys())
+        """The nodes that were removed or replaced, or have been unreachable for too long without being drained."""
+        self.drain_left_ms: Mapping[NodeId, int] = observed.drain_left_ms
+        self.unstable = frozenset(observed.unstable)
+        self.avoided = frozenset(observed.avoided)
+        self.stalled = frozenset(observed.stalled)
+        self.departures = {(each.group, each.node) for each in observed.departures}
+
+    def after(self, directory: Directory, admitted: Mapping[NodeId, Notices]) -> View:
+        """Return the view once `directory` is stored and the `admitted` nodes have sent these notices."""
+        notices = {**self.live, **admitted}
+        view = View(directory, notices, self.starting, routed=self._routed, observer=self._observer)
+        if directory.version != self.directory.version:
+            view.departures = set()
+        return view
+
+    @property
+    def shards(self) -> list[GroupView]:
+        """All groups except the system group."""
+        return [group for group in self.groups.values() if group.number != SYSTEM_GROUP]
+
+    @cached_property
+    def unreported(self) -> dict[int, Sequence[str]]:
+        """The shards that exist although no live node has their state, each with its last known voters."""
+        children = {child.group: () for group in self.groups.values() for child in group.newest.children}
+        return {number: voters for number, voters in {**children, **self._routed}.items() if number not in self.groups}
 
     @property
     def is_complete(self) -> bool:
         """Whether the view has the system group and shards for all keys, so that no recent split is overlooked."""
-        shards = (group.newest for group in self.groups.values() if group.number != SYSTEM_GROUP)
-        return SYSTEM_GROUP in self.groups and _cover_all_keys(s for s in shards if s.has_store or s.serving)
+        shards = (group.newest for group in self.shards if group.newest.has_store or group.newest.serving)
+        return SYSTEM_GROUP in self.groups and not self.unreported and _cover_all_keys(shards)
+
+    @property
+    def can_store_directory(self) -> bool:
+        """Whether every group is known to have the feature level that the first node directory needs."""
+        return self.is_complete and self.feature_level >= Level.MEMBERSHIP
+
+    @cached_property
+    def suspension(self) -> str:
+        """Why placement takes no automatic action, with the remedy. It is empty during normal operation."""
+        if self.directory.paused:
+            return "placement is paused: run `ostraka placement --resume`"
+        votes = self.votes()
+        nodes = [node.id for node in self.directory.occupants.values() if votes[node.id] or node.id not in self.dead]
+        down = sum(not self.is_present(node) for node in nodes)
+        if self.directory.version and 2 * down >= len(nodes):
+            return (
+                f"{down} of {len(nodes)} nodes are unreachable, so placement takes no automatic action: check the "
+                "network, and start those nodes or remove them with `ostraka node remove`"
+            )
+        return ""
 
     @property
     def feature_level(self) -> int:
@@ -100,9 +200,39 @@ class View:
         """Return whether a majority of the group's voters is live."""
         return 2 * self.count_live(group.voters) > len(group.voters)
 
-    def progress(self, node: NodeId) -> tuple[int, int]:
-        """Return how many bytes of all groups a node has, and how many it has when its copies are complete."""
-        return add_progress(group.progress(node) for group in self.groups.values())
+    def is_present(self, node: NodeId) -> bool:
+        """Return whether a node is live, or is expected to be within moments."""
+        return node in self.live or node in self.starting
+
+    def is_dead_in(self, group: GroupView, node: NodeId) -> bool:
+        """Return whether a node is dead, and the group's leader is not in contact with it either."""
+        if node not in self.dead:
+            return False
+        return group.leader is None or node in self.live[group.leader].observations.unreachable
+
+    def wanted_voters(self, group: GroupView) -> int:
+        """Return the number of voters that a group should have. It never shrinks for lack of nodes."""
+        wanted, active = self.directory.replication_factor, self._active_count
+        if group.number == SYSTEM_GROUP and active >= SYSTEM_VOTERS:
+            wanted = max(wanted, SYSTEM_VOTERS)
+        largest_odd = active if active % 2 else active - 1
+        return wanted if active >= wanted else max(min(len(group.voters), wanted), largest_odd)
+
+    def pending_request(self, group: GroupView) -> RequestedMove | None:
+        """Return the move of this group that an operator has requested and that has not happened yet, or None."""
+        request = self.requests.get(group.number)
+        return request if request is not None and request.epoch == group.epoch else None
+
+    def spare_bytes(self, node: NodeId) -> int:
+        """Return a node's free disk space beyond twice its reserve. It is negative if the node is running out."""
+        if (notices := self.live.get(node)) is None:
+            return UNKNOWN_SPACE if node in self.starting else 0
+        return notices.free_bytes - notices.observations.reserve_bytes
+
+    def owners(self, voters: Iterable[Voter]) -> frozenset[NodeId] | None:
+        """Return the nodes of these voters, or None if one of them is newer than the directory."""
+        nodes = frozenset(self._owners.get(voter.replica, 0) for voter in voters)
+        return None if 0 in nodes else nodes
 
     def records(self, nodes: Iterable[NodeId]) -> list[NodeRecord]:
         """Return the records of these nodes, ordered by name."""
@@ -112,26 +242,26 @@ class View:
         """Return the sorted names of these nodes."""
         return [node.name for node in self.records(nodes)]
 
+    def _group(self, number: int, replicas: Mapping[NodeId, Notice]) -> GroupView | None:
+        """Summarize the notices about a group. Return None if its voters are unknown or newer than the directory."""
+
+        def recency(node: NodeId) -> tuple[int, ...]:
+            each = replicas[node]
+            return bool(each.voters), each.epoch, each.serving, each.has_store, each.round, each.applied_slot
+
+        source = max(replicas, key=recency)
+        newest = replicas[source]
+        if not any(each.has_store or each.serving for each in replicas.values()):  # Their voters may be outdated.
+            return None
+        if not (voters := self.owners(newest.voters)):
+            return None
+        return GroupView(number, newest.epoch, voters, source if newest.serving else None, replicas, newest)
+
 
 def add_progress(parts: Iterable[tuple[int, int]]) -> tuple[int, int]:
     """Return the sums of the copied bytes and of the total bytes of several copies."""
     parts = list(parts)
     return sum(copied for copied, _ in parts), sum(total for _, total in parts)
-
-
-def _group(number: int, replicas: Mapping[NodeId, Notice], owners: Mapping[int, NodeId]) -> GroupView | None:
-    """Summarize the notices about a group. Return None if its voters are unknown, or are newer than the directory."""
-
-    def recency(node: NodeId) -> tuple[int, ...]:
-        notice = replicas[node]
-        return bool(notice.voters), notice.epoch, notice.serving, notice.has_store, notice.round, notice.applied_slot
-
-    source = max(replicas, key=recency)
-    newest = replicas[source]
-    if not newest.voters or any(voter.replica not in owners for voter in newest.voters):
-        return None
-    voters = frozenset(owners[voter.replica] for voter in newest.voters)
-    return GroupView(number, newest.epoch, voters, source if newest.serving else None, replicas, newest)
 
 
 def _cover_all_keys(shards: Iterable[Notice]) -> bool:

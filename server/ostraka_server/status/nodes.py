@@ -1,8 +1,9 @@
-"""Reports the states of all nodes and the progress of a change, for the Nodes RPC, the status page and the metrics."""
+"""Reports all nodes, the voters of all shards and the moves, for the Nodes RPC, the status page and the metrics."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Sequence
 from heapq import nlargest
 from typing import NamedTuple
 
@@ -10,8 +11,10 @@ from ostraka.v1 import cluster_pb2 as pb
 from ostraka_server.cluster.survey import describe_moves
 from ostraka_server.membership.directory import NodeId, NodeRecord, State
 from ostraka_server.membership.roster import Applicant
-from ostraka_server.placement.moves import is_settled, plan
-from ostraka_server.placement.view import View
+from ostraka_server.placement.explanations import NO_REPLICA, no_quorum
+from ostraka_server.placement.moves import PlannedMove, is_settled
+from ostraka_server.placement.planner import plan
+from ostraka_server.placement.view import SYSTEM_GROUP, GroupView, View, add_progress
 
 REMOVED_MAX = 32
 """The number of removed nodes that are listed, so that a client can see its removal complete."""
@@ -29,36 +32,93 @@ class VoterCount(NamedTuple):
 def count_voters(view: View, is_reachable: Callable[[str], bool]) -> dict[int, VoterCount]:
     """Return the voter counts of each known group."""
     reachable = _reachable(view, is_reachable)
-    return {number: VoterCount(len(g.voters), len(g.voters & reachable)) for number, g in view.groups.items()}
+    counts = {number: VoterCount(len(g.voters), len(g.voters & reachable)) for number, g in view.groups.items()}
+    for number, voters in view.unreported.items():
+        if voters:
+            counts[number] = VoterCount(len(voters), len(set(voters) & set(view.names(reachable))))
+    return counts
 
 
 def report_nodes(view: View, applicants: Iterable[Applicant], is_reachable: Callable[[str], bool]) -> pb.NodesResponse:
     """Return the response to the Nodes RPC, without its header."""
-    directory, votes, moves = view.directory, view.votes(), plan(view)
-    reachable = _reachable(view, is_reachable)
+    directory, moves, reachable = view.directory, plan(view), _reachable(view, is_reachable)
     response = pb.NodesResponse(
         version=directory.version,
         replication_factor=directory.replication_factor,
+        nodes=_describe_admitted(view, moves, reachable),
         moves=describe_moves(view, moves),
-        groups=len(view.groups),
+        groups=len(view.groups) + len(view.unreported),
         settled=is_settled(view, moves),
+        paused=directory.paused,
+        suspended=view.suspension,
+        shards=_describe_shards(view, moves, reachable),
     )
-    for record in directory.admitted:
-        node = _describe(record, _STATES[record.state])
-        node.reachable = record.id in reachable
-        node.votes = votes[record.id]
-        node.copies = sum(group.is_current(record.id) for group in view.groups.values())
-        node.copied_bytes, node.total_bytes = view.progress(record.id)
-        response.nodes.append(node)
     for applicant in applicants:
         if applicant.record.id not in view.nodes:
             node = _describe(applicant.record, pb.Node.PENDING)
             node.reachable, node.problem = True, applicant.problem
-            node.total_bytes = view.progress(applicant.record.id)[1]
+            node.free_bytes = applicant.free_bytes or 0
             response.nodes.append(node)
     removed = nlargest(REMOVED_MAX, directory.in_state(State.REMOVED), key=lambda record: record.changed_in)
     response.nodes.extend(_describe(record, pb.Node.REMOVED) for record in removed)
     return response
+
+
+def _describe_admitted(view: View, moves: Sequence[PlannedMove], reachable: set[NodeId]) -> list[pb.Node]:
+    system, votes = view.groups.get(SYSTEM_GROUP), view.votes()
+    replicas = Counter(voter for group in view.shards for voter in group.voters)
+    leaders = Counter(group.leader for group in view.shards)
+    held: defaultdict[NodeId, dict[int, GroupView]] = defaultdict(dict)
+    for group in view.groups.values():
+        for holder in view.nodes if group is system else group.voters:
+            held[holder][group.number] = group
+    for move in moves:
+        for holder in move.joining:
+            held[holder][move.group.number] = move.group
+    described = []
+    for record in view.directory.admitted:
+        node, groups = _describe(record, _STATES[record.state]), held[record.id].values()
+        node.reachable, node.dead = record.id in reachable, record.id in view.dead
+        node.votes, node.replicas, node.leaders = votes[record.id], replicas[record.id], leaders[record.id]
+        node.leads_system_group = system is not None and system.leader == record.id
+        node.copies = sum(group.is_current(record.id) for group in groups)
+        node.copied_bytes, node.total_bytes = add_progress(group.progress(record.id) for group in groups)
+        node.free_bytes = view.live[record.id].free_bytes if record.id in view.live else 0
+        node.drained, node.drain_left_ms = (
+            record.is_drained,
+            min(record.drain_ms, view.drain_left_ms.get(record.id, record.drain_ms)),
+        )
+        described.append(node)
+    return described
+
+
+def _describe_shards(view: View, moves: Sequence[PlannedMove], reachable: set[NodeId]) -> list[pb.ShardPlacement]:
+    obstacles = {move.group.number: move.obstacle for move in reversed(moves) if move.obstacle}
+    described = []
+    for number, group in view.groups.items():
+        has_quorum = 2 * len(group.voters & reachable) > len(group.voters)
+        described.append(
+            pb.ShardPlacement(
+                shard=number,
+                voters=view.names(group.voters),
+                live_voters=view.names(group.voters & reachable),
+                leader_node="" if group.leader is None else view.nodes[group.leader].name,
+                wanted_voters=view.wanted_voters(group),
+                bytes=group.size_bytes,
+                blocked=obstacles.get(number, "") if has_quorum else no_quorum(view, group),
+                epoch=group.epoch,
+            )
+        )
+    names = set(view.names(reachable))
+    for number, voters in view.unreported.items():
+        live, wanted = sorted(names.intersection(voters)), len(voters) or view.directory.replication_factor
+        blocked = "" if live else NO_REPLICA  # The live voters of a new shard report it within moments.
+        described.append(
+            pb.ShardPlacement(
+                shard=number, voters=sorted(voters), live_voters=live, wanted_voters=wanted, blocked=blocked
+            )
+        )
+    return sorted(described, key=lambda each: each.shard)
 
 
 def _reachable(view: View, is_reachable: Callable[[str], bool]) -> set[NodeId]:

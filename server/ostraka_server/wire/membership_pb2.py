@@ -25,33 +25,37 @@ _sym_db = _symbol_database.Default()
 from ostraka_server.wire import entry_pb2 as ostraka__server_dot_wire_dot_entry__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$ostraka_server/wire/membership.proto\x12\x13ostraka_server.wire\x1a\x1fostraka_server/wire/entry.proto\"\xb5\x01\n\tDirectory\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12.\n\x05nodes\x18\x02 \x03(\x0b\x32\x1f.ostraka_server.wire.NodeRecord\x12\x1a\n\x12replication_factor\x18\x03 \x01(\r\x12\x0e\n\x06paused\x18\x04 \x01(\x08\x12;\n\x0frequested_moves\x18\x05 \x03(\x0b\x32\".ostraka_server.wire.RequestedMove\"d\n\rRequestedMove\x12\r\n\x05group\x18\x01 \x01(\r\x12\r\n\x05\x65poch\x18\x02 \x01(\r\x12\x0e\n\x06source\x18\x03 \x01(\x06\x12\x0e\n\x06target\x18\x04 \x01(\x06\x12\x15\n\rexpires_at_ms\x18\x05 \x01(\x04\"\x93\x02\n\nNodeRecord\x12\n\n\x02id\x18\x01 \x01(\x06\x12\x16\n\x0esystem_replica\x18\x02 \x01(\x06\x12\x0c\n\x04name\x18\x03 \x01(\t\x12-\n\x07\x63ontact\x18\x04 \x01(\x0b\x32\x1c.ostraka_server.wire.Contact\x12\x34\n\x05state\x18\x05 \x01(\x0e\x32%.ostraka_server.wire.NodeRecord.State\x12\x11\n\tsuccessor\x18\x06 \x01(\x06\x12\x12\n\nchanged_in\x18\x07 \x01(\x04\x12\x18\n\x10\x64rained_until_ms\x18\x08 \x01(\x04\"-\n\x05State\x12\n\n\x06\x41\x43TIVE\x10\x00\x12\x0b\n\x07LEAVING\x10\x01\x12\x0b\n\x07REMOVED\x10\x02\"^\n\x07\x43ontact\x12\x17\n\x0freplica_address\x18\x01 \x01(\t\x12\x16\n\x0e\x63lient_address\x18\x02 \x01(\t\x12\x14\n\x0chttp_address\x18\x03 \x01(\t\x12\x0c\n\x04zone\x18\x04 \x01(\t\"\xca\x01\n\x07Notices\x12-\n\x08replicas\x18\x01 \x03(\x0b\x32\x1b.ostraka_server.wire.Notice\x12\x19\n\x11\x64irectory_version\x18\x02 \x01(\x04\x12\x12\n\nfree_bytes\x18\x03 \x01(\x04\x12(\n\x05moves\x18\x04 \x03(\x0b\x32\x19.ostraka_server.wire.Move\x12\x37\n\x0cobservations\x18\x0f \x01(\x0b\x32!.ostraka_server.wire.Observations\"\xb2\x01\n\x0cObservations\x12\x15\n\rreserve_bytes\x18\x01 \x01(\x04\x12\x13\n\x0bunreachable\x18\x02 \x03(\x06\x12\x0e\n\x06silent\x18\x03 \x03(\x06\x12\x10\n\x08unstable\x18\x04 \x03(\x06\x12\x0f\n\x07\x61voided\x18\x05 \x03(\x06\x12\x0f\n\x07stalled\x18\x06 \x03(\r\x12\x32\n\ndepartures\x18\x07 \x03(\x0b\x32\x1e.ostraka_server.wire.Departure\"(\n\tDeparture\x12\r\n\x05group\x18\x01 \x01(\r\x12\x0c\n\x04node\x18\x02 \x01(\x06\"\xc5\x03\n\x06Notice\x12\r\n\x05group\x18\x01 \x01(\r\x12\r\n\x05start\x18\x02 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x03 \x01(\x0c\x12\x12\n\nsplit_slot\x18\x04 \x01(\x04\x12\x16\n\x0esplit_revision\x18\x05 \x01(\x04\x12\x15\n\rfeature_level\x18\x06 \x01(\r\x12\r\n\x05\x65poch\x18\x07 \x01(\r\x12*\n\x06voters\x18\x08 \x03(\x0b\x32\x1a.ostraka_server.wire.Voter\x12\x13\n\x0b\x65poch_began\x18\t \x01(\x04\x12\r\n\x05round\x18\n \x01(\x04\x12\x0f\n\x07serving\x18\x0b \x01(\x08\x12\x17\n\x0f\x64\x65\x63ided_through\x18\x0c \x01(\x04\x12\x14\n\x0c\x61pplied_slot\x18\r \x01(\x04\x12\x11\n\thas_store\x18\x0e \x01(\x08\x12\x13\n\x0bstore_bytes\x18\x0f \x01(\x04\x12\x16\n\x0ereceived_bytes\x18\x10 \x01(\x04\x12\x16\n\x0esnapshot_bytes\x18\x11 \x01(\x04\x12\x16\n\x0emove_waits_for\x18\x12 \x01(\t\x12\x10\n\x08learners\x18\x13 \x03(\x06\x12,\n\x08\x63hildren\x18\x14 \x03(\x0b\x32\x1a.ostraka_server.wire.Child\"7\n\x05\x43hild\x12\r\n\x05group\x18\x01 \x01(\r\x12\r\n\x05start\x18\x02 \x01(\x0c\x12\x10\n\x08revision\x18\x03 \x01(\x04\"`\n\x04Move\x12\r\n\x05group\x18\x01 \x01(\r\x12\r\n\x05\x65poch\x18\x02 \x01(\r\x12*\n\x06voters\x18\x03 \x03(\x0b\x32\x1a.ostraka_server.wire.Voter\x12\x0e\n\x06reason\x18\x04 \x01(\rb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$ostraka_server/wire/membership.proto\x12\x13ostraka_server.wire\x1a\x1fostraka_server/wire/entry.proto\"\xdf\x01\n\tDirectory\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12.\n\x05nodes\x18\x02 \x03(\x0b\x32\x1f.ostraka_server.wire.NodeRecord\x12\x1a\n\x12replication_factor\x18\x03 \x01(\r\x12\x0e\n\x06paused\x18\x04 \x01(\x08\x12;\n\x0frequested_moves\x18\x05 \x03(\x0b\x32\".ostraka_server.wire.RequestedMove\x12\x10\n\x08recovery\x18\x0e \x01(\x0c\x12\x16\n\x0eretired_shards\x18\x0f \x01(\r\"^\n\rRequestedMove\x12\r\n\x05group\x18\x01 \x01(\r\x12\r\n\x05\x65poch\x18\x02 \x01(\r\x12\x0e\n\x06source\x18\x03 \x01(\x06\x12\x0e\n\x06target\x18\x04 \x01(\x06\x12\x0f\n\x07made_in\x18\x05 \x01(\x04\"\x8b\x02\n\nNodeRecord\x12\n\n\x02id\x18\x01 \x01(\x06\x12\x16\n\x0esystem_replica\x18\x02 \x01(\x06\x12\x0c\n\x04name\x18\x03 \x01(\t\x12-\n\x07\x63ontact\x18\x04 \x01(\x0b\x32\x1c.ostraka_server.wire.Contact\x12\x34\n\x05state\x18\x05 \x01(\x0e\x32%.ostraka_server.wire.NodeRecord.State\x12\x11\n\tsuccessor\x18\x06 \x01(\x06\x12\x12\n\nchanged_in\x18\x07 \x01(\x04\x12\x10\n\x08\x64rain_ms\x18\x08 \x01(\x04\"-\n\x05State\x12\n\n\x06\x41\x43TIVE\x10\x00\x12\x0b\n\x07LEAVING\x10\x01\x12\x0b\n\x07REMOVED\x10\x02\"^\n\x07\x43ontact\x12\x17\n\x0freplica_address\x18\x01 \x01(\t\x12\x16\n\x0e\x63lient_address\x18\x02 \x01(\t\x12\x14\n\x0chttp_address\x18\x03 \x01(\t\x12\x0c\n\x04zone\x18\x04 \x01(\t\"\xca\x01\n\x07Notices\x12-\n\x08replicas\x18\x01 \x03(\x0b\x32\x1b.ostraka_server.wire.Notice\x12\x19\n\x11\x64irectory_version\x18\x02 \x01(\x04\x12\x12\n\nfree_bytes\x18\x03 \x01(\x04\x12(\n\x05moves\x18\x04 \x03(\x0b\x32\x19.ostraka_server.wire.Move\x12\x37\n\x0cobservations\x18\x0f \x01(\x0b\x32!.ostraka_server.wire.Observations\"\xb1\x02\n\x0cObservations\x12\x15\n\rreserve_bytes\x18\x01 \x01(\x04\x12\x13\n\x0bunreachable\x18\x02 \x03(\x06\x12\x0e\n\x06silent\x18\x03 \x03(\x06\x12\x10\n\x08unstable\x18\x04 \x03(\x06\x12I\n\rdrain_left_ms\x18\x08 \x03(\x0b\x32\x32.ostraka_server.wire.Observations.DrainLeftMsEntry\x12\x0f\n\x07\x61voided\x18\x05 \x03(\x06\x12\x0f\n\x07stalled\x18\x06 \x03(\r\x12\x32\n\ndepartures\x18\x07 \x03(\x0b\x32\x1e.ostraka_server.wire.Departure\x1a\x32\n\x10\x44rainLeftMsEntry\x12\x0b\n\x03key\x18\x01 \x01(\x06\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"(\n\tDeparture\x12\r\n\x05group\x18\x01 \x01(\r\x12\x0c\n\x04node\x18\x02 \x01(\x06\"\xc5\x03\n\x06Notice\x12\r\n\x05group\x18\x01 \x01(\r\x12\r\n\x05start\x18\x02 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x03 \x01(\x0c\x12\x12\n\nsplit_slot\x18\x04 \x01(\x04\x12\x16\n\x0esplit_revision\x18\x05 \x01(\x04\x12\x15\n\rfeature_level\x18\x06 \x01(\r\x12\r\n\x05\x65poch\x18\x07 \x01(\r\x12*\n\x06voters\x18\x08 \x03(\x0b\x32\x1a.ostraka_server.wire.Voter\x12\x13\n\x0b\x65poch_began\x18\t \x01(\x04\x12\r\n\x05round\x18\n \x01(\x04\x12\x0f\n\x07serving\x18\x0b \x01(\x08\x12\x17\n\x0f\x64\x65\x63ided_through\x18\x0c \x01(\x04\x12\x14\n\x0c\x61pplied_slot\x18\r \x01(\x04\x12\x11\n\thas_store\x18\x0e \x01(\x08\x12\x13\n\x0bstore_bytes\x18\x0f \x01(\x04\x12\x16\n\x0ereceived_bytes\x18\x10 \x01(\x04\x12\x16\n\x0esnapshot_bytes\x18\x11 \x01(\x04\x12\x16\n\x0emove_waits_for\x18\x12 \x01(\t\x12\x10\n\x08learners\x18\x13 \x03(\x06\x12,\n\x08\x63hildren\x18\x14 \x03(\x0b\x32\x1a.ostraka_server.wire.Child\"7\n\x05\x43hild\x12\r\n\x05group\x18\x01 \x01(\r\x12\r\n\x05start\x18\x02 \x01(\x0c\x12\x10\n\x08revision\x18\x03 \x01(\x04\"`\n\x04Move\x12\r\n\x05group\x18\x01 \x01(\r\x12\r\n\x05\x65poch\x18\x02 \x01(\r\x12*\n\x06voters\x18\x03 \x03(\x0b\x32\x1a.ostraka_server.wire.Voter\x12\x0e\n\x06reason\x18\x04 \x01(\rb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'ostraka_server.wire.membership_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
+  _globals['_OBSERVATIONS_DRAINLEFTMSENTRY']._loaded_options = None
+  _globals['_OBSERVATIONS_DRAINLEFTMSENTRY']._serialized_options = b'8\001'
   _globals['_DIRECTORY']._serialized_start=95
-  _globals['_DIRECTORY']._serialized_end=276
-  _globals['_REQUESTEDMOVE']._serialized_start=278
-  _globals['_REQUESTEDMOVE']._serialized_end=378
-  _globals['_NODERECORD']._serialized_start=381
-  _globals['_NODERECORD']._serialized_end=656
-  _globals['_NODERECORD_STATE']._serialized_start=611
-  _globals['_NODERECORD_STATE']._serialized_end=656
-  _globals['_CONTACT']._serialized_start=658
-  _globals['_CONTACT']._serialized_end=752
-  _globals['_NOTICES']._serialized_start=755
-  _globals['_NOTICES']._serialized_end=957
-  _globals['_OBSERVATIONS']._serialized_start=960
-  _globals['_OBSERVATIONS']._serialized_end=1138
-  _globals['_DEPARTURE']._serialized_start=1140
-  _globals['_DEPARTURE']._serialized_end=1180
-  _globals['_NOTICE']._serialized_start=1183
-  _globals['_NOTICE']._serialized_end=1636
-  _globals['_CHILD']._serialized_start=1638
-  _globals['_CHILD']._serialized_end=1693
-  _globals['_MOVE']._serialized_start=1695
-  _globals['_MOVE']._serialized_end=1791
+  _globals['_DIRECTORY']._serialized_end=318
+  _globals['_REQUESTEDMOVE']._serialized_start=320
+  _globals['_REQUESTEDMOVE']._serialized_end=414
+  _globals['_NODERECORD']._serialized_start=417
+  _globals['_NODERECORD']._serialized_end=684
+  _globals['_NODERECORD_STATE']._serialized_start=639
+  _globals['_NODERECORD_STATE']._serialized_end=684
+  _globals['_CONTACT']._serialized_start=686
+  _globals['_CONTACT']._serialized_end=780
+  _globals['_NOTICES']._serialized_start=783
+  _globals['_NOTICES']._serialized_end=985
+  _globals['_OBSERVATIONS']._serialized_start=988
+  _globals['_OBSERVATIONS']._serialized_end=1293
+  _globals['_OBSERVATIONS_DRAINLEFTMSENTRY']._serialized_start=1243
+  _globals['_OBSERVATIONS_DRAINLEFTMSENTRY']._serialized_end=1293
+  _globals['_DEPARTURE']._serialized_start=1295
+  _globals['_DEPARTURE']._serialized_end=1335
+  _globals['_NOTICE']._serialized_start=1338
+  _globals['_NOTICE']._serialized_end=1791
+  _globals['_CHILD']._serialized_start=1793
+  _globals['_CHILD']._serialized_end=1848
+  _globals['_MOVE']._serialized_start=1850
+  _globals['_MOVE']._serialized_end=1946
 # @@protoc_insertion_point(module_scope)

@@ -34,12 +34,18 @@ class Directory(_message.Message):
     REPLICATION_FACTOR_FIELD_NUMBER: _builtins.int
     PAUSED_FIELD_NUMBER: _builtins.int
     REQUESTED_MOVES_FIELD_NUMBER: _builtins.int
+    RECOVERY_FIELD_NUMBER: _builtins.int
+    RETIRED_SHARDS_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """It increases with every change."""
     replication_factor: _builtins.int
     """The number of voters that a shard has if there are enough nodes."""
     paused: _builtins.bool
     """True if an operator has paused automatic placement."""
+    recovery: _builtins.bytes
+    """The latest recovery from the loss of a quorum, as a serialized ostraka.v1.RecoveryPlan."""
+    retired_shards: _builtins.int
+    """Shard numbers up to this one may have been used by splits that a recovery has lost, so no later split gets one."""
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeRecord]:
         """The nodes in the order of their admission, including removed ones."""
@@ -56,10 +62,12 @@ class Directory(_message.Message):
         replication_factor: _builtins.int = ...,
         paused: _builtins.bool = ...,
         requested_moves: _abc.Iterable[Global___RequestedMove] | None = ...,
+        recovery: _builtins.bytes = ...,
+        retired_shards: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["nodes", b"nodes", "paused", b"paused", "replication_factor", b"replication_factor", "requested_moves", b"requested_moves", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["nodes", b"nodes", "paused", b"paused", "recovery", b"recovery", "replication_factor", b"replication_factor", "requested_moves", b"requested_moves", "retired_shards", b"retired_shards", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -75,14 +83,14 @@ class RequestedMove(_message.Message):
     EPOCH_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
     TARGET_FIELD_NUMBER: _builtins.int
-    EXPIRES_AT_MS_FIELD_NUMBER: _builtins.int
+    MADE_IN_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     epoch: _builtins.int
     """The request is pending while the group is in this epoch."""
     source: _builtins.int
     target: _builtins.int
-    expires_at_ms: _builtins.int
-    """Balancing skips the group until this Unix time."""
+    made_in: _builtins.int
+    """The version of the directory that recorded the request."""
     def __init__(
         self,
         *,
@@ -90,11 +98,11 @@ class RequestedMove(_message.Message):
         epoch: _builtins.int = ...,
         source: _builtins.int = ...,
         target: _builtins.int = ...,
-        expires_at_ms: _builtins.int = ...,
+        made_in: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "expires_at_ms", b"expires_at_ms", "group", b"group", "source", b"source", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "group", b"group", "made_in", b"made_in", "source", b"source", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -126,7 +134,7 @@ class NodeRecord(_message.Message):
     STATE_FIELD_NUMBER: _builtins.int
     SUCCESSOR_FIELD_NUMBER: _builtins.int
     CHANGED_IN_FIELD_NUMBER: _builtins.int
-    DRAINED_UNTIL_MS_FIELD_NUMBER: _builtins.int
+    DRAIN_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """The node's replica ID in all shards, which also identifies the node."""
     system_replica: _builtins.int
@@ -137,8 +145,8 @@ class NodeRecord(_message.Message):
     """The ID of the node that replaces this one, or 0."""
     changed_in: _builtins.int
     """The version of the directory that last changed this record."""
-    drained_until_ms: _builtins.int
-    """The Unix time at which the leader of the system group ends the node's drain, or 0 if the node is not drained."""
+    drain_ms: _builtins.int
+    """How long the node is drained from the last change of this record on, or 0 if it is not drained."""
     @_builtins.property
     def contact(self) -> Global___Contact: ...
     def __init__(
@@ -151,11 +159,11 @@ class NodeRecord(_message.Message):
         state: Global___NodeRecord.State.ValueType = ...,
         successor: _builtins.int = ...,
         changed_in: _builtins.int = ...,
-        drained_until_ms: _builtins.int = ...,
+        drain_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["contact", b"contact"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_in", b"changed_in", "contact", b"contact", "drained_until_ms", b"drained_until_ms", "id", b"id", "name", b"name", "state", b"state", "successor", b"successor", "system_replica", b"system_replica"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_in", b"changed_in", "contact", b"contact", "drain_ms", b"drain_ms", "id", b"id", "name", b"name", "state", b"state", "successor", b"successor", "system_replica", b"system_replica"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -237,10 +245,31 @@ class Observations(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class DrainLeftMsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     RESERVE_BYTES_FIELD_NUMBER: _builtins.int
     UNREACHABLE_FIELD_NUMBER: _builtins.int
     SILENT_FIELD_NUMBER: _builtins.int
     UNSTABLE_FIELD_NUMBER: _builtins.int
+    DRAIN_LEFT_MS_FIELD_NUMBER: _builtins.int
     AVOIDED_FIELD_NUMBER: _builtins.int
     STALLED_FIELD_NUMBER: _builtins.int
     DEPARTURES_FIELD_NUMBER: _builtins.int
@@ -257,6 +286,10 @@ class Observations(_message.Message):
     @_builtins.property
     def unstable(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The nodes that were unreachable within `placement.stable_after_ms`."""
+
+    @_builtins.property
+    def drain_left_ms(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """The remaining time of each drain, by node."""
 
     @_builtins.property
     def avoided(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -280,13 +313,14 @@ class Observations(_message.Message):
         unreachable: _abc.Iterable[_builtins.int] | None = ...,
         silent: _abc.Iterable[_builtins.int] | None = ...,
         unstable: _abc.Iterable[_builtins.int] | None = ...,
+        drain_left_ms: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
         avoided: _abc.Iterable[_builtins.int] | None = ...,
         stalled: _abc.Iterable[_builtins.int] | None = ...,
         departures: _abc.Iterable[Global___Departure] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["avoided", b"avoided", "departures", b"departures", "reserve_bytes", b"reserve_bytes", "silent", b"silent", "stalled", b"stalled", "unreachable", b"unreachable", "unstable", b"unstable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["avoided", b"avoided", "departures", b"departures", "drain_left_ms", b"drain_left_ms", "reserve_bytes", b"reserve_bytes", "silent", b"silent", "stalled", b"stalled", "unreachable", b"unreachable", "unstable", b"unstable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

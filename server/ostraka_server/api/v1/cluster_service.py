@@ -4,7 +4,15 @@ from __future__ import annotations
 
 from typing import Any, TypeVar
 
-from ostraka.transport import ADD_NODE, REMOVE_NODES, REPLACE_NODE, Method
+from ostraka.transport import (
+    ADD_NODE,
+    CONFIGURE_PLACEMENT,
+    DRAIN_NODE,
+    MOVE_REPLICA,
+    REMOVE_NODES,
+    REPLACE_NODE,
+    Method,
+)
 from ostraka.v1 import cluster_pb2 as pb
 from ostraka.v1.cluster_pb2_grpc import ClusterServicer
 from ostraka.v1.exchange_pb2 import Reply
@@ -74,6 +82,15 @@ class ClusterService(ClusterServicer):
 
     async def RemoveNodes(self, request: pb.RemoveNodesRequest, context: Any) -> pb.ChangeResponse:
         return await self._change_nodes(REMOVE_NODES, request, context)
+
+    async def DrainNode(self, request: pb.DrainNodeRequest, context: Any) -> pb.ChangeResponse:
+        return await self._change_nodes(DRAIN_NODE, request, context)
+
+    async def MoveReplica(self, request: pb.MoveReplicaRequest, context: Any) -> pb.ChangeResponse:
+        return await self._change_nodes(MOVE_REPLICA, request, context)
+
+    async def ConfigurePlacement(self, request: pb.ConfigurePlacementRequest, context: Any) -> pb.ChangeResponse:
+        return await self._change_nodes(CONFIGURE_PLACEMENT, request, context)
 
     async def _change_nodes(
         self, method: Method[pb.ChangeResponse], request: ChangeRequest, context: Context

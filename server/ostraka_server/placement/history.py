@@ -1,0 +1,130 @@
+"""Remembers the recent past of nodes and moves, which is all that placement needs to know about time."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass
+from typing import TypeVar
+
+from ostraka_server.config.sections import Placement
+from ostraka_server.membership.directory import NodeId
+from ostraka_server.placement.moves import Reason
+from ostraka_server.placement.view import GroupView, View
+from ostraka_server.wire.membership_pb2 import Departure, Move, Observations
+
+STARTING_S = 10.0
+"""How long a node counts as starting after its admission. It first has to learn of it, and to open its replicas."""
+
+GAP_MAX_S = 2.0
+"""The longest time between two observations that counts as silence. The observer itself may have been frozen."""
+
+STUCK_S = 60.0
+"""A move is abandoned if it makes no progress for this long, plus the time that a whole copy takes."""
+
+AVOID_S = 300.0
+"""How long the target of an abandoned move is avoided."""
+
+RETRY_S = 10.0
+"""How long a group waits after an abandoned move, so that other groups get their turn."""
+
+COOLDOWN_S = 600.0
+"""How long rebalancing does not return a shard to the node from which it has moved that shard."""
+
+_Key = TypeVar("_Key")
+
+
+class NodeHistory:
+    """Measures how long each node has been out of contact with this one."""
+
+    def __init__(self, settings: Placement) -> None:
+        self._settings = settings
+        self._observed_at: float | None = None
+        self._silence_s: dict[NodeId, float] = {}
+        self._seen: set[NodeId] = set()
+        self._unstable_until: dict[NodeId, float] = {}
+
+    def observe(self, nodes: Collection[NodeId], live: Collection[NodeId], now: float) -> Observations:
+        """Record which of the admitted nodes are in contact, and return what follows. Call it about once per second.
+
+        Silence counts only while this node reaches a majority, because it may otherwise be the one that is cut off.
+        """
+        elapsed_s = 0.0 if self._observed_at is None else min(now - self._observed_at, GAP_MAX_S)
+        self._observed_at = now
+        self._seen.update(live)
+        down = [node for node in nodes if node not in live]
+        suspected = {node for node in down if not self._is_silent(node)}
+        has_majority = len(nodes) - len(down) > len(suspected)
+        self._silence_s = {
+            node: self._silence_s[node] + elapsed_s
+            if node in self._silence_s and (has_majority or node not in suspected)
+            else 0.0
+            for node in down
+        }
+        for node in down:
+            if node in self._seen or self._silence_s[node] > STARTING_S:
+                self._unstable_until[node] = now + self._settings.stable_after_ms / 1000
+        self._unstable_until = _unexpired(self._unstable_until, now)
+        return Observations(unreachable=down, silent=filter(self._is_silent, down), unstable=self._unstable_until)
+
+    def _is_silent(self, node: NodeId) -> bool:
+        return 0 < self._settings.dead_after_ms <= 1000 * self._silence_s.get(node, 0.0)
+
+
+@dataclass(slots=True)
+class _Attempt:
+    move: Move
+    progress: tuple[int, int, int]
+    progressed_at: float
+
+
+class MoveHistory:
+    """Supervises the moves of one term of the system group's leader."""
+
+    def __init__(self, settings: Placement) -> None:
+        self._settings = settings
+        self._attempts: dict[int, _Attempt] = {}
+        self._avoided_until: dict[NodeId, float] = {}
+        self._stalled_until: dict[int, float] = {}
+        self._departed_until: dict[tuple[int, NodeId], float] = {}
+        self._version = 0
+
+    def supervise(self, view: View, moves: Iterable[Move], now: float) -> tuple[Sequence[Move], Sequence[Move]]:
+        """Record the moves that are due. Return those that continue, and those that are abandoned as stuck."""
+        if view.directory.version != self._version:  # An operator's change must not wait for a cooldown.
+            self._version, self._departed_until = view.directory.version, {}
+        earlier, self._attempts, abandoned = self._attempts, {}, []
+        for move in moves:
+            group, voters = view.groups[move.group], view.owners(move.voters)
+            assert voters is not None
+            progress, attempt = _progress(group, voters - group.voters), earlier.get(move.group)
+            if attempt is None or attempt.move != move or progress > attempt.progress:
+                attempt = _Attempt(move, progress, now)
+            if Reason(move.reason).is_rebalancing:
+                self._departed_until.update({(move.group, node): now + COOLDOWN_S for node in group.voters - voters})
+            if now < attempt.progressed_at + STUCK_S + group.size_bytes / self._settings.copy_bytes_per_s:
+                self._attempts[move.group] = attempt
+            else:
+                abandoned.append(move)
+                self._stalled_until[move.group] = now + RETRY_S
+                self._avoided_until.update(dict.fromkeys(voters - group.voters, now + AVOID_S))
+        self._avoided_until = _unexpired(self._avoided_until, now)
+        self._stalled_until = _unexpired(self._stalled_until, now)
+        self._departed_until = _unexpired(self._departed_until, now)
+        return [attempt.move for attempt in self._attempts.values()], abandoned
+
+    @property
+    def observations(self) -> Observations:
+        """The nodes and groups that later moves must spare."""
+        departures = (Departure(group=group, node=node) for group, node in self._departed_until)
+        return Observations(avoided=self._avoided_until, stalled=self._stalled_until, departures=departures)
+
+
+def _progress(group: GroupView, joining: Collection[NodeId]) -> tuple[int, int, int]:
+    """Return a value that increases while new voters copy the group or catch up with it, and not afterwards."""
+    notices = [group.replicas[node] for node in joining if node in group.replicas and not group.is_current(node)]
+    stages = sum(group.has_store(node) + group.is_current(node) for node in joining)
+    return stages, sum(each.applied_slot for each in notices), sum(each.received_bytes for each in notices)
+
+
+def _unexpired(deadlines: dict[_Key, float], now: float) -> dict[_Key, float]:
+    return {key: deadline for key, deadline in deadlines.items() if now < deadline}
