@@ -23,8 +23,11 @@ from ostraka.parsing.numbers import TOKEN_FLOOR_LIMIT
 from ostraka.position import Position
 from ostraka.transport import (
     ADD_NODE,
+    CONFIGURE_PLACEMENT,
+    DRAIN_NODE,
     FINISH_UPGRADE,
     MEMBERS,
+    MOVE_REPLICA,
     NODES,
     REMOVE_NODES,
     REPLACE_NODE,
@@ -40,6 +43,8 @@ from ostraka.v1.exchange_pb2 import Command
 
 RETRY_PAUSE_S: Final = 0.1
 """The pause before a change of the cluster is retried, or before the list of shards is requested again."""
+DRAIN_MAX_S: Final = 366 * 86_400
+REPLICATION_FACTORS: Final = (1, 3, 5, 7)
 
 Progress: TypeAlias = Callable[[cluster_pb2.NodesResponse], object]
 
@@ -251,9 +256,10 @@ class AdminClient(process.Local):
 
     @traced("nodes")
     async def nodes(self, *, timeout: Duration | None = None) -> cluster_pb2.NodesResponse:
-        """Return every node with its state, and the progress of any change, as seen by the node that responds.
+        """Return every node with its state, the voters of every shard, and the moves that are running or planned.
 
-        Unlike `members`, the result includes the nodes that wait to be admitted and those that were recently removed.
+        The result is the view of the node that responds. Unlike `members`, it includes the nodes that wait to be
+        admitted and those that were recently removed.
 
         Raises:
             NotUpgraded: The node that responds runs an older release.
@@ -273,7 +279,7 @@ class AdminClient(process.Local):
         wait_timeout: Duration | None = None,
         timeout: Duration | None = None,
     ) -> cluster_pb2.ChangeResponse:
-        """Admit a pending node, which is one that was started with `join`, and wait until it has copied the data.
+        """Admit a pending node, which is one that was started with `join`, and wait until it has its replicas.
 
         The call is idempotent. If it is interrupted, the change continues, and repeating the call resumes the wait.
 
@@ -312,7 +318,7 @@ class AdminClient(process.Local):
         wait_timeout: Duration | None = None,
         timeout: Duration | None = None,
     ) -> cluster_pb2.ChangeResponse:
-        """Admit a pending node, move the votes of an existing node to it, and wait until the old node is removed.
+        """Admit a pending node, move the replicas of an existing node to it, and wait until that node is removed.
 
         The other arguments, the result and the exceptions are those of `add_node`.
 
@@ -339,14 +345,14 @@ class AdminClient(process.Local):
         wait_timeout: Duration | None = None,
         timeout: Duration | None = None,
     ) -> cluster_pb2.ChangeResponse:
-        """Move the votes of nodes to the remaining nodes, and wait until they are removed.
+        """Move the replicas of nodes to the remaining nodes, and wait until they are removed.
 
         A removed node stops, and its data directory cannot be used again. The other arguments, the result and the
         exceptions are those of `add_node`.
 
         Args:
             nodes: The name of one node, or several names.
-            cancel: Make leaving nodes active again instead. Votes that have already moved are not moved back.
+            cancel: Make leaving nodes active again instead. Balancing then gives them replicas again.
 
         Example:
             await client.remove_nodes(["n4", "n5"])
@@ -355,6 +361,123 @@ class AdminClient(process.Local):
             raise ValueError("no nodes given: pass at least one name")
         request = cluster_pb2.RemoveNodesRequest(nodes=names, cancel=cancel, dry_run=dry_run)
         return await self._change(REMOVE_NODES, request, dry_run, wait, progress, wait_timeout, timeout)
+
+    @traced("drain_node")
+    async def drain_node(
+        self,
+        node: str,
+        duration: Duration | None = None,
+        *,
+        dry_run: bool = False,
+        wait: bool = True,
+        progress: Progress | None = None,
+        wait_timeout: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> cluster_pb2.ChangeResponse:
+        """Prepare a node for maintenance, and wait until it leads no group.
+
+        The node keeps its replicas. They are not rebuilt elsewhere during the drain, however long the node is down. The
+        other arguments, the result and the exceptions are those of `add_node`.
+
+        Args:
+            node: The name of the node.
+            duration: How long the drain lasts, in seconds. The default is 1 hour. Repeating the call restarts it.
+
+        Example:
+            await client.drain_node("n2", 20 * 60)
+        """
+        request = cluster_pb2.DrainNodeRequest(node=_name(node), dry_run=dry_run)
+        if (seconds := seconds_of(duration)) is not None:
+            if not 0 < seconds <= DRAIN_MAX_S:
+                raise ValueError(f"duration must be positive and at most 366 days; got {seconds}")
+            request.duration_ms = math.ceil(seconds * 1000)
+        return await self._change(DRAIN_NODE, request, dry_run, wait, progress, wait_timeout, timeout)
+
+    @traced("undrain_node")
+    async def undrain_node(
+        self, node: str, *, dry_run: bool = False, timeout: Duration | None = None
+    ) -> cluster_pb2.ChangeResponse:
+        """End the drain of a node. The cluster then gives it leaders again, which this call does not wait for.
+
+        The other arguments, the result and the exceptions are those of `add_node`.
+
+        Args:
+            node: The name of the node. Nothing changes if it is not drained.
+        """
+        request = cluster_pb2.DrainNodeRequest(node=_name(node), cancel=True, dry_run=dry_run)
+        return await self._record(DRAIN_NODE, request, self._clock.now() + self._seconds(timeout), write=not dry_run)
+
+    @traced("move_replica")
+    async def move_replica(
+        self,
+        shard: int,
+        from_node: str,
+        to_node: str,
+        *,
+        dry_run: bool = False,
+        wait: bool = True,
+        progress: Progress | None = None,
+        wait_timeout: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> cluster_pb2.ChangeResponse:
+        """Move one replica of a shard to another node, and wait until that node votes in the shard.
+
+        Automatic balancing then skips the shard for 1 hour. The other arguments, the result and the exceptions are
+        those of `add_node`. ChangeIncomplete is also raised if the cluster abandons the move.
+
+        Args:
+            shard: The number of the shard.
+            from_node: The name of a node that has a replica of the shard.
+            to_node: The name of an active node that has none.
+
+        Example:
+            await client.move_replica(7, "n3", "n4")
+        """
+        if type(shard) is not int:
+            raise TypeError(f"shard must be an int, not {type(shard).__name__}")
+        if not 0 <= shard < 1 << 32:
+            raise ValueError(f"shard must be the number of a shard; got {shard}")
+        request = cluster_pb2.MoveReplicaRequest(
+            shard=shard, from_node=_name(from_node), to_node=_name(to_node), dry_run=dry_run
+        )
+        return await self._change(MOVE_REPLICA, request, dry_run, wait, progress, wait_timeout, timeout)
+
+    @traced("configure_placement")
+    async def configure_placement(
+        self,
+        *,
+        replicas: int | None = None,
+        allow_lower: bool = False,
+        paused: bool | None = None,
+        dry_run: bool = False,
+        wait: bool = True,
+        progress: Progress | None = None,
+        wait_timeout: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> cluster_pb2.ChangeResponse:
+        """Set the replication factor, or pause or resume automatic placement, and wait for the resulting moves.
+
+        `nodes` returns the current values. The other arguments, the result and the exceptions are those of `add_node`.
+
+        Args:
+            replicas: The number of nodes that store each shard: 1, 3, 5 or 7.
+            allow_lower: Confirms a value of `replicas` that is lower than the current one.
+            paused: True stops automatic repair and balancing, and False starts them again. Requested moves, removals
+                and changes of the replication factor continue during a pause.
+
+        Example:
+            await client.configure_placement(replicas=5)
+        """
+        if replicas is None and paused is None:
+            raise ValueError("nothing to change: pass replicas= or paused=")
+        if replicas is not None and (type(replicas) is not int or replicas not in REPLICATION_FACTORS):
+            raise ValueError(f"replicas must be 1, 3, 5 or 7; got {replicas!r}")
+        if not isinstance(paused, bool | None):
+            raise TypeError(f"paused must be a bool, not {type(paused).__name__}")
+        request = cluster_pb2.ConfigurePlacementRequest(
+            replication_factor=replicas, allow_lower=allow_lower, paused=paused, dry_run=dry_run
+        )
+        return await self._change(CONFIGURE_PLACEMENT, request, dry_run, wait, progress, wait_timeout, timeout)
 
     @traced("wait_for_change")
     async def wait_for_change(
@@ -365,10 +488,10 @@ class AdminClient(process.Local):
         wait_timeout: Duration | None = None,
         timeout: Duration | None = None,
     ) -> cluster_pb2.NodesResponse:
-        """Wait until a change is complete: its new nodes have the data, its old nodes are removed, and no move remains.
+        """Wait until a change is complete: its moves are done and its old nodes are removed.
 
         Args:
-            change: The result of `add_node`, `replace_node` or `remove_nodes` with `wait=False`, but not of a dry run.
+            change: The result of a method that was called with `wait=False`, but not of a dry run.
             progress: A function that receives the result of `nodes` several times per second, including the last one.
             wait_timeout: The time limit of the wait in seconds. By default, there is none.
             timeout: The time limit in seconds of each request. The default is the client's.
@@ -403,7 +526,7 @@ class AdminClient(process.Local):
         wait_timeout: Duration | None,
         timeout: Duration | None,
     ) -> cluster_pb2.ChangeResponse:
-        """Record a change of the nodes, and wait for it if that is requested."""
+        """Record a change of the nodes or the placement, and wait for it if that is requested."""
         _wait_seconds(wait_timeout)  # Invalid arguments are rejected before anything changes.
         if progress is not None and not callable(progress):
             raise TypeError(f"progress must be a function, not {type(progress).__name__}")
@@ -419,7 +542,7 @@ class AdminClient(process.Local):
         doubt: OutcomeUnknown | None = None
         while True:
             try:
-                with _newer_rpc("adding, replacing and removing nodes"):
+                with _newer_rpc("changing nodes and their replicas"):
                     return await self._caller.call_any(
                         method, request, write=write, timeout=deadline - self._clock.now()
                     )

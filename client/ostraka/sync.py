@@ -331,3 +331,7 @@ class Client(Wrapper[aio.Client], ClientFactories):
     add_node = _changing(aio.Client.add_node)
     replace_node = _changing(aio.Client.replace_node)
     remove_nodes = _changing(aio.Client.remove_nodes)
+    drain_node = _changing(aio.Client.drain_node)
+    undrain_node = blocking_method(aio.Client.undrain_node)
+    move_replica = _changing(aio.Client.move_replica)
+    configure_placement = _changing(aio.Client.configure_placement)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from ostraka.transport import TransportError
 from ostraka.v1 import cluster_pb2 as pb
 from ostraka.v1.common_pb2 import ResponseHeader
@@ -9,7 +11,8 @@ from ostraka.v1.exchange_pb2 import Error
 from tests.client.fake_cluster import FakeCluster, FakeNode
 
 GROUPS = 2
-REQUESTS = {"AddNode": pb.AddNodeRequest, "ReplaceNode": pb.ReplaceNodeRequest, "RemoveNodes": pb.RemoveNodesRequest}
+CHANGES = ("AddNode", "ReplaceNode", "RemoveNodes", "DrainNode", "MoveReplica", "ConfigurePlacement")
+REQUESTS = {name: getattr(pb, f"{name}Request") for name in CHANGES}
 
 
 class ChangingCluster(FakeCluster):
@@ -18,12 +21,18 @@ class ChangingCluster(FakeCluster):
     def __init__(self, size: int = 3) -> None:
         super().__init__(size)
         self.report = pb.NodesResponse(version=1, groups=GROUPS, replication_factor=3)
-        self.requests: list[pb.AddNodeRequest | pb.ReplaceNodeRequest | pb.RemoveNodesRequest] = []
+        self.requests: list[Any] = []
         self.errors: list[Error] = []
         """The errors with which the next requests for a change fail."""
         self.is_blocked = False
         for node in self.nodes:
             self._list(node).copies = GROUPS
+        voters = [node.name for node in self.nodes[:3]]
+        for shard in range(GROUPS):
+            self.report.shards.add(
+                shard=shard, voters=voters, live_voters=voters, wanted_voters=len(voters), leader_node="n1"
+            )
+        self.entry("n1").leaders, self.entry("n1").leads_system_group = 1, True
 
     def entry(self, name: str) -> pb.Node:
         return next(node for node in self.report.nodes if node.node == name)
@@ -39,7 +48,7 @@ class ChangingCluster(FakeCluster):
             if not self.is_blocked:
                 self._advance()
             return response
-        self.requests.append(REQUESTS[name].FromString(request))  # type: ignore[attr-defined]
+        self.requests.append(REQUESTS[name].FromString(request))
         if self.errors:
             raise TransportError(self.errors.pop(0))
         change = pb.ChangeResponse(header=header)
@@ -49,7 +58,14 @@ class ChangingCluster(FakeCluster):
         return change.SerializeToString()
 
     def _record(self, change: pb.ChangeResponse) -> None:
+        joining, leaving = [], []
         match self.requests[-1]:
+            case pb.DrainNodeRequest(node=name, cancel=cancel, duration_ms=duration_ms):
+                self.entry(name).drained, self.entry(name).drain_left_ms = not cancel, duration_ms or 3_600_000
+                change.draining = 0 if cancel else self.entry(name).id
+            case pb.MoveReplicaRequest(shard=shard, from_node=old, to_node=new):
+                change.requested.CopyFrom(pb.ShardMove(shard=shard, from_nodes=[old], to_nodes=[new]))
+                self.report.moves.insert(0, change.requested)
             case pb.AddNodeRequest(node=new):
                 joining, leaving = [new], []
             case pb.ReplaceNodeRequest(old_node=old, new_node=new):
@@ -70,13 +86,18 @@ class ChangingCluster(FakeCluster):
     def _list(self, node: FakeNode) -> pb.Node:
         number = len(self.report.nodes) + 1
         return self.report.nodes.add(
-            node=node.name, id=number, state=pb.Node.ACTIVE, client_address=node.address, reachable=True
+            node=node.name, id=number, state=pb.Node.ACTIVE, client_address=node.address, reachable=True, votes=GROUPS
         )
 
     def _advance(self) -> None:
         if copying := [node for node in self.report.nodes if node.copies < GROUPS]:
             copying[0].copies += 1
-        elif self.report.moves:
+        elif drained := [node for node in self.report.nodes if node.drained and node.leads_system_group]:
+            drained[0].leads_system_group, drained[0].leaders = bool(drained[0].leaders), 0
+        elif self.report.moves and not self.report.moves[0].blocked:
+            move, shard = self.report.moves[0], self.report.shards[self.report.moves[0].shard]
+            kept = [name for name in shard.voters if name not in move.from_nodes]
+            shard.voters[:] = shard.live_voters[:] = [*kept, *move.to_nodes]
             del self.report.moves[0]
         elif leaving := [node for node in self.report.nodes if node.state == pb.Node.LEAVING]:
             leaving[0].state = pb.Node.REMOVED

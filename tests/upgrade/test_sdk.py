@@ -221,7 +221,11 @@ OTHER_CALLS = {
     "add_node": [lambda client: client.add_node("absent")],
     "replace_node": [lambda client: client.replace_node("n1", "absent")],
     "remove_nodes": [lambda client: client.remove_nodes("absent")],
-    "wait_for_change": [],  # It needs the result of one of the three methods above.
+    "drain_node": [lambda client: client.drain_node("absent")],
+    "undrain_node": [lambda client: client.undrain_node("absent")],
+    "move_replica": [lambda client: client.move_replica(1, "n1", "absent")],
+    "configure_placement": [lambda client: client.configure_placement(replicas=7)],
+    "wait_for_change": [],  # It needs the result of one of the methods above.
     "split": [lambda client: done(client.split("k/c"))],
 }
 """Calls of every other method. The split comes last, so that the reads can be repeated across two shards."""
@@ -296,4 +300,5 @@ def test_a_call_has_todays_result_or_raises_not_upgraded(release, tmp_path):
         assert {"lock", "lease", "split", "transact", *WATCHES} <= set(rejected_others)
     else:
         assert rejected_reads == []
-        assert rejected_others == [*WATCHES, "raise_token_floor", "nodes", "add_node", "replace_node", "remove_nodes"]
+        changes = ["add_node", "replace_node", "remove_nodes", "drain_node", "undrain_node", "move_replica"]
+        assert rejected_others == [*WATCHES, "raise_token_floor", "nodes", *changes, "configure_placement"]

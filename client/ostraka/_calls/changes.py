@@ -1,23 +1,31 @@
-"""Follows a change of the cluster's nodes until it is complete.
+"""Follows a change of the cluster's nodes or placement until it is complete.
 
 The cluster executes a recorded change, and the client only polls `Cluster.Nodes`. Any node can respond, so the wait
 survives leader changes and the removal of the nodes that the client was configured with.
+
+A change waits only for its own moves. Balancing or a blocked repair elsewhere must not delay a removal or a drain.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from typing import Final
 
 from ostraka._calls.caller import Caller
 from ostraka.clock import Clock
 from ostraka.errors import ChangeIncomplete, OstrakaError
 from ostraka.transport import NODES
-from ostraka.v1.cluster_pb2 import ChangeResponse, Node, NodesRequest, NodesResponse
+from ostraka.v1.cluster_pb2 import ChangeResponse, Node, NodesRequest, NodesResponse, ShardMove
 
 POLL_INTERVAL_S: Final = 0.2
+VANISHED_S: Final = 3.0
+"""The time for which a requested move must be neither listed nor complete to count as abandoned. A node can learn that
+the request is gone before it learns of the new voters."""
 
 _ADMITTED: Final = frozenset((Node.ACTIVE, Node.LEAVING))
+_OPTIONAL: Final = frozenset((ShardMove.ZONES, ShardMove.SPACE, ShardMove.BALANCE))
+"""The reasons of moves that empty no leaving node, although its replacement may have the same name."""
 
 
 class ChangeWaiter:
@@ -34,6 +42,7 @@ class ChangeWaiter:
         self._deadline = clock.now() + wait_s
         self._next_poll = -math.inf
         self._version = change.version
+        self._missing_since = math.inf
         self._remaining = "no node has reported the change yet"
 
     async def poll(self) -> NodesResponse:
@@ -43,9 +52,23 @@ class ChangeWaiter:
         self._version = report.version
         if (reason := why_abandoned(self._change, report)) is not None:
             raise ChangeIncomplete(reason)
+        self._check_requested_move(report)
         self._remaining = "; ".join(remaining_steps(self._change, report))
         self.is_complete = not self._remaining
         return report
+
+    def _check_requested_move(self, report: NodesResponse) -> None:
+        move = self._change.requested
+        if not move.to_nodes or _has_moved(move, report) or own_moves(self._change, report, report.moves):
+            self._missing_since = math.inf
+        elif self._missing_since == math.inf:
+            self._missing_since = self._clock.now()
+        elif self._clock.now() >= self._missing_since + VANISHED_S:
+            target = ", ".join(move.to_nodes)
+            raise ChangeIncomplete(
+                f"the cluster has abandoned the move of shard {move.shard}: check that {target} is running and has "
+                "disk space"
+            )
 
     async def _request(self) -> NodesResponse:
         if self._next_poll > self._clock.now():
@@ -64,20 +87,58 @@ class ChangeWaiter:
         return report
 
 
+def own_moves(change: ChangeResponse, report: NodesResponse, moves: Iterable[ShardMove]) -> list[ShardMove]:
+    """Return those of `moves` that the change waits for."""
+    if change.requested.to_nodes:
+        wanted = change.requested
+        return [move for move in moves if (move.shard, move.to_nodes) == (wanted.shard, wanted.to_nodes)]
+    if change.leaving:
+        leaving = {node.node for node in report.nodes if node.id in change.leaving}
+        return [move for move in moves if leaving.intersection(move.from_nodes) and move.reason not in _OPTIONAL]
+    if change.joining:
+        joining = {node.node for node in report.nodes if node.id in change.joining}
+        return [move for move in moves if not move.blocked or joining.intersection(move.to_nodes)]
+    if change.draining or not change.moves:
+        return []
+    resized = {shard.shard for shard in report.shards if len(shard.voters) != shard.wanted_voters}
+    return [move for move in moves if not move.blocked or move.shard in resized]
+
+
+def needed_copies(node: Node) -> int:
+    """Return the number of groups that a node must have. Even a node without votes has the system group."""
+    return max(node.votes, 1)
+
+
 def remaining_steps(change: ChangeResponse, report: NodesResponse) -> list[str]:
     """Describe what a change still waits for. The result is empty if the change is complete."""
     steps = []
     for node in report.nodes:
-        if node.id in change.joining and node.copies < report.groups:
+        if node.id in change.joining and node.copies < needed_copies(node):
             contact = "" if node.reachable else " and is unreachable"
-            steps.append(f"{node.node} has copied {node.copies} of {report.groups} groups{contact}")
-    if report.moves:
-        steps.append(f"the voters of {len(report.moves)} of {report.groups} groups have yet to move")
-        steps += [f"waiting in group {move.shard}: {move.waits_for}" for move in report.moves if move.waits_for][:1]
-    elif change.moves and not change.leaving and not report.settled and not steps:  # A removal implies this step.
-        steps.append("the new voters have yet to elect their leaders and catch up")
+            steps.append(f"{node.node} has copied {node.copies} of {needed_copies(node)} groups{contact}")
+        if node.id == change.draining and (led := node.leaders + node.leads_system_group):
+            steps.append(f"{node.node} still leads {led} of {report.groups} groups")
+    if moves := own_moves(change, report, report.moves):
+        steps.append(f"the voters of {len({move.shard for move in moves})} of {report.groups} groups have yet to move")
+        steps += [f"waiting in group {move.shard}: {move.waits_for}" for move in moves if move.waits_for][:1]
+    elif not steps and not _has_taken_effect(change, report):
+        steps.append("the groups have yet to elect their leaders and catch up")
     leaving = (node for node in report.nodes if node.id in change.leaving and node.state != Node.REMOVED)
     return steps + [f"{node.node} is not removed yet" for node in leaving]
+
+
+def _has_taken_effect(change: ChangeResponse, report: NodesResponse) -> bool:
+    """Return whether the groups that a change has affected are serving again. A removal implies that they are."""
+    if (move := change.requested).to_nodes:
+        return _has_moved(move, report) and all(each.leader_node for each in report.shards if each.shard == move.shard)
+    if change.draining:
+        drained = {node.node for node in report.nodes if node.id == change.draining}
+        return all(each.leader_node for each in report.shards if drained.intersection(each.voters))
+    return bool(change.leaving or not change.moves or report.moves or report.settled)
+
+
+def _has_moved(move: ShardMove, report: NodesResponse) -> bool:
+    return any(each.shard == move.shard and set(move.to_nodes) <= set(each.voters) for each in report.shards)
 
 
 def why_abandoned(change: ChangeResponse, report: NodesResponse) -> str | None:
@@ -90,4 +151,6 @@ def why_abandoned(change: ChangeResponse, report: NodesResponse) -> str | None:
         if joining not in nodes or nodes[joining].state == Node.REMOVED:
             name = nodes[joining].node if joining in nodes else "the new node"
             return f"{name} was removed by another request"
+    if change.draining in nodes and not nodes[change.draining].drained:
+        return f"the drain of {nodes[change.draining].node} has expired, or was ended by another request"
     return None

@@ -3,10 +3,11 @@
 Rules:
 1. The cluster is *unavailable* if no responding node knows a leader for one of the shards, or if no node has a shard.
    A replica forgets a silent leader within two election timeouts, so any replica's report counts. A leader that only
-   this client cannot reach therefore does not make the cluster unavailable.
+   this client cannot reach therefore does not make the cluster unavailable. If none of a shard's replicas responds,
+   the node that reports the placement is asked instead.
 2. Otherwise it is *degraded* if a node is down, unreachable or not ready, if a replica has diverged, or if the system
    group has no leader. Reads and writes do not wait for the system group. It is also degraded while a voter is missing:
-   a node that still votes has lost its name to its replacement, or a group has yet to grow to its number of voters.
+   a node that still votes has lost its name to its replacement, or a group has fewer live voters than it should.
 3. Otherwise it is *healthy*. Every node is then ready, so any one node of three or more can be stopped. A change that
    keeps all voters running, such as the replacement of a running node, is not a problem.
 """
@@ -18,7 +19,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import TYPE_CHECKING
 
-from ostraka.cli.output.nodes import admitted, by_name, groups_named, has_only_voters, reported_leaders
+from ostraka.cli.output.nodes import admitted, by_name, groups_named, has_only_voters, reported_leaders, shortfalls
 from ostraka.cli.output.phrases import counted, numbers
 from ostraka.errors import OstrakaError
 from ostraka.v1.cluster_pb2 import NodesResponse
@@ -67,7 +68,7 @@ class Survey:
             subject = f"Shard {leaderless[0]} has" if len(leaderless) == 1 else f"Shards {numbers(leaderless)} have"
             problems.append(f"{subject} no leader.")
         if leaders.get(SYSTEM_GROUP) == "":
-            problems.append("The system group has no leader, so shards cannot be split.")
+            problems.append("The system group has no leader, so shards cannot be split or moved.")
         shard_summary = (
             f"{len(shards) - len(leaderless)} of {counted(len(shards), 'shard')} with a leader"
             if shards
@@ -81,7 +82,9 @@ class Survey:
 
     def leaders(self) -> dict[int, str]:
         """Return the leader of each shard and of the system (metadata) group, or "" if no node reports one."""
-        return reported_leaders(self._replicas())
+        listed = {replica.group: "" for member in self.members.members for replica in member.replicas}
+        placed = {shard.shard: shard.leader_node for shard in self.report.shards}
+        return listed | placed | reported_leaders(self._replicas())
 
     def mismatches(self) -> set[tuple[int, str, bool]]:
         """Return the replicas whose state differs from that of other replicas, as reported by any node.
@@ -97,10 +100,10 @@ class Survey:
         return {node: state for node, state, _ in self._findings()}
 
     def _node_problems(self) -> Iterator[str]:
-        learners = {name for name, node in by_name(self.report).items() if not node.votes}
+        empty = {name for name, node in by_name(self.report).items() if not node.votes}
         for node, _, finding in self._findings():
             if finding:
-                yield f"{node} {finding}." + (" It is a learner, so no quorum depends on it." * (node in learners))
+                yield f"{node} {finding}." + (" It has no replicas, so no quorum depends on it." * (node in empty))
 
     def _voter_summary(self) -> str:
         if has_only_voters(self.report):
@@ -108,6 +111,8 @@ class Survey:
         states, named = self.states(), by_name(self.report)
         voters = [node for node in admitted(self.report) if node.votes]
         ready = sum(named[node.node].id == node.id and states.get(node.node) == "ready" for node in voters)
+        if (ready, len(voters)) == (list(states.values()).count("ready"), len(states)):
+            return ""
         return f" ({ready} of {counted(len(voters), 'voter')})"
 
     def _voter_problems(self) -> Iterator[str]:
@@ -117,8 +122,8 @@ class Survey:
             if node.votes and (named[node.node].id != node.id or node.node not in states):
                 subject = node.node if named[node.node].id == node.id else f"The former {node.node}"
                 yield f"{subject} still votes in {counted(node.votes, 'group')}, but does not serve requests."
-        if growing := [move.shard for move in self.report.moves if len(move.to_nodes) > len(move.from_nodes)]:
-            yield f"More voters have yet to join {groups_named(growing)}."
+        for lack, shards in shortfalls(self.report).items():
+            yield f"Under-replicated with {lack}: {groups_named(shards)}."
 
     def _findings(self) -> Iterator[tuple[str, str, str]]:
         """Yield each node's name and state, and a description of its problem, which is empty if it has none."""

@@ -1,4 +1,4 @@
-"""Requests a change of the cluster's nodes and displays it until it is complete. `node` and `dev` both use this."""
+"""Requests a change of the cluster's nodes or placement, and displays it until it is complete."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ import click
 
 from ostraka.cli.output.console import printable
 from ostraka.cli.output.messages import as_json
-from ostraka.cli.output.nodes import completed_fraction, move_lines, progress_line
-from ostraka.cli.output.phrases import counted
+from ostraka.cli.output.nodes import completed_fraction, move_json, move_lines, obstacles, progress_line
+from ostraka.cli.output.phrases import counted, duration
 from ostraka.cli.output.progress import status_display
+from ostraka.cli.parameters import Seconds, stacked
 from ostraka.cli.session import Session
 from ostraka.clock import BootClock
 from ostraka.v1.cluster_pb2 import Node
@@ -24,11 +25,24 @@ if TYPE_CHECKING:
 
 STALLED_S = 3.0
 """A change that has made no progress for this time is displayed with its obstacle."""
+PLAN_LINES_MAX = 8
+"""The number of lines of a plan that are shown, except in a dry run."""
+
+change_options = stacked(
+    click.option("--dry-run", is_flag=True, help="Check the change and show its plan, but change nothing."),
+    click.option("--no-wait", is_flag=True, help="Exit as soon as the change is recorded."),
+    click.option(
+        "--wait-timeout",
+        type=Seconds(min=0, min_open=True),
+        metavar="SECONDS",
+        help="Exit with 5 if the change is not complete after this duration, such as 90 or 10min. It still continues.",
+    ),
+)
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """A request for a change of the nodes, and the words with which the command reports it."""
+    """A request for a change of the nodes or the placement, and the words with which the command reports it."""
 
     request: Callable[[Client, bool], Awaitable[ChangeResponse]]
     """Sends the request without waiting. The second argument makes it a dry run."""
@@ -38,14 +52,19 @@ class Change:
     """The state after the change, such as "n4 has replaced n2"."""
     command: str
     """The command that resumes the display."""
+    summary: Callable[[NodesResponse], str] | None = None
+    """Describes the cluster after the change."""
+    has_moves: bool = True
+    """Whether the moves in the response are the plan of this change."""
 
     @classmethod
     def adding(cls, name: str) -> Change:
         return cls(
             lambda client, dry_run: client.add_node(name, dry_run=dry_run, wait=False),
             f"add {name}",
-            f"{name} is active and has the data",
+            f"{name} is active",
             f"ostraka node add {name}",
+            lambda report: f"{_share(name, report)}; {_summary(report)}",
         )
 
     @classmethod
@@ -56,6 +75,7 @@ class Change:
             f"replace {old} with {new}" if is_renamed else f"replace {old}",
             f"{new} has replaced {old}, whose data directory can be deleted" if is_renamed else f"{old} is replaced",
             f"ostraka node replace {old}" + (f" {new}" if is_renamed else ""),
+            _summary,
         )
 
     @classmethod
@@ -67,6 +87,62 @@ class Change:
             f"cancel the removal of {listed}" if cancel else f"remove {listed}",
             f"{listed} {verb} active" if cancel else f"{listed} {verb} removed, and {directories} can be deleted",
             f"ostraka node remove {' '.join(names)}" + (" --cancel" if cancel else ""),
+            _summary,
+        )
+
+    @classmethod
+    def draining(cls, name: str, seconds: float | None) -> Change:
+        def summary(report: NodesResponse) -> str:
+            left_ms = max((node.drain_left_ms for node in report.nodes if node.node == name), default=0)
+            return f"the drain ends in {duration(round(left_ms / 1000) + 1)}, or with `ostraka node undrain {name}`"
+
+        return cls(
+            lambda client, dry_run: client.drain_node(name, seconds, dry_run=dry_run, wait=False),
+            f"drain {name}",
+            f"{name} leads no shard and can be stopped",
+            f"ostraka node drain {name}" + ("" if seconds is None else f" --for {seconds:.12g}"),
+            summary,
+            has_moves=False,
+        )
+
+    @classmethod
+    def undraining(cls, name: str) -> Change:
+        return cls(
+            lambda client, dry_run: client.undrain_node(name, dry_run=dry_run),
+            f"end the drain of {name}",
+            f"{name} is not drained and can lead shards",
+            f"ostraka node undrain {name}",
+            has_moves=False,
+        )
+
+    @classmethod
+    def moving(cls, shard: int, old: str, new: str) -> Change:
+        return cls(
+            lambda client, dry_run: client.move_replica(shard, old, new, dry_run=dry_run, wait=False),
+            f"move shard {shard} from {old} to {new}",
+            f"shard {shard} has moved from {old} to {new}",
+            f"ostraka move {shard} {old} {new}",
+            lambda report: "its replicas are on " + ", ".join(_voters(shard, report)),
+            has_moves=False,
+        )
+
+    @classmethod
+    def configuring(cls, replicas: int | None, *, allow_lower: bool, paused: bool | None) -> Change:
+        steps = []
+        if replicas is not None:
+            option = f"--replicas {replicas}" + " --yes" * allow_lower
+            steps.append((f"set the replication factor to {replicas}", f"the replication factor is {replicas}", option))
+        if paused is not None:
+            verb, state = ("pause", "paused") if paused else ("resume", "running")
+            steps.append((f"{verb} automatic placement", f"automatic placement is {state}", f"--{verb}"))
+        goals, results, options = zip(*steps, strict=True)
+        return cls(
+            lambda client, dry_run: client.configure_placement(
+                replicas=replicas, allow_lower=allow_lower, paused=paused, dry_run=dry_run, wait=False
+            ),
+            " and ".join(goals),
+            ", and ".join(results),
+            f"ostraka placement {' '.join(options)}",
         )
 
 
@@ -75,20 +151,24 @@ def run_change(
     change: Change,
     *,
     dry_run: bool = False,
-    wait: bool = True,
+    no_wait: bool = False,
     wait_timeout: float | None = None,
     warn: bool = True,
 ) -> None:
-    """Request the change, wait for it unless this is a dry run or `wait` is false, and print the result."""
+    """Request the change, wait for it unless this is a dry run or `no_wait` is true, and print the result."""
+    if no_wait and wait_timeout is not None:
+        raise click.UsageError("specify either --no-wait or --wait-timeout, not both")
 
     async def work(client: Client) -> tuple[ChangeResponse, NodesResponse | None]:
         state = "" if dry_run else "The change may have been recorded"
         try:
             response = await change.request(client, dry_run)
             state = "The change continues in the cluster"
+            if not change.has_moves:
+                del response.moves[:]
             for warning in response.warnings if warn else ():
                 _note(f"Warning: {warning}")
-            if dry_run or not wait:
+            if dry_run or no_wait:
                 return response, None
             return response, await _follow(client, change, response, wait_timeout)
         except asyncio.CancelledError:
@@ -98,19 +178,25 @@ def run_change(
 
     response, final = session.run(work)
     document = as_json(response) | {"dry_run": dry_run, "complete": final is not None}
+    if response.HasField("requested"):
+        document["requested"] = move_json(response.requested)
+    document["moves"] = [move_json(move) for move in response.moves]
     if dry_run:
-        lines = [f"dry run: would {change.goal}", *_plan(response)]
+        lines = [f"dry run: would {change.goal}", *(_plan(response) if change.has_moves else ())]
     elif final is None:
-        lines = [f"recorded: {change.goal}; `ostraka node list` shows the progress"]
+        lines = [f"recorded: {change.goal}; `ostraka placement` shows the progress"]
     else:
-        lines = [f"{change.result}; {_summary(final)}"]
+        lines = [change.result + ("" if change.summary is None else f"; {change.summary(final)}")]
     session.print(document, "\n".join(printable(line.encode()) for line in lines))
 
 
 async def _follow(client: Client, change: Change, response: ChangeResponse, timeout: float | None) -> NodesResponse:
-    if response.changed or response.moves:
+    if response.moves or (response.changed and (response.joining or response.leaving)):
         _note(f"{'Starting' if response.changed else 'Continuing'} to {change.goal}.")
-        for line in _plan(response):
+        plan = _plan(response)
+        if len(plan) > PLAN_LINES_MAX:
+            plan[PLAN_LINES_MAX - 1 :] = [f"  ... {len(response.moves)} moves in all; see `ostraka placement`"]
+        for line in plan:
             _note(line)
     clock = BootClock()
     furthest, advanced_at = 0.0, clock.now()
@@ -126,16 +212,25 @@ async def _follow(client: Client, change: Change, response: ChangeResponse, time
 
 
 def _plan(response: ChangeResponse) -> list[str]:
-    return [f"  voters of {line}" for line in move_lines(response.moves)] or ["  no voters change"]
+    possible = [move for move in response.moves if not move.blocked]
+    lines = [*obstacles([move for move in response.moves if move.blocked]), *move_lines(possible)]
+    return [f"  {line}" for line in lines or ["no replicas move"]]
+
+
+def _voters(shard: int, report: NodesResponse) -> list[str]:
+    return sorted(name for each in report.shards if each.shard == shard for name in each.voters)
+
+
+def _share(name: str, report: NodesResponse) -> str:
+    replicas = sum(node.replicas for node in report.nodes if node.node == name and node.state == Node.ACTIVE)
+    return f"it stores {replicas} of {counted(report.groups - 1, 'shard')}"
 
 
 def _summary(report: NodesResponse) -> str:
     nodes = [node for node in report.nodes if node.state == Node.ACTIVE]
     leaving = [node.node for node in report.nodes if node.state == Node.LEAVING]
-    learners = [node.node for node in nodes if not node.votes]
-    roles = f" (learner{'s' if len(learners) > 1 else ''}: {', '.join(learners)})" if learners else ""
     others = f", and {', '.join(leaving)} {'are' if len(leaving) > 1 else 'is'} still leaving" if leaving else ""
-    return f"the cluster has {counted(len(nodes), 'node')}{roles}{others}"
+    return f"the cluster has {counted(len(nodes), 'node')}{others}"
 
 
 def _note(text: str) -> None:

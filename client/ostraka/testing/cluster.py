@@ -266,7 +266,8 @@ class Cluster:
         Revisions and fencing tokens keep increasing, and the history of the keys remains.
 
         Raises:
-            ClusterError: The shards or nodes have changed, the cluster is not healthy, or a client keeps writing.
+            ClusterError: The shards, nodes or placement settings have changed, the cluster is not healthy, or a client
+                keeps writing.
         """
 
         def empty() -> None:
@@ -321,10 +322,13 @@ class Cluster:
             raise _NotYet(f"no shard starts at {min(absent)!r}")
         return shards
 
-    def _current_layout(self) -> tuple[dict[bytes, int], set[str]]:
+    def _current_layout(self) -> object:
         """Return what a test must not change for the next one. Replicas may move, because the cluster balances them."""
-        members = self._admin.members(timeout=STATUS_TIMEOUT_S).members
-        return {shard.start: len(shard.replica_nodes) for shard in self._shards()}, {each.node for each in members}
+        report = self._admin.nodes(timeout=STATUS_TIMEOUT_S)
+        if not report.version:
+            raise _NotYet("the node directory has not been stored")
+        nodes = {(each.node, each.state, each.drained) for each in report.nodes}
+        return {shard.start for shard in self._shards()}, nodes, report.replication_factor, report.paused
 
     def _placed_shards(self) -> list[Shard]:
         shards = self._healthy_shards()

@@ -135,7 +135,6 @@ def test_shards(cluster: Runner, client: FakeClient) -> None:
         "bytes": 3 << 20,
         "writes_per_s": 50,
         "reads_per_s": 25,
-        "learner_nodes": [],
         "move": None,
     }
 

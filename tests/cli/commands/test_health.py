@@ -197,16 +197,17 @@ def test_roles_are_not_mentioned_while_every_node_votes(ostraka: Runner, client:
 
 def test_the_replacement_of_a_running_node_is_shown_and_is_healthy(ostraka: Runner, client: FakeClient, report) -> None:
     report.nodes[1].state, report.nodes[1].successor, report.nodes[2].votes = Node.LEAVING, 3, 0
+    report.nodes[0].replicas = report.nodes[1].replicas = 2
     report.moves.add(shard=1, from_nodes=["n2"], to_nodes=["n3"])
     client.shards_response.shards.add(shard=1, replica_nodes=["n1", "n2"])
     lines = ostraka("status").out.decode().splitlines()
     assert lines[0] == "healthy: 3 of 3 nodes ready (2 of 2 voters), 2 of 2 shards with a leader"
-    assert [line.partition("min")[2].strip() for line in lines[3:6]] == ["voter", "voter, leaving", "learner"]
-    assert lines[-2:] == ["n2 is being replaced by n3.", "Voters have yet to move in shard 1: n2 -> n3."]
-    assert ostraka("shards").out.decode().split()[-5:] == ["n1,n2", "n3", "n2", "->", "n3"]
-    assert b"voter, leaving" in ostraka("members").out
+    assert [line.partition("min")[2].strip() for line in lines[3:6]] == ["2", "2", "0"]
+    assert lines[-2:] == ["n2 is being replaced by n3.", "The cluster has 1 move to do; see `ostraka placement`."]
+    assert ostraka("shards").out.decode().split()[-4:] == ["n1,n2", "n2", "->", "n3"]
+    assert b"n2 is being replaced by n3" in ostraka("members").err
     members = json.loads(ostraka("members", "--json").out)["members"]
-    assert [(each["state"], each["role"]) for each in members[1:]] == [("leaving", "voter"), ("active", "learner")]
+    assert [each["state"] for each in members[1:]] == ["leaving", "active"]
 
 
 def test_a_wiped_voter_is_missing_although_its_replacement_is_ready(ostraka: Runner, report) -> None:
@@ -219,9 +220,22 @@ def test_a_wiped_voter_is_missing_although_its_replacement_is_ready(ostraka: Run
 
 
 def test_three_nodes_are_not_healthy_until_all_of_them_vote(ostraka: Runner, report) -> None:
-    report.moves.add(shard=2, to_nodes=["n2", "n3"])
+    report.shards.add(shard=2, voters=["n1"], live_voters=["n1"], wanted_voters=3)
     outcome = ostraka("health")
-    assert (outcome.code, outcome.out.splitlines()[-1]) == (7, b"  - More voters have yet to join shard 2.")
+    assert (outcome.code, outcome.out.splitlines()[-1]) == (
+        7,
+        b"  - Under-replicated with 1 of 3 replicas available: shard 2.",
+    )
+
+
+def test_a_shard_that_no_responding_node_stores_is_not_overlooked(ostraka: Runner, client: FakeClient, report) -> None:
+    shard = report.shards.add(shard=3)
+    assert ostraka("health").out.splitlines()[-1] == b"  - Shard 3 has no leader."
+    shard.leader_node = "n4"  # Only this client cannot reach the shard's replicas.
+    assert ostraka("health").code == 0
+    client.nodes_response = None
+    client.members_response.members[2].replicas.add(group=3)
+    assert ostraka("health").code == 3
 
 
 def test_a_learner_that_is_down_is_a_problem_that_costs_no_voter(ostraka: Runner, client: FakeClient, report) -> None:
@@ -230,4 +244,4 @@ def test_a_learner_that_is_down_is_a_problem_that_costs_no_voter(ostraka: Runner
     outcome = ostraka("health")
     assert outcome.code == 7
     assert b"2 of 3 nodes ready (2 of 2 voters)" in outcome.out
-    assert b"It is a learner, so no quorum depends on it." in outcome.out
+    assert b"It has no replicas, so no quorum depends on it." in outcome.out

@@ -41,7 +41,7 @@ def node(
 def test_replace_shows_its_plan_and_waits_for_the_removal(node: NodeCommand, cluster: ChangingCluster) -> None:
     outcome = node("replace", "n2", "n5")
     assert outcome.code == 0
-    assert outcome.err.startswith(b"Starting to replace n2 with n5.\n  voters of shard 1: n2 -> n5\n")
+    assert outcome.err.startswith(b"Starting to replace n2 with n5.\n  shard 1: n2 -> n5\n")
     assert outcome.out.startswith(b"n5 has replaced n2, whose data directory can be deleted; the cluster has 4 nodes")
     assert cluster.entry("n2").state == Node.REMOVED
 
@@ -62,7 +62,7 @@ def test_json_has_the_ids_as_text_and_says_whether_the_change_is_complete(node: 
 
 def test_a_dry_run_and_a_cancellation_are_passed_on(node: NodeCommand, cluster: ChangingCluster) -> None:
     outcome = node("remove", "n4", "--cancel", "--dry-run")
-    assert outcome == (0, b"dry run: would cancel the removal of n4\n  no voters change\n", b"")
+    assert outcome == (0, b"dry run: would cancel the removal of n4\n  no replicas move\n", b"")
     assert [(each.dry_run, each.cancel) for each in cluster.requests] == [(True, True)]
 
 
@@ -107,20 +107,35 @@ def test_list_says_what_each_node_waits_for(node: NodeCommand, cluster: Changing
     cluster.is_blocked = True
     node("replace", "n2", "n5", "--no-wait")
     cluster.entry("n2").successor = cluster.entry("n5").id
-    cluster.report.moves[0].waits_for = "node n5 to catch up"
+    cluster.report.moves[0].blocked = True
     for name, problem in (("n3", ""), ("n6", ""), ("n7", "its release is too old\x1b")):
         cluster.report.nodes.add(node=name, state=Node.PENDING, problem=problem)
-    lines = node("list").out.decode().splitlines()
+    cluster.entry("n1").drained, cluster.entry("n1").drain_left_ms, cluster.entry("n4").dead = True, 600_000, True
+    outcome = node("list")
+    lines = outcome.out.decode().splitlines()
     assert [line[lines[0].index("NOTE") :] for line in lines[1:9]] == [
-        *("", "is being replaced by n5", "", ""),
+        *("is drained for another 10 min", "is being replaced by n5", ""),
+        "is dead: restart it, or run `ostraka node remove n4` or `ostraka node replace n4`",
         "is catching up: 0 of 2 groups",
         "waits for `ostraka node replace n3`",
         "waits for `ostraka node add n6`",
         "cannot be admitted: its release is too old\\x1b",
     ]
-    assert lines[-2:] == ["  shard 1: n2 -> n5", "  waiting in shard 1: node n5 to catch up"]
+    assert outcome.err == b"The cluster has 1 move to do (1 blocked); see `ostraka placement`.\n"
     listed = json.loads(node("list", "--json").out)["nodes"]
     assert [(each["state"], each["successor"]) for each in listed[:2]] == [("active", None), ("leaving", f"{5:016x}")]
+
+
+def test_a_drain_waits_for_the_leaders_and_says_when_it_ends(node: NodeCommand, cluster: ChangingCluster) -> None:
+    outcome = node("drain", "n1", "--for", "20min")
+    ending = b"the drain ends in 20 min, or with `ostraka node undrain n1`\n"
+    assert outcome == (0, b"n1 leads no shard and can be stopped; " + ending, b"")
+    assert not cluster.entry("n1").leads_system_group
+    cluster.report.moves.add(shard=1, from_nodes=["n1"], to_nodes=["n4"])
+    cluster.is_blocked = True
+    assert node("undrain", "n1") == (0, b"n1 is not drained and can lead shards\n", b"")
+    assert not cluster.entry("n1").drained
+    assert [node("drain", "n1", "--for", each).code for each in ("0", "400d", "soon")] == [2, 2, 2]
 
 
 def test_an_older_release_is_named_as_the_cause(capfd: pytest.CaptureFixture[str]) -> None:

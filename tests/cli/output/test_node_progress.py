@@ -25,17 +25,18 @@ def test_groups_that_change_alike_share_a_line() -> None:
 def test_progress_shows_the_copy_then_the_moves_then_the_removal() -> None:
     change = ChangeResponse(joining=[4], leaving=[3], moves=MOVES)
     report = NodesResponse(groups=4, moves=MOVES, nodes=[Node(node="n3", id=3, state=Node.LEAVING)])
-    new = report.nodes.add(node="n4", id=4, state=Node.ACTIVE, copies=1, copied_bytes=1 << 20, total_bytes=2 << 20)
+    new = report.nodes.add(node="n4", id=4, state=Node.ACTIVE)
 
     def progress(*, is_stalled: bool) -> tuple[float, str]:
         return completed_fraction(change, report), progress_line(change, report, is_stalled=is_stalled)
 
-    assert progress(is_stalled=True)[1].startswith("n4 is unreachable")
-    assert progress(is_stalled=False) == (0.45, "n4 has 1 of 4 groups (1.0 of 2.0 MiB); voters moved in 0 of 4 groups")
-    new.copies, report.moves[3].waits_for = 4, "an election"
+    assert progress(is_stalled=True) == (0, "n4 is unreachable; 0 of 4 moves done")
+    new.copies, report.moves[3].waits_for = 1, "an election"
     del report.moves[:2]
-    assert progress(is_stalled=False) == (pytest.approx(0.95), "voters moved in 2 of 4 groups")
-    assert progress(is_stalled=True)[1] == "voters moved in 2 of 4 groups; waiting in shard 3: an election"
+    assert progress(is_stalled=False) == (0.5, "2 of 4 moves done")
+    assert progress(is_stalled=True)[1] == "2 of 4 moves done; waiting in shard 3: an election"
+    report.moves[0].MergeFrom(ShardMove(running=True, copied_bytes=1 << 20, total_bytes=2 << 20))
+    assert progress(is_stalled=False) == (pytest.approx(0.6125), "shard 2: n3 -> n4, 1.0 of 2.0 MiB; 2 of 4 moves done")
     del report.moves[:]
     assert progress(is_stalled=False) == (1.0, "waiting for every group to confirm the removal of n3")
 

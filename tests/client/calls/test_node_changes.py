@@ -158,3 +158,64 @@ async def test_a_node_that_knows_no_groups_does_not_end_the_wait(clock: VirtualC
         cluster.report.groups = 0
         with pytest.raises(errors.ChangeIncomplete, match="no node has reported the change"):
             await client.wait_for_change(change, wait_timeout=1)
+
+
+@virtual_time
+async def test_a_change_does_not_wait_for_the_moves_of_others(clock: VirtualClock) -> None:
+    cluster = ChangingCluster(5)
+    cluster.report.moves.add(shard=0, from_nodes=["n2"], blocked=True, reason=pb.ShardMove.REPAIR)
+    async with client_of(cluster, clock) as client:
+        await client.move_replica(1, "n3", "n4", wait_timeout=10)
+        assert cluster.report.shards[1].voters == ["n1", "n2", "n4"]
+        await client.drain_node("n1", 0.0005, wait_timeout=10)
+        assert (cluster.entry("n1").leads_system_group, cluster.requests[-1].duration_ms) == (False, 1)
+        await client.add_node("n6", wait_timeout=10)
+        await client.configure_placement(paused=False, wait_timeout=10)
+    assert cluster.requests[-1].HasField("paused") and not cluster.requests[-1].HasField("replication_factor")
+
+
+@virtual_time
+async def test_a_new_replication_factor_waits_for_a_shard_that_cannot_grow_yet(clock: VirtualClock) -> None:
+    cluster = ChangingCluster(5)
+    cluster.report.shards[1].wanted_voters = 5
+    cluster.report.moves.add(shard=1, blocked=True, waits_for="n5 is unreachable")
+    async with client_of(cluster, clock) as client:
+        with pytest.raises(errors.ChangeIncomplete, match="n5 is unreachable"):
+            await client.configure_placement(replicas=5, wait_timeout=10)
+
+
+@virtual_time
+async def test_a_move_that_vanishes_is_abandoned_unless_its_result_appears_soon(clock: VirtualClock) -> None:
+    cluster = ChangingCluster(4)
+    cluster.is_blocked = True
+    async with client_of(cluster, clock) as client:
+        change = await client.move_replica(1, "n3", "n4", wait=False)
+        del cluster.report.moves[:]
+        with pytest.raises(errors.ChangeIncomplete, match="abandoned the move of shard 1"):
+            await client.wait_for_change(change)
+        clock.call_at(clock.now() + 2, lambda: cluster.report.shards[1].voters.append("n4"))
+        assert "n4" in (await client.wait_for_change(change)).shards[1].voters
+
+
+@virtual_time
+async def test_the_wait_for_a_drain_ends_with_the_drain(clock: VirtualClock) -> None:
+    async with client_of(ChangingCluster(), clock) as client:
+        change = await client.drain_node("n1", wait=False)
+        await client.undrain_node("n1")
+        with pytest.raises(errors.ChangeIncomplete, match="the drain of n1 has expired"):
+            await client.wait_for_change(change)
+
+
+@pytest.mark.parametrize(
+    ("method", "arguments"),
+    [
+        *(("drain_node", {"node": "n1", "duration": each}) for each in (0, -1, float("nan"), float("inf"))),
+        *(("move_replica", {"shard": each, "from_node": "n1", "to_node": "n2"}) for each in (-1, 1 << 32, "1", True)),
+        *(("configure_placement", each) for each in ({}, {"replicas": 2}, {"replicas": True}, {"paused": "no"})),
+    ],
+)
+def test_invalid_placement_arguments_change_nothing(method: str, arguments: dict[str, Any]) -> None:
+    cluster = ChangingCluster()
+    with Client("a1:1", _transport=cluster) as client, pytest.raises((TypeError, ValueError)):
+        getattr(client, method)(**arguments)
+    assert not cluster.requests

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import math
 import sys
 from collections.abc import Mapping, Sequence
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
 POLICIES = ("round_robin", "random", "weighted", "least_loaded")
 COLUMNS = ("ENDPOINT", "NODE", "STATE", "READS/S", "SHARE", "LATENCY", "LOAD", "EJECTED", "WHY")
 KEY = b"\0"
-"""The key that `ostraka balance` reads to generate traffic. It does not need to exist."""
+"""The key that `ostraka balance` reads in the first shard. It does not need to exist."""
 REFRESH_S = 1.0
 
 
@@ -46,9 +47,9 @@ REFRESH_S = 1.0
 def balance(session: Session, balancer: str, rate: int, seconds: float | None, zone: str) -> None:
     """Show how reads are balanced across the nodes.
 
-    The command sends small reads, as an application with the chosen policy would, and shows which nodes served them.
-    For each node it shows the latency, the load that the node reports (100 % is full capacity), and whether and why the
-    balancer ejected it. On a terminal, the table is refreshed every second.
+    The command sends small reads to all shards, as an application with the chosen policy would, and shows which nodes
+    served them. For each node it shows the latency, the load that the node reports (100 % is full capacity), and
+    whether and why the balancer ejected it. On a terminal, the table is refreshed every second.
 
     \b
     Examples:
@@ -61,7 +62,8 @@ def balance(session: Session, balancer: str, rate: int, seconds: float | None, z
 
     async def work(client: Client) -> None:
         await client.get(KEY)  # Fail early, with the cause, if the cluster is unreachable.
-        reading = asyncio.create_task(_send_reads(client, rate))
+        keys = [shard.start or KEY for shard in (await client.shards()).shards]
+        reading = asyncio.create_task(_send_reads(client, keys or [KEY], rate))
         clock, began, initial_picks = BootClock(), BootClock().now(), _picks(client)
         try:
             while (remaining := began + duration - clock.now()) > 0:
@@ -80,13 +82,14 @@ def balance(session: Session, balancer: str, rate: int, seconds: float | None, z
     session.run(work, balancer=balancer, zone=zone)
 
 
-async def _send_reads(client: Client, rate: int) -> None:
-    """Start `rate` reads per second, regardless of whether earlier reads have finished or failed."""
+async def _send_reads(client: Client, keys: Sequence[bytes], rate: int) -> None:
+    """Start `rate` reads of `keys` per second, regardless of whether earlier reads have finished or failed."""
     clock, reads = BootClock(), set[asyncio.Task[None]]()
+    in_turn = itertools.cycle(keys)
 
     async def read() -> None:
         with contextlib.suppress(OstrakaError):
-            await client.get(KEY)
+            await client.get(next(in_turn))
 
     due = clock.now()
     while True:

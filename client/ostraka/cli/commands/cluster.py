@@ -12,12 +12,12 @@ import click
 from ostraka.cli.node_status import request_with_shards, with_states
 from ostraka.cli.output.console import printable, write_json, write_table
 from ostraka.cli.output.messages import as_json, hexadecimal
-from ostraka.cli.output.nodes import by_name, has_only_voters, notes, role_of, state_of, voter_change
+from ostraka.cli.output.nodes import by_name, has_only_voters, move_json, notes, state_of, voter_change
 from ostraka.cli.output.phrases import numbers
 from ostraka.cli.session import Session, pass_session
 
 if TYPE_CHECKING:
-    from ostraka.v1.cluster_pb2 import Member, Node, NodesResponse, Shard, ShardMove, StatusResponse
+    from ostraka.v1.cluster_pb2 import Member, Node, Shard, ShardMove, StatusResponse
 
 STATISTICS = ("keys", "bytes", "writes_per_s", "reads_per_s")
 
@@ -28,10 +28,9 @@ def members(session: Session) -> None:
     """List the nodes and their addresses.
 
     STATE says whether the responding node can reach each node. The last column lists the ID of the node's replica in
-    each replication group. Group N holds shard N, and group 0 holds the cluster's metadata.
+    each of its replication groups. Group N holds shard N, and group 0 holds the cluster's metadata.
 
-    If a node does not vote in every group or is leaving, a ROLE column appears before the last one. `ostraka node list`
-    also shows the nodes that are pending or removed.
+    `ostraka node list` also shows the nodes that are pending or removed.
 
     \b
     Example:
@@ -40,23 +39,19 @@ def members(session: Session) -> None:
     response, report = session.run(lambda client: with_states(client, client.members()))
     nodes = by_name(report)
     if session.json:
-        listed = [as_json(member) | _role_json(nodes.get(member.node)) for member in response.members]
+        listed = [as_json(member) | _state_json(nodes.get(member.node)) for member in response.members]
         write_json({"asked": response.header.node, **as_json(response), "members": listed})
         return
     columns = ["NODE", "CLIENTS", "REPLICAS", "HTTP", "STATE", "GROUP:REPLICA"]
     rows = [list(_member_row(member)) for member in response.members]
-    if not has_only_voters(report):
-        columns.insert(-1, "ROLE")
-        for row, member in zip(rows, response.members, strict=True):
-            row.insert(-1, role_of(nodes[member.node]) if member.node in nodes else "")
     write_table(columns, rows, breakable=())
     for note in notes(report):
         click.echo(printable(note.encode()), err=True)
 
 
-def _role_json(node: Node | None) -> dict[str, object]:
-    """Return a member's state and role. A release that does not report them has only active voters."""
-    return {"state": state_of(node) if node else "active", "role": "learner" if node and not node.votes else "voter"}
+def _state_json(node: Node | None) -> dict[str, object]:
+    """Return a member's state. A release that does not report it has only active nodes."""
+    return {"state": state_of(node) if node else "active"}
 
 
 def _member_row(member: Member) -> tuple[object, ...]:
@@ -77,8 +72,8 @@ def shards(session: Session) -> None:
     Sizes include history. For a while after a split, each of the two shards also counts the keys of the other. Rates
     are averaged over a few seconds.
 
-    If the cluster has learners or its nodes are being changed, three more columns show each shard's voters, its
-    learners, and the change of its voters that remains to be done.
+    Unless every node stores every shard, REPLICAS lists the nodes of each shard. While replicas are moving, MOVE shows
+    each shard's next move. `ostraka placement` shows the same as a map.
 
     \b
     Examples:
@@ -86,16 +81,13 @@ def shards(session: Session) -> None:
       ostraka shards --json
     """
     (response, statuses), report = session.run(lambda client: with_states(client, request_with_shards(client)))
-    statistics, moves = _statistics(statuses), {move.shard: move for move in report.moves}
+    statistics, moves = _statistics(statuses), {move.shard: move for move in reversed(report.moves)}
     if session.json:
         document = as_json(response)
         document["shards"] = [
             as_json(shard)
             | statistics.get(shard.shard, {})
-            | {
-                "learner_nodes": _learners(shard, report),
-                "move": as_json(move) if (move := moves.get(shard.shard)) else None,
-            }
+            | {"move": move_json(move) if (move := moves.get(shard.shard)) else None}
             for shard in response.shards
         ]
         write_json(document)
@@ -103,18 +95,14 @@ def shards(session: Session) -> None:
     columns = ["SHARD", "FROM", "BEFORE", "LEADER", "ADDRESS", "KEYS", "SIZE", "WRITES/S", "READS/S"]
     rows = [list(_shard_row(shard, statistics.get(shard.shard, {}))) for shard in response.shards]
     if not has_only_voters(report):
-        columns += ["VOTERS", "LEARNERS", "MOVE"]
+        columns += ["REPLICAS", "MOVE"] if moves else ["REPLICAS"]
         for row, shard in zip(rows, response.shards, strict=True):
-            row += [",".join(shard.replica_nodes), ",".join(_learners(shard, report)), _move(moves.get(shard.shard))]
+            row += [",".join(sorted(shard.replica_nodes)), *([_move(moves.get(shard.shard))] if moves else [])]
     write_table(columns, rows, breakable=("FROM", "BEFORE"))
 
 
-def _learners(shard: Shard, report: NodesResponse) -> list[str]:
-    return [name for name in by_name(report) if name not in shard.replica_nodes]
-
-
 def _move(move: ShardMove | None) -> str:
-    return "" if move is None else voter_change(move)
+    return "" if move is None else "blocked" if move.blocked else voter_change(move)
 
 
 def _statistics(statuses: Iterable[StatusResponse]) -> dict[int, dict[str, int]]:
@@ -176,8 +164,8 @@ def split(session: Session, key: str | None, shard: int | None) -> None:
 def transfer_leader(session: Session, shard: int, node: str) -> None:
     """Transfer the leadership of SHARD to NODE.
 
-    The command returns when NODE is the leader. Automatic balancing gives the previous leader no other shard for a
-    minute, or for an hour if this was the last shard that it led.
+    NODE must have a replica of the shard. The command returns when NODE is the leader. Automatic balancing gives the
+    previous leader no other shard for a minute, or for an hour if this was the last shard that it led.
 
     \b
     Example:

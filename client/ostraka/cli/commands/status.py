@@ -13,8 +13,8 @@ from ostraka.cli.health import SYSTEM_GROUP, Health, Survey, Verdict
 from ostraka.cli.node_status import request_each, request_states
 from ostraka.cli.output.console import printable, write_json, write_table, write_text
 from ostraka.cli.output.messages import as_json
-from ostraka.cli.output.nodes import by_name, has_only_voters, nodes_json, notes, role_of
-from ostraka.cli.output.phrases import numbers
+from ostraka.cli.output.nodes import by_name, has_only_voters, nodes_json, notes
+from ostraka.cli.output.phrases import duration, numbers
 from ostraka.cli.parameters import Seconds
 from ostraka.cli.session import Session, pass_session
 from ostraka.clock import BootClock, Clock
@@ -63,8 +63,8 @@ def status(session: Session, replicas: bool) -> None:
     The first line says whether the cluster is healthy, degraded or unavailable, as `ostraka health` does. Any problems
     follow, and then a table of the nodes. The exit code is 0 if any node responds, so use `ostraka health` in scripts.
 
-    If a node is a learner or is leaving, the table has a ROLE column. Pending nodes and the progress of a change are
-    listed below it.
+    Unless every node stores every shard, a REPLICAS column counts the shards on each node. Pending, leaving and drained
+    nodes and remaining moves are listed below the table.
 
     \b
     Examples:
@@ -84,13 +84,14 @@ def status(session: Session, replicas: bool) -> None:
     elif has_only_voters(found.report):
         write_table(NODE_COLUMNS, _node_rows(found), breakable=("LEADS SHARDS",))
     else:
-        roles = {name: role_of(node) for name, node in by_name(found.report).items()}
-        rows = [(*row, roles.get(each.node, "")) for row, each in zip(_node_rows(found), found.nodes, strict=True)]
-        write_table((*NODE_COLUMNS, "ROLE"), rows, breakable=("LEADS SHARDS",))
+        counts = {name: node.replicas for name, node in by_name(found.report).items()}
+        rows = [(*row, counts.get(each.node, "")) for row, each in zip(_node_rows(found), found.nodes, strict=True)]
+        write_table((*NODE_COLUMNS, "REPLICAS"), rows, breakable=("LEADS SHARDS",))
     if changes := [printable(note.encode()) for note in notes(found.report)]:
         write_text("\n".join(["", *changes, ""]))
+    drained = {node.node for node in found.report.nodes if node.drained}
     for node, _, response in found.nodes:
-        if not isinstance(response, OstrakaError) and response.declines_shards:
+        if not isinstance(response, OstrakaError) and response.declines_shards and node not in drained:
             click.echo(f"{node} takes no shards: its disk is full, or its shards were transferred manually", err=True)
 
 
@@ -108,7 +109,7 @@ def health(session: Session, wait: float) -> Exit:
 
     The cluster is healthy if every node responds and is ready, every shard has a leader, and no replica has diverged.
     It is then safe to stop one node of a cluster that has three or more. The command prints a verdict and any problems.
-    While nodes are being changed, the cluster is degraded until every voter is a running node.
+    The cluster is also degraded while a shard has fewer running replicas than it should have.
 
     \b
     Exit codes:
@@ -205,7 +206,7 @@ def _node_rows(found: Survey) -> Iterator[tuple[object, ...]]:
             continue
         led = sorted(shard for shard, leader in leaders.items() if leader == node and shard != SYSTEM_GROUP)
         state = "diverged" if node in diverged else states[node]
-        yield node, address, state, numbers(led) or "none", response.version, _uptime(response.uptime_ms // 1000)
+        yield node, address, state, numbers(led) or "none", response.version, duration(response.uptime_ms // 1000)
 
 
 def _replica_rows(found: Survey) -> Iterator[tuple[object, ...]]:
@@ -231,11 +232,3 @@ def _replica_rows(found: Survey) -> Iterator[tuple[object, ...]]:
                 response.version,
                 replica.feature_level or "",
             )
-
-
-def _uptime(seconds: int) -> str:
-    """Format a duration in the largest unit of which it has at least two."""
-    for unit, length in (("d", 86_400), ("h", 3600), ("min", 60)):
-        if seconds >= 2 * length:
-            return f"{seconds // length} {unit}"
-    return f"{seconds} s"

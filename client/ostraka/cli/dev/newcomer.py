@@ -46,7 +46,7 @@ def why_not_wipe(name: str, report: NodesResponse, shards: ShardsResponse) -> st
     """Return why the cluster might not survive the loss of a node's data, with the remedy, or None if it would."""
     nodes = admitted(report)
     if report.moves or any(node.state == Node.LEAVING for node in nodes):
-        return "another change is in progress: wait until `ostraka node list` shows that it is complete"
+        return "another change is in progress: wait until `ostraka placement` shows that it is complete"
     others = [node for node in nodes if node.node != name]
     if down := [node.node for node in others if not node.reachable]:
         return f"{', '.join(down)} cannot be reached: wait until `ostraka health` reports a healthy cluster"

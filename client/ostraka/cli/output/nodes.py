@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
+from ostraka._calls.changes import needed_copies, own_moves
 from ostraka.cli.output.messages import as_json
-from ostraka.cli.output.phrases import counted, numbers
+from ostraka.cli.output.phrases import counted, duration, numbers
 from ostraka.v1.cluster_pb2 import ChangeResponse, Node, NodesResponse, ReplicaStatus, ShardMove
 
 COPY_SHARE = 0.9
-"""The part of a progress bar that stands for copying the data, if the change copies any."""
+"""The part of a move's progress that stands for copying the data."""
 
 
 def state_of(node: Node) -> str:
@@ -29,13 +30,8 @@ def by_name(report: NodesResponse) -> dict[str, Node]:
     return {node.node: node for node in nodes if not node.successor or names.get(node.successor) != node.node}
 
 
-def role_of(node: Node) -> str:
-    """Return "voter" or "learner" for an admitted node, followed by ", leaving" if it is being removed."""
-    return ("voter" if node.votes else "learner") + (", leaving" if node.state == Node.LEAVING else "")
-
-
 def has_only_voters(report: NodesResponse) -> bool:
-    """Return whether every admitted node is active and votes in every group, so that roles need no mention."""
+    """Return whether every admitted node is active and votes in every group, so that placement needs no mention."""
     return not report.moves and all(
         node.state == Node.ACTIVE and node.votes >= report.groups for node in admitted(report)
     )
@@ -54,7 +50,14 @@ def nodes_json(report: NodesResponse) -> dict[str, object]:
         as_json(node) | {"state": state_of(node)} | ({} if node.successor else {"successor": None})
         for node in report.nodes
     ]
+    document["moves"] = [move_json(move) for move in report.moves]
     return document
+
+
+def move_json(move: ShardMove) -> dict[str, object]:
+    """Return a move as JSON, with its reason as a word."""
+    is_known = move.reason and move.reason in ShardMove.Reason.values()
+    return as_json(move) | {"reason": ShardMove.Reason.Name(move.reason).lower() if is_known else "unknown"}
 
 
 def note_on(node: Node, report: NodesResponse) -> str:
@@ -67,16 +70,39 @@ def note_on(node: Node, report: NodesResponse) -> str:
         if successor is None:
             return "is being removed"
         return f"is being replaced by {'its new data directory' if successor == node.node else successor}"
-    if node.state == Node.ACTIVE and node.reachable and node.copies < report.groups:
-        return f"is catching up: {_copied(node, report)}"
+    if node.drained:
+        return f"is drained for another {duration(node.drain_left_ms // 1000)}"
+    if node.dead:
+        return f"is dead: restart it, or run `ostraka node remove {node.node}` or `ostraka node replace {node.node}`"
+    if node.state == Node.ACTIVE and node.reachable and node.copies < needed_copies(node):
+        return f"is catching up: {_copied(node)}"
     return ""
 
 
 def notes(report: NodesResponse) -> Iterator[str]:
-    """Yield a sentence for each node that is pending, leaving or catching up, and for the remaining moves."""
+    """Yield a sentence for each node that is not simply active, and for the remaining moves."""
     yield from (f"{node.node} {note}." for node in report.nodes if (note := note_on(node, report)))
-    yield from (f"Voters have yet to move in {line}." for line in move_lines(report.moves))
-    yield from (f"The change is {obstacle}." for obstacle in obstacles(report.moves)[:1])
+    yield from move_notes(report)
+
+
+def move_notes(report: NodesResponse) -> Iterator[str]:
+    """Yield a sentence about the remaining moves, and one about a pause."""
+    if report.moves:
+        blocked = sum(move.blocked for move in report.moves)
+        moves = f"{counted(len(report.moves), 'move')} to do" + f" ({blocked} blocked)" * bool(blocked)
+        yield f"The cluster has {moves}; see `ostraka placement`."
+    if report.paused:
+        yield "Automatic repair and balancing are paused until `ostraka placement --resume`."
+
+
+def shortfalls(report: NodesResponse) -> dict[str, list[int]]:
+    """Return the under-replicated groups by what they lack, such as "2 of 3 replicas available"."""
+    found: dict[str, list[int]] = {}
+    for shard in sorted(report.shards if report.version else (), key=lambda shard: len(shard.live_voters)):
+        if len(shard.live_voters) < shard.wanted_voters:
+            lack = f"{len(shard.live_voters)} of {counted(shard.wanted_voters, 'replica')} available"
+            found.setdefault(lack, []).append(shard.shard)
+    return found
 
 
 def voter_change(move: ShardMove) -> str:
@@ -102,45 +128,55 @@ def obstacles(moves: Sequence[ShardMove]) -> list[str]:
 
 def groups_named(shards: Sequence[int]) -> str:
     """Name groups by their shards, such as "shards 1-3 and the system group". Shard 0 is the system group."""
-    ordinary = sorted(shard for shard in shards if shard)
+    ordinary = sorted(set(shards) - {0})
     parts = [f"shard{'s' if len(ordinary) > 1 else ''} {numbers(ordinary)}"] if ordinary else []
     return " and ".join([*parts, "the system group"] if 0 in shards else parts)
 
 
+def move_progress(move: ShardMove) -> str:
+    """Describe a running move, such as "shard 7: n3 -> n4, 120.0 of 300.0 MiB"."""
+    copied = f", {_part(move.copied_bytes, move.total_bytes)}" if move.total_bytes and move.to_nodes else ""
+    return f"{groups_named([move.shard])}: {voter_change(move)}{copied}"
+
+
 def completed_fraction(change: ChangeResponse, report: NodesResponse) -> float:
     """Estimate how much of a change is complete, from 0 to 1."""
-    joining = [node for node in report.nodes if node.id in change.joining]
-    planned = max(len(change.moves), len(report.moves))
-    moved = 1 - len(report.moves) / planned if planned else 1.0
-    if not joining:
-        return moved
-    copied = sum(_copied_fraction(node, report) for node in joining) / len(joining)
-    return COPY_SHARE * copied + (1 - COPY_SHARE) * moved if planned else copied
+    remaining, planned = _moves(change, report)
+    if not planned:
+        return 0.0
+    copied = sum(min(1.0, move.copied_bytes / move.total_bytes) for move in remaining if move.total_bytes)
+    return (planned - len(remaining) + COPY_SHARE * copied) / planned
 
 
 def progress_line(change: ChangeResponse, report: NodesResponse, *, is_stalled: bool) -> str:
     """Describe the state of a change. Obstacles are named only if it is stalled, because brief ones are normal."""
-    parts = [
-        f"{node.node} {'is unreachable' if is_stalled and not node.reachable else f'has {_copied(node, report)}'}"
-        for node in report.nodes
-        if node.id in change.joining and node.copies < report.groups
-    ]
-    if report.moves:
-        planned = max(len(change.moves), len(report.moves))
-        parts.append(f"voters moved in {planned - len(report.moves)} of {counted(planned, 'group')}")
+    parts = []
+    for node in report.nodes:
+        if node.id in change.joining and node.copies < needed_copies(node):
+            parts.append(f"{node.node} {'is unreachable' if is_stalled and not node.reachable else 'is catching up'}")
+        if node.id == change.draining and (led := node.leaders + node.leads_system_group):
+            parts.append(f"{node.node} still leads {counted(led, 'group')}")
+    remaining, planned = _moves(change, report)
+    if remaining:
+        parts += [move_progress(move) for move in remaining if move.running][:1]
+        parts.append(f"{planned - len(remaining)} of {counted(planned, 'move')} done")
     if is_stalled:
-        parts += obstacles(report.moves)[:1]
+        parts += obstacles(remaining)[:1]
     if not parts and (leaving := [node.node for node in admitted(report) if node.id in change.leaving]):
         parts.append(f"waiting for every group to confirm the removal of {', '.join(leaving)}")
-    return "; ".join(parts) or "done"
+    return "; ".join(parts) or ("waiting for leaders" if is_stalled else "done")
 
 
-def _copied_fraction(node: Node, report: NodesResponse) -> float:
-    if node.copies >= report.groups:
-        return 1.0
-    return min(1.0, node.copied_bytes / node.total_bytes) if node.total_bytes else node.copies / report.groups
+def _moves(change: ChangeResponse, report: NodesResponse) -> tuple[list[ShardMove], int]:
+    """Return the moves that a change still waits for, and the number that it has in total."""
+    remaining = own_moves(change, report, report.moves)
+    return remaining, max(len(remaining), len(own_moves(change, report, change.moves)))
 
 
-def _copied(node: Node, report: NodesResponse) -> str:
-    size = f" ({node.copied_bytes / 2**20:,.1f} of {node.total_bytes / 2**20:,.1f} MiB)" if node.total_bytes else ""
-    return f"{node.copies} of {counted(report.groups, 'group')}{size}"
+def _copied(node: Node) -> str:
+    size = f" ({_part(node.copied_bytes, node.total_bytes)})" if node.total_bytes else ""
+    return f"{node.copies} of {counted(needed_copies(node), 'group')}{size}"
+
+
+def _part(copied: int, total: int) -> str:
+    return f"{min(copied, total) / 2**20:,.1f} of {total / 2**20:,.1f} MiB"

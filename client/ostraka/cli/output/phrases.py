@@ -15,6 +15,19 @@ def seconds(ms: int) -> str:
     return f"{ms / 1000:.1f} s"
 
 
+def duration(whole_seconds: int) -> str:
+    """Format a duration in the largest unit of which it has at least two."""
+    for unit, length in (("d", 86_400), ("h", 3600), ("min", 60)):
+        if whole_seconds >= 2 * length:
+            return f"{whole_seconds // length} {unit}"
+    return f"{whole_seconds} s"
+
+
+def size(count: int) -> str:
+    """Format a number of bytes in MiB or GiB, such as "1.5 MiB"."""
+    return f"{count / 2**30:,.1f} GiB" if count >= 2**30 else f"{count / 2**20:,.1f} MiB"
+
+
 def numbers(values: Sequence[int]) -> str:
     """Format ascending numbers compactly, such as "1-3,7"."""
     present = set(values)

@@ -1,0 +1,105 @@
+"""The `placement` and `move` commands, which show and change the nodes that store each shard."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from ostraka.cli.node_changes import Change, change_options, run_change
+from ostraka.cli.output.console import printable, write_json, write_table, write_text
+from ostraka.cli.output.nodes import admitted, nodes_json
+from ostraka.cli.output.phrases import size
+from ostraka.cli.output.placement import condition_of, headline, map_lines, sections
+from ostraka.cli.parameters import valid_name
+from ostraka.cli.session import Session, pass_session
+
+if TYPE_CHECKING:
+    from ostraka.v1.cluster_pb2 import Node, NodesResponse
+
+COLUMNS = ("NODE", "ZONE", "STATE", "REPLICAS", "LEADERS", "STORED", "FREE")
+PIPE_WIDTH = 120
+"""The width of the map if the output is not a terminal."""
+
+
+@click.command()
+@click.option("--replicas", type=click.Choice((1, 3, 5, 7)), help="Set the number of nodes that store each shard.")
+@click.option("--yes", is_flag=True, help="Confirm a lower replication factor, which tolerates fewer failures.")
+@click.option("--pause", is_flag=True, help="Stop automatic repair and balancing.")
+@click.option("--resume", is_flag=True, help="Start automatic repair and balancing again.")
+@change_options
+@pass_session
+def placement(session: Session, replicas: int | None, yes: bool, pause: bool, resume: bool, **options: Any) -> None:
+    """Show or configure the placement of shards on nodes.
+
+    Without options, the command lists the nodes, draws a map of their replicas, and shows the moves that are running or
+    planned and why a shard is blocked. FREE is the disk space beyond the node's reserve.
+
+    The cluster moves replicas by itself to repair shards, to use more zones, to free disk space and to balance the
+    nodes. During a pause, only the moves that commands request take place. A change is displayed until its moves are
+    complete. Ctrl-C stops only the display, and repeating the command resumes it.
+
+    \b
+    Examples:
+      ostraka placement
+      ostraka placement --replicas 5 --dry-run
+      ostraka placement --pause
+    """
+    if pause and resume:
+        raise click.UsageError("specify either --pause or --resume, not both")
+    if yes and replicas is None:
+        raise click.UsageError("--yes requires --replicas")
+    if replicas is not None or pause or resume:
+        paused = pause if pause or resume else None
+        run_change(session, Change.configuring(replicas, allow_lower=yes, paused=paused), **options)
+        return
+    if given := [name for name, value in options.items() if value]:
+        raise click.UsageError(f"--{given[0].replace('_', '-')} requires --replicas, --pause or --resume")
+    report = session.run(lambda client: client.nodes())
+    if session.json:
+        write_json({"asked": report.header.node, **nodes_json(report)})
+    else:
+        _show(report)
+    if not report.version:
+        click.echo("Replicas can move once the cluster has feature level 10; see `ostraka upgrade`.", err=True)
+
+
+def _show(report: NodesResponse) -> None:
+    write_text(f"{headline(report)}\n\n")
+    nodes = admitted(report)
+    shown = [index for index, name in enumerate(COLUMNS) if name != "ZONE" or any(node.zone for node in nodes)]
+    columns, *rows = ([row[index] for index in shown] for row in (COLUMNS, *map(_row, nodes)))
+    write_table([str(name) for name in columns], rows, breakable=())
+    lines = ["", *map_lines(report, shutil.get_terminal_size().columns if sys.stdout.isatty() else PIPE_WIDTH)]
+    for heading, items in sections(report):
+        lines += ["", f"{heading}:", *(f"  {item}" for item in items)]
+    write_text("".join(f"{printable(line.encode())}\n" for line in lines))
+
+
+def _row(node: Node) -> tuple[object, ...]:
+    space = (size(node.copied_bytes), size(node.free_bytes)) if node.reachable else ("", "")
+    names = (printable(name.encode()) for name in (node.node, node.zone))
+    return (*names, condition_of(node), node.replicas, node.leaders, *space)
+
+
+@click.command()
+@click.argument("shard", type=click.IntRange(0, 2**32 - 1))
+@click.argument("from_node", metavar="FROM", type=valid_name)
+@click.argument("to_node", metavar="TO", type=valid_name)
+@change_options
+@pass_session
+def move(session: Session, shard: int, from_node: str, to_node: str, **options: Any) -> None:
+    """Move the replica of SHARD from node FROM to node TO.
+
+    TO copies the shard and then takes the place of FROM, which deletes its copy. The shard keeps serving requests.
+    Automatic balancing leaves this shard alone for an hour, but may move other shards instead. Ctrl-C stops only the
+    display, and repeating the command resumes it.
+
+    \b
+    Examples:
+      ostraka move 7 n3 n4
+      ostraka move 7 n3 n4 --dry-run
+    """
+    run_change(session, Change.moving(shard, from_node, to_node), **options)

@@ -1,0 +1,97 @@
+"""The `placement` and `move` commands, run with the real SDK against an in-memory cluster."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+
+import pytest
+
+from ostraka.cli.app import run
+from ostraka.cli.output.placement import map_lines
+from ostraka.v1.cluster_pb2 import ConfigurePlacementRequest, ShardMove
+from tests.cli.commands.test_node import session_of
+from tests.cli.fakes import Outcome
+from tests.client.changing_cluster import ChangingCluster
+
+Command = Callable[..., Outcome]
+
+
+@pytest.fixture
+def cluster() -> ChangingCluster:
+    return ChangingCluster(4)
+
+
+@pytest.fixture
+def command(
+    cluster: ChangingCluster, capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch
+) -> Command:
+    monkeypatch.setattr("ostraka._calls.changes.POLL_INTERVAL_S", 0.001)
+    return lambda *arguments: Outcome(run(list(arguments), session_of(cluster)), *capfdbinary.readouterr())
+
+
+def test_the_map_shows_replicas_moves_and_why_a_shard_is_blocked(command: Command, cluster: ChangingCluster) -> None:
+    cluster.is_blocked, report = True, cluster.report
+    for number in (2, 3):
+        voters, live = ["n1", "n2", "n4"], ["n1", "n2"]
+        report.shards.add(shard=number, voters=voters, live_voters=live, wanted_voters=3, leader_node="n2")
+        report.moves.add(shard=number, blocked=True, waits_for="no node has space: add a node")
+    move = report.moves.add(shard=1, from_nodes=["n3"], to_nodes=["n4"], reason=ShardMove.BALANCE, running=True)
+    move.copied_bytes, move.total_bytes = 120 << 20, 300 << 20
+    report.moves.add(shard=0, from_nodes=["n2"], to_nodes=["n4"], reason=ShardMove.ZONES)
+    headline, table, rest = command("placement").out.decode().split("\n\n", 2)
+    assert headline == "3 shards on 4 nodes, replication factor 3: 2 under-replicated, 2 moves to do, 2 moves blocked"
+    assert table.split()[:8] == ["NODE", "STATE", "REPLICAS", "LEADERS", "STORED", "FREE", "n1", "up"]
+    assert rest.splitlines() == [
+        "SHARD  1 2 3 S",
+        "n1     L o o L",
+        "n2     o L L o",
+        "n3     - . . o",
+        "n4     + x x .",
+        "",
+        "L leader   o replica   x unreachable   + moving in   - moving out   S system group",
+        *("", "Under-replicated:", "  shards 2-3: 2 of 3 replicas available"),
+        *("", "Moving:", "  shard 1: n3 -> n4, 120.0 of 300.0 MiB, to balance the nodes"),
+        *("", "Planned:", "  1 move to use more zones: the system group"),
+        *("", "Blocked:", "  shards 2-3: no node has space: add a node"),
+    ]
+    moves = json.loads(command("placement", "--json").out)["moves"]
+    assert [each["reason"] for each in moves] == ["unknown", "unknown", "balance", "zones"]
+
+
+def test_a_map_of_many_shards_fits_a_narrow_terminal(cluster: ChangingCluster) -> None:
+    for number in range(2, 129):
+        cluster.report.shards.add(shard=number, voters=["n4"], live_voters=["n4"])
+    lines = list(map_lines(cluster.report, 60))
+    assert max(map(len, lines)) <= 60
+    assert lines[:2] == [
+        "                1 1111111112 2222222223 3333333334",
+        "SHARD  1234567890 1234567890 1234567890 1234567890",
+    ]
+    assert sum(line.count("o") for line in lines if line.startswith("n4")) == 127
+
+
+def test_a_move_is_displayed_until_the_new_node_votes(command: Command) -> None:
+    assert command("move", "1", "n3", "n4", "--dry-run").out == b"dry run: would move shard 1 from n3 to n4\n"
+    assert command("move", "1", "n3", "n4").out == b"shard 1 has moved from n3 to n4; its replicas are on n1, n2, n4\n"
+
+
+def test_only_the_given_settings_are_sent(command: Command, cluster: ChangingCluster) -> None:
+    assert command("placement", "--resume").out == b"automatic placement is running\n"
+    outcome = command("placement", "--replicas", "1", "--yes", "--pause")
+    assert outcome.out == b"the replication factor is 1, and automatic placement is paused\n"
+    assert command("placement", "--replicas", "3", "--no-wait").code == 0
+    assert cluster.requests == [
+        ConfigurePlacementRequest(paused=False),
+        ConfigurePlacementRequest(replication_factor=1, allow_lower=True, paused=True),
+        ConfigurePlacementRequest(replication_factor=3),
+    ]
+
+
+@pytest.mark.parametrize(
+    "line",
+    ["placement --replicas 2", "placement --pause --resume", "placement --yes", "placement --dry-run", "move 1 n1"],
+)
+def test_invalid_arguments_send_nothing(command: Command, cluster: ChangingCluster, line: str) -> None:
+    assert command(*line.split()).code == 2
+    assert not cluster.requests
