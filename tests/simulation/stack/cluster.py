@@ -15,6 +15,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -22,6 +23,7 @@ from typing import Any
 from ostraka.aio import Client
 from ostraka.v1.lock_pb2 import LockClient
 from ostraka_server.config import Address, Config, History, Limits, Log, Member, Paxos, Store
+from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
 from ostraka_server.membership.directory import State
 from ostraka_server.shard.group import Group
 from tests.simulation.clock import Clock
@@ -195,8 +197,27 @@ class Cluster:
     @property
     def leader(self) -> Host | None:
         """The node that serves the data shard; of several who believe so the one with the highest ballot."""
-        serving = [node for node in self.nodes if node.serves and node.up.group.replica.serving]
-        return max(serving, key=lambda node: node.up.group.replica.ballot, default=None)
+        return self.leader_of(FIRST_GROUP)
+
+    def leader_of(self, number: int) -> Host | None:
+        """Return the host that leads a group, or None. Of several, return the one with the highest ballot."""
+        serving = [node for node in self.nodes if node.leads_group(number)]
+        return max(serving, key=lambda node: node.up.replicas.groups[number].replica.ballot, default=None)
+
+    def voters(self, number: int) -> list[Host]:
+        """Return the hosts that the latest chosen epoch of a group names."""
+        named = self.watch.membership.voters(number)
+        return [node for node in (*self.nodes, *self.retired) if node.id in named]
+
+    def misplaced(self) -> list[str]:
+        """Describe each running node whose replicas or stores differ from the groups that name it."""
+        found = []
+        for node in [node for node in self.admitted if node.serves]:
+            named, replicas = {SYSTEM_GROUP, *self.watch.membership.groups_of(node.id)}, set(node.up.replicas.groups)
+            if replicas != named or node.stores - named:
+                has = f"has the replicas {sorted(replicas)} and the stores {sorted(node.stores)}"
+                found.append(f"{node.label} {has}, but belongs to {sorted(named)}")
+        return found
 
     @property
     def must_lead(self) -> Host:
@@ -245,11 +266,17 @@ class Cluster:
             raise node.ended_by
 
     async def until_level(self, within_s: float = 10.0) -> None:
-        """Let time pass until all replicas have applied the same slots, to the same state."""
+        """Wait until every running voter has its groups, and all replicas have reached the same state."""
         await self.until(lambda: all(node.serves for node in self.admitted if node.life is not None), within_s)
         for number in self.group_numbers:
-            await self.until(lambda n=number: len({g.machine.applied_slot for g in self.groups(n)}) == 1, within_s)  # type: ignore[misc]
+            await self.until(partial(self.is_level, number), within_s)
             assert len({group.machine.digest for group in self.groups(number)}) == 1
+
+    def is_level(self, number: int) -> bool:
+        """Return whether every running voter has a replica of the group, and all replicas are at the same slot."""
+        if any(node.serves and number not in node.up.replicas.groups for node in self.voters(number)):
+            return False
+        return len({group.machine.applied_slot for group in self.groups(number)}) == 1
 
     # Doing
 

@@ -111,8 +111,7 @@ class Health:
 
     def has_leaders(self, majority: Majority) -> bool:
         """Return whether a node of the majority serves as the leader of each shard."""
-        groups = [group for node in majority.nodes if node.serves for group in node.up.replicas.groups.values()]
-        return {group.id for group in groups} == {group.id for group in groups if group.replica.serving}
+        return all(any(node.leads_group(number) for node in majority.nodes) for number in self._cluster.watch.groups)
 
     def _is_healthy(self, members: Sequence[Host], others: Sequence[Host], voters: Set[NodeId]) -> bool:
         blocked = self._lines.blocked
@@ -123,7 +122,7 @@ class Health:
         ) and all(self._is_intact(node) for node in members if node.id in voters)
 
     def _is_intact(self, node: Host) -> bool:
-        return node.repaired and node.up.gateway.rejection is None and node.label not in self._cluster.watch.distrusted
+        return node.can_vote and node.up.gateway.rejection is None and node.label not in self._cluster.watch.distrusted
 
     def _network_recovers_at(self) -> float:
         """Return the time by which every message that a gray failure has delayed so far will have arrived."""

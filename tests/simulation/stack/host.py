@@ -15,7 +15,7 @@ from google.protobuf.message_factory import GetMessageClass
 from ostraka.v1 import cluster_pb2, kv_pb2, lease_pb2
 from ostraka_server.config import Config
 from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.gateway.routing import FIRST_GROUP
+from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.membership.directory import NodeId, NodeRecord
 from ostraka_server.node.node import Node
@@ -105,20 +105,40 @@ class Host:
 
     @property
     def whole(self) -> bool:
-        """Whether it serves, and nothing that was durable here is missing."""
-        if not self.serves:
-            return False
-        replicas = self.up.replicas
-        return all(
-            not group.lost
-            and replicas.log.last_missing_slot(number, group.replica.decided_through) == replicas.log.base(number)
-            for number, group in replicas.groups.items()
-        )
+        """Whether it serves, has every group in which it votes, and lacks nothing that was durable here."""
+        return self.serves and all(map(self._is_whole, {*self._voted_in, *self.up.replicas.groups}))
 
     @property
     def repaired(self) -> bool:
         """Whether it is `whole`, and has lost no entry that is yet to be decided either."""
         return self.whole and not any(map(self.up.replicas.log.unreadable, self.up.replicas.groups))
+
+    @property
+    def can_vote(self) -> bool:
+        """Whether it is `repaired`, apart from the shards in which it is a learner."""
+        return self.serves and all(
+            self._is_whole(number) and not self.up.replicas.log.unreadable(number) for number in self._voted_in
+        )
+
+    @property
+    def stores(self) -> set[int]:
+        """The groups that have a store on the disk."""
+        return {number for number, image in self.disk.images.items() if image}
+
+    def leads_group(self, number: int) -> bool:
+        """Return whether the running process serves as the leader of a group."""
+        group = self.up.replicas.groups.get(number) if self.serves else None
+        return group is not None and group.replica.serving
+
+    @property
+    def _voted_in(self) -> set[int]:
+        return {SYSTEM_GROUP, *self.watch.membership.groups_of(self.id)}
+
+    def _is_whole(self, number: int) -> bool:
+        log, group = self.up.replicas.log, self.up.replicas.groups.get(number)
+        if group is None or group.lost:
+            return False
+        return log.last_missing_slot(number, group.replica.decided_through) == log.base(number)
 
     def has_seen(self, other: Host) -> int:
         """Return the highest sequence number of the other host's log that the running process knows of."""
@@ -335,9 +355,12 @@ class Life:
         self._host.watch.begins(self._host.label, replicas)
         if self.older_release:
             older_release.refuse(self._host.name, replicas.groups)
-        group = replicas.groups[FIRST_GROUP]
-        group.listeners.append(lambda: self._host.leads(group.replica.serving))
+        replicas.driver.for_each_group(self._report_leadership)
         self._host.on_serve()
+
+    def _report_leadership(self, group: Group) -> None:
+        if group.id == FIRST_GROUP:
+            group.listeners.append(lambda: self._host.leads(group.replica.serving))
 
     def retire(self) -> None:
         """Health, which tells others, is not part of the simulator."""

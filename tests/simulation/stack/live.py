@@ -12,7 +12,7 @@ from ostraka.aio import Client
 from ostraka.errors import NotUpgraded, OutcomeUnknown, Retryable
 from ostraka.v1.cluster_pb2 import NodesResponse
 from ostraka_server.config import Placement
-from ostraka_server.gateway.routing import FIRST_GROUP
+from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
 from tests.simulation.coverage import MET
 from tests.simulation.faults import Fault
 from tests.simulation.nemesis import Nemesis
@@ -140,6 +140,7 @@ class Run:
         await self._ask(load)
         await self._finish_upgrade(scene)
         await self._finish_changes(scene, injectors.operators)
+        await self._must_be_placed()
         await self._must("all replicas are level", LEVEL_WITHIN_S, lambda: self._level(scene))
         if hasattr(load, "finish"):  # Watchers have requests in flight until they are closed.
             await load.finish()
@@ -176,7 +177,8 @@ class Run:
 
         def has_all(node: Host) -> bool:
             groups = node.up.replicas.groups if node.serves else {}
-            is_level = all(n in groups and groups[n].machine.applied_slot >= slot for n, slot in decided.items())
+            named = decided.keys() & {SYSTEM_GROUP, *self._cluster.watch.membership.groups_of(node.id)}
+            is_level = all(n in groups and groups[n].machine.applied_slot >= decided[n] for n in named)
             return is_level or node not in self._cluster.admitted
 
         await self._must(f"all but {hindered.name} are level", LEVEL_WITHIN_S, lambda: all(map(has_all, others)))
@@ -238,6 +240,14 @@ class Run:
             "every removed node stops", STOPPED_WITHIN_S, lambda: not any(map(scene.is_removed, scene.hosts))
         )
 
+    async def _must_be_placed(self) -> None:
+        """Wait until every node has the system group and exactly the shards that name it."""
+        cluster, end = self._cluster, self._cluster.now + LEVEL_WITHIN_S
+        while misplaced := cluster.misplaced():
+            if cluster.now > end:
+                raise self._late(f"every replica is in its place: {'; '.join(misplaced)}", LEVEL_WITHIN_S)
+            await cluster.sleep(POLL_S)
+
     def _knows_an_address(self, host: Host) -> bool:
         """Return whether the host's settings name the current address of an admitted node."""
         known = {*host.config.join, *(member.replica_address for member in host.config.members)}
@@ -255,13 +265,9 @@ class Run:
         return self._cluster.leader is not None
 
     def _level(self, scene: Scene) -> bool:
-        """Return whether every admitted node has applied the same entries."""
-        if not all(node.whole for node in scene.usable):
-            return False
-        replicas = [self._cluster.groups(number) for number in self._cluster.group_numbers]
-        if any(len(groups) != len(replicas[0]) for groups in replicas):  # a shard is not everywhere yet
-            return False
-        return all(len({group.machine.applied_slot for group in groups}) == 1 for groups in replicas)
+        """Return whether every voter has its groups, and all replicas of each group have applied the same entries."""
+        cluster = self._cluster
+        return all(node.whole for node in scene.usable) and all(map(cluster.is_level, cluster.watch.groups))
 
     def _answered(self) -> bool:
         return all(node.up.gateway.in_flight == 0 for node in self._cluster.alive)

@@ -58,6 +58,14 @@ class Membership:
         needed = (each.voters for group in self._groups for each in self._needed(group))
         return {frozenset(self._nodes.get(replica, replica) for replica in voters) for voters in needed}
 
+    def voters(self, group: int) -> frozenset[NodeId]:
+        """Return the nodes that the group's latest epoch names."""
+        return frozenset(self._nodes.get(each, each) for each in self._groups[group].agreement.epoch.voters)
+
+    def groups_of(self, node: NodeId) -> list[int]:
+        """Return the groups whose latest epoch names the node."""
+        return [group for group in self._groups if node in self.voters(group)]
+
     def _needed(self, group: int) -> list[Epoch]:
         agreement = self._groups[group].agreement
         epochs = agreement.epochs
