@@ -49,6 +49,8 @@ class Fault(StrEnum):
     STROBE = "clock-strobe", "F26"
     SUSPEND = "suspend", "F27"
     MEMBERSHIP = "membership-change", "F28"
+    MOVE = "replica-move", "F28"
+    DRAIN = "drain", "F28"
     LEARNER = "learner", "F29"
     TRANSFER = "transfer", "F30"
     LOST_STORE = "lost-store", "F31"

@@ -6,6 +6,7 @@ from typing import Any
 
 from tests.simulation.protocol.tier import ProtocolTier
 from tests.simulation.stack.members_tier import MembersTier
+from tests.simulation.stack.placement_tier import PlacementTier
 from tests.simulation.stack.recipes.tier import RecipesTier
 from tests.simulation.stack.spread import SpreadTier
 from tests.simulation.stack.tier import LeasesTier, LocksTier, ShardsTier, StackTier, TxnsTier
@@ -24,6 +25,7 @@ TIERS: dict[str, Tier[Any]] = {
         Withholding(LeasesTier()),
         MembersTier(),
         WatchesTier(),
+        PlacementTier(),
         Withholding(RecipesTier()),
         SpreadTier(),
     )

@@ -13,7 +13,7 @@ decides anything, so equal seeds have equal event hashes.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -22,13 +22,14 @@ from typing import Any
 
 from ostraka.aio import Client
 from ostraka.v1.lock_pb2 import LockClient
-from ostraka_server.config import Address, Config, History, Limits, Log, Member, Paxos, Store
+from ostraka_server.config import Address, Config, History, Limits, Log, Member, Paxos, Placement, Store
 from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
 from ostraka_server.membership.directory import State
 from ostraka_server.shard.group import Group
 from tests.simulation.clock import Clock
 from tests.simulation.network import Conditions
 from tests.simulation.stack import loop
+from tests.simulation.stack.detours import OldSdkWire, ProxiedWire
 from tests.simulation.stack.host import Host
 from tests.simulation.stack.process import Process, adopt
 from tests.simulation.stack.streams import ClientWire
@@ -68,13 +69,16 @@ def run(
     log: Log = LOG,
     paxos: Paxos = PAXOS,
     history: History = HISTORY,
+    placement: Placement | None = None,
+    zones: int = 0,
 ) -> Trace:
     """Start a cluster, wait until it serves, live through the scenario; what happened."""
     timeline = Timeline()
     trace = Trace(timeline)
 
     async def live() -> None:
-        cluster = Cluster(timeline, trace, seed, configs(size, store, limits, log, paxos, history))
+        of = configs(size, store, limits, log, paxos, history, placement=placement, zones=zones)
+        cluster = Cluster(timeline, trace, seed, of)
         try:
             await cluster.until(lambda: cluster.leader is not None and all(cluster.serving), FORMED_WITHIN_S)
             await scenario(cluster)
@@ -86,9 +90,17 @@ def run(
 
 
 def configs(
-    size: int, store: Store, limits: Limits, log: Log, paxos: Paxos, history: History = HISTORY
+    size: int,
+    store: Store,
+    limits: Limits,
+    log: Log,
+    paxos: Paxos,
+    history: History = HISTORY,
+    *,
+    placement: Placement | None = None,
+    zones: int = 0,
 ) -> list[Config]:
-    """Of nodes n1, n2, ..."""
+    """Return the configs of the founders n1, n2 and so on. They are assigned to that many zones in turn."""
     names = [f"n{number}" for number in range(1, size + 1)]
     members = tuple(Member(name, Address(name, 2), Address(name, 1)) for name in names)
     return [
@@ -105,9 +117,16 @@ def configs(
             store=store,
             history=history,
             limits=limits,
+            placement=placement or on_all_founders(size),
+            zone=f"zone{index % zones + 1}" if zones else "",
         )
-        for name in names
+        for index, name in enumerate(names)
     ]
+
+
+def on_all_founders(size: int) -> Placement:
+    """Return settings under which each of 1, 3, 5 or 7 founders is a voter of every shard."""
+    return Placement(replicas=size if size in (5, 7) else 3)
 
 
 def _located(config: Config, hostname: str, others: Iterable[Host], **settings: Any) -> Config:
@@ -146,11 +165,14 @@ class Cluster:
         self.clients: list[SimulatedClient] = []
         self.on_client: Callable[[SimulatedClient], object] = lambda client: None
         """Called with each new client."""
+        self.has_old_sdks = False
+        """Whether every second client ignores where the replicas are, as the SDKs of earlier releases do."""
         self.host_listeners: list[Callable[[Host], object]] = []
         """Called with each host that is added after the founders, before it starts."""
         of = tuple(of)
         self.watch = Watch(trace)
         self._founders = len(of)
+        self._zones = list(dict.fromkeys(config.zone for config in of))
         self._timeline = timeline
         self._seed = seed
         self._observer = self._process("observer")
@@ -282,9 +304,23 @@ class Cluster:
 
     def client(self, *endpoints: str, **options: Any) -> SimulatedClient:
         """A client in a process of its own, that knows the given endpoints, by default all. `options`: as `Client`."""
+        is_old = self.has_old_sdks and len(self.clients) % 2 == 0
+        return self._client(OldSdkWire if is_old else ClientWire, endpoints, options)
+
+    def old_client(self, **options: Any) -> SimulatedClient:
+        """Return a client that sends reads to any node, as the SDKs of earlier releases do."""
+        return self._client(OldSdkWire, (), options)
+
+    def client_through(self, host: Host, **options: Any) -> SimulatedClient:
+        """Return a client whose requests all arrive at one host, as if a proxy were in between."""
+        return self._client(partial(ProxiedWire, host.address), (host.address,), options)
+
+    def _client(
+        self, connect: Callable[[int, Process, Wires], ClientWire], endpoints: Sequence[str], options: dict[str, Any]
+    ) -> SimulatedClient:
         number = FIRST_CLIENT + len(self.clients) + 1
         process = self._process(f"client {number}")
-        wire = ClientWire(number, process, self.wires)
+        wire = connect(number, process, self.wires)
         random = Random(f"{self._seed} client {number}")
         known = endpoints or [node.address for node in self.admitted]
         client = SimulatedClient(number, process, wire, known, random, **options)
@@ -301,7 +337,8 @@ class Cluster:
         """
         number = len(self.nodes) + len(self.retired) + 1
         name, like = name or f"n{number}", (self.nodes or self.retired)[0].config
-        config = _located(like, hostname or name, self.nodes if through is None else through, node=name, **settings)
+        settings = {"node": name, "zone": self._zones[(number - 1) % len(self._zones)], **settings}
+        config = _located(like, hostname or name, self.nodes if through is None else through, **settings)
         host = Host(number, config, self.wires, self._timeline, self.trace, self._seed, self.watch)
         self._put_in_use(host)
         for listener in self.host_listeners:

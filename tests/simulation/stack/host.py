@@ -206,6 +206,11 @@ class Host:
         """Whether its process serves the data shard from now on."""
         self._trace.state(self.number, State.LEADS, holds)
 
+    def store_removed(self, group: int) -> None:
+        """The running process has durably removed a store."""
+        with ends_the_run():
+            self.watch.store_removed(self.label, self.up.replicas, group)
+
     def interrupted(self, end: Interrupted) -> None:
         """The process ended in the middle of a step of the disk's."""
         if end.torn:

@@ -7,19 +7,20 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from typing import Any
+from unittest.mock import patch
 
 from ostraka.aio import Client
 from ostraka.errors import NotUpgraded, OutcomeUnknown, Retryable
 from ostraka.v1.cluster_pb2 import NodesResponse
-from ostraka_server.config import Placement
 from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
+from ostraka_server.hosting import assignments
 from tests.simulation.coverage import MET
 from tests.simulation.faults import Fault
 from tests.simulation.nemesis import Nemesis
 from tests.simulation.recorder import Recorder
 from tests.simulation.stack import audited, idle, loop
 from tests.simulation.stack.bounds import lowered
-from tests.simulation.stack.cluster import POLL_S, Cluster, configs
+from tests.simulation.stack.cluster import POLL_S, Cluster, configs, on_all_founders
 from tests.simulation.stack.conditions import Lasting
 from tests.simulation.stack.host import Host
 from tests.simulation.stack.injectors.all import Injectors
@@ -47,6 +48,8 @@ BEHIND_WITHIN_S = 8.0
 """The load may be too small for more."""
 LINGERS_MS = 0, 500, 500, 2000, 10_000
 """The values of `placement.removed_linger_ms` among which a plan chooses."""
+LEARNERS_KEPT_S = 3.0, 8.0
+"""How long a node keeps the copy for an abandoned move. The real time is longer than a run."""
 
 
 class Run:
@@ -55,6 +58,7 @@ class Run:
     def __init__(self, plan: StackPlan, recorder: Recorder | None = None, load: Callable[..., Any] = Load) -> None:
         self.plan = plan
         self._load = load
+        self._learner_kept_s = plan.random("learners").choice(LEARNERS_KEPT_S)
         self._nodes: NodesResponse | None = None
         self.timeline = Timeline()
         self.trace = Trace(self.timeline, recorder)
@@ -64,7 +68,7 @@ class Run:
         collecting = gc.isenabled()
         gc.disable()
         try:
-            with self._bounds():
+            with self._bounds(), patch.object(assignments, "LEARNER_KEPT_S", self._learner_kept_s):
                 loop.run(self.timeline, self._live(), adopt)
         finally:
             if collecting:
@@ -77,12 +81,13 @@ class Run:
 
     async def _live(self) -> None:
         plan = self.plan
-        placement = Placement(removed_linger_ms=plan.random("linger").choice(LINGERS_MS))
-        founders = configs(plan.members, plan.store, plan.limits, plan.log, plan.paxos)
-        of = [replace(config, placement=placement) for config in founders]
+        linger_ms = plan.random("linger").choice(LINGERS_MS)
+        placement = replace(plan.placement or on_all_founders(plan.members), removed_linger_ms=linger_ms)
+        of = configs(plan.members, plan.store, plan.limits, plan.log, plan.paxos, placement=placement, zones=plan.zones)
         cluster = self._cluster = Cluster(
             self.timeline, self.trace, plan.seed, of, older_releases=Fault.OLDER_RELEASE in plan.faults
         )
+        cluster.has_old_sdks = plan.has_old_sdks
         try:
             await self._must("the cluster is formed", 20.0, lambda: all(cluster.serving))
             await self._suffer()
@@ -139,6 +144,7 @@ class Run:
         load.stop()
         await self._ask(load)
         await self._finish_upgrade(scene)
+        await injectors.placement.resume()
         await self._finish_changes(scene, injectors.operators)
         await self._must_be_placed()
         await self._must("all replicas are level", LEVEL_WITHIN_S, lambda: self._level(scene))

@@ -1,12 +1,18 @@
-"""Checks the membership invariants M1 to M6 against the chosen logs and the replicas' real state.
+"""Checks the membership invariants M1 to M8 against the chosen logs and the replicas' real state.
 
 M1  The versions of the node directory form one history, and every node uses one of them.
 M2  A node is removed only after every group has chosen an entry in an epoch without it. No later seal names it.
 M3  A node that has reported its own removal never opens its replicas again, and only a removed node reports it.
 M4  A seal is proposed only if all new voters and a quorum of the next voters have had the group's state in their own
-    stores. Every earlier slot is applied, and a quorum of the voters has had a store of each child of this epoch.
+    stores. Every earlier slot is applied, and a quorum of the voters has had a store of each child of this epoch,
+    unless that child has already moved.
 M5  A replica enters an epoch only after its own store's state has reached the seal. A child's first epoch is exempt.
-M6  Neither a split nor a snapshot replaces the state in a replica's own store with an older state.
+M6  Neither a split nor a snapshot replaces the state in a replica's own store with an older state, or revives the
+    state of a deleted replica.
+M7  A voter is deleted only after a later epoch has chosen an entry, and not while a child shard uses its store. The
+    system group is never deleted.
+M8  A store is removed only after the log has promised a later epoch than any in which the replica voted. The log is
+    truncated only through chosen slots, and this tombstone is never lowered.
 """
 
 from __future__ import annotations
@@ -14,6 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING
 
+from ostraka_server.disk.log.format import GroupState
 from ostraka_server.epochs import SEAL_TAG
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.machine import ChildShard
@@ -44,6 +51,8 @@ class Membership:
         self._replicas: dict[tuple[int, ReplicaId], Group] = {}
         self._stored_through: dict[tuple[int, ReplicaId], int] = {}
         self._entered: dict[tuple[int, ReplicaId], int] = {}
+        self._deleted: set[tuple[int, ReplicaId]] = set()
+        self._tombstones: dict[tuple[int, ReplicaId], GroupState] = {}
         self._seals: set[tuple[int, bytes]] = set()
         self._stopped: set[NodeId] = set()
 
@@ -75,9 +84,9 @@ class Membership:
         return {epoch.number: epoch for epoch in self._groups[group].agreement.epochs}
 
     def must_have_state(self, group: Group) -> bool:
-        """Return whether a replica has had a store or is one of its group's first voters. Others start empty."""
-        first = self._groups[group.id].agreement.epochs[0]
-        return (group.id, group.replica.id) in self._stored_through or group.replica.id in first.voters
+        """Return whether a replica has had a store, or is a first voter that was never deleted. Others start empty."""
+        key, first = (group.id, group.replica.id), self._groups[group.id].agreement.epochs[0]
+        return key in self._stored_through or (group.replica.id in first.voters and key not in self._deleted)
 
     # Events
 
@@ -107,6 +116,50 @@ class Membership:
         if group.has_own_store and slot < group.machine.applied_slot:
             what = f"replica {group.replica.id} of group {group.id} goes back to slot {slot}"
             raise Violation("M6", f"{what}, although it has its own store and is at slot {group.machine.applied_slot}")
+        tombstone = self._tombstones.get((group.id, group.replica.id))
+        if tombstone is not None and slot < tombstone.base:
+            what = f"replica {group.replica.id} of group {group.id} goes back to slot {slot}"
+            raise Violation("M6", f"{what}, although it was deleted at slot {tombstone.base}")
+
+    def created(self, group: Group) -> None:
+        """A replica has been opened. If it does not vote in the epoch of its promise, it needs no state for that."""
+        key, epoch = (group.id, group.replica.id), self._epochs(group.id).get(group.replica.ballot.epoch)
+        self.observe(group)
+        if epoch is not None and group.replica.id not in epoch.voters:
+            self._entered[key] = max(epoch.number, self._entered.get(key, 0))
+        self.promised(group, group.replica.ballot.epoch)
+
+    def deletes(self, group: Group, others: Collection[Group]) -> None:
+        """A node stops using a replica in order to delete it. `others` are the node's other replicas."""
+        key, what = (group.id, group.replica.id), f"replica {group.replica.id} of group {group.id} is deleted"
+        if group.id == SYSTEM_GROUP:
+            raise Violation("M7", f"{what}, although every node needs the system group")
+        for epoch in self._needed(group.id):
+            if group.replica.id in epoch.voters and epoch.number <= self._latest_epoch(key):
+                raise Violation("M7", f"{what}, although no entry is chosen after its epoch {epoch.number}")
+        for other in others:
+            if other.applier.borrows_store and not other.lost and self._births[other.id][0] == group.id:
+                raise Violation("M7", f"{what}, although its child {other.id} uses its store")
+        self._stored_through.pop(key, None)
+        self._deleted.add(key)
+
+    def store_removed(self, group: int, replica: ReplicaId, logged: GroupState) -> None:
+        """The store of a deleted replica is gone from the disk. `logged` is what the node's log has of the group."""
+        key, agreement = (group, replica), self._groups[group].agreement
+        what = f"the store of replica {replica} of group {group} is removed"
+        voted = [each.number for each in agreement.epochs if replica in each.voters]
+        voted = [number for number in voted if number <= self._latest_epoch(key)]
+        if key not in self._deleted or logged.promised.epoch <= max(voted, default=0):
+            raise Violation("M8", f"{what}, but its log has {logged}, and it was a voter of the epochs {voted}")
+        if not logged.decided_through == logged.base <= agreement.chosen_through:
+            raise Violation("M8", f"{what}, but its log has {logged}, and slot {agreement.chosen_through} is chosen")
+        self._tombstones[key] = logged
+
+    def check_tombstone(self, group: int, replica: ReplicaId, logged: GroupState) -> None:
+        """A process has opened its log or a replica. Any tombstone must still be there."""
+        tombstone = self._tombstones.get((group, replica))
+        if tombstone is not None and (logged.promised < tombstone.promised or logged.base < tombstone.base):
+            raise Violation("M8", f"replica {replica} of group {group} has {logged} after the tombstone {tombstone}")
 
     def promised(self, group: Group, epoch: int) -> None:
         """A replica has appended a promise to its log."""
@@ -132,7 +185,7 @@ class Membership:
         if following - stored - set(current.voters) or 2 * len(stored) <= len(following):
             raise Violation("M4", f"{what}, but its voters {sorted(following - stored)} have never had a store")
         for parent, child in self._births.values():
-            if parent == group and child.slot > current.began:
+            if parent == group and child.slot > current.began and self._needed(child.group)[0].number == seal.epoch:
                 stored = self._with_stores(child.group, current.voters)
                 if 2 * len(stored) <= len(current.voters):
                     raise Violation("M4", f"{what}, but only {sorted(stored)} have a store of its child {child.group}")
@@ -153,6 +206,10 @@ class Membership:
                     listener()
 
     # Checks
+
+    def _latest_epoch(self, key: tuple[int, ReplicaId]) -> int:
+        """Return the latest epoch that a replica has entered. It enters its group's first epoch without a promise."""
+        return self._entered.get(key, min(self._epochs(key[0])))
 
     def _with_stores(self, group: int, replicas: Collection[ReplicaId]) -> set[ReplicaId]:
         for replica in replicas:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from random import Random
 
-from ostraka_server.config import Limits, Log, Paxos, Store
+from ostraka_server.config import Limits, Log, Paxos, Placement, Store
 from tests.simulation.faults import Fault
 from tests.simulation.network import Conditions, draw_conditions
 from tests.simulation.plan import Plan, draw_faults, draw_injections
@@ -54,6 +54,12 @@ class StackPlan(Plan):
     keys: int
     usual: Limits = USUAL_LIMITS
     """The limits of the nodes unless `lasting` has `TINY_LIMITS`."""
+    placement: Placement | None = None
+    """The nodes' placement settings. By default, every founder is a voter of every shard."""
+    zones: int = 0
+    """The number of zones to which the nodes are assigned in turn."""
+    has_old_sdks: bool = False
+    """Whether every second client sends reads to any node, as the SDKs of earlier releases do."""
     dies_at: str | None = None
     """The first process that comes to this moment dies there; see `sweep.py`."""
 

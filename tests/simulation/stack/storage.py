@@ -48,6 +48,9 @@ class Mortal(Protocol):
     def interrupted(self, end: Interrupted) -> None:
         """It died in a step."""
 
+    def store_removed(self, group: int) -> None:
+        """The process has durably removed a store."""
+
 
 class ProcessStorage:
     """A simulated `Storage`. Once the process is dead, nothing more reaches the disk."""
@@ -87,9 +90,15 @@ class ProcessStorage:
 
     def store(self, group: int) -> MemoryFactory:
         image, name = self.disk.images.get(group), f"{self.path}, group {group}"
-        factory = MemoryFactory(image, name=name, saved=lambda image: self.disk.saved(group, image))
+        factory = MemoryFactory(image, name=name, saved=partial(self._saved, group))
         self._stores[group] = factory
         return factory
+
+    def _saved(self, group: int, image: bytes) -> None:
+        is_removal = not image and bool(self.disk.images.get(group))
+        self.disk.saved(group, image)
+        if is_removal:
+            self.host.store_removed(group)
 
     def seen_logs(self) -> dict[str, int]:
         return dict(self.disk.seen_logs)

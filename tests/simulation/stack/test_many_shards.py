@@ -63,7 +63,9 @@ def test_the_first_shard_begins_with_the_smallest_key() -> None:
 def splits_when_busy(monkeypatch):
     configs = clusters.configs
     split = Split(above_operations=100)
-    monkeypatch.setattr(clusters, "configs", lambda *given: [replace(each, split=split) for each in configs(*given)])
+    monkeypatch.setattr(
+        clusters, "configs", lambda *given, **named: [replace(each, split=split) for each in configs(*given, **named)]
+    )
 
 
 async def ask_of_32_keys(cluster, ask, a_second):

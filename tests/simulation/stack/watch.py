@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any
 
 from ostraka_server.driver.codec import ReplicaMessage
-from ostraka_server.gateway.routing import SHARDS
+from ostraka_server.gateway.routing import FIRST_GROUP, SHARDS
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.machine import ChildShard, Machine
 from ostraka_server.paxos import Ready
@@ -94,11 +94,26 @@ class Watch:
         replicas.driver.for_each_group(partial(self._begins, node, replicas))
         driver: Any = replicas.driver
         driver._post_to = partial(self._posted, driver._post_to)
+        driver.remove = partial(self._removed, driver.remove, replicas)
+        for number in self.groups:
+            self.membership.check_tombstone(number, _shard_replica(replicas), replicas.log.state(number))
+
+    def store_removed(self, node: str, replicas: Replicas, group: int) -> None:
+        """A process has durably removed the store of a shard."""
+        if node not in self.distrusted:
+            self._trace.count("replica deleted")
+            self._struck.pop((node, group), None)
+            self.membership.store_removed(group, _shard_replica(replicas), replicas.log.state(group))
+
+    def _removed(self, remove: Callable[[Group], None], replicas: Replicas, group: Group) -> None:
+        self.membership.deletes(group, replicas.groups.values())
+        remove(group)
 
     def _begins(self, node: str, replicas: Replicas, group: Group) -> None:
-        """A group is there, from the start of a process or since a split."""
+        """A replica has been opened: at the start of a process, after a split, or because a notice names its node."""
         self.groups[group.id].agreement.promised(group.replica.id, group.replica.ballot)
-        self.membership.observe(group)
+        self.membership.check_tombstone(group.id, group.replica.id, replicas.log.state(group.id))
+        self.membership.created(group)
         self._check_base(node, replicas, group)
         if not group.lost:
             self._check_state(group, group.machine)
@@ -210,17 +225,17 @@ class Watch:
 
     def _forgotten(self, replicas: Replicas) -> str | None:
         """What of that which was durable is neither there nor named as damaged."""
-        for number, group in replicas.groups.items():
-            agreement, replica = self.groups[number].agreement, group.replica
+        for number, watch in self.groups.items():
+            agreement, group = watch.agreement, replicas.groups.get(number)
+            replica = _shard_replica(replicas) if group is None else group.replica.id
+            ballot = replicas.log.state(number).promised if group is None else group.replica.ballot
             base = replicas.log.base(number)
             found = replicas.log.recovered.get(number)
             there = {each.slot for each in replicas.log.above(number, base)}
             there |= {each.slot for each in found.faulty} if found is not None else set()
-            if agreement.has_promised(replica.id, replica.ballot) and not agreement.has_promised(
-                replica.id, replica.ballot, at_least=False
-            ):
-                return f"its promise in group {number}: {replica.ballot}"
-            for slot in agreement.slots_voted(replica.id):
+            if not agreement.has_promised(replica, ballot, at_least=False):
+                return f"its promise in group {number}: {ballot}"
+            for slot in agreement.slots_voted(replica):
                 if slot > base and slot not in there:
                     return f"slot {slot} of group {number}"
         return None
@@ -231,7 +246,10 @@ class Watch:
         applied = group.machine.applied_slot
         if not self.membership.must_have_state(group):
             return
-        if group.id in self.births:
+        if group.id in self.births and self.births[group.id][0] not in replicas.groups:
+            if group.applier.base == self.births[group.id][1].slot:  # The parent has moved away before the copy.
+                return
+        elif group.id in self.births:
             parent, birth = self.births[group.id]
             stored = replicas.groups[parent].machine
             if group.applier.base == birth.slot >= stored.applied_slot - stored.unflushed_entries:
@@ -254,6 +272,11 @@ class Watch:
         for entry in written.entries:
             if (entry.slot, tuple(entry.ballot)) in held:
                 agreement.voted(replica, entry.slot, entry.ballot, entry.payload)
+
+
+def _shard_replica(replicas: Replicas) -> ReplicaId:
+    """Return the replica ID that a node has in every shard."""
+    return dict(replicas._members.identity.replicas)[FIRST_GROUP]
 
 
 def _entries(replicas: Replicas, written: Written) -> Iterable[Any]:

@@ -59,23 +59,28 @@ class WatchesTier:
         plan = dense_plan(seed, always) if seed % 3 == 2 else with_fewer_splits(_SHARDS.draw(seed, always))
         if seed % 6 == 4 and not always:  # Only after a long outage does a watched replica often install a snapshot.
             plan = replace(with_outages(plan), lasting=frozenset({Fault.SHORT_LOG}))
-        random = plan.random("watches")
-        limits = random.choice((USUAL_LIMITS, SMALL_PAGES))
-        return replace(
-            plan,
-            short=replace(plan.short, retain_entries=random.choice((2, 10))),  # Each shard has only a few entries.
-            usual=replace(limits, bite_rows=random.choice((2, limits.bite_rows))),
-            operations_per_s=random.uniform(2, 5),
-            members=plan.members if random.random() < 0.3 else min(plan.members, 3),
-            clients=min(plan.clients, 2),
-            keys=PREFIXES,
-        )
+        return for_watches(plan)
 
     def run(self, plan: StackPlan, recorder: Recorder | None = None) -> Outcome:
         decided, previous = DecidedChanges(), list[tuple[bytes, int]]()
         run = Run(plan, recorder, partial(WatchLoad, decided=decided, previous=previous))
         with decided.recording(), _lowered(plan.random("watch limits")), _observed(run.trace, previous):
             return conclude(plan, run.timeline, run.trace, run.live)
+
+
+def for_watches(plan: StackPlan) -> StackPlan:
+    """Return the plan with the load, the keys and the limits that suit watchers."""
+    random = plan.random("watches")
+    limits = random.choice((USUAL_LIMITS, SMALL_PAGES))
+    return replace(
+        plan,
+        short=replace(plan.short, retain_entries=random.choice((2, 10))),  # Each shard has only a few entries.
+        usual=replace(limits, bite_rows=random.choice((2, limits.bite_rows))),
+        operations_per_s=random.uniform(2, 5),
+        members=plan.members if random.random() < 0.3 else min(plan.members, 3),
+        clients=min(plan.clients, 2),
+        keys=PREFIXES,
+    )
 
 
 @contextmanager

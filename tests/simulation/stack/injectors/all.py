@@ -14,6 +14,7 @@ from tests.simulation.stack.injectors.disks import DiskInjectors
 from tests.simulation.stack.injectors.members import Operators
 from tests.simulation.stack.injectors.messages import MessageInjectors
 from tests.simulation.stack.injectors.network import NetworkInjectors
+from tests.simulation.stack.injectors.placement import PlacementOperators
 from tests.simulation.stack.injectors.processes import ProcessInjectors
 from tests.simulation.stack.injectors.scene import Scene
 from tests.simulation.stack.injectors.splits import SplitInjectors
@@ -32,11 +33,13 @@ class Injectors:
         self.upgrades = UpgradeInjectors(scene)
         splits = SplitInjectors(scene)
         self.operators = Operators(scene, splits)
+        self.placement = PlacementOperators(scene, self.operators)
         self.by_fault: Mapping[Fault, Injector] = {
             **self._network.by_fault,
             **self._processes.by_fault,
             **self._disks.by_fault,
             **self._clients.by_fault,
+            **self.placement.by_fault,
             Fault.MALFORMED: self._malformed,
             Fault.OLDER_RELEASE: self.upgrades.strike,
             Fault.WITHHELD: self._messages.strike,

@@ -114,13 +114,13 @@ class DiskInjectors:
         host = self._damage(random)
         if host is not None:
             self._scene.fired(Fault.LOST_STORE)
-            host.lose_store(random.choice(sorted(SHARDS)))
+            host.lose_store(self._store(host, random))
 
     def _decay_store(self, random: Random) -> None:
         """Somebody goes down, and some bytes of a store come back otherwise."""
         host = self._damage(random)
         if host is not None:
-            group = random.choice(sorted(SHARDS))
+            group = self._store(host, random)
             host.watch.store_struck(host.label, group)
             flips = host.disk.decay_store(group, random.choice((1, 1, 3)), random)
             self._scene.fired(Fault.STORE_DECAY, flips)
@@ -153,6 +153,10 @@ class DiskInjectors:
             self._scene.fired(Fault.STALE_DISK)
             host.disk = backup
             host.watch.distrust(host.label)
+
+    def _store(self, host: Host, random: Random) -> int:
+        """Choose a group whose store is damaged. Where replicas move, it can be any that the host has."""
+        return random.choice(sorted(SHARDS if self._scene.plan.placement is None else host.stores or SHARDS))
 
     def _known_beyond(self, host: Host, sequence: int) -> bool:
         """Whether every quorum that the host may be part of has somebody who is up and saw its log further."""

@@ -67,6 +67,7 @@ class Operators:
         self._repair: asyncio.Task[None] | None = None
         self._calm_since: float | None = None
         self._moved = 0
+        self._requesting = 0
 
     @property
     def is_done(self) -> bool:
@@ -77,9 +78,19 @@ class Operators:
             and not self._scene.lost_nodes
         )
 
+    @property
+    def may_change(self) -> bool:
+        """Whether a change may begin. None does while a loss of data is unnoticed: a new node could not detect it."""
+        return not self._scene.suspects and not self._cluster.watch.doubtful
+
+    @property
+    def has_sent_all(self) -> bool:
+        """Whether every command has stopped repeating its request."""
+        return not self._requesting
+
     def strike(self, random: Random) -> None:
-        """Begin a change, unless a disk has lost data unnoticed: a new node could not detect that."""
-        if self._scene.suspects or self._cluster.watch.doubtful:
+        """Begin a change of the nodes."""
+        if not self.may_change:
             return
         is_busy = bool(self._in_state(State.LEAVING))
         if is_busy and random.random() > IMPATIENT:
@@ -123,7 +134,7 @@ class Operators:
     def _add(self, random: Random) -> None:
         if len(self._cluster.admitted) < max(3, self._scene.plan.members) + EXTRA_HOSTS:
             new = self._pending(random)
-            self._run("add", lambda client: client.add_node(new.name, wait=False), random, joining=new)
+            self.run("add", lambda client: client.add_node(new.name, wait=False), random, joining=new)
 
     def _replace_running(self, random: Random) -> None:
         if not self._is_crowded:
@@ -144,15 +155,17 @@ class Operators:
         if is_informed and not any(new.name in host.up.node.roster.applicants for host in self._cluster.alive):
             self.restart_informed(new)
         name = None if new.name == old.name else new.name
-        self._run(f"replace {kind}", lambda client: client.replace_node(old.name, name, wait=False), random, new)
+        self.run(f"replace {kind}", lambda client: client.replace_node(old.name, name, wait=False), random, new)
 
     def _remove(self, random: Random) -> None:
         names = sorted({self._target(random).name for _ in range(random.choice((1, 1, 1, 2)))})
-        self._run("remove", lambda client: client.remove_nodes(names, wait=False), random)
+        if len(self._cluster.admitted) >= 2 * self._truth.directory.replication_factor and random.random() < 0.5:
+            names = sorted(host.name for host in self._cluster.voters(self._scene.shard(random)))
+        self.run("remove", lambda client: client.remove_nodes(names, wait=False), random)
 
     def _cancel(self, random: Random) -> None:
         names = [host.name for host in self._in_state(State.LEAVING) or [self._target(random)]]
-        self._run("cancel", lambda client: client.remove_nodes(names, cancel=True, wait=False), random)
+        self.run("cancel", lambda client: client.remove_nodes(names, cancel=True, wait=False), random)
 
     def _move(self, random: Random) -> None:
         host = self._target(random)
@@ -231,22 +244,30 @@ class Operators:
 
     # Commands
 
-    def _run(self, kind: str, request: Request, random: Random, joining: Host | None = None) -> None:
+    def run(
+        self, kind: str, request: Request, random: Random, joining: Host | None = None, fault: Fault = Fault.MEMBERSHIP
+    ) -> None:
+        """Send a request from a new client process. It counts as `fault` if it changes something."""
         self._cluster.trace.note(f"- operator: {kind}{f' with {joining.label}' if joining else ''}")
         for _ in range(1 + (random.random() < SECOND_OPERATOR)):
             client = self._cluster.client(*(host.address for host in self._some(random)), timeout=TIMEOUT_S)
-            command = self._command(client, kind, request, joining, Random(random.random()))
+            command = self._command(client, kind, request, joining, fault, Random(random.random()))
             self._commands.append(client.process.start(command))
 
     async def _command(
-        self, client: SimulatedClient, kind: str, request: Request, joining: Host | None, random: Random
+        self, client: SimulatedClient, kind: str, request: Request, joining: Host | None, fault: Fault, random: Random
     ) -> None:
         """Repeat a request until it is accepted, and check that its response and the end of the wait are truthful."""
         with ends_the_run():
-            if (change := await self._request(client, request, joining)) is not None:
+            self._requesting += 1
+            try:
+                change = await self._request(client, request, joining)
+            finally:
+                self._requesting -= 1
+            if change is not None:
                 self._check_recorded(change)
                 if change.changed:
-                    self._scene.fired(Fault.MEMBERSHIP)
+                    self._scene.fired(fault)
                     self._cluster.trace.count(f"change: {kind}")
                     if Fault.SPLIT in self._scene.plan.faults and random.random() < SLOW_SPLIT:
                         self._scene.timeline.after(random.uniform(0.0, 0.3), partial(self._split_slowly, random))

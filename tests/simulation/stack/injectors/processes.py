@@ -129,10 +129,11 @@ class ProcessInjectors:
 
     def _transfer(self, random: Random) -> None:
         """An operator has another node lead."""
-        host = self._scene.cluster.leader
+        number = self._scene.group(random)
+        host = self._scene.cluster.leader_of(number)
         if host is not None and host.process is not None:
             self._scene.fired(Fault.TRANSFER)
-            group, clock = host.up.group, host.process.clock
+            group, clock = host.up.replicas.groups[number], host.process.clock
             target = random.choice(sorted(group.voters))
             moving = transfer(group, target, clock, clock.now() + 2.0)
             host.process.start(moving).add_done_callback(_forget)

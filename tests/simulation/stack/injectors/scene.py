@@ -15,6 +15,7 @@ from random import Random
 from ostraka_server.disk.directory.data_directory import DirectoryRefused
 from ostraka_server.disk.log import EntryDamaged, LogCorrupt, LogFailed, LogRefused
 from ostraka_server.disk.store import StoreError
+from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
 from ostraka_server.membership.directory import State
 from ostraka_server.paxos.formation import FormationError
 from ostraka_server.peers.standing import NodeRemoved
@@ -128,8 +129,16 @@ class Scene:
 
     def target(self, random: Random) -> Host:
         """Half the time the one that leads, if any does, since most that can go wrong goes wrong there."""
-        leader = self.cluster.leader
+        leader = self.cluster.leader_of(self.group(random))
         return leader if leader is not None and random.random() < 0.5 else random.choice(self.hosts)
+
+    def group(self, random: Random) -> int:
+        """Choose the group at whose leader a fault aims. It is the first shard if all shards are on the same nodes."""
+        return FIRST_GROUP if self.plan.placement is None else random.choice(list(self.cluster.watch.groups))
+
+    def shard(self, random: Random) -> int:
+        """Choose any group except the system group."""
+        return random.choice([number for number in self.cluster.watch.groups if number != SYSTEM_GROUP])
 
     def may_end(self, host: Host) -> bool:
         """Whether the host is up, and may be killed. Nobody may where a disk has perhaps forgotten something: see

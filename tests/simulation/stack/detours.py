@@ -1,0 +1,40 @@
+"""Client transports that make the current SDK send requests to nodes without a replica of their shard."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from ostraka.transport import SHARDS
+from ostraka.v1.cluster_pb2 import ShardsResponse
+from tests.simulation.stack.process import Process
+from tests.simulation.stack.streams import ClientWire, Connection
+
+if TYPE_CHECKING:
+    from tests.simulation.stack.wires import Wires
+
+
+class OldSdkWire(ClientWire):
+    """Reports every node as a replica of every shard, so that reads go to any node, as with earlier releases."""
+
+    async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
+        data = await super().unary(address, method, request, timeout)
+        if method != SHARDS.path:
+            return data
+        response = ShardsResponse.FromString(data)
+        for shard in response.shards:
+            shard.replica_nodes[:] = sorted({host.name for host in self._wires.hosts.values()})
+        return response.SerializeToString()
+
+
+class ProxiedWire(ClientWire):
+    """Sends everything to one address, whichever node the SDK has chosen."""
+
+    def __init__(self, address: str, me: int, process: Process, wires: Wires) -> None:
+        super().__init__(me, process, wires)
+        self._address = address
+
+    async def open(self, address: str) -> Connection:
+        return await super().open(self._address)
+
+    async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
+        return await super().unary(self._address, method, request, timeout)

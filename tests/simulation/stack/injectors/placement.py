@@ -1,0 +1,73 @@
+"""F28: operators move replicas, drain nodes and change the placement settings through the SDK."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from random import Random
+
+from ostraka.errors import ChangeRejected, OutcomeUnknown, Retryable
+from tests.simulation.faults import Fault
+from tests.simulation.nemesis import Injector
+from tests.simulation.stack.host import Host
+from tests.simulation.stack.injectors.members import Operators, Request
+from tests.simulation.stack.injectors.scene import Scene
+from tests.simulation.violation import Violation
+
+RESUMED_WITHIN_S = 20.0
+
+
+class PlacementOperators:
+    """Chooses each request from the simulator's state. Like `Operators`, it does not wait for a good moment."""
+
+    def __init__(self, scene: Scene, operators: Operators) -> None:
+        self._scene = scene
+        self._cluster = scene.cluster
+        self._operators = operators
+        self._moves: list[tuple[int, Host, Host]] = []
+        self._has_paused = False
+        self.by_fault: Mapping[Fault, Injector] = {Fault.MOVE: self._move, Fault.DRAIN: self._maintain}
+
+    async def resume(self) -> None:
+        """Resume automatic placement if an operator may have paused it. Call this after the faults."""
+        cluster, end = self._cluster, self._cluster.now + RESUMED_WITHIN_S
+        while self._has_paused:
+            if cluster.now > end:
+                raise Violation("P14", f"at {cluster.now:.3f}: placement cannot be resumed")
+            await cluster.sleep(0.2)
+            if self._operators.has_sent_all:
+                with suppress(ChangeRejected, OutcomeUnknown, Retryable):
+                    await cluster.client().configure_placement(paused=False, wait=False, timeout=2.0)
+                    self._has_paused = False
+
+    def _move(self, random: Random) -> None:
+        """Move a replica. Half of the moves return a shard to a node that it has left, or continue to empty one."""
+        if self._moves and random.random() < 0.5:
+            shard, target, _ = random.choice(self._moves[-3:])
+        else:
+            shard, target = self._scene.shard(random), None
+        voters = self._cluster.voters(shard)
+        others = [host for host in self._cluster.admitted if host not in voters]
+        if not others:
+            return
+        source, target = random.choice(voters), target if target in others else random.choice(others)
+        self._moves.append((shard, source, target))
+        self._run("move", lambda client: client.move_replica(shard, source.name, target.name, wait=False), random)
+
+    def _maintain(self, random: Random) -> None:
+        """Drain or undrain a node, pause or resume placement, or change the replication factor."""
+        name, seconds = self._scene.target(random).name, random.choice((1.0, 5.0))
+        factor, paused = random.choice((3, 3, 5)), random.random() < 0.5
+        requests: dict[str, Request] = {
+            "drain": lambda client: client.drain_node(name, duration=seconds, wait=False),
+            "undrain": lambda client: client.undrain_node(name),
+            "pause": lambda client: client.configure_placement(paused=paused, wait=False),
+            "factor": lambda client: client.configure_placement(replicas=factor, allow_lower=True, wait=False),
+        }
+        (kind,) = random.choices(list(requests), (5, 1, 2, 2))
+        self._has_paused |= kind == "pause" and paused
+        self._run(kind, requests[kind], random, Fault.DRAIN)
+
+    def _run(self, kind: str, request: Request, random: Random, fault: Fault = Fault.MOVE) -> None:
+        if self._operators.may_change:
+            self._operators.run(kind, request, random, fault=fault)
