@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from random import Random
 
 from ostraka_server.disk.log import MemoryDirectory
@@ -39,6 +39,8 @@ class Disk:
         self.known_peers = ""
         self.free_bytes = PLENTY
         self.slowness: dict[str, float] = {}
+        self.transfer_s: Callable[[], float] = lambda: 0.0
+        """Returns the additional time for what the log has just written, if the disk has a limited bandwidth."""
         self._images: deque[Images] = deque([{}], IMAGES_KEPT)
 
     @property

@@ -188,6 +188,9 @@ class ProcessRunner:
             storage.written(self._name)
         if storage.host.boundary(f"after {_name(work)}"):
             return
+        if self._name == "log":
+            end += storage.disk.transfer_s()
+            self._busy_until = max(self._busy_until, end)
         storage.timeline.at(end, partial(storage.process.happen, self._name, tell))
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ostraka.errors import NotUpgraded
+from ostraka_server.config import Placement
 from ostraka_server.gateway.routing import SHARDS
 from ostraka_server.levels import HIGHEST, UnknownLevel
 from tests.simulation.stack import loop
@@ -17,12 +18,12 @@ from tests.simulation.trace import Trace
 pytestmark = pytest.mark.simulation
 
 
-def from_older_releases(scenario: Scenario) -> None:
-    """Live through the scenario with three nodes that know the first feature level only."""
+def from_older_releases(scenario: Scenario, *, size: int = 3, placement: Placement | None = None) -> None:
+    """Live through the scenario with nodes that know the first feature level only."""
     timeline = Timeline()
 
     async def live() -> None:
-        of = configs(3, STORE, LIMITS, LOG, PAXOS)
+        of = configs(size, STORE, LIMITS, LOG, PAXOS, placement=placement)
         cluster = Cluster(timeline, Trace(timeline), 1, of, older_releases=True)
         try:
             await cluster.until(lambda: cluster.leader is not None and all(cluster.serving), 20.0)

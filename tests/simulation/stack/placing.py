@@ -1,0 +1,76 @@
+"""Steps that the scripted runs with moving replicas share. A step that does not finish in time violates P14."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+
+from ostraka.errors import Retryable
+from ostraka.v1.cluster_pb2 import NodesResponse
+from tests.simulation.stack.cluster import POLL_S, Cluster, SimulatedClient
+from tests.simulation.stack.host import Host
+from tests.simulation.violation import Violation
+
+WITHIN_S = 20.0
+REPORT_INTERVAL_S = 0.2
+
+
+async def must(cluster: Cluster, what: str, done: Callable[[], bool], within_s: float = WITHIN_S) -> None:
+    """Wait until `done` returns true."""
+    end = cluster.now + within_s
+    while not done():
+        if cluster.now > end:
+            raise Violation("P14", f"at {cluster.now:.3f}: not within {within_s} s: {what}. {cluster.misplaced()}")
+        await cluster.sleep(POLL_S)
+
+
+async def sharded(cluster: Cluster, keys: Iterable[str] = (), *, paused: bool = False) -> SimulatedClient:
+    """Split the new cluster at these keys, wait until it is settled, and return a client.
+
+    If `paused` is true, replicas move only on request afterwards.
+    """
+    await must(cluster, "the node directory is stored", lambda: cluster.watch.membership.directory.version > 0)
+    client = cluster.client(timeout=WITHIN_S)
+    await settled(cluster, client)
+    for key in keys:
+        await client.split(key)
+    await settled(cluster, client)
+    if paused:
+        await client.configure_placement(paused=True, wait=False)
+    return client
+
+
+async def settled(cluster: Cluster, client: SimulatedClient, within_s: float = WITHIN_S) -> NodesResponse:
+    """Wait until no move remains and every running node has exactly the replicas that name it. Return the report."""
+    end, report = cluster.now + within_s, NodesResponse()
+    while cluster.now < end:
+        await cluster.sleep(REPORT_INTERVAL_S)
+        with suppress(Retryable):
+            report = await client.nodes(timeout=1.0)
+            is_current = report.version == cluster.watch.membership.directory.version
+            if report.settled and is_current and report.groups == len(cluster.watch.groups) and not cluster.misplaced():
+                return report
+    raise Violation("P14", f"at {cluster.now:.3f}: not settled within {within_s} s: {cluster.misplaced()} {report}")
+
+
+async def move(cluster: Cluster, client: SimulatedClient, shard: int, source: Host, target: Host) -> None:
+    """Move a replica, and wait until the seal is chosen and the target has noticed that. The source may keep its copy."""
+    await client.move_replica(shard, source.name, target.name, wait=False)
+    await must(cluster, f"shard {shard} moves to {target.name}", lambda: target in cluster.voters(shard))
+    await must(cluster, f"shard {shard} has a leader again", lambda: is_led(cluster, shard))
+
+
+def is_led(cluster: Cluster, number: int) -> bool:
+    """Return whether a group has a leader in its latest epoch."""
+    leader, epoch = cluster.leader_of(number), cluster.watch.groups[number].agreement.epoch
+    return leader is not None and leader.up.replicas.groups[number].replica.epoch == epoch.number
+
+
+def outsiders(cluster: Cluster, shard: int) -> list[Host]:
+    """Return the admitted hosts that do not vote in a shard."""
+    return [host for host in cluster.admitted if host not in cluster.voters(shard)]
+
+
+def epochs(cluster: Cluster) -> dict[int, int]:
+    """Return the latest epoch of each group. Every move increases one."""
+    return {number: each.agreement.epoch.number for number, each in cluster.watch.groups.items()}
