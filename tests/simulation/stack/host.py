@@ -10,9 +10,9 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, cast
 
+from google.protobuf import descriptor_pool
 from google.protobuf.message_factory import GetMessageClass
 
-from ostraka.v1 import cluster_pb2, kv_pb2, lease_pb2
 from ostraka_server.config import Config
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
@@ -331,8 +331,7 @@ class Life:
         """Carry out a unary call of `ostraka.v1`."""
         _, service, name = method.replace("/ostraka.v1.", "/").split("/")
         servicer = getattr(self.node.services, service.lower())
-        file = {"Cluster": cluster_pb2, "KV": kv_pb2, "Lease": lease_pb2}[service]
-        described = file.DESCRIPTOR.services_by_name[service].methods_by_name[name].input_type
+        described = descriptor_pool.Default().FindMethodByName(f"ostraka.v1.{service}.{name}").input_type
         try:
             answer = await getattr(servicer, name)(GetMessageClass(described).FromString(request), context)
         except Aborted:

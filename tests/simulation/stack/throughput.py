@@ -57,11 +57,11 @@ def measure(nodes: int, shards: int = SHARDS, seed: int = 1) -> Result:
 def _meter(host: Host) -> Callable[[], float]:
     """Return a function that returns how long the disk needs for the entries that were logged since its last call."""
     logged = host.up.replicas.driver.sync_bytes
-    charged = logged.sum
+    charged = logged.total
 
     def transfer_s() -> float:
         nonlocal charged
-        before, charged = charged, logged.sum
+        before, charged = charged, logged.total
         return (charged - before) / DISK_BYTES_PER_S
 
     return transfer_s
