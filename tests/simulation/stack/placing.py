@@ -54,7 +54,7 @@ async def settled(cluster: Cluster, client: SimulatedClient, within_s: float = W
 
 
 async def move(cluster: Cluster, client: SimulatedClient, shard: int, source: Host, target: Host) -> None:
-    """Move a replica, and wait until the seal is chosen and the target has noticed that. The source may keep its copy."""
+    """Move a replica, and wait until the next epoch has a leader. The source may still have its copy."""
     await client.move_replica(shard, source.name, target.name, wait=False)
     await must(cluster, f"shard {shard} moves to {target.name}", lambda: target in cluster.voters(shard))
     await must(cluster, f"shard {shard} has a leader again", lambda: is_led(cluster, shard))

@@ -1,4 +1,4 @@
-"""Scripted runs of clusters that grow, shrink, lose nodes and move shards: `python -m tests.simulation.stack.scale_out`.
+"""Clusters that grow, shrink, lose nodes and move shards: `python -m tests.simulation.stack.scale_out`.
 
 The test suite runs the same scenarios, some of them with smaller sizes (`test_placement.py`).
 """

@@ -37,7 +37,7 @@ class Result:
 
 
 def measure(nodes: int, shards: int = SHARDS, seed: int = 1) -> Result:
-    """Form a cluster, let it place its shards, and count the puts that it acknowledges while its disks are saturated."""
+    """Form a cluster, let it place its shards, and count its puts while its disks are saturated."""
     results, keys = [], [f"key {number:03}" for number in range(shards)]
 
     async def scenario(cluster: Cluster) -> None:
