@@ -7,13 +7,11 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from typing import Any
-from unittest.mock import patch
 
 from ostraka.aio import Client
 from ostraka.errors import NotUpgraded, OutcomeUnknown, Retryable
 from ostraka.v1.cluster_pb2 import NodesResponse
 from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
-from ostraka_server.hosting import assignments
 from tests.simulation.coverage import MET
 from tests.simulation.faults import Fault
 from tests.simulation.nemesis import Nemesis
@@ -29,6 +27,7 @@ from tests.simulation.stack.injectors.scene import Scene
 from tests.simulation.stack.liveness import Liveness
 from tests.simulation.stack.load import Load
 from tests.simulation.stack.outages import OutagePlan, Outages
+from tests.simulation.stack.placing import short_timings
 from tests.simulation.stack.plan import StackPlan
 from tests.simulation.stack.process import adopt
 from tests.simulation.timeline import Timeline
@@ -48,8 +47,6 @@ BEHIND_WITHIN_S = 8.0
 """The load may be too small for more."""
 LINGERS_MS = 0, 500, 500, 2000, 10_000
 """The values of `placement.removed_linger_ms` among which a plan chooses."""
-LEARNERS_KEPT_S = 3.0, 8.0
-"""How long a node keeps the copy for an abandoned move. The real time is longer than a run."""
 
 
 class Run:
@@ -58,7 +55,6 @@ class Run:
     def __init__(self, plan: StackPlan, recorder: Recorder | None = None, load: Callable[..., Any] = Load) -> None:
         self.plan = plan
         self._load = load
-        self._learner_kept_s = plan.random("learners").choice(LEARNERS_KEPT_S)
         self._nodes: NodesResponse | None = None
         self.timeline = Timeline()
         self.trace = Trace(self.timeline, recorder)
@@ -68,7 +64,7 @@ class Run:
         collecting = gc.isenabled()
         gc.disable()
         try:
-            with self._bounds(), patch.object(assignments, "LEARNER_KEPT_S", self._learner_kept_s):
+            with self._bounds(), short_timings(self.plan.random("timings")):
                 loop.run(self.timeline, self._live(), adopt)
         finally:
             if collecting:

@@ -2,17 +2,41 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from random import Random
+from unittest.mock import patch
 
 from ostraka.errors import Retryable
 from ostraka.v1.cluster_pb2 import NodesResponse
+from ostraka_server.epochs import encode_voters
+from ostraka_server.wire.membership_pb2 import Move, Notices
 from tests.simulation.stack.cluster import POLL_S, Cluster, SimulatedClient
 from tests.simulation.stack.host import Host
 from tests.simulation.violation import Violation
 
 WITHIN_S = 20.0
 REPORT_INTERVAL_S = 0.2
+NO_NODE = 1
+
+SHORT_TIMINGS_S = {
+    "ostraka_server.hosting.assignments.LEARNER_KEPT_S": (3.0, 8.0),
+    "ostraka_server.placement.history.STUCK_S": (4.0, 10.0),
+    "ostraka_server.placement.history.AVOID_S": (2.0, 8.0),
+    "ostraka_server.placement.history.RETRY_S": (0.5, 2.0),
+    "ostraka_server.placement.history.COOLDOWN_S": (1.0, 8.0),
+}
+"""The timings that are longer than a run, with the values among which a random run chooses."""
+
+
+@contextmanager
+def short_timings(random: Random) -> Iterator[None]:
+    """Shorten the timings of placement, so that a run sees moves being abandoned and their copies being deleted."""
+    with ExitStack() as stack:
+        for name, values in SHORT_TIMINGS_S.items():
+            stack.enter_context(patch(name, random.choice(values)))
+        yield
 
 
 async def must(cluster: Cluster, what: str, done: Callable[[], bool], within_s: float = WITHIN_S) -> None:
@@ -58,6 +82,21 @@ async def move(cluster: Cluster, client: SimulatedClient, shard: int, source: Ho
     await client.move_replica(shard, source.name, target.name, wait=False)
     await must(cluster, f"shard {shard} moves to {target.name}", lambda: target in cluster.voters(shard))
     await must(cluster, f"shard {shard} has a leader again", lambda: is_led(cluster, shard))
+
+
+def request_voters(cluster: Cluster, shard: int, hosts: Iterable[Host]) -> bool:
+    """Ask a shard's leader for any set of voters, until the request expires. Return False if there is no leader.
+
+    Placement replaces one voter at a time, so the request bypasses it, as if it came from a node with a later directory.
+    """
+    leader = cluster.leader_of(shard)
+    if leader is None:
+        return False
+    replicas, voters = leader.up.replicas, encode_voters({host.record.replica_in(shard): host.name for host in hosts})
+    request = Move(group=shard, epoch=replicas.groups[shard].replica.epoch, voters=voters)
+    notices = Notices(moves=[request], directory_version=leader.up.node.roster.directory.version + 1)
+    leader.process.happen("request", partial(replicas._board.post, NO_NODE, notices))
+    return True
 
 
 def is_led(cluster: Cluster, number: int) -> bool:

@@ -18,7 +18,7 @@ from tests.simulation.stack.callers import Load
 from tests.simulation.stack.cluster import Cluster, SimulatedClient, run
 from tests.simulation.stack.disk import PLENTY
 from tests.simulation.stack.lease_load import LeaseById
-from tests.simulation.stack.placing import epochs, is_led, move, must, outsiders, settled, sharded
+from tests.simulation.stack.placing import epochs, is_led, move, must, outsiders, request_voters, settled, sharded
 from tests.simulation.stack.scale_out import THREE, has_live_voters
 from tests.simulation.stack.test_upgrade import from_older_releases
 from tests.simulation.stack.test_upgrade import replace as install_release
@@ -65,6 +65,21 @@ def test_a_node_that_missed_a_split_and_the_moves_of_both_halves_gets_exactly_it
         assert [(await through.get(key)).value for key in "anz"] == [b"parent", b"child", b"kept"]
 
     run(scenario, size=5, placement=THREE)
+
+
+def test_one_seal_replaces_every_voter_under_load() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = await sharded(cluster, paused=True)
+        old, new, epoch = cluster.voters(FIRST_GROUP), outsiders(cluster, FIRST_GROUP), epochs(cluster)[FIRST_GROUP]
+        async with Load(cluster, cluster.client(), cluster.old_client(), callers=2) as load:
+            assert request_voters(cluster, FIRST_GROUP, new)
+            await must(cluster, "the old voters delete their stores", lambda: all(len(h.stores) == 1 for h in old))
+            await settled(cluster, client)
+        assert (cluster.voters(FIRST_GROUP), epochs(cluster)[FIRST_GROUP]) == (new, epoch + 1)
+        assert {each.outcome for each in load.history.operations()} == {Outcome.OK}
+        await load.check()
+
+    run(scenario, size=6, placement=THREE)
 
 
 def test_a_restart_moves_nothing_but_a_node_that_stays_down_is_repaired_without_a_command() -> None:

@@ -12,8 +12,11 @@ from tests.simulation.nemesis import Injector
 from tests.simulation.stack.host import Host
 from tests.simulation.stack.injectors.members import Operators, Request
 from tests.simulation.stack.injectors.scene import Scene
+from tests.simulation.stack.placing import request_voters
 from tests.simulation.violation import Violation
 
+WHOLE_MOVES = 0.2
+"""The share of the moves that replace every voter, if there are enough nodes."""
 RESUMED_WITHIN_S = 20.0
 
 
@@ -49,6 +52,11 @@ class PlacementOperators:
         voters = self._cluster.voters(shard)
         others = [host for host in self._cluster.admitted if host not in voters]
         if not others:
+            return
+        if len(others) >= len(voters) and random.random() < WHOLE_MOVES and self._operators.may_change:
+            self._cluster.trace.count(
+                "move of all voters", request_voters(self._cluster, shard, random.sample(others, len(voters)))
+            )
             return
         source, target = random.choice(voters), target if target in others else random.choice(others)
         self._moves.append((shard, source, target))
