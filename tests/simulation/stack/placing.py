@@ -8,6 +8,8 @@ from functools import partial
 from random import Random
 from unittest.mock import patch
 
+from google.protobuf.text_format import MessageToString
+
 from ostraka.errors import Retryable
 from ostraka.v1.cluster_pb2 import NodesResponse
 from ostraka_server.epochs import encode_voters
@@ -74,7 +76,8 @@ async def settled(cluster: Cluster, client: SimulatedClient, within_s: float = W
             is_current = report.version == cluster.watch.membership.directory.version
             if report.settled and is_current and report.groups == len(cluster.watch.groups) and not cluster.misplaced():
                 return report
-    raise Violation("P14", f"at {cluster.now:.3f}: not settled within {within_s} s: {cluster.misplaced()} {report}")
+    left = f"{cluster.misplaced()} {MessageToString(report, as_one_line=True)}"
+    raise Violation("P14", f"at {cluster.now:.3f}: not settled within {within_s} s: {left}")
 
 
 async def move(cluster: Cluster, client: SimulatedClient, shard: int, source: Host, target: Host) -> None:

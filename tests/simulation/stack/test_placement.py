@@ -96,7 +96,7 @@ def test_a_restart_moves_nothing_but_a_node_that_stays_down_is_repaired_without_
             host.kill(power_loss=True)
             await must(cluster, "every group has live voters", partial(has_live_voters, cluster))
         assert sorted(len(cluster.voters(number)) for number in before) == [3, 3, 3, 3, 5]
-        assert [node.name for node in (await settled(cluster, client)).nodes if node.dead] == [host.name]
+        assert [node.node for node in (await settled(cluster, client)).nodes if node.dead] == [host.name]
         await load.check()
 
     run(scenario, size=6, placement=IMPATIENT)
