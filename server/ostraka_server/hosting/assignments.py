@@ -56,7 +56,8 @@ class Assignments:
         return not self.is_voter(notice) and self._since_named(notice.group, notice.epoch) >= LEARNER_KEPT_S
 
     def _names_learner(self, notice: Notice) -> bool:
-        return notice.serving and self._replica in notice.learners
+        """Return whether a leader names this node as a learner. Just after a seal, it may still list a new voter."""
+        return notice.serving and self._replica in notice.learners and not self.is_voter(notice)
 
     def _since_named(self, group: int, epoch: int) -> float:
         named_in, at = self._named.get(group, (0, -inf))
