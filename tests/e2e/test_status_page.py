@@ -61,7 +61,7 @@ def test_the_page_shows_the_cluster_and_sees_a_node_die(tmp_path: Path) -> None:
                     await until_shown(page, "Healthy: 3 of 3 nodes are serving")
                     cluster["n3"].kill()
                     await until_shown(page, "n3 is unreachable.")
-                    await until_shown(page, "shards")
+                    await until_shown(page, "The system group and shard 1 are under-replicated.")
                     cluster["n3"].start()
                     await until_shown(page, "Healthy: 3 of 3 nodes are serving")
                     cluster["n1"].kill()
@@ -85,7 +85,7 @@ def test_the_page_fits_a_phone_and_tells_a_screen_reader_what_is_what(tmp_path: 
                 assert page.find_element(By.ID, "summary").get_attribute("role") == "status"
                 regions = page.find_elements(By.CSS_SELECTOR, "[role=region]")
                 assert [each.accessible_name for each in regions if each.is_displayed()] == ["Shards"]
-                for column in page.find_elements(By.TAG_NAME, "th"):
+                for column in page.find_elements(By.CSS_SELECTOR, ".scroll th"):
                     assert column.get_attribute("scope") == "col"
 
     asyncio.run(look())
@@ -106,6 +106,9 @@ SAMPLES = [{"length_ms": 5000, "calls_per_s": rate, "p99_ms": 3.2, "cpu": 0.41} 
 NODE = {"node": "n1", "address": "ostraka-0.ostraka.ostraka.svc:7401", "state": "serving", "samples": SAMPLES}
 SHARD = {"shard": 1, "start": "k" * 200, "leader": "ostraka-0", "keys": 12_345_678, "bytes": 10**10, "voters": ["n1"]}
 MOVE = {"shard": 1, "from": ["n3"], "to": ["n4"], "copied_bytes": 2**27, "total_bytes": 2**28, "waits_for": ""}
+MOVE |= {"state": "running", "reason": "repair"}
+PLACEMENT = {"replication_factor": 3, "paused": False, "suspended": "", "groups": []}
+GROUP = {"state": "healthy", "blocked": False, "leader": "n1", "voters": ["n1", "n2", "n3"], "down": [], "learners": []}
 DOCUMENT = {
     "cluster": "shop",
     "node": "n1",
@@ -113,6 +116,7 @@ DOCUMENT = {
     "nodes": [NODE],
     "pending": [{"node": "n5", "address": "ostraka-4.ostraka.ostraka.svc:7501", "zone": "", "problem": ""}],
     "moves": [MOVE, MOVE | {"shard": 0, "waits_for": "node n4 is unreachable"}],
+    "placement": PLACEMENT,
     "shards": [SHARD | {"writes_per_s": 10, "reads_per_s": 54_321, "behind": {"n2": 12_345, "n3": None}}],
     "locks": {"held": 1, "waiting": 0, "list": [{"name": "n" * 99, "holder": "h" * 99, "held_ms": 5, "waiting": 0}]},
     "transactions": {"count": 1, "list": [{"id": "f" * 32, "shard": 1, "key": "k", "state": "staged", "age_ms": 5}]},
@@ -202,7 +206,7 @@ def test_the_page_is_light_and_asks_nobody_else(tmp_path: Path) -> None:
     async def fetch() -> None:
         async with running(tmp_path / "cluster", size=1) as cluster:
             parts = {}
-            for path in ("", "status.css", "status.js", "status.json"):
+            for path in ("", "status.css", "status.js", "map.js", "status.json"):
                 with urllib.request.urlopen(address(cluster) + path, timeout=10) as answer:
                     parts[path] = answer.read()
                     assert "default-src 'self'" in answer.headers["Content-Security-Policy"]
@@ -218,3 +222,49 @@ def test_the_page_shows_pending_nodes_and_the_progress_of_moves(scripted: Chrome
     text = scripted.find_element(By.TAG_NAME, "body").text
     for expected in ("ostraka node add n5", "128 MiB of 256 MiB", "Copying", "Waiting: node n4 is unreachable"):
         assert expected in text
+
+
+def show_map(page: Chrome, groups: list[dict[str, object]], **changes: object) -> None:
+    """Let the page show these groups on the nodes n1 to n5, which alternate between two zones."""
+    nodes = [NODE | {"node": f"n{number}", "zone": "ba"[number % 2]} for number in range(1, 6)]
+    page.execute_script("refresh()")
+    respond(page, nodes=nodes, placement=PLACEMENT | {"groups": groups} | changes)
+
+
+def test_the_map_groups_nodes_by_zone_and_marks_the_part_of_each_in_a_shard(scripted: Chrome) -> None:
+    show_map(scripted, [GROUP | {"shard": 1, "state": "under-replicated", "down": ["n2"], "learners": ["n4", "n5"]}])
+    rows = """return [...document.querySelectorAll('#map tr')]
+        .map((row) => [row.firstChild.textContent, row.querySelector('i')?.className])"""
+    assert scripted.execute_script(rows)[1:] == [
+        ["Health", "under-replicated"],
+        ["Moves", "moving"],
+        ["a", None],
+        ["n1", "leader"],
+        ["n3", "follower source"],
+        ["n5", "learner"],
+        ["b", None],
+        ["n2", "down"],
+        ["n4", "target"],
+    ]
+    scripted.find_element(By.CSS_SELECTOR, "#map .leader").click()
+    detail = scripted.find_element(By.ID, "map-detail").text
+    assert detail.endswith("Voters: n1 (leader), n2 (unreachable), n3. Move from n3 to n4: Copying")
+
+
+def test_a_map_of_the_largest_number_of_shards_fits_a_phone(scripted: Chrome) -> None:
+    show_map(scripted, [GROUP | {"shard": number} for number in range(129)])
+    assert len(scripted.find_elements(By.CSS_SELECTOR, "#map .leader")) == 129
+    assert scripted.execute_script("const m = byId('map'); return m.scrollWidth - m.clientWidth") == 0
+
+
+def test_the_page_says_if_placement_is_paused(scripted: Chrome) -> None:
+    show_map(scripted, [], paused=True)
+    assert "ostraka placement --resume" in scripted.find_element(By.ID, "summary").text
+
+
+def test_counts_that_omit_shards_say_so(scripted: Chrome) -> None:
+    scripted.execute_script("refresh()")
+    none = {"held": 0, "waiting": 0, "count": 0, "list": [], "unknown_shards": 2}
+    respond(scripted, locks=none, transactions=none)
+    for name in ("locks-count", "transactions-count"):
+        assert "This omits 2 shards" in scripted.find_element(By.ID, name).text

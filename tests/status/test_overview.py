@@ -12,6 +12,7 @@ from ostraka.v1 import kv_pb2, lock_pb2
 from ostraka.v1.cluster_pb2 import CallSample, StatusResponse
 from ostraka.v1.exchange_pb2 import Command, Error
 from ostraka_server.cluster.survey import STARTING_S
+from ostraka_server.gateway.routing import Shard, ShardDescriptor
 from ostraka_server.levels import HIGHEST
 from ostraka_server.membership.directory import Contact, NodeRecord
 from ostraka_server.membership.roster import Applicant
@@ -131,6 +132,7 @@ def test_locks_are_shown_with_their_holders_and_queues_and_names_stay_text() -> 
     node.call(Command(put=kv_pb2.PutRequest(key=b"k")))
     locks = document(node)["locks"]
     assert (locks["held"], locks["waiting"]) == (1, 2)
+    assert [each.waiters for each in node.status.report(with_samples=True).locks] == [2]
     (lock,) = locks["list"]
     assert lock["name"] == r"<script>alert(1)</script>\x1b[31m\n\xff"
     assert (lock["holder"], lock["waiting"]) == (r"db1:7 nightly \x1b[1m", 2)
@@ -153,3 +155,21 @@ def test_locks_that_are_held_longest_come_first_of_those_that_nobody_waits_for()
         node.clock.advance(5.0)
     (first,) = node.group.machine.lessor.locks.most_contended(1)
     assert first.name == b"old"
+
+
+def test_the_locks_of_remote_shards_come_from_their_leaders_and_omitted_shards_are_counted() -> None:
+    node, wire = MeteredNode(), Wire()
+    node.serve()
+    node.replicas.local.table.update(
+        ShardDescriptor(Shard(2, 2, b"g", b""), 1, ("n2",), "n2"), ShardDescriptor(Shard(3, 3, b"p", b""), 1, ("n3",))
+    )
+    roles = {1: "leader", 2: "leader", 3: "learner"}  # Shard 1 is local, so it must not be counted twice.
+    wire.answer = StatusResponse(
+        replicas=[{"group": n, "shard": n, "role": roles[n], "locks_held": 7, "lock_waiters": 2} for n in roles],
+        locks=[{"name": b"a", "shard": 1}, {"name": b"h", "shard": 2, "holder": "db1:7"}],
+    ).SerializeToString()
+    found = asyncio.run(with_a_second_node(node, wire).document())
+    listed = [{"name": "h", "holder": "db1:7", "held_ms": 0, "waiting": 0}]
+    assert found["locks"] == {"held": 7, "waiting": 2, "unknown_shards": 1, "list": listed}
+    assert found["transactions"]["unknown_shards"] == 1
+    assert [shard["behind"] for shard in found["shards"]] == [{"n1": 0}, {"n2": 0}, {"n3": None}]

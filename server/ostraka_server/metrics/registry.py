@@ -59,9 +59,9 @@ class Metrics(Collector):
     def show_each(self, metrics: Iterable[Metric[S]], labels: Labels, of: Callable[[], Mapping[Labels, S]]) -> None:
         """Export `metrics` for a changing set of sources.
 
-        `of` is called on each scrape and returns the sources, keyed by their values of `labels`.
+        `of` is called once per scrape and returns the sources, keyed by their values of `labels`.
         """
-        self._shown += [partial(_families, metric, labels, of) for metric in metrics]
+        self._shown.append(partial(_families, tuple(metrics), labels, of))
 
     def exposition(self) -> bytes:
         """Return the current values of all metrics in the Prometheus text format 0.0.4."""
@@ -73,15 +73,17 @@ class Metrics(Collector):
             yield from families()
 
 
-def _families(metric: Metric[S], labels: Labels, of: Callable[[], Mapping[Labels, S]]) -> Iterator[Family]:
-    """Read one metric from all its sources and yield it as a Prometheus metric family, unless it has no samples."""
-    family = metric.family(metric.name, metric.help, labels=(*labels, *metric.labels))
-    for values, source in of().items():
-        read = metric.read(source)
-        for own, value in (read if isinstance(read, Mapping) else {(): read}).items():
-            _add(family, (*values, *own), value)
-    if family.samples:
-        yield family
+def _families(metrics: Iterable[Metric[S]], labels: Labels, of: Callable[[], Mapping[Labels, S]]) -> Iterator[Family]:
+    """Read each metric from all sources and yield it as a Prometheus metric family, unless it has no samples."""
+    sources = of()
+    for metric in metrics:
+        family = metric.family(metric.name, metric.help, labels=(*labels, *metric.labels))
+        for values, source in sources.items():
+            read = metric.read(source)
+            for own, value in (read if isinstance(read, Mapping) else {(): read}).items():
+                _add(family, (*values, *own), value)
+        if family.samples:
+            yield family
 
 
 def _add(family: Family, labels: Labels, value: Value) -> None:

@@ -38,6 +38,7 @@ from ostraka_server.shard.group import Group
 from ostraka_server.status.node_status import NodeStatus
 from ostraka_server.status.nodes import VoterCount
 from ostraka_server.status.serving import Serving
+from ostraka_server.status.shard_map import blocked, under_replicated
 from ostraka_server.tls.certificates import Certificates
 
 S = TypeVar("S")
@@ -439,12 +440,32 @@ OF_NODE: tuple[Metric[NodeStatus], ...] = (
 )
 OF_MEMBERSHIP: tuple[Metric[NodesResponse], ...] = (
     Metric(G, "ostraka_nodes", "Nodes of the cluster in each state.", node_states, ("state",)),
-    Metric(G, "ostraka_moves", "Groups whose voters still have to change.", lambda r: len(r.moves)),
+    Metric(
+        G, "ostraka_nodes_drained", "Nodes that an operator has drained.", lambda r: sum(n.drained for n in r.nodes)
+    ),
+    Metric(G, "ostraka_replication_factor", "Voters that each shard should have.", lambda r: r.replication_factor),
+    Metric(
+        G,
+        "ostraka_groups_under_replicated",
+        "Groups that have fewer live voters than they should have.",
+        lambda r: len(under_replicated(r)),
+    ),
+    Metric(G, "ostraka_moves", "Groups whose voters still have to change.", lambda r: len({m.shard for m in r.moves})),
+    Metric(
+        G, "ostraka_moves_running", "Changes of voters that have started.", lambda r: sum(m.running for m in r.moves)
+    ),
     Metric(
         G,
         "ostraka_moves_blocked",
-        "Changes of voters that are not making progress.",
-        lambda r: sum(bool(move.waits_for) for move in r.moves),
+        "Groups whose voters cannot change until a node returns or an operator acts.",
+        lambda r: len(blocked(r)),
+    ),
+    Metric(G, "ostraka_placement_paused", "1 if an operator has paused automatic placement.", lambda r: r.paused),
+    Metric(
+        G,
+        "ostraka_placement_suspended",
+        "1 if placement currently starts no automatic moves.",
+        lambda r: bool(r.suspended),
     ),
 )
 OF_VOTERS: tuple[Metric[VoterCount], ...] = (

@@ -20,6 +20,7 @@ from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.handshake import Handshake
 from ostraka_server.peers.links import Links
 from ostraka_server.shard.group import Group
+from ostraka_server.status.locks import contended_locks
 from ostraka_server.status.nodes import VoterCount, count_voters, report_nodes
 from ostraka_server.status.readiness import replacement_problems, replica_problems, routing_problems, votes_in
 from ostraka_server.status.serving import Serving
@@ -255,6 +256,8 @@ class NodeStatus:
         if (serving := self.serving()) is not None:
             groups = (group for number, group in sorted(self.groups.items()) if number in serving.replicas.hosted)
             response.replicas.extend(_replica_status(serving, group, self.votes_in(group.id)) for group in groups)
+            if with_samples:
+                response.locks.extend(contended_locks(group for group in self.groups.values() if group.leads))
             response.declines_shards = serving.control.balancer.declines_shards
             for each in serving.transactions.unfinished()[:TRANSACTIONS_MAX]:
                 response.transactions.add(
@@ -290,6 +293,8 @@ def _replica_status(serving: Serving, group: Group, votes: bool) -> pb.ReplicaSt
         bytes=hosted.store_bytes,
         writes_per_s=round(hosted.load.writes_per_s),
         reads_per_s=round(hosted.load.reads_per_s),
+        locks_held=machine.lessor.locks.held,
+        lock_waiters=machine.lessor.locks.waiting,
         verified_slot=check.verified_slot,
     )
     for node, mismatch in sorted(check.mismatches.items()):

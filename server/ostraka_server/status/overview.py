@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from heapq import nlargest
 from typing import Any, Final
 
@@ -16,15 +16,14 @@ from ostraka.background import Background
 from ostraka.clock import Clock
 from ostraka.transport import STATUS, Transport, TransportError
 from ostraka.transport.identity import OneCluster
-from ostraka.v1.cluster_pb2 import Member, Node, NodesResponse, ReplicaStatus, ShardMove, StatusRequest, StatusResponse
-from ostraka.v1.lock_pb2 import LockClient
+from ostraka.v1.cluster_pb2 import Member, Node, NodesResponse, ReplicaStatus, StatusRequest, StatusResponse
+from ostraka_server.status.locks import contended_locks, most_contended
 from ostraka_server.status.node_status import NodeStatus
+from ostraka_server.status.shard_map import describe_move, describe_placement, name_groups, placement_problems
 
 POLL_SHARED_S: Final = 1.0
 """Requests that arrive within this time after the start of a poll use its result."""
 POLL_TIMEOUT_S: Final = 1.0
-LOCKS_MAX = 20
-"""The number of locks that are shown."""
 TRANSACTIONS_MAX = 20
 
 Statuses = Mapping[str, StatusResponse | None]
@@ -55,18 +54,22 @@ class Overview:
         members = [] if self._status.is_removed else self._status.members
         responses = {member.node: others.get(member.node) if member.reachable else None for member in members}
         responses[self._status.name] = self._status.report(with_samples=True)
-        statuses = [status for status in responses.values() if status is not None]
+        statuses = {node: status for node, status in responses.items() if status is not None}
         shards, report = [] if self._status.is_removed else list(self._shards(responses)), self._status.nodes()
+        numbers = [shard["shard"] for shard in shards]
+        if self._status.is_removed:
+            report = NodesResponse()
         return {
             "cluster": self._status.cluster_name,
             "node": self._status.name,
             "problems": list(self._problems(members, responses, shards, report)),
             "nodes": [self._node(each, responses[each.node]) | _membership(each.node, report) for each in members],
             "pending": [_pending(node) for node in report.nodes if node.state == Node.PENDING],
-            "moves": [_move(move) for move in report.moves],
+            "moves": [describe_move(move) for move in report.moves],
+            "placement": describe_placement(report, statuses),
             "shards": shards,
-            "locks": self._locks(),
-            "transactions": _transactions(statuses),
+            "locks": self._locks(statuses.values(), numbers),
+            "transactions": _transactions(statuses.values(), numbers),
         }
 
     async def close(self) -> None:
@@ -104,9 +107,10 @@ class Overview:
             elif not status.ready:
                 cause = ", because it is copying data" if _membership(member.node, report).get("copying") else ""
                 yield f"{member.node} is not ready{cause}."
-        for shard in shards:
-            if not shard["leader"]:
-                yield f"Shard {shard['shard']} has no leader, so its keys cannot be written."
+        if leaderless := [shard["shard"] for shard in shards if not shard["leader"]]:
+            verb, whose = ("has", "its") if len(leaderless) == 1 else ("have", "their")
+            yield f"{name_groups(leaderless)} {verb} no leader, so {whose} keys cannot be written."
+        yield from placement_problems(report)
         yield from _mismatches(status for status in responses.values() if status is not None)
         if self._status.is_removed:
             yield "This node was removed from the cluster. Open the status page of another node."
@@ -117,7 +121,8 @@ class Overview:
         by_group: dict[int, dict[str, ReplicaStatus]] = defaultdict(dict)
         for node, status in responses.items():
             for replica in () if status is None else status.replicas:
-                by_group[replica.group][node] = replica
+                if replica.role != "learner":
+                    by_group[replica.group][node] = replica
         for shard in self._status.shards().shards:
             replicas = by_group[shard.group]
             newest = max(replicas.values(), key=lambda each: (bool(each.leader_node), each.ballot_round), default=None)
@@ -133,29 +138,31 @@ class Overview:
                 "bytes": None if leading is None else leading.bytes,
                 "writes_per_s": None if leading is None else leading.writes_per_s,
                 "reads_per_s": sum(replica.reads_per_s for replica in replicas.values()),
-                "behind": {node: _behind(replicas.get(node), leading) for node in responses},
+                "behind": {node: _behind(replicas.get(node), leading) for node in shard.replica_nodes},
             }
 
-    def _locks(self) -> dict[str, object]:
-        """Describe the locks according to this node's replicas, which cover every shard."""
-        parts = [group.machine.lessor for group in self._status.groups.values()]
-        held = [
-            (len(lock.queue), leasing.leases.time_ms - holder.held_ms, lock.name, holder.by)
-            for leasing in parts
-            for lock in leasing.locks.most_contended(LOCKS_MAX)
-            if (holder := lock.holder) is not None
-        ]
+    def _locks(self, statuses: Iterable[StatusResponse], shards: Iterable[int]) -> dict[str, object]:
+        """Describe the locks of each shard according to this node's voter or, if it has none, to the shard's leader."""
+        local = [group for group in self._status.groups.values() if not group.lost and self._status.votes_in(group.id)]
+        counts = {each.shard: (each.machine.lessor.locks.held, each.machine.lessor.locks.waiting) for each in local}
+        locks = contended_locks(local)
+        for status in statuses:
+            led = (each for each in status.replicas if each.role == "leader" and each.shard not in counts)
+            added = {each.shard: (each.locks_held, each.lock_waiters) for each in led}
+            locks += (lock for lock in status.locks if lock.shard in added)
+            counts |= added
         return {
-            "held": sum(leasing.locks.held for leasing in parts),
-            "waiting": sum(leasing.locks.waiting for leasing in parts),
+            "held": sum(held for held, _ in counts.values()),
+            "waiting": sum(waiting for _, waiting in counts.values()),
+            "unknown_shards": len(set(shards) - counts.keys()),
             "list": [
                 {
-                    "name": printable(name),
-                    "holder": _holder(LockClient.FromString(by)),
-                    "held_ms": held_ms,
-                    "waiting": waiting,
+                    "name": printable(lock.name),
+                    "holder": printable(lock.holder.encode()),
+                    "held_ms": lock.held_ms,
+                    "waiting": lock.waiters,
                 }
-                for waiting, held_ms, name, by in nlargest(LOCKS_MAX, held)
+                for lock in most_contended(locks)
             ],
         }
 
@@ -182,7 +189,7 @@ def _mismatches(statuses: Iterable[StatusResponse]) -> Iterator[str]:
 
 
 def _node(status: StatusResponse) -> dict[str, object]:
-    shards = [replica for replica in status.replicas if replica.shard]
+    shards = [replica for replica in status.replicas if replica.shard and replica.role != "learner"]
     return {
         "state": "serving" if status.ready else "starting",
         "version": status.version,
@@ -214,23 +221,16 @@ def _membership(name: str, report: NodesResponse) -> dict[str, object]:
         "membership": Node.State.Name(node.state).lower(),
         "votes": node.votes,
         "groups": report.groups,
+        "drained": node.drained,
+        "dead": node.dead,
+        "stored_bytes": node.copied_bytes if node.reachable else None,
+        "free_bytes": node.free_bytes if node.reachable else None,
         "copying": {"copied_bytes": node.copied_bytes, "total_bytes": node.total_bytes} if is_copying else None,
     }
 
 
 def _pending(node: Node) -> dict[str, object]:
     return {"node": node.node, "address": node.replica_address, "zone": node.zone, "problem": node.problem}
-
-
-def _move(move: ShardMove) -> dict[str, object]:
-    return {
-        "shard": move.shard,
-        "from": list(move.from_nodes),
-        "to": list(move.to_nodes),
-        "copied_bytes": move.copied_bytes,
-        "total_bytes": move.total_bytes,
-        "waits_for": move.waits_for,
-    }
 
 
 def _behind(replica: ReplicaStatus | None, leading: ReplicaStatus | None) -> int | None:
@@ -241,14 +241,9 @@ def _behind(replica: ReplicaStatus | None, leading: ReplicaStatus | None) -> int
     return known - replica.applied_slot
 
 
-def _holder(by: LockClient) -> str:
-    """Format a lock holder as `host:pid label`."""
-    process = f"{by.host}:{by.pid}" if by.host else ""
-    return printable(f"{process} {by.label}".strip().encode())
-
-
-def _transactions(statuses: Iterable[StatusResponse]) -> dict[str, object]:
-    """Describe the unfinished cross-shard transactions, oldest first."""
+def _transactions(statuses: Collection[StatusResponse], shards: Iterable[int]) -> dict[str, object]:
+    """Describe the unfinished cross-shard transactions, oldest first. Only the leader of a shard reports them."""
+    led = {each.shard for status in statuses for each in status.replicas if each.role == "leader"}
     found = [each for status in statuses for each in status.transactions]
     listed = [
         {
@@ -260,4 +255,4 @@ def _transactions(statuses: Iterable[StatusResponse]) -> dict[str, object]:
         }
         for each in nlargest(TRANSACTIONS_MAX, found, key=lambda each: each.age_ms)
     ]
-    return {"count": len(found), "list": listed}
+    return {"count": len(found), "unknown_shards": len(set(shards) - led), "list": listed}

@@ -14,6 +14,7 @@ from ostraka_server.api.http.server import Handler, Page
 _FILES: Final = {
     "/": ("status.html", "text/html; charset=utf-8"),
     "/status.css": ("status.css", "text/css; charset=utf-8"),
+    "/map.js": ("map.js", "text/javascript; charset=utf-8"),
     "/status.js": ("status.js", "text/javascript; charset=utf-8"),
 }
 

@@ -5,12 +5,15 @@ const EVERY_MS = 2000;
 const TIMEOUT_MS = 5000;
 const OUTDATED_MS = 6000;
 const CHECK_EVERY_MS = 250;
+const PLANNED_MAX = 3;
 const WIDTH = 120, HEIGHT = 28;
 
 const byId = (id) => document.getElementById(id);
 const whole = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 const fine = new Intl.NumberFormat("en", { maximumSignificantDigits: 2 });
 const STATES = { serving: "serving", starting: "not ready", silent: "not responding", unreachable: "unreachable" };
+const REASONS = { decommission: "node is leaving", surplus: "too many voters", zones: "zone spread", space: "disk space" };
+const counted = (count, noun) => `${whole.format(count)} ${noun}${count === 1 ? "" : "s"}`;
 
 function duration(ms) {
   const seconds = ms / 1000;
@@ -105,24 +108,28 @@ const FACTS = [
 ];
 
 function newNode() {
-  const facts = [...FACTS.map(([name]) => [name, "drawn"]), ["Role", ""], ["Leader of", ""], ["Uptime", ""], ["Address", ""]];
+  const facts = [...FACTS.map(([name]) => [name, "drawn"]), ["Replicas", ""], ["Data", ""], ["Uptime", ""], ["Address", ""]];
   const entries = facts.flatMap(([name, className]) => [make("dt", "", name), make("dd", className, make("span"))]);
   return make("li", "", make("h3", "", make("span"), make("span", "state")), make("dl", "", ...entries), make("p", "quiet"));
 }
 
 const progress = (copy) => `${size(copy.copied_bytes)} of ${size(copy.total_bytes)}`;
 
-function role(node) {
-  if (!node.membership) return "";
-  const votes = node.votes === node.groups ? "voter" : node.votes ? `voter in ${node.votes} of ${node.groups} groups` : "learner";
-  return node.copying ? `${votes}, copied ${progress(node.copying)}` : votes;
+function replicas(node) {
+  if (!("leads" in node)) return "";
+  return node.shards ? `${counted(node.shards, "shard")}, leads ${node.leads}` : "no shards";
+}
+
+function data(node) {
+  if (node.stored_bytes == null) return "";
+  return node.copying ? `copied ${progress(node.copying)}` : `${size(node.stored_bytes)}, ${size(node.free_bytes)} free`;
 }
 
 function showNode(card, node) {
   card.dataset.state = node.state;
   const [name, state] = card.querySelector("h3").children;
   say(name, node.zone ? `${node.node} in ${node.zone}` : node.node);
-  say(state, STATES[node.state] + (node.membership === "leaving" ? ", leaving" : ""));
+  say(state, STATES[node.state] + (node.membership === "leaving" ? ", leaving" : node.drained ? ", drained" : ""));
   const values = card.querySelectorAll("dd");
   FACTS.forEach(([what, of, format], index) => {
     const numbers = of(node), entry = values[index];
@@ -130,7 +137,7 @@ function showNode(card, node) {
     entry.querySelector(".chart")?.remove();
     if (numbers.length > 1) entry.append(chart(numbers, what, format));
   });
-  const rest = [role(node), "leads" in node ? `${node.leads} of ${node.shards} shards` : "", "uptime_s" in node ? duration(1000 * node.uptime_s) : "", node.address];
+  const rest = [replicas(node), data(node), "uptime_s" in node ? duration(1000 * node.uptime_s) : "", node.address];
   rest.forEach((text, index) => say(values[FACTS.length + index], text));
   const span = node.samples.reduce((sum, each) => sum + each.length_ms, 0);
   say(card.querySelector("p"), node.samples.length > 1 ? `The charts cover the last ${duration(span)}.` : "");
@@ -143,16 +150,29 @@ function behind(shard) {
   return late.map(([node, entries]) => `${node}: ${entries === null ? "unknown" : `${whole.format(entries)} entries`}`).join(", ") || "none";
 }
 
+// Returns the table cell that describes the state of a move.
+function moveState(move) {
+  if (move.state === "blocked") return [`Blocked: ${move.waits_for}`, "prose bad"];
+  if (move.waits_for) return [`Waiting: ${move.waits_for}`, "prose waiting"];
+  if (move.state === "planned") return ["Planned", "prose planned"];
+  return [move.copied_bytes < move.total_bytes ? "Copying" : "Changing voters", "prose"];
+}
+
+// Returns a warning that a list omits some shards, or "" if it is complete.
+const omitted = ({ unknown_shards: count }) => (count ? ` This omits ${counted(count, "shard")} without a responding leader.` : "");
+
 function showChanges({ nodes, pending, moves }) {
   const admit = (name) => (nodes.some((node) => node.node === name)
     ? `Run "ostraka node replace ${name}".` : `Run "ostraka node add ${name}" or "ostraka node replace OLD ${name}".`);
   rows("pending", pending, (node) => node.node, (node) => [
     [node.node, "name"], [node.address, "name"], [node.zone, "name"], node.problem ? [`Rejected: ${node.problem}`, "prose bad"] : [admit(node.node), "prose"],
   ]);
-  const activity = (move) => (move.copied_bytes < move.total_bytes ? "Copying" : "Ready");
-  rows("moves", moves, (move) => move.shard, (move) => [
+  const [running, blocked, planned] = ["running", "blocked", "planned"].map((state) => moves.filter((move) => move.state === state));
+  const hidden = planned.length > PLANNED_MAX ? ` Showing the next ${PLANNED_MAX} planned moves.` : "";
+  say(byId("moves-count"), `${running.length} running, ${blocked.length} blocked, ${planned.length} planned.${hidden}`);
+  rows("moves", [...running, ...blocked, ...planned.slice(0, PLANNED_MAX)], (move) => move.shard, (move) => [
     [move.shard ? String(move.shard) : "system", ""], [move.from.join(", ") || "none", ""], [move.to.join(", ") || "none", ""],
-    [move.to.length ? progress(move) : "", "number"], move.waits_for ? [`Waiting: ${move.waits_for}`, "prose waiting"] : [activity(move), "prose"],
+    [REASONS[move.reason] ?? move.reason, ""], [move.state === "running" && move.to.length ? progress(move) : "", "number"], moveState(move),
   ]);
   byId("pending").closest("section").hidden = pending.length === 0;
   byId("moves").closest("section").hidden = moves.length === 0;
@@ -171,18 +191,18 @@ function show(cluster) {
   const most = locks.length < held ? ` Showing the ${locks.length} with the most waiters.` : "";
   const isReady = cluster.nodes.some((node) => node.node === cluster.node && node.state === "serving");
   const caveat = isReady ? "" : ` This may be outdated, because ${cluster.node} is not ready.`;
-  say(byId("locks-count"), (held ? `${whole.format(held)} held, ${whole.format(waiting)} waiting.${most}` : "No locks are held.") + caveat);
+  say(byId("locks-count"), (held ? `${whole.format(held)} held, ${whole.format(waiting)} waiting.${most}` : "No locks are held.") + omitted(cluster.locks) + caveat);
   rows("locks", locks, (lock) => lock.name, (lock) => [
     [lock.name, "name"], [lock.holder || "unknown", "name"], [duration(lock.held_ms), "number"], number(lock.waiting),
   ]);
   const { count, list: transactions } = cluster.transactions;
   const oldest = transactions.length < count ? ` Showing the oldest ${transactions.length}.` : "";
-  const none = cluster.nodes.every((node) => node.state === "serving") ? "None." : "None on the nodes that are serving.";
-  say(byId("transactions-count"), count ? `${whole.format(count)} unfinished. They may block other requests for their keys.${oldest}` : none);
+  say(byId("transactions-count"), (count ? `${whole.format(count)} unfinished. They may block other requests for their keys.${oldest}` : "None.") + omitted(cluster.transactions));
   rows("transactions", transactions, (each) => `${each.id} ${each.shard}`, (each) => [
     [each.id, ""], [String(each.shard), ""], [each.key, "name"], [each.state, ""], [duration(each.age_ms), "number"],
   ]);
   document.querySelector("main").hidden = false;
+  showMap(cluster); // It measures the page, which must be visible.
 }
 
 // Ages are measured with two clocks: the monotonic clock can stop while the computer sleeps, and the wall clock can be set back.
@@ -196,8 +216,13 @@ let hasFailed = false;
 function verdict(isOutdated) {
   if (hasFailed) return ["bad", ["This node is not responding. Open the status page of another node."]];
   if (!latest || isOutdated) return ["waiting", ["Waiting for current data."]];
-  const { problems, nodes, moves } = latest.cluster;
-  const change = moves.length ? [`Nodes are changing: the voters of ${moves.length} ${moves.length > 1 ? "groups" : "group"} still have to move.`] : [];
+  const { problems, nodes, moves, placement } = latest.cluster;
+  const remaining = moves.filter((move) => move.state !== "blocked").length;
+  const change = [
+    remaining ? `Replicas are moving: ${counted(remaining, "move")} left.` : "",
+    placement.paused ? 'Automatic placement is paused, so nothing is repaired or balanced. Run "ostraka placement --resume".'
+      : placement.suspended && `Automatic placement is suspended: ${placement.suspended}`,
+  ].filter(Boolean);
   if (problems.length) return ["bad", [...problems, ...change]];
   return ["good", [`Healthy: ${nodes.length} of ${nodes.length} nodes are serving, and every shard has a leader.`, ...change]];
 }

@@ -1,0 +1,40 @@
+"""Selects the locks that the status page lists."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from heapq import nlargest
+
+from ostraka.v1.cluster_pb2 import ContendedLock
+from ostraka.v1.lock_pb2 import LockClient
+from ostraka_server.shard.group import Group
+
+LOCKS_MAX = 20
+"""The number of locks that are listed."""
+
+
+def contended_locks(groups: Iterable[Group]) -> list[ContendedLock]:
+    """Return the most contended locks of some local replicas."""
+    return most_contended(
+        ContendedLock(
+            name=lock.name,
+            shard=group.shard,
+            holder=_holder(LockClient.FromString(holder.by)),
+            held_ms=max(0, group.machine.lessor.leases.time_ms - holder.held_ms),
+            waiters=len(lock.queue),
+        )
+        for group in groups
+        for lock in group.machine.lessor.locks.most_contended(LOCKS_MAX)
+        if (holder := lock.holder) is not None
+    )
+
+
+def most_contended(locks: Iterable[ContendedLock]) -> list[ContendedLock]:
+    """Return the `LOCKS_MAX` locks with the most waiters, and among equal ones those that have been held longest."""
+    return nlargest(LOCKS_MAX, locks, key=lambda lock: (lock.waiters, lock.held_ms, lock.name))
+
+
+def _holder(by: LockClient) -> str:
+    """Format a lock holder as `host:pid label`."""
+    process = f"{by.host}:{by.pid}" if by.host else ""
+    return f"{process} {by.label}".strip()

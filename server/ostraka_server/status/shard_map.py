@@ -1,0 +1,91 @@
+"""Interprets the Nodes report for the status page and the metrics, so that both judge the placement in the same way."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from ostraka.v1.cluster_pb2 import NodesResponse, ShardMove, ShardPlacement, StatusResponse
+from ostraka_server.gateway.routing import SYSTEM_SHARD
+
+NAMED_MAX = 8
+"""The number of shards that one sentence names."""
+
+
+def under_replicated(report: NodesResponse) -> list[int]:
+    """Return the groups that have fewer live voters than they should have."""
+    return [each.shard for each in report.shards if _is_under_replicated(each)]
+
+
+def blocked(report: NodesResponse) -> list[int]:
+    """Return the groups whose voters cannot change until a node returns or an operator acts."""
+    moves = (move.shard for move in report.moves if move.blocked)
+    return sorted({*moves, *(each.shard for each in report.shards if each.blocked)})
+
+
+def placement_problems(report: NodesResponse) -> Iterator[str]:
+    """Yield a sentence for each kind of placement problem."""
+    if groups := under_replicated(report):
+        yield f"{name_groups(groups)} {'is' if len(groups) == 1 else 'are'} under-replicated."
+    if groups := blocked(report):
+        yield f"{name_groups(groups)} cannot move. The list of moves gives the reason."
+
+
+def name_groups(groups: Sequence[int]) -> str:
+    """Return the subject of a sentence about some groups, such as "The system group and shards 1, 2 and 5"."""
+    shards = [str(each) for each in sorted(groups) if each != SYSTEM_SHARD]
+    if len(shards) > NAMED_MAX:
+        text = f"{len(shards)} shards"
+    elif len(shards) > 1:
+        text = f"shards {', '.join(shards[:-1])} and {shards[-1]}"
+    else:
+        text = "".join(f"shard {each}" for each in shards)
+    if SYSTEM_SHARD in groups:
+        return f"The system group and {text}" if text else "The system group"
+    return text.capitalize()
+
+
+def describe_placement(report: NodesResponse, statuses: Mapping[str, StatusResponse]) -> dict[str, object]:
+    """Return the data of the shard map. `statuses` has the responses of the nodes, which reveal the learners."""
+    copies = {node: {each.shard for each in status.replicas} for node, status in statuses.items()}
+    stuck = set(blocked(report))
+    return {
+        "replication_factor": report.replication_factor,
+        "paused": report.paused,
+        "suspended": report.suspended,
+        "groups": [
+            {
+                "shard": each.shard,
+                "state": _state(each),
+                "blocked": each.shard in stuck,
+                "leader": each.leader_node,
+                "voters": list(each.voters),
+                "down": [node for node in each.voters if node not in each.live_voters],
+                "learners": [node for node in copies if each.shard in copies[node] and node not in each.voters],
+            }
+            for each in report.shards
+        ],
+    }
+
+
+def describe_move(move: ShardMove) -> dict[str, object]:
+    """Return one row of the list of moves."""
+    return {
+        "shard": move.shard,
+        "from": list(move.from_nodes),
+        "to": list(move.to_nodes),
+        "state": "blocked" if move.blocked else "running" if move.running else "planned",
+        "reason": ShardMove.Reason.Name(move.reason).lower() if move.reason else "",
+        "copied_bytes": move.copied_bytes,
+        "total_bytes": move.total_bytes,
+        "waits_for": move.waits_for,
+    }
+
+
+def _is_under_replicated(group: ShardPlacement) -> bool:
+    return len(group.live_voters) < group.wanted_voters
+
+
+def _state(group: ShardPlacement) -> str:
+    if not group.leader_node or 2 * len(group.live_voters) <= len(group.voters):
+        return "unavailable"
+    return "under-replicated" if _is_under_replicated(group) else "healthy"
