@@ -1,13 +1,15 @@
-"""Retakes docs/status-page.png, the screenshot of the status page in the README.
+"""Retakes the screenshots of the status page.
 
-    .venv/bin/python -m scripts.screenshot
+    .venv/bin/python -m scripts.screenshot        # docs/status-page.png: three nodes under a light load
+    .venv/bin/python -m scripts.screenshot --map  # docs/shard-map.png: nine nodes that repair the loss of one
 
-The script starts a temporary cluster with four shards on free ports, runs a light load on it for a minute, and captures
-the page in headless Chromium. `make tools` installs Chromium.
+The script starts a temporary cluster on free ports, and captures the page in headless Chromium. `make tools` installs
+Chromium.
 """
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import json
 import random
@@ -17,19 +19,32 @@ from pathlib import Path
 from selenium.webdriver import Chrome
 
 from ostraka.aio import Client
+from ostraka.cli.dev.plan import Node
+from ostraka.cli.dev.ports import HOST
 from ostraka.clock import BootClock
 from scripts.documents import ROOT
 from tests.e2e.browser import browser
 from tests.e2e.foreground import in_foreground
-from tests.e2e.harness import tool
+from tests.e2e.harness import configured, tool, until
 from tests.e2e.member import environment
 
 PICTURE = ROOT / "docs" / "status-page.png"
-WIDTH = 1100
+WIDTH = 1200
 PREFIXES = ("accounts/", "orders/", "sessions/", "users/")
 """The load uses one shard for each prefix."""
 LOAD_SECONDS = 60
 """Long enough to draw the charts of the page, which gain a point every 5 seconds."""
+
+MAP_PICTURE = ROOT / "docs" / "shard-map.png"
+MAP_NODES, MAP_ZONES, MAP_SHARDS = 9, 3, 100
+MAP_SETTINGS = "[placement]\nreplicas = 3\ndead_after_ms = 20000\n"
+MAP_TIMEOUT_S = 600
+FREEZE_IF_MOVING = """
+if (!document.querySelector('#map .target') || !document.querySelector('#map .down')) return false;
+show = showSummary = () => {};
+return true;
+"""
+"""Stops the page from changing if it shows a repair in progress, and returns whether it did."""
 
 
 async def read_and_write(client: Client, rng: random.Random) -> None:
@@ -46,12 +61,16 @@ async def hold_lock(client: Client, name: str, label: str) -> None:
         await asyncio.Event().wait()
 
 
-def capture(page: Chrome) -> None:
-    """Save the whole page as the picture."""
-    height = page.execute_script("return Math.ceil(document.documentElement.getBoundingClientRect().height)")
-    size = {"width": WIDTH, "height": height, "deviceScaleFactor": 1, "mobile": False}
+def capture(page: Chrome, picture: Path = PICTURE, through: str = "html") -> None:
+    """Save the page as a picture, down to the end of the element with the CSS selector `through`."""
+    size = {"width": WIDTH, "height": 900, "deviceScaleFactor": 1, "mobile": False}
+    page.execute_cdp_cmd("Emulation.setScrollbarsHidden", {"hidden": True})
     page.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
-    PICTURE.write_bytes(page.get_screenshot_as_png())
+    bottom = "showMap(mapped); return document.querySelector(arguments[0]).getBoundingClientRect().bottom"
+    size["height"] = round(page.execute_script(bottom, through)) + 16
+    page.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
+    picture.write_bytes(page.get_screenshot_as_png())
+    print(f"wrote {picture}")
 
 
 async def capture_under_load(page: Chrome, endpoints: list[str]) -> None:
@@ -69,15 +88,52 @@ async def capture_under_load(page: Chrome, endpoints: list[str]) -> None:
             task.cancel()
 
 
-def main() -> None:
-    """Start the cluster, take the screenshot and stop the cluster."""
+async def take_map(directory: Path) -> None:
+    """Balance many shards over nodes in several zones, kill one node, and take the screenshot during the repair."""
+
+    def in_zone(node: Node) -> tuple[str, ...]:
+        return "env", f"OSTRAKA_ZONE=zone-{'abc'[(int(node.name[1:]) - 1) * MAP_ZONES // MAP_NODES]}"
+
+    async def is_settled() -> bool:
+        report = await client.nodes()
+        return report.version > 0 and report.settled
+
+    async def shows_repair() -> bool:
+        return bool(await asyncio.to_thread(page.execute_script, FREEZE_IF_MOVING))
+
+    with configured(directory / "cluster", size=MAP_NODES, wrapper=in_zone, settings=MAP_SETTINGS) as cluster:
+        cluster.start()
+        async with cluster.client(timeout=60) as client:
+            await cluster.until_ready(client)
+            for number in range(1, MAP_SHARDS):
+                await client.split(f"users/{number:03}")
+            await until(is_settled, "the shards are balanced", MAP_TIMEOUT_S)
+        with browser(directory / "profile", width=WIDTH) as page:
+            page.get(f"http://{HOST}:{cluster['n1'].node.http_port}/")
+            cluster["n5"].kill()
+            await until(shows_repair, "the page shows the repair", MAP_TIMEOUT_S)
+            capture(page, MAP_PICTURE, through="[aria-labelledby=moves-title]")
+
+
+def take_overview(directory: Path) -> None:
+    """Take the screenshot of a cluster with three nodes and four shards."""
     command = [tool("ostraka"), "dev", "--base-port", "0", *(f"--split-at={prefix}" for prefix in PREFIXES[1:])]
-    with tempfile.TemporaryDirectory() as name, in_foreground(command, Path(name), environment()):
-        cluster = json.loads(Path(name, "data", "cluster.json").read_text())
-        with browser(Path(name, "profile"), width=WIDTH) as page:
+    with in_foreground(command, directory, environment()):
+        cluster = json.loads((directory / "data" / "cluster.json").read_text())
+        with browser(directory / "profile", width=WIDTH) as page:
             page.get(f"http://{cluster['nodes'][0]['http_address']}/")  # The page refreshes itself.
             asyncio.run(capture_under_load(page, cluster["endpoints"]))
-    print(f"wrote {PICTURE}")
+
+
+def main() -> None:
+    """Start a cluster, take the screenshot and stop the cluster."""
+    parser = argparse.ArgumentParser(description="Retake a screenshot of the status page.")
+    parser.add_argument("--map", action="store_true", help=f"take {MAP_PICTURE.name} instead of {PICTURE.name}")
+    with tempfile.TemporaryDirectory() as name:
+        if parser.parse_args().map:
+            asyncio.run(take_map(Path(name)))
+        else:
+            take_overview(Path(name))
 
 
 if __name__ == "__main__":
