@@ -22,7 +22,7 @@ AT_A_GLANCE: Line = (
     ),
     Number(
         "Nodes not ready",
-        "Nodes that are down, disconnected or starting. Three nodes tolerate one such node, and five tolerate two.",
+        "Nodes that are down, disconnected or starting. A shard with three voters tolerates one such voter.",
         # A deleted pod has no `up` series, so the other nodes' member lists are counted too.
         '(count(count by (member) (ostraka_member_reachable{job="$job"})) or count(up{job="$job"}))'
         ' - (sum(ostraka_ready{job="$job"}) or vector(0))',
@@ -33,7 +33,9 @@ AT_A_GLANCE: Line = (
     Number(
         "Groups without a leader",
         "Requests to a group without a leader wait and then fail.",
-        'sum(1 - max by (group) (ostraka_group_leader{job="$job"}))',
+        # No node exports ostraka_group_leader for a group whose replicas are all down.
+        'sum(1 - (max by (group) (ostraka_group_leader{job="$job"})'
+        ' or 0 * max by (group) (ostraka_group_voters{job="$job"})))',
         unit="short",
         colors={0: "green", 1: "red"},
         absent="no nodes",
@@ -92,8 +94,8 @@ EVENTS: Line = (
     ),
     Graph(
         "Leader changes in 15 minutes",
-        "Each leader change pauses the group's writes for 1 to 2 seconds.",
-        {"group {{group}}": 'max by (group) (increase(ostraka_group_leaders_total{job="$job", group=~"$group"}[15m]))'},
+        "Each leader change pauses the group's writes for 1 to 2 seconds. Changes caused by moves are not counted.",
+        {"group {{group}}": 'job_group:ostraka_group_leaders:increase15m{job="$job", group=~"$group"}'},
         unit="short",
         alert=4,
     ),
@@ -128,17 +130,18 @@ CALLS: Line = (
 CONSENSUS: Line = (
     Graph(
         "Replica lag",
-        "The number of decided log entries that a node has not applied, in the group where it lags most.",
+        "The number of decided log entries that a node has not applied, in the group where its voter lags most.",
         {
             "{{instance}}": "max by (instance) ("
             'max by (group) (ostraka_group_decided_slot{job="$job", group=~"$group"})'
-            ' - on (group) group_right () ostraka_group_applied_slot{job="$job", group=~"$group"})'
+            ' - on (group) group_right () ostraka_group_applied_slot{job="$job", group=~"$group"}'
+            ' unless on (instance, group) ostraka_group_voter{job="$job"} == 0)'
         },
         unit="short",
     ),
     Graph(
         "p99 log sync latency",
-        "Every write waits until a majority of the nodes has synced it to disk.",
+        "Every write waits until a majority of its shard's voters has synced it to disk.",
         {"{{instance}}": 'instance:ostraka_log_sync_seconds:p99_rate5m{job="$job"}'},
         unit="s",
         alert=0.5,
@@ -166,7 +169,7 @@ STORAGE: Line = (
     ),
     Graph(
         "Log size",
-        "The total for all groups. The log is truncated above log.retain_bytes, except during a snapshot transfer.",
+        "The total for each node. The log is truncated above log.retain_bytes, except during a snapshot transfer.",
         {"{{instance}}": 'sum by (instance) (ostraka_log_bytes{job="$job"})'},
         unit="bytes",
     ),
@@ -190,7 +193,7 @@ STORAGE: Line = (
     ),
     Graph(
         "Snapshots received",
-        "Bytes per second. A replica fetches a snapshot after a long outage or after losing its store.",
+        "Bytes per second. A replica fetches a snapshot for a move, after a long outage, or after losing its store.",
         {
             "{{instance}}": "sum by (instance) "
             '(rate(ostraka_snapshot_received_bytes_total{job="$job", group=~"$group"}[$__rate_interval]))'
@@ -304,13 +307,50 @@ MEMBERSHIP: Line = (
     Graph(
         "Nodes by state",
         "A pending node waits for `ostraka node add` or `ostraka node replace`. A leaving node hands over its votes.",
-        {"{{state}}": 'max by (state) (ostraka_nodes{job="$job"})'},
+        {
+            "{{state}}": 'max by (state) (ostraka_nodes{job="$job"})',
+            "drained": 'max(ostraka_nodes_drained{job="$job"})',
+        },
         unit="short",
+    ),
+    Graph(
+        "Under-replicated groups",
+        "Groups with fewer live voters than they should have. Repair begins after placement.dead_after_ms.",
+        {"under-replicated": 'min(ostraka_groups_under_replicated{job="$job"})'},
+        unit="short",
+    ),
+)
+
+PLACEMENT: Line = (
+    Graph(
+        "Replicas by node",
+        "The number of shards in which each node votes. Placement evens it out as far as the zones allow.",
+        {"{{instance}}": 'sum by (instance) (ostraka_group_voter{job="$job", group!="0"})'},
+        unit="short",
+    ),
+    Graph(
+        "Data by node",
+        "The size of each node's stores. Placement balances the number of replicas, not their size.",
+        {"{{instance}}": 'sum by (instance) (ostraka_store_bytes{job="$job"})'},
+        unit="bytes",
     ),
     Graph(
         "Moves",
         "The number of groups whose voters still have to change. The status page explains why a move is blocked.",
-        {"remaining": 'max(ostraka_moves{job="$job"})', "blocked": 'max(ostraka_moves_blocked{job="$job"})'},
+        {
+            "remaining": 'max(ostraka_moves{job="$job"})',
+            "running": 'max(ostraka_moves_running{job="$job"})',
+            "blocked": 'max(ostraka_moves_blocked{job="$job"})',
+        },
+        unit="short",
+    ),
+    Graph(
+        "Placement paused",
+        "At 1, no shard is repaired or balanced automatically. `ostraka placement` gives the reason.",
+        {
+            "paused by an operator": 'max(ostraka_placement_paused{job="$job"})',
+            "suspended": 'min(ostraka_placement_suspended{job="$job"})',
+        },
         unit="short",
     ),
 )
@@ -335,6 +375,7 @@ def build() -> str:
             "Storage": [STORAGE],
             "Locks, leases and transactions": [HELD],
             "Watches": [WATCHES],
-            "Nodes": [NODES, MEMBERSHIP],
+            "Nodes": [NODES],
+            "Placement": [MEMBERSHIP, PLACEMENT],
         },
     )

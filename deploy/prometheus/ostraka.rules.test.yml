@@ -157,6 +157,9 @@ tests:
   - name: half of the nodes are down, but two of three voters are up
     interval: 15s
     input_series:
+      - {series: 'ostraka_groups_under_replicated{job="ostraka", instance="n1"}', values: "2x80"}
+      - {series: 'ostraka_group_leader{job="ostraka", instance="n1", group="0"}', values: "1x80"}
+      - {series: 'ostraka_group_leader{job="ostraka", instance="n1", group="1"}', values: "1x80"}
       - {series: 'up{job="ostraka", instance="n1"}', values: "1x480"}
       - {series: 'ostraka_group_voters{job="ostraka", instance="n1", group="0"}', values: "3x80"}
       - {series: 'ostraka_group_live_voters{job="ostraka", instance="n1", group="0"}', values: "2x80"}
@@ -178,6 +181,9 @@ tests:
   - name: a learner is cut off from voters that reach each other
     interval: 15s
     input_series:
+      - {series: 'ostraka_group_leader{job="ostraka", instance="n1", group="0"}', values: "1x80"}
+      - {series: 'ostraka_groups_under_replicated{job="ostraka", instance="n1"}', values: "0x80"}
+      - {series: 'ostraka_groups_under_replicated{job="ostraka", instance="n4"}', values: "1x80"}
       - {series: 'up{job="ostraka", instance="n1"}', values: "1x480"}
       - {series: 'ostraka_group_voters{job="ostraka", instance="n1", group="0"}', values: "3x80"}
       - {series: 'ostraka_group_live_voters{job="ostraka", instance="n1", group="0"}', values: "3x80"}
@@ -199,6 +205,94 @@ tests:
         eval_time: 20m
         exp_samples:
           - {labels: '{alertname="OstrakaMoveBlocked", job="ostraka-b"}', value: 1}
+
+  - name: a dead node is repaired in one cluster, but not in another
+    interval: 1m
+    input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x480"}
+      - {series: 'ostraka_groups_under_replicated{job="ostraka-a", instance="n1"}', values: "33x5 33-4x8 0x20"}
+      - {series: 'ostraka_groups_under_replicated{job="ostraka-a", instance="n9"}', values: "100x34"}
+      - {series: 'ostraka_groups_under_replicated{job="ostraka-b", instance="n1"}', values: "33x34"}
+    promql_expr_test:
+      - {eval_time: 14m, expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'}
+      - expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="OstrakaUnderReplicated", job="ostraka-b"}', value: 1}
+
+  - name: one cluster copies a large shard, one moves small shards, and one retries a move without progress
+    interval: 1m
+    input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x480"}
+      - {series: 'ostraka_moves_running{job="ostraka-a", instance="n1"}', values: "1x40"}
+      - {series: 'ostraka_snapshot_received_bytes_total{job="ostraka-a", instance="n1", group="1"}', values: "0+1e9x40"}
+      - {series: 'ostraka_moves_running{job="ostraka-b", instance="n1"}', values: "4x40"}
+      - {series: 'ostraka_group_epoch{job="ostraka-b", instance="n1", group="1"}', values: "1+1x40"}
+      - {series: 'ostraka_moves_running{job="ostraka-c", instance="n1"}', values: "1 0x4 1 0x4 1 0x4 1 0x4 1 0x4 1 0x4 1 0x4"}
+      - {series: 'ostraka_group_epoch{job="ostraka-c", instance="n1", group="1"}', values: "3x40"}
+    promql_expr_test:
+      - expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{alertname="OstrakaMovesStalled", job="ostraka-c"}', value: 1}
+
+  - name: placement is paused and forgotten
+    interval: 1m
+    input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x480"}
+      - {series: 'ostraka_placement_paused{job="ostraka", instance="n1"}', values: "1x300 0x10"}
+    promql_expr_test:
+      - {eval_time: 3h, expr: 'count by (alertname) (ALERTS{alertstate="firing"})'}
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 5h
+        exp_samples:
+          - {labels: '{alertname="OstrakaPlacementPaused"}', value: 1}
+      - {eval_time: 305m, expr: 'count by (alertname) (ALERTS{alertstate="firing"})'}
+
+  - name: all replicas of a shard are down, so no node exports its leader
+    interval: 1m
+    input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x480"}
+      - {series: 'ostraka_group_leader{job="ostraka", instance="n1", group="1"}', values: "1x10"}
+      - {series: 'ostraka_group_voters{job="ostraka", instance="n1", group="1"}', values: "3x10"}
+      - {series: 'ostraka_group_voters{job="ostraka", instance="n1", group="2"}', values: "3x10"}
+      - {series: 'ostraka_group_live_voters{job="ostraka", instance="n1", group="2"}', values: "0x10"}
+    promql_expr_test:
+      - expr: 'count by (alertname, group) (ALERTS{alertstate="firing"})'
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="OstrakaNoLeader", group="2"}', value: 1}
+          - {labels: '{alertname="OstrakaNoQuorum"}', value: 1}
+
+  - name: a learner copies a shard for 20 minutes, while a voter has lost its store
+    interval: 1m
+    input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x480"}
+      - {series: 'ostraka_group_decided_slot{job="ostraka", instance="n1", group="1"}', values: "0+9000x20"}
+      - {series: 'ostraka_group_voter{job="ostraka", instance="n4", group="1"}', values: "0x20"}
+      - {series: 'ostraka_group_store_lost{job="ostraka", instance="n4", group="1"}', values: "1x20"}
+      - {series: 'ostraka_group_applied_slot{job="ostraka", instance="n4", group="1"}', values: "0x20"}
+      - {series: 'ostraka_group_voter{job="ostraka", instance="n2", group="1"}', values: "1x20"}
+      - {series: 'ostraka_group_store_lost{job="ostraka", instance="n2", group="1"}', values: "1x20"}
+    promql_expr_test:
+      - expr: 'count by (alertname, instance) (ALERTS{alertstate="firing"})'
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="OstrakaReplicaLost", instance="n2"}', value: 1}
+
+  - name: a shard changes its leader because it moves three times, and another one without moving
+    interval: 1m
+    input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x480"}
+      - {series: 'ostraka_group_leaders_total{job="ostraka", instance="n1", group="1"}', values: "1x9 1+1x6 7x4"}
+      - {series: 'ostraka_group_epoch{job="ostraka", instance="n1", group="1"}', values: "1x10 2 2 3 3 4x6"}
+      - {series: 'ostraka_group_leaders_total{job="ostraka", instance="n1", group="2"}', values: "1x9 1+1x6 7x4"}
+      - {series: 'ostraka_group_epoch{job="ostraka", instance="n1", group="2"}', values: "1x21"}
+    promql_expr_test:
+      - expr: 'count by (alertname, group) (ALERTS{alertstate="firing"})'
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="OstrakaLeaderUnstable", group="2"}', value: 1}
 
   - name: no leader in one of two groups
     interval: 15s

@@ -29,6 +29,14 @@ groups:
       - record: instance:ostraka_disk_free_bytes:max1h
         expr: max_over_time(ostraka_disk_free_bytes[1h])
 
+      # A move causes up to two leader changes, one to leave the old voter and one for the new epoch. Those are not counted.
+      - record: job_group:ostraka_group_leaders:increase15m
+        expr: >-
+          max by (job, group) (
+            clamp_min(increase(ostraka_group_leaders_total[15m]) - 2 * changes(ostraka_group_epoch[15m]), 0)
+            or increase(ostraka_group_leaders_total[15m])
+          )
+
   - name: ostraka
     rules:
       - alert: OstrakaNodeDown
@@ -38,7 +46,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} cannot be scraped"
-          description: "The node is down or unresponsive. A three-node cluster keeps serving with two nodes."
+          description: "The node is down or unresponsive. Each shard keeps serving while a majority of its voters is up."
           runbook: "docs/runbook.md#ostrakanodedown"
 
       # Service discovery drops the target of a pod that is deleted or cannot be scheduled. `up` is then absent instead of 0.
@@ -95,15 +103,16 @@ groups:
           description: "No majority of a group's voters is connected, so writes and linearizable reads fail. Start the nodes that are down, or repair the network."
           runbook: "docs/runbook.md#ostrakanoquorum"
 
-      # The delay exceeds a restart or a reboot. The alert also fires for a wiped node that is running but not admitted.
+      # The delay exceeds a reboot, and leaves automatic repair 10 minutes after the default placement.dead_after_ms.
+      # `min` disregards the view of a node that is cut off.
       - alert: OstrakaUnderReplicated
-        expr: count by (job) (min by (job, group) (ostraka_group_voters - ostraka_group_live_voters) > 0)
+        expr: min by (job) (ostraka_groups_under_replicated) > 0
         for: 15m
         labels:
           severity: warning
         annotations:
           summary: "{{ $value }} of the groups of {{ $labels.job }} lack a voter"
-          description: "A voter has been unreachable for 15 minutes. Start that node, or replace it with `ostraka node replace`."
+          description: "Automatic repair has not restored the voters within 15 minutes. `ostraka placement` shows its progress, or what blocks it."
           runbook: "docs/runbook.md#ostrakaunderreplicated"
 
       - alert: OstrakaMoveBlocked
@@ -112,12 +121,37 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "A change of the nodes of {{ $labels.job }} is not making progress"
-          description: "The votes of {{ $value }} of the groups cannot move. The status page of any node gives the reason."
+          summary: "{{ $value }} of the groups of {{ $labels.job }} cannot move"
+          description: "A node has to return, or an operator has to act. `ostraka placement` and the status page give the reason."
           runbook: "docs/runbook.md#ostrakamoveblocked"
 
+      # A move that fails is abandoned and tried again, so it need not count as blocked.
+      - alert: OstrakaMovesStalled
+        expr: >-
+          max by (job) (max_over_time(ostraka_moves_running[10m])) > 0
+          unless sum by (job) (changes(ostraka_group_epoch[10m])) > 0
+          unless sum by (job) (increase(ostraka_snapshot_received_bytes_total[10m])) > 0
+        for: 20m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Moves in {{ $labels.job }} start, but make no progress"
+          description: "No data has been copied and no voter has changed for 20 minutes. `ostraka placement` shows what the moves wait for."
+          runbook: "docs/runbook.md#ostrakamovesstalled"
+
+      - alert: OstrakaPlacementPaused
+        expr: max by (job) (ostraka_placement_paused) == 1
+        for: 4h
+        labels:
+          severity: warning
+        annotations:
+          summary: "Automatic placement in {{ $labels.job }} has been paused for 4 hours"
+          description: "The replicas of a failed node are not rebuilt. Run `ostraka placement --resume`."
+          runbook: "docs/runbook.md#ostrakaplacementpaused"
+
+      # Only a node with a replica exports ostraka_group_leader. The second part covers a group whose replicas are all down.
       - alert: OstrakaNoLeader
-        expr: max by (job, group) (ostraka_group_leader) == 0
+        expr: (max by (job, group) (ostraka_group_leader) or 0 * max by (job, group) (ostraka_group_voters)) == 0
         for: 30s
         labels:
           severity: critical
@@ -127,7 +161,7 @@ groups:
           runbook: "docs/runbook.md#ostrakanoleader"
 
       - alert: OstrakaLeaderUnstable
-        expr: max by (job, group) (increase(ostraka_group_leaders_total[15m])) > 4
+        expr: job_group:ostraka_group_leaders:increase15m > 4
         for: 1m
         labels:
           severity: warning
@@ -143,7 +177,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of free disk space"
-          description: "A leader rejects writes when free space falls below ostraka_disk_reserve_bytes. Free some space or enlarge the disk."
+          description: "A leader rejects writes when free space falls below ostraka_disk_reserve_bytes. Free some space, enlarge the disk, or add a node."
           runbook: "docs/runbook.md#ostrakadisklow"
 
       - alert: OstrakaDiskFull
@@ -167,20 +201,22 @@ groups:
           description: "The data, its history or other files on that disk are growing."
           runbook: "docs/runbook.md#ostrakadiskfilling"
 
+      # This alert and the next one ignore the learners of shards, which have no store while they copy one for a move.
       - alert: OstrakaReplicaLost
-        expr: ostraka_group_store_lost == 1
+        expr: ostraka_group_store_lost == 1 unless ostraka_group_voter{group!="0"} == 0
         for: 5m
         labels:
           severity: warning
         annotations:
           summary: "The replica of group {{ $labels.group }} on {{ $labels.instance }} has no store"
-          description: "The replica is waiting for a snapshot, which is expected on a new node. Check the node's log and ostraka_snapshot_received_bytes_total."
+          description: "The replica is waiting for a snapshot. Check the node's log and ostraka_snapshot_received_bytes_total."
           runbook: "docs/runbook.md#ostrakareplicalost"
 
       - alert: OstrakaReplicaLagging
         expr: >-
           ostraka_group_applied_slot
           < on (job, group) group_left () max by (job, group) (ostraka_group_decided_slot offset 1m)
+          unless ostraka_group_voter{group!="0"} == 0
         for: 2m
         labels:
           severity: warning
