@@ -50,22 +50,15 @@ spec:
   renewBefore: 240h
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
   usages: [digital signature, server auth, client auth]
-  dnsNames:
-    # Nodes authenticate each other by these names. The unused ones allow the StatefulSet to grow; add more if you need them.
-    - ostraka-0
-    - ostraka-1
-    - ostraka-2
-    - ostraka-3
-    - ostraka-4
-    - ostraka-5
-    - ostraka-6
-    - ostraka-7
-    - ostraka-8
+  dnsNames: [
+    # Nodes authenticate each other by these names, so the StatefulSet can grow to 40 pods without a new certificate.
+    ostraka-0, ostraka-1, ostraka-2, ostraka-3, ostraka-4, ostraka-5, ostraka-6, ostraka-7, ostraka-8, ostraka-9,
+    ostraka-10, ostraka-11, ostraka-12, ostraka-13, ostraka-14, ostraka-15, ostraka-16, ostraka-17, ostraka-18, ostraka-19,
+    ostraka-20, ostraka-21, ostraka-22, ostraka-23, ostraka-24, ostraka-25, ostraka-26, ostraka-27, ostraka-28, ostraka-29,
+    ostraka-30, ostraka-31, ostraka-32, ostraka-33, ostraka-34, ostraka-35, ostraka-36, ostraka-37, ostraka-38, ostraka-39,
     # Clients connect by these names, to a pod or to the client Service. Prometheus verifies ostraka-client.
-    - "*.ostraka.ostraka.svc"
-    - ostraka-client.ostraka.svc
-    - ostraka-client
-    - localhost
+    "*.ostraka.ostraka.svc", ostraka-client.ostraka.svc, ostraka-client, localhost,
+  ]
   ipAddresses: [127.0.0.1]
   issuerRef: {name: ostraka-ca, kind: Issuer}
 ---

@@ -3,7 +3,10 @@ kind: StatefulSet
 metadata: {name: ostraka, labels: {app.kubernetes.io/name: ostraka}}
 spec:
   serviceName: ostraka
-  replicas: 3 # The first start needs 3. To change the number later, see "Change the number of pods" in ../README.md.
+  # Raise this number to add nodes. Before you lower it, remove the nodes from the cluster: see "Remove pods" in ../README.md.
+  replicas: 3
+  # If the number is lowered by mistake, the volumes remain, and raising it again restores the nodes.
+  persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
   # A pod is not ready without a quorum, so OrderedReady would wait forever for the first pod.
   podManagementPolicy: Parallel
   # With Parallel, RollingUpdate can delete a pod while another is down, and it ignores the PodDisruptionBudget. That loses the quorum.
@@ -46,9 +49,13 @@ spec:
             - {name: OSTRAKA_ADVERTISE_CLIENT, value: $(OSTRAKA_NODE).ostraka.$(NAMESPACE).svc:7401}
             - {name: OSTRAKA_ADVERTISE_REPLICA, value: $(OSTRAKA_NODE).ostraka.$(NAMESPACE).svc:7501}
             - {name: OSTRAKA_ADVERTISE_HTTP, value: $(OSTRAKA_NODE).ostraka.$(NAMESPACE).svc:9401}
+            # The replicas of each shard are spread over zones. Kubernetes 1.35 and later copy this label from the worker node.
+            # Without the label, the node has no zone.
+            - {name: OSTRAKA_ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
             # A pod with an empty volume is admitted automatically. It replaces the former node of the same name, if there is one.
             - {name: OSTRAKA_PLACEMENT_ADMIT, value: auto}
-            # Create this ConfigMap after the first start. From then on, pods with empty volumes never form a new cluster.
+            # Create this ConfigMap after the first start. From then on, pods with empty volumes never form a new cluster,
+            # and pods after the first three can join.
             - {name: OSTRAKA_JOIN, valueFrom: {configMapKeyRef: {name: ostraka-formed, key: join, optional: true}}}
             # The pods that form the cluster at the first start. Do not list further pods here.
             - name: OSTRAKA_MEMBERS
@@ -60,7 +67,7 @@ spec:
             - {name: client, containerPort: 7401}
             - {name: replica, containerPort: 7501}
             - {name: http, containerPort: 9401}
-          # A pod that is joining or copying data is alive but not ready. It is not restarted, however long the copy takes, and it
+          # A pod that is joining or replacing its former volume is alive but not ready. It is not restarted, however long the copy takes, and it
           # reaches the other pods through the headless Service, which includes pods that are not ready.
           readinessProbe:
             httpGet: {path: /readyz, port: http, scheme: HTTPS}
@@ -97,7 +104,8 @@ spec:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: 20Gi}}
 ---
-# Limits evictions, which node drains and update.py use, to one pod at a time.
+# Limits evictions, which node drains and update.py use, to one pod at a time. This holds for any number of pods,
+# because any two of them may be a majority of the voters of some shard.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata: {name: ostraka, labels: {app.kubernetes.io/name: ostraka}}

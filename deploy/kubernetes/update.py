@@ -20,6 +20,7 @@ NAME = "ostraka"
 POLL_S = 2
 KUBECTL_TIMEOUT_S = 30
 READY_CHECK = ("python", "/opt/ostraka/healthcheck.py", "/readyz")
+LIST_MEMBERS = ("ostraka", "members", "--json")
 
 
 class NotNow(Exception):
@@ -58,6 +59,15 @@ class StatefulSet:
             self._kubectl("exec", pod.name, f"--container={NAME}", "--", *READY_CHECK)
         except NotNow as error:
             raise NotNow(f"the readiness check in {pod.name} failed: {error}") from error
+
+    def confirm_members(self, witness: Pod, pods: list[Pod]) -> None:
+        """Check that every node of the cluster is one of the pods. If `replicas` is too low, a voter may be down."""
+        response = json.loads(self._kubectl("exec", witness.name, f"--container={NAME}", "--", *LIST_MEMBERS))
+        if absent := sorted({member["node"] for member in response["members"]} - {pod.name for pod in pods}):
+            raise NotNow(
+                f"the cluster has nodes without a pod: {', '.join(absent)}; raise `replicas` again, or remove them "
+                "with `ostraka node remove`"
+            )
 
     def evict(self, pod: Pod) -> None:
         """Evict the pod. Unlike a deletion, this respects the disruption budget, for example during a node drain."""
@@ -98,6 +108,8 @@ def replace_next(stateful_set: StatefulSet) -> Pod | None:
         if pod.is_outdated and all(other.is_ready for other in others):
             for other in others:
                 stateful_set.confirm_ready(other)
+            if others:
+                stateful_set.confirm_members(others[0], pods)
             stateful_set.evict(pod)
             return pod
     if not_ready := [pod.name for pod in pods if not pod.is_ready]:

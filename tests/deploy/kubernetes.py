@@ -78,6 +78,8 @@ class Pods:
         self.secrets = Secrets(directory / "secrets")
         self.config_maps: dict[str, Mapping[str, str]] = {}
         """The ConfigMaps that an operator has created. As in Kubernetes, a container reads them when it is created."""
+        self.zones: dict[str, str] = {}
+        """The zone labels of the pods. A pod without one gets an empty variable, as in Kubernetes."""
 
     def names(self) -> list[str]:
         return [f"ostraka-{number}" for number in range(self.spec["replicas"])]
@@ -109,6 +111,7 @@ class Pods:
 
     def _variables(self, pod: str) -> Mapping[str, str]:
         fields = {"metadata.name": pod, "metadata.namespace": kustomization()["namespace"]}
+        fields["metadata.labels['topology.kubernetes.io/zone']"] = self.zones.get(pod, "")
         found: dict[str, str] = {}
         for each in self.main["env"]:
             if (key := each.get("valueFrom", {}).get("configMapKeyRef")) is not None:

@@ -13,7 +13,7 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from deploy.kubernetes.update import READY_CHECK
+from deploy.kubernetes.update import LIST_MEMBERS, READY_CHECK
 from tests.deploy import kubernetes
 from tests.deploy.cluster import Node, serving
 from tests.deploy.hosts import ADDRESS, Host, network
@@ -54,22 +54,30 @@ def test_its_pods_become_a_cluster_that_prometheus_scrapes(image: Image, tmp_pat
         with serving(nodes, client=containers[1]):
             assert containers[0].run(*_probe(pods, names[2], "livenessProbe")).returncode == 0
             assert containers[0].run(*READY_CHECK).returncode == 0
+            members = json.loads(containers[0].output(*LIST_MEMBERS))["members"]
+            assert sorted(member["node"] for member in members) == names
             _scrape(pods, hosts[0], tmp_path)
 
 
 @pytest.mark.e2e
-def test_a_pod_without_its_volume_replaces_itself_and_a_further_pod_joins(image: Image, tmp_path: Path) -> None:
+def test_a_pod_without_its_volume_replaces_itself_and_a_further_pod_joins_and_leaves(
+    image: Image, tmp_path: Path
+) -> None:
     pods = kubernetes.Pods(image, tmp_path)
     names = [*pods.names(), "ostraka-3"]
+    pods.zones.update(zip(names, ("zone-a", "zone-a", "zone-b", "zone-c"), strict=True))
     with network(tmp_path, *([name, pods.domain(name), pods.service_domain()] for name in names)) as hosts:
 
         def create(number: int) -> Node:
             container = pods.container(names[number], hosts[number])
             return Node(container, pods.command(), container, _probe(pods, names[number]))
 
-        def listed() -> list[tuple[str, str, int]]:
+        def votes() -> dict[str, int]:
             report = json.loads(client.output("ostraka", "node", "list", "--json"))
-            return sorted((node["node"], node["state"], node["votes"]) for node in report["nodes"])
+            return {node["node"]: node["votes"] for node in report["nodes"] if node["state"] == "active"}
+
+        async def spans_all_zones() -> bool:
+            return votes().get(names[3]) == 2
 
         founders = [create(number) for number in range(3)]
         client = founders[2].container
@@ -86,9 +94,11 @@ def test_a_pod_without_its_volume_replaces_itself_and_a_further_pod_joins(image:
             pods.delete_volumes(names[1])
             running.start(create(1), create(3))
             running.until_ready()
-            assert [each for each in listed() if each[1] == "active"] == [
-                (name, "active", votes) for name, votes in zip(names, (2, 2, 2, 0), strict=True)
-            ]
+            asyncio.run(until(spans_all_zones, "the pod in the third zone votes in both groups"))
+
+            client.output("ostraka", "node", "remove", names[3])
+            assert votes() == dict.fromkeys(names[:3], 2)
+            assert client.output("ostraka", "get", "greeting") == "hello\n"
 
 
 @pytest.mark.e2e

@@ -8,7 +8,7 @@ from itertools import product
 
 import pytest
 
-from deploy.kubernetes.update import NotNow, StatefulSet, update
+from deploy.kubernetes.update import LIST_MEMBERS, NotNow, StatefulSet, update
 from tests.deploy import kubernetes
 
 NAMES = ("ostraka-0", "ostraka-1", "ostraka-2")
@@ -29,6 +29,7 @@ class FakeStatefulSet(StatefulSet):
     def __init__(self, *pods: FakePod) -> None:
         super().__init__("ostraka")
         self.by_name = dict(zip(NAMES, pods, strict=True))
+        self.members = list(NAMES)
         self.evicted: list[str] = []
         self.observed_generation = 2
         self.rejections = 0
@@ -52,6 +53,8 @@ class FakeStatefulSet(StatefulSet):
             case ("get", "pods", *_):
                 existing = (name for name, pod in self.by_name.items() if pod.state != "missing")
                 return json.dumps({"items": [self._manifest(name) for name in existing]})
+            case ("exec", *_) if arguments[-len(LIST_MEMBERS) :] == LIST_MEMBERS:
+                return json.dumps({"members": [{"node": name} for name in self.members]})
             case ("exec", name, *_):
                 if self.by_name[name].state != "ready":
                     raise NotNow("no response")
@@ -114,3 +117,11 @@ def test_an_outdated_pod_that_is_down_is_replaced_first() -> None:
     cluster = FakeStatefulSet(FakePod(state="not ready"), FakePod(), FakePod())
     update(cluster, TIMEOUT_S, cluster.advance)
     assert cluster.evicted == ["ostraka-0", "ostraka-2", "ostraka-1"]
+
+
+def test_no_pod_is_evicted_after_replicas_was_lowered_without_removing_the_nodes() -> None:
+    cluster = FakeStatefulSet(FakePod(), FakePod(), FakePod())
+    cluster.members.append("ostraka-3")
+    with pytest.raises(NotNow, match="nodes without a pod: ostraka-3"):
+        update(cluster, TIMEOUT_S, cluster.advance)
+    assert cluster.evicted == []
