@@ -8,9 +8,9 @@ from itertools import count
 import pytest
 
 from ostraka.v1.transaction_pb2 import Attempt
-from ostraka_server.gateway.routing import Shard, ShardDescriptor
+from ostraka_server.gateway.routing import SHARDS_MAX, Shard, ShardDescriptor
 from ostraka_server.machine.txn.staging import Commit
-from ostraka_server.membership.directory import NodeRecord, State
+from ostraka_server.membership.directory import RECOVERIES_SHIFT, NodeRecord, State
 from ostraka_server.status.node_status import STARTUP_S
 from ostraka_server.wire.replica_pb2 import Report
 from tests.metered_node import MeteredNode
@@ -127,3 +127,25 @@ def test_the_age_of_a_new_transaction_is_zero_although_the_clock_advances_during
     readings = count(node.clock.now())
     monkeypatch.setattr(node.clock, "now", lambda: next(readings))
     assert [each.age_ms for each in node.status.report().transactions] == [0]
+
+
+def test_a_deleted_replica_leaves_no_metrics_and_no_status() -> None:
+    def series() -> set[str]:
+        samples = (sample for family in node.families().values() for sample in family.samples)
+        return {sample.name for sample in samples if sample.labels.get("group") == "1"}
+
+    node = MeteredNode()
+    node.serve()
+    assert {"ostraka_log_base_slot", "ostraka_group_leader", "ostraka_store_bytes"} <= series()
+    for replicas in (node.replicas.driver.groups, node.replicas.hosted, node.replicas.digest_checks):
+        del replicas[1]
+    assert 1 in node.replicas.log.groups  # The log keeps a tombstone.
+    assert series() <= {"ostraka_group_voters", "ostraka_group_live_voters"}
+    assert [each.group for each in node.status.report().replicas] == [0]
+
+
+def test_the_layout_number_rises_with_a_recovery() -> None:
+    node = MeteredNode()
+    node.serve()
+    node.roster.directory = replace(node.roster.directory, version=1 << RECOVERIES_SHIFT)
+    assert node.status.shards().layout > SHARDS_MAX

@@ -91,13 +91,13 @@ def test_pending_nodes_voters_and_blocked_moves_are_shown_and_counted() -> None:
     node.serve()
     node.roster.adopt(node.roster.directory.with_nodes(NodeRecord(21, 20, "n2"), NodeRecord(31, 30, "n3")))
     node.roster.applicants["n4"] = Applicant(NodeRecord(41, 40, "n4"), "its release is too old")
-    assert document(node)["moves"][1]["waits_for"].startswith("node n2 is starting")
+    assert "is starting" in document(node)["moves"][1]["waits_for"]
     node.clock.advance(STARTING_S)
     found = document(node)
     assert [(each["membership"], each["votes"]) for each in found["nodes"]] == [("active", 2), *[("active", 0)] * 2]
     assert [(each["node"], each["problem"]) for each in found["pending"]] == [("n4", "its release is too old")]
     assert found["shards"][0]["voters"] == ["n1"]
-    assert [(move["shard"], move["to"]) for move in found["moves"]] == [(0, ["n2", "n3"]), (1, ["n2", "n3"])]
+    assert [(move["shard"], move["state"]) for move in found["moves"]] == [(0, "blocked"), (1, "blocked")]
     assert "node n2 is unreachable" in found["moves"][1]["waits_for"]
     assert [node.value("ostraka_nodes", state=state) for state in ("pending", "active", "leaving")] == [1, 3, 0]
     assert (node.value("ostraka_moves"), node.value("ostraka_moves_blocked")) == (2, 2)

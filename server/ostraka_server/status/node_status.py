@@ -12,9 +12,10 @@ from ostraka.v1 import cluster_pb2 as pb
 from ostraka.v1.common_pb2 import ResponseHeader
 from ostraka_server.config import Config, Member
 from ostraka_server.disk.directory.data_directory import cluster_id
+from ostraka_server.disk.log import MAX_GROUPS
 from ostraka_server.gateway.routing import SHARDS, SYSTEM_GROUP
 from ostraka_server.levels import HIGHEST
-from ostraka_server.membership.directory import Contact, State
+from ostraka_server.membership.directory import RECOVERIES_SHIFT, Contact, State
 from ostraka_server.membership.roster import Roster
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.handshake import Handshake
@@ -230,7 +231,8 @@ class NodeStatus:
             return response
         table = serving.replicas.local.table
         addresses = self.roster.client_addresses
-        response.layout = table.layout.number
+        # A recovery can lose splits, and SDKs ignore a layout whose number is lower than one that they have seen.
+        response.layout = table.layout.number + MAX_GROUPS * (self.roster.directory.version >> RECOVERIES_SHIFT)
         for each in table.layout.shards:
             shard = response.shards.add(shard=each.shard, group=each.group, start=each.start, end=each.end)
             if (descriptor := table.descriptor(each.group)) is not None:
