@@ -125,6 +125,10 @@ class Model:
             self.start(name, zone)
             self.store(self.changes.add(name))
 
+    def admit(self, name: str, zone: str = "") -> None:
+        """Add a node without validating the request, which would compute a plan."""
+        self.directory = self.directory.with_nodes(self._record(name, zone))
+
     def due(self) -> list[Move]:
         view = self.view()
         return due_moves(view, plan(view))

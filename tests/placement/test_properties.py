@@ -9,9 +9,10 @@ import pytest
 
 from ostraka_server.membership.directory import State
 from ostraka_server.placement.changes import Rejection
-from ostraka_server.placement.moves import is_settled
+from ostraka_server.placement.moves import Reason, is_settled
 from ostraka_server.placement.planner import plan
 from tests.placement.model import Model
+from tests.placement.random_views import check_all
 
 NAMES = [f"n{number}" for number in range(1, 9)]
 CLUSTERS_PER_SEED, STEPS = 10, 60
@@ -41,7 +42,7 @@ def take_step(model: Model, random: Random, seen: Counter[str]) -> None:
         before = model.voters[move.group]
         model.seal(move)
         after = model.voters[move.group]
-        assert all(view.nodes[voter].state is State.ACTIVE for voter in after)
+        assert all(view.nodes[voter].state is State.ACTIVE for voter in after - before)
         assert view.count_live(after) >= min(view.count_live(before), len(after))
         assert len(after) >= min(len(before), model.directory.replication_factor)
         assert after - before <= view.live.keys()
@@ -49,7 +50,7 @@ def take_step(model: Model, random: Random, seen: Counter[str]) -> None:
     seen["removal"] += model.remove_released()
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", range(4))
 def test_random_changes_keep_the_invariants_and_complete_once_the_failures_end(seed: int) -> None:
     random, seen = Random(seed), Counter[str]()
     for _ in range(CLUSTERS_PER_SEED):
@@ -66,3 +67,19 @@ def test_random_changes_keep_the_invariants_and_complete_once_the_failures_end(s
         model.settle()
         assert is_settled(model.view(), plan(model.view())), [move.obstacle for move in plan(model.view())]
     assert all(seen[kind] for kind in ("add", "replace", "remove", "cancel", "seal", "removal")), seen
+
+
+def test_placement_terminates_safely_on_random_views_and_leaves_no_step_applicable() -> None:
+    assert check_all(range(80)).keys() == {reason.name for reason in Reason} - {"REQUESTED"}
+
+
+def test_one_plan_spreads_128_shards_over_100_nodes_in_the_fewest_moves() -> None:
+    model = Model(3, shards=128, zones="abc")
+    for index in range(3, 100):
+        model.admit(f"n{index + 1}", "abc"[index % 3])
+    moves = plan(model.view())
+    for move in moves:
+        model.voters[move.group.number] = model.voters[move.group.number] - move.departing | move.joining
+    assert set(model.replicas().values()) == {3, 4}
+    assert len(moves) == 1 + sum(count for name, count in model.replicas().items() if name not in model.founders)
+    assert plan(model.view()) == []

@@ -101,9 +101,9 @@ def is_settled(view: View, planned: Iterable[PlannedMove]) -> bool:
     """
     if any(planned) or view.starting or view.directory.in_state(State.LEAVING) or not view.is_complete:
         return False
-    if not view.directory.version and view.can_store_directory:  # The first directory may change the factor.
-        return False
     for group in view.groups.values():
+        if len(group.voters) != view.wanted_voters(group):  # A new cluster has no plan until it stores a directory.
+            return False
         if group.leader is None and group.newest.decided_through <= group.newest.epoch_began:
             return False
         holders = view.live if group.number == SYSTEM_GROUP else group.voters & view.live.keys()

@@ -319,7 +319,7 @@ class _Planner:
         voters = self._voters[group.number]
         is_target_needed = departing <= view.live.keys() and 2 * view.count_live(voters - departing) <= len(voters)
         delay = explanations.STALLED if group.number in view.stalled else ""
-        for node in sorted(joining):
+        for node in sorted(joining, key=self._name.__getitem__, reverse=True):
             if node in view.starting:
                 delay = explanations.starting(self._name[node])
             elif node in view.unstable and (is_target_needed or not is_named):
