@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import count
 
+from ostraka_server.cluster.placer import HORIZON
 from ostraka_server.epochs import encode_voters
 from ostraka_server.membership.directory import Contact, Directory, NodeId, NodeRecord, State
 from ostraka_server.membership.roster import Applicant
@@ -131,7 +132,7 @@ class Model:
 
     def due(self) -> list[Move]:
         view = self.view()
-        return due_moves(view, plan(view))
+        return due_moves(view, plan(view, HORIZON))
 
     def seal(self, move: Move) -> None:
         assert move.epoch == self.epochs[move.group]

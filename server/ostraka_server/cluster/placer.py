@@ -16,7 +16,7 @@ from ostraka_server.membership.directory import State
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
 from ostraka_server.placement.history import MoveHistory
-from ostraka_server.placement.moves import PlannedMove, Reason, due_moves, due_removals
+from ostraka_server.placement.moves import CONCURRENT_MOVES_MAX, PlannedMove, Reason, due_moves, due_removals
 from ostraka_server.placement.planner import plan
 from ostraka_server.placement.view import View
 from ostraka_server.shard.transfer import within
@@ -26,6 +26,9 @@ IDLE_INTERVAL_S, BUSY_INTERVAL_S = 1.0, 0.1
 """The time between two checks while nothing can happen soon, and while moves are running or about to start."""
 
 WRITE_TIMEOUT_S = 1.0
+
+HORIZON = 4 * CONCURRENT_MOVES_MAX
+"""How many moves are planned ahead. It exceeds the number that can run, because some must wait for others."""
 
 PIN_S = 3600.0
 """How long balancing skips a shard after an operator has requested a move of it."""
@@ -72,7 +75,7 @@ class Placer:
             if view.can_store_directory:
                 await self._store.write(view.directory.with_nodes(), self._clock.now() + WRITE_TIMEOUT_S)
             return False
-        planned = plan(view)
+        planned = plan(view, HORIZON)
         moves, abandoned = history.supervise(view, due_moves(view, planned), self._clock.now())
         self._log(view, planned, moves, abandoned)
         self._request(moves, history.observations)

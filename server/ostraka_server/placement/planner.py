@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable
+from math import inf
 
 from ostraka_server.membership.directory import NodeId, State
 from ostraka_server.placement import explanations
@@ -17,19 +18,21 @@ _Swap = tuple[GroupView, NodeId, NodeId]
 """A group, one of its voters, and the node that takes that voter's place."""
 
 
-def plan(view: View) -> list[PlannedMove]:
+def plan(view: View, horizon: float = inf) -> list[PlannedMove]:
     """Return the running moves, then the remaining moves in their order, and then the blocked moves.
 
-    Each move assumes that those before it are complete. Nothing moves until a node directory is stored.
+    Each move assumes that those before it are complete. Nothing moves until a node directory is stored. Balancing
+    ends early once `horizon` moves are planned without a delay, which saves time if only the next moves matter.
     """
-    return _Planner(view).plan() if view.directory.version else []
+    return _Planner(view, horizon).plan() if view.directory.version else []
 
 
 class _Planner:
     """Applies one move after the other to a model of the cluster, until no step applies."""
 
-    def __init__(self, view: View) -> None:
+    def __init__(self, view: View, horizon: float) -> None:
         self._view = view
+        self._horizon = horizon
         self._moves: list[PlannedMove] = []
         self._blocked: list[PlannedMove] = []
         self._active = {node.id for node in view.directory.in_state(State.ACTIVE)}
@@ -38,6 +41,9 @@ class _Planner:
         self._usable = {n for n in self._active if view.is_present(n) and not view.nodes[n].is_drained}
         """The nodes that can take a replica if they have the space."""
         self._voters = {number: group.voters for number, group in view.groups.items()}
+        self._zones = {number: self._count_zones(voters) for number, voters in self._voters.items()}
+        self._movable: defaultdict[NodeId, dict[str, set[int]]] = defaultdict(dict)
+        """Caches the results of `_movable_to_zone`."""
         self._epochs = {number: group.epoch for number, group in view.groups.items()}
         self._shards: defaultdict[NodeId, set[int]] = defaultdict(set)
         self._spare = {node: view.spare_bytes(node) for node in view.nodes}
@@ -115,11 +121,12 @@ class _Planner:
 
         def rank(node: NodeId) -> tuple[object, ...]:
             is_doubtful = view.nodes[node].is_drained or node in view.unstable or not group.has_store(node)
-            crowding = self._in_zone_of(node, kept)
+            crowding = max(1, zones[self._zone[node]])
             fitness = node not in view.live, node not in self._active, is_doubtful
             return *fitness, crowding, self._spare[node] < 0, len(self._shards[node]), node != group.leader, node
 
         while len(kept) > wanted:
+            zones = self._count_zones(kept)
             kept.remove(max(kept, key=rank))
         self._add(group, Reason.SURPLUS, self._voters[group.number] - kept, ())
 
@@ -183,13 +190,12 @@ class _Planner:
     def _diversify(self, groups: Iterable[GroupView]) -> bool:
         planned = len(self._moves)
         for group in groups:
-            voters = self._voters[group.number]
-            crowding = {voter: self._in_zone_of(voter, voters) for voter in voters}
-            source = max(voters, key=lambda n: (crowding[n], len(self._shards[n]), n != group.leader, n))
-            if crowding[source] > 1:
-                others = voters - {source}
-                better = {n for n in self._new_homes(group) if self._in_zone_of(n, others) < crowding[source] - 1}
-                if (target := self._best_target(group, others, better)) is not None:
+            voters, zones = self._voters[group.number], self._zones[group.number]
+            if (most := max(zones.values(), default=0)) > 1:
+                crowded = (voter for voter in voters if zones[self._zone[voter]] == most)
+                source = max(crowded, key=lambda n: (len(self._shards[n]), n != group.leader, n))
+                better = (node for node in self._new_homes(group) if zones[self._zone[node]] < most - 1)
+                if (target := self._best_target(group, voters - {source}, better)) is not None:
                     self._add(group, Reason.ZONES, [source], [target])
         return len(self._moves) > planned
 
@@ -212,7 +218,7 @@ class _Planner:
             return len(self._shards[node]), self._name[node]
 
         planned, targets = len(self._moves), set(self._usable)
-        while targets:
+        while targets and self._horizon > 0:
             target = min(targets, key=load)
             least = len(self._shards[target]) + 2
             sources = sorted((n for n in self._usable if len(self._shards[n]) >= least), key=load, reverse=True)
@@ -223,7 +229,7 @@ class _Planner:
                 targets.remove(target)
             else:
                 self._add(swap[0], Reason.BALANCE, [swap[1]], [swap[2]])
-        return len(self._moves) > planned or self._balance_indirectly(groups)
+        return len(self._moves) > planned or (self._horizon > 0 and self._balance_indirectly(groups))
 
     def _balance_indirectly(self, groups: dict[int, GroupView]) -> bool:
         """Pass one replica along through a third node, if zones rule out a direct move between two unequal nodes.
@@ -255,15 +261,19 @@ class _Planner:
         def rank(group: GroupView) -> tuple[bool, int, bool, int]:
             return target not in group.replicas, self._epochs[group.number], source == group.leader, group.number
 
-        def can_move(group: GroupView) -> bool:
-            if not self._can_take(group, target) or (group.number, target) in self._view.departures:
-                return False
-            others = self._voters[group.number] - {source}
-            return self._in_zone_of(target, others) <= self._in_zone_of(source, others)
-
-        held = (groups[number] for number in self._shards[source] - self._shards[target] if number in groups)
-        group = next(filter(can_move, sorted(held, key=rank)), None)
+        movable = self._movable_to_zone(source, self._zone[target]) - self._shards[target]
+        held = (groups[n] for n in movable if n in groups and (n, target) not in self._view.departures)
+        group = min((group for group in held if self._can_take(group, target)), key=rank, default=None)
         return None if group is None else (group, source, target)
+
+    def _movable_to_zone(self, source: NodeId, zone: str) -> set[int]:
+        """Return the shards of a node that can move to a zone without losing zone diversity."""
+        if not zone or zone == self._zone[source]:
+            return self._shards[source]
+        if zone not in (known := self._movable[source]):
+            own = self._zone[source]
+            known[zone] = {n for n in self._shards[source] if self._zones[n][zone] < max(1, self._zones[n][own])}
+        return known[zone]
 
     # Targets
 
@@ -280,7 +290,7 @@ class _Planner:
     def _best_target(self, group: GroupView, others: Collection[NodeId], targets: Iterable[NodeId]) -> NodeId | None:
         """Return the best of `targets` to vote together with `others`, or None if there is none."""
         view = self._view
-        zones = Counter(zone for node in others if (zone := self._zone[node]))
+        zones = self._count_zones(others)
 
         def rank(node: NodeId) -> tuple[object, ...]:
             is_doubtful = node in view.unstable or node in view.avoided or self._spare[node] < 0
@@ -289,10 +299,9 @@ class _Planner:
 
         return min(targets, key=rank, default=None)
 
-    def _in_zone_of(self, node: NodeId, nodes: Iterable[NodeId]) -> int:
-        """Return how many of `nodes` are in the zone of `node`. A node without a zone shares it with none."""
-        zone = self._zone[node]
-        return sum(self._zone[other] == zone for other in nodes) if zone else 0
+    def _count_zones(self, nodes: Iterable[NodeId]) -> Counter[str]:
+        """Return the number of these nodes in each zone. A node without a zone shares it with no other."""
+        return Counter(zone for node in nodes if (zone := self._zone[node]))
 
     def _why_unusable(self, group: GroupView, node: NodeId) -> str:
         if self._can_take(group, node):
@@ -331,7 +340,11 @@ class _Planner:
     def _apply(self, move: PlannedMove) -> None:
         number = move.group.number
         self._moves.append(move)
+        self._horizon -= not move.delay
+        for node in self._voters[number] | move.joining:
+            self._movable.pop(node, None)
         self._voters[number] = self._voters[number] - move.departing | move.joining
+        self._zones[number] = self._count_zones(self._voters[number])
         self._epochs[number] += 1
         if number != SYSTEM_GROUP:
             for node in move.departing:
