@@ -87,7 +87,7 @@ class Failures:
         elif error.detail.reason == DEADLINE:
             reasons = {node: root_cause(each.message) for node, each in self._causes.items()}
             error.message += f"; could not reach {_listed(reasons)}"
-        error.message += f"; tried {self.count} times in {timeout:.3g} s"
+        error.message += f"; tried {'once' if self.count == 1 else f'{self.count} times'} in {timeout:.3g} s"
         failure = from_wire(error, write=False, origin=address)
         if self._last_was_connection_lost and type(failure) in _ALSO_CONNECTION_LOST:
             return _ALSO_CONNECTION_LOST[type(failure)](failure.why, detail=failure.detail)

@@ -111,9 +111,9 @@ class Survey:
         states, named = self.states(), by_name(self.report)
         voters = [node for node in admitted(self.report) if node.votes]
         ready = sum(named[node.node].id == node.id and states.get(node.node) == "ready" for node in voters)
-        if (ready, len(voters)) == (list(states.values()).count("ready"), len(states)):
+        if list(states.values()).count("ready") - ready == len(states) - len(voters) >= 0:  # The count adds nothing.
             return ""
-        return f" ({ready} of {counted(len(voters), 'voter')})"
+        return f" ({ready} of {len(voters)} with replicas)"
 
     def _voter_problems(self) -> Iterator[str]:
         """Describe the missing voters that the status of the members does not reveal."""

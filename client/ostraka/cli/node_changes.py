@@ -11,7 +11,7 @@ import click
 
 from ostraka.cli.output.console import printable
 from ostraka.cli.output.messages import as_json
-from ostraka.cli.output.nodes import completed_fraction, move_json, move_lines, obstacles, progress_line
+from ostraka.cli.output.nodes import completed_fraction, groups_named, move_json, move_lines, obstacles, progress_line
 from ostraka.cli.output.phrases import counted, duration
 from ostraka.cli.output.progress import status_display
 from ostraka.cli.parameters import Seconds, stacked
@@ -119,8 +119,8 @@ class Change:
     def moving(cls, shard: int, old: str, new: str) -> Change:
         return cls(
             lambda client, dry_run: client.move_replica(shard, old, new, dry_run=dry_run, wait=False),
-            f"move shard {shard} from {old} to {new}",
-            f"shard {shard} has moved from {old} to {new}",
+            f"move {groups_named([shard])} from {old} to {new}",
+            f"{groups_named([shard])} has moved from {old} to {new}",
             f"ostraka move {shard} {old} {new}",
             lambda report: "its replicas are on " + ", ".join(_voters(shard, report)),
             has_moves=False,
@@ -133,8 +133,11 @@ class Change:
             option = f"--replicas {replicas}" + " --yes" * allow_lower
             steps.append((f"set the replication factor to {replicas}", f"the replication factor is {replicas}", option))
         if paused is not None:
-            verb, state = ("pause", "paused") if paused else ("resume", "running")
-            steps.append((f"{verb} automatic placement", f"automatic placement is {state}", f"--{verb}"))
+            steps.append(
+                ("pause automatic placement", "automatic placement is paused", "--pause")
+                if paused
+                else ("run automatic placement again", "automatic placement is running", "--resume")
+            )
         goals, results, options = zip(*steps, strict=True)
         return cls(
             lambda client, dry_run: client.configure_placement(
@@ -178,6 +181,8 @@ def run_change(
 
     response, final = session.run(work)
     document = as_json(response) | {"dry_run": dry_run, "complete": final is not None}
+    if not response.draining:
+        document["draining"] = None
     if response.HasField("requested"):
         document["requested"] = move_json(response.requested)
     document["moves"] = [move_json(move) for move in response.moves]
@@ -206,7 +211,7 @@ async def _follow(client: Client, change: Change, response: ChangeResponse, time
             nonlocal furthest, advanced_at
             if (fraction := completed_fraction(response, report)) > furthest:
                 furthest, advanced_at = fraction, clock.now()
-            show(fraction, progress_line(response, report, is_stalled=clock.now() >= advanced_at + STALLED_S))
+            show(furthest, progress_line(response, report, is_stalled=clock.now() >= advanced_at + STALLED_S))
 
         return await client.wait_for_change(response, progress=progress, wait_timeout=timeout)
 

@@ -201,7 +201,7 @@ def test_the_replacement_of_a_running_node_is_shown_and_is_healthy(ostraka: Runn
     report.moves.add(shard=1, from_nodes=["n2"], to_nodes=["n3"])
     client.shards_response.shards.add(shard=1, replica_nodes=["n1", "n2"])
     lines = ostraka("status").out.decode().splitlines()
-    assert lines[0] == "healthy: 3 of 3 nodes ready (2 of 2 voters), 2 of 2 shards with a leader"
+    assert lines[0] == "healthy: 3 of 3 nodes ready, 2 of 2 shards with a leader"
     assert [line.partition("min")[2].strip() for line in lines[3:6]] == ["2", "2", "0"]
     assert lines[-2:] == ["n2 is being replaced by n3.", "The cluster has 1 move to do; see `ostraka placement`."]
     assert ostraka("shards").out.decode().split()[-4:] == ["n1,n2", "n2", "->", "n3"]
@@ -215,7 +215,7 @@ def test_a_wiped_voter_is_missing_although_its_replacement_is_ready(ostraka: Run
     report.nodes.add(node="n3", id=4, state=Node.ACTIVE, copies=3, reachable=True)
     outcome = ostraka("health")
     assert outcome.code == 7
-    assert b"(2 of 3 voters)" in outcome.out
+    assert b"(2 of 3 with replicas)" in outcome.out
     assert b"The former n3 still votes in 3 groups" in outcome.out
 
 
@@ -243,5 +243,5 @@ def test_a_learner_that_is_down_is_a_problem_that_costs_no_voter(ostraka: Runner
     del client.statuses["n3:1"]
     outcome = ostraka("health")
     assert outcome.code == 7
-    assert b"2 of 3 nodes ready (2 of 2 voters)" in outcome.out
+    assert b"2 of 3 nodes ready (2 of 2 with replicas)" in outcome.out
     assert b"It has no replicas, so no quorum depends on it." in outcome.out

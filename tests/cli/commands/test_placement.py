@@ -59,6 +59,14 @@ def test_the_map_shows_replicas_moves_and_why_a_shard_is_blocked(command: Comman
     assert [each["reason"] for each in moves] == ["unknown", "unknown", "balance", "zones"]
 
 
+def test_a_repair_that_has_not_started_is_explained(command: Command, cluster: ChangingCluster) -> None:
+    node = cluster.entry("n3")
+    node.reachable = False
+    assert command("placement").out.endswith(b"until it has been unreachable for placement.dead_after_ms\n")
+    node.drained = True
+    assert command("placement").out.endswith(b"n3 are not rebuilt elsewhere until its drain has ended\n")
+
+
 def test_a_map_of_many_shards_fits_a_narrow_terminal(cluster: ChangingCluster) -> None:
     for number in range(2, 129):
         cluster.report.shards.add(shard=number, voters=["n4"], live_voters=["n4"])

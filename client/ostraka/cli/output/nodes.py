@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
 
 from ostraka._calls.changes import needed_copies, own_moves
@@ -19,8 +20,9 @@ def state_of(node: Node) -> str:
 
 
 def admitted(report: NodesResponse) -> list[Node]:
-    """Return the nodes that are active or leaving."""
-    return [node for node in report.nodes if node.state in (Node.ACTIVE, Node.LEAVING)]
+    """Return the nodes that are active or leaving, sorted by name, with n9 before n10."""
+    nodes = (node for node in report.nodes if node.state in (Node.ACTIVE, Node.LEAVING))
+    return sorted(nodes, key=lambda node: re.sub("[0-9]+", lambda digits: digits[0].zfill(20), node.node))
 
 
 def by_name(report: NodesResponse) -> dict[str, Node]:
@@ -159,12 +161,13 @@ def progress_line(change: ChangeResponse, report: NodesResponse, *, is_stalled: 
     remaining, planned = _moves(change, report)
     if remaining:
         parts += [move_progress(move) for move in remaining if move.running][:1]
-        parts.append(f"{planned - len(remaining)} of {counted(planned, 'move')} done")
+        if planned > 1 or not parts:
+            parts.append(f"{planned - len(remaining)} of {counted(planned, 'move')} done")
     if is_stalled:
         parts += obstacles(remaining)[:1]
     if not parts and (leaving := [node.node for node in admitted(report) if node.id in change.leaving]):
         parts.append(f"waiting for every group to confirm the removal of {', '.join(leaving)}")
-    return "; ".join(parts) or ("waiting for leaders" if is_stalled else "done")
+    return "; ".join(parts) or ("waiting for leaders and replicas to catch up" if is_stalled else "finishing")
 
 
 def _moves(change: ChangeResponse, report: NodesResponse) -> tuple[list[ShardMove], int]:

@@ -112,10 +112,12 @@ def sections(report: NodesResponse) -> Iterator[tuple[str, list[str]]]:
             planned.setdefault(_reason(move), []).append(move.shard)
     running = [move for move in report.moves if move.running]
     found = {
-        "Under-replicated": [f"{groups_named(shards)}: {lack}" for lack, shards in shortfalls(report).items()],
+        "Under-replicated": [
+            *(f"{groups_named(shards)}: {lack}" for lack, shards in shortfalls(report).items()),
+            *_postponed_repairs(report),
+        ],
         "Moving": [
-            f"{move_progress(move)}, {_reason(move)}" + f"; waiting: {move.waits_for}" * bool(move.waits_for)
-            for move in running
+            f"{move_progress(move)}, {_reason(move)}" + f"; {move.waits_for}" * bool(move.waits_for) for move in running
         ],
         "Planned": [f"{counted(len(shards), 'move')} {why}: {groups_named(shards)}" for why, shards in planned.items()]
         + obstacles([move for move in report.moves if not move.running and not move.blocked]),
@@ -123,6 +125,14 @@ def sections(report: NodesResponse) -> Iterator[tuple[str, list[str]]]:
         "No automatic moves": [report.suspended] if report.suspended else [],
     }
     yield from ((heading, lines) for heading, lines in found.items() if lines)
+
+
+def _postponed_repairs(report: NodesResponse) -> Iterator[str]:
+    """Explain why the replicas of unreachable nodes are not being rebuilt yet."""
+    for node in by_name(report).values() if report.version else ():
+        if node.state == Node.ACTIVE and node.votes and not node.reachable and not node.dead:
+            until = "its drain has ended" if node.drained else "it has been unreachable for placement.dead_after_ms"
+            yield f"the replicas of {node.node} are not rebuilt elsewhere until {until}"
 
 
 def _reason(move: ShardMove) -> str:
