@@ -22,7 +22,7 @@ class OldSdkWire(ClientWire):
             return data
         response = ShardsResponse.FromString(data)
         for shard in response.shards:
-            shard.replica_nodes[:] = sorted({host.name for host in self._wires.hosts.values()})
+            shard.replica_nodes[:] = sorted({each.name for each in self._wires.hosts.values() if hasattr(each, "name")})
         return response.SerializeToString()
 
 
