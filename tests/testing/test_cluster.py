@@ -150,6 +150,21 @@ def test_a_reset_frees_a_lock_that_has_waiters(cluster):
     assert (info.HasField("holder"), info.waiter_count) == (False, 0)
 
 
+def test_a_cluster_with_more_nodes_than_replicas_can_be_reset_after_a_move():
+    with Cluster(4, replicas=3, zones=2) as cluster:
+        client = cluster.client(timeout=60)
+        assert [member.zone for member in client.members().members] == ["z1", "z2", "z1", "z2"]
+        client.put("key", "value")
+        old = cluster.leader().name
+        (shard,) = client.shards().shards
+        (spare,) = {node.name for node in cluster.nodes} - set(shard.replica_nodes)
+        client.move_replica(1, old, spare, wait_timeout=60)
+        assert cluster.leader().name != old
+        cluster.reset()
+        client = cluster.client(timeout=60)
+        assert client.get("key") is None
+
+
 def test_a_failure_shows_the_logs_and_leaves_nothing(temporary, monkeypatch):
     monkeypatch.setenv("OSTRAKA_MISSPELLED", "a node would reject this variable")
     with pytest.raises(KeyError) as failure, Cluster(1) as cluster:  # noqa: PT012
@@ -247,6 +262,8 @@ def test_a_missing_extra_is_named(monkeypatch):
     ("options", "message"),
     [
         ({"nodes": 0}, "nodes must be between 1 and 9"),
+        ({"replicas": 5}, "at most the number of nodes"),
+        ({"zones": 0}, "zones must be between"),
         ({"nodes": "3"}, "nodes must be between 1 and 9"),
         ({"split_at": [""]}, "only non-empty strings"),
         ({"split_at": [b"m"]}, "only non-empty strings"),
