@@ -37,7 +37,7 @@ def placement(session: Session, replicas: int | None, yes: bool, pause: bool, re
     Without options, the command lists the nodes, draws a map of their replicas, and shows the moves that are running or
     planned and why a shard is blocked. FREE is the disk space beyond the node's reserve.
 
-    The cluster moves replicas by itself to repair shards, to use more zones, to free disk space and to balance the
+    The cluster moves replicas automatically to repair shards, to use more zones, to free disk space and to balance the
     nodes. During a pause, only the moves that commands request take place. A change is displayed until its moves are
     complete. Ctrl-C stops only the display, and repeating the command resumes it.
 
