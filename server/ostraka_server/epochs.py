@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from ostraka_server.values import Entry, ReplicaId
+from ostraka_server.values import Ballot, Entry, ReplicaId
 from ostraka_server.wire import entry_pb2 as wire
 
 FIRST_EPOCH: Final = 1
@@ -39,23 +39,29 @@ def round_before(epoch: int) -> int:
     return (epoch - 1) * ROUNDS_PER_EPOCH
 
 
+def recovery_ballot(epoch: int) -> Ballot:
+    """Return the ballot with which a recovery freezes replicas in `epoch`. No candidate has the replica ID 0."""
+    return Ballot(epoch, round_before(epoch) + 1, 0)
+
+
 def encode_voters(voters: Voters) -> list[wire.Voter]:
     """Convert voters to their protobuf form, in a deterministic order."""
     return [wire.Voter(replica=replica, node=node) for replica, node in sorted(voters.items())]
 
 
-def encode_seal(epoch: int, voters: Voters) -> bytes:
+def encode_seal(epoch: int, voters: Voters, *, forced: bool = False) -> bytes:
     """Return the bytes with which an entry's payload must begin to end `epoch` and name the next `voters`.
 
     The other fields of the entry are appended. Protobuf merges concatenated messages.
     """
-    return wire.Entry(seal=wire.Seal(epoch=epoch, voters=encode_voters(voters))).SerializeToString()
+    return wire.Entry(seal=wire.Seal(epoch=epoch, voters=encode_voters(voters), forced=forced)).SerializeToString()
 
 
 def next_configuration(epoch: int, slot: int, payload: bytes) -> Configuration | None:
     """Return the configuration that follows if `payload` is decided for `slot` in `epoch`, or None if the epoch stays.
 
-    A seal has no effect if it is malformed, is for another epoch, or names no voter or an invalid one.
+    A seal has no effect if it is malformed, is for another epoch, or names no voter or an invalid one. A forced
+    seal also ends any epoch before the one that it names.
     """
     if not payload.startswith(SEAL_TAG):
         return None
@@ -64,7 +70,8 @@ def next_configuration(epoch: int, slot: int, payload: bytes) -> Configuration |
     except DecodeError:
         return None
     voters = {voter.replica: voter.node for voter in seal.voters}
-    return Configuration(epoch + 1, voters, slot) if seal.epoch == epoch and voters and 0 not in voters else None
+    is_for_epoch = seal.epoch == epoch or (seal.forced and seal.epoch > epoch)
+    return Configuration(seal.epoch + 1, voters, slot) if is_for_epoch and voters and 0 not in voters else None
 
 
 def ends_epoch(entry: Entry) -> bool:

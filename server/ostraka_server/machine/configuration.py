@@ -1,7 +1,7 @@
 """The epoch and the voters of a group, as of the last applied entry.
 
 Rule 1. A group without the record is in the first epoch, whose voters are the founders. The machine does not know them.
-Rule 2. A seal changes the configuration only if it names the current epoch.
+Rule 2. A seal changes the configuration only if it names the current epoch, or if it is forced and names a later one.
 Rule 3. A child shard starts with the epoch and the voters that its parent had at the split. Its epoch begins there.
 """
 
@@ -31,6 +31,8 @@ class StoredConfiguration:
     def __init__(self) -> None:
         self.current: Configuration | None = None
         """The configuration, or None in the first epoch."""
+        self.forced_slot = 0
+        """The slot of the latest seal that a recovery has forced, or 0."""
         self._is_changed = False
 
     @property
@@ -42,14 +44,22 @@ class StoredConfiguration:
         if _NAME in records:
             record = decoded(Record, records[_NAME])
             self.current = recorded_configuration(record.epoch, record.voters, record.began)
+            self.forced_slot = record.forced_slot
 
-    def begin_after(self, slot: int) -> None:
-        """Let an epoch that was inherited from the parent shard begin at `slot`, the slot of the split."""
-        if self.current is not None and self.current.began < slot:
+    def begin_after(self, slot: int, first: Configuration | None) -> None:
+        """Let an epoch that was inherited from the parent shard begin at `slot`, the slot of the split.
+
+        `first` is the configuration that the split has named. It is later than the parent's only in a recovery.
+        """
+        if first is not None and first.epoch > self.epoch:
+            self.enter(first)
+        elif self.current is not None and self.current.began < slot:
             self.current = self.current._replace(began=slot)
 
     def enter(self, configuration: Configuration) -> None:
         """Begin the epoch that a seal has named."""
+        if configuration.epoch > self.epoch + 1:
+            self.forced_slot = configuration.began
         self.current, self._is_changed = configuration, True
 
     def changed(self) -> Mapping[bytes, bytes | None]:
@@ -57,4 +67,5 @@ class StoredConfiguration:
             return {}
         self._is_changed = False
         epoch, voters, began = self.current
-        return {_NAME: Record(epoch=epoch, voters=encode_voters(voters), began=began).SerializeToString()}
+        record = Record(epoch=epoch, voters=encode_voters(voters), began=began, forced_slot=self.forced_slot)
+        return {_NAME: record.SerializeToString()}

@@ -25,7 +25,8 @@ class DecodedEntry(NamedTuple):
     """The decoded payload of a Paxos log entry.
 
     It holds the feature level (format version), the proposal time by the leader's wall clock and by the clock for
-    leases, the serialized commands in order, an optional shard split, and the ballot under which it was proposed.
+    leases, the serialized commands in order, an optional shard split, the ballot under which it was proposed, and the
+    revision to which a recovery skips.
     """
 
     level: int
@@ -34,6 +35,7 @@ class DecodedEntry(NamedTuple):
     commands: Sequence[bytes]
     split: Split | None = None
     ballot: tuple[int, int] = (0, 0)
+    skip_to_revision: int = 0
 
 
 _NO_OP = DecodedEntry(Level.FIRST, 0, 0, ())
@@ -50,6 +52,7 @@ def decode_entry(slot: int, payload: bytes) -> DecodedEntry:
     if entry.format not in SUPPORTED:
         raise UnknownEntry(slot, f"an entry of feature level {entry.format}")
     split = entry.split if entry.HasField("split") else None
+    ballot = entry.round, entry.proposer
     return DecodedEntry(
-        entry.format, entry.wall_ms, entry.group_ms, entry.commands, split, (entry.round, entry.proposer)
+        entry.format, entry.wall_ms, entry.group_ms, entry.commands, split, ballot, entry.skip_to_revision
     )

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from ostraka.v1 import common_pb2
 from ostraka_server.commands.results import Rejected
 from ostraka_server.commands.spec import CommandSpec
-from ostraka_server.epochs import Configuration, encode_voters
+from ostraka_server.epochs import FIRST_EPOCH, Configuration, encode_voters
 from ostraka_server.machine.configuration import recorded_configuration
 from ostraka_server.machine.records import MalformedRecord, decoded
 from ostraka_server.wire.record_pb2 import Birth
@@ -39,7 +39,10 @@ class ChildShard(NamedTuple):
     revision: int
     """The revision of the parent and the child shard at their split. They share all history up to it."""
     configuration: Configuration | None = None
-    """The epoch and the voters with which the child starts, or None if that is the first epoch."""
+    """The epoch and the voters with which the child starts, or None if that is the first epoch.
+
+    There are no voters if a recovery has repeated the split of a child that has survived. No node then creates it.
+    """
 
 
 def children_in(records: Mapping[bytes, bytes], group: int) -> tuple[ChildShard, ...]:
@@ -53,7 +56,11 @@ def _children(record: Any) -> tuple[ChildShard, ...]:
 
 
 def _child(record: Birth) -> ChildShard:
-    configuration = recorded_configuration(record.epoch, record.voters, record.slot) if record.epoch else None
+    configuration = None
+    if record.epoch > FIRST_EPOCH and not record.voters:
+        configuration = Configuration(record.epoch, {}, record.slot)
+    elif record.epoch:
+        configuration = recorded_configuration(record.epoch, record.voters, record.slot)
     return ChildShard(record.slot, record.group, record.start, record.end, record.revision, configuration)
 
 
@@ -81,6 +88,8 @@ class KeyRange:
 
         Both are 0 for the first shard.
         """
+        self.first_configuration: Configuration | None = None
+        """The configuration that the parent's record gives this shard, while the checkpoint is still the parent's."""
         self._changed = False
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
@@ -95,6 +104,7 @@ class KeyRange:
                 raise MalformedRecord(f"the checkpoint of shard {self.group} has the key range of shard {record.group}")
             self.start, self.end, self.children = child.start, child.end, ()
             self.began, self.parent, self._changed = child.slot, record.group, True
+            self.first_configuration = child.configuration
         self.has_all_keys = not (self.start or self.end)
 
     def changed(self) -> Mapping[bytes, bytes | None]:
@@ -123,6 +133,11 @@ class KeyRange:
     def sibling(self) -> int:
         """The other shard that resulted from the latest split that involved this shard."""
         return self.children[-1].group if self.children else self.parent
+
+    def assign(self, start: bytes, end: bytes, began: int) -> None:
+        """Set the key range of a shard that does not get its state from a parent."""
+        self.start, self.end, self.began = start, end, began
+        self.has_all_keys, self._changed = not (start or end), True
 
     def has(self, key: bytes) -> bool:
         """Return whether the key belongs to this shard."""

@@ -93,7 +93,7 @@ class Machine:
         self._configuration = StoredConfiguration()
         parts = self.key_range, self._history, self._times, self._sessions, leases, locks, self.staging
         self._records = Records(base.records(), (*parts, self._configuration))
-        self._configuration.begin_after(self.key_range.began)
+        self._configuration.begin_after(self.key_range.began, self.key_range.first_configuration)
         self._applied_slot, self._revision, self._digest, self._level = state
         self._flushed_slot = self._flushing_slot = state.applied_slot
         self._flushed_revision = self._flushing_revision = self._revision_before_entry = state.revision
@@ -172,6 +172,22 @@ class Machine:
         """The group's epoch and voters after the last applied entry, or None in the first epoch."""
         return self._configuration.current
 
+    @property
+    def forced_slot(self) -> int:
+        """The slot of the latest seal that a recovery has forced, or 0. Other replicas may disagree up to that slot."""
+        return self._configuration.forced_slot
+
+    @property
+    def recoveries(self) -> int:
+        """The number of times that a recovery has made the revision jump."""
+        return len(self._history.gaps)
+
+    def start_empty(self, start: bytes, end: bytes, token_floor: int) -> None:
+        """Turn an empty machine that has applied a forced seal into a shard whose keys and history were all lost."""
+        self.key_range.assign(start, end, self._applied_slot if start else 0)
+        self.lessor.locks.raise_token_floor(token_floor, self._revision)
+        self._history.compact(self._revision, self._revision, keep_changes=True)
+
     def rebase(self, base: Base) -> None:
         """Read rows from `base` from now on. It must have the same contents as the checkpoint that it replaces."""
         self._layers.rebase(base)
@@ -184,7 +200,7 @@ class Machine:
         unusable.
         """
         assert slot == self._applied_slot + 1, f"slot {slot} cannot be applied after slot {self._applied_slot}"
-        level, wall_ms, group_ms, commands, split, ballot = decode_entry(slot, payload)
+        level, wall_ms, group_ms, commands, split, ballot, skip_to_revision = decode_entry(slot, payload)
         digest = StateDigest(self._digest, slot)
         if level > self._level:
             previous, self._level = self._level, level
@@ -195,6 +211,8 @@ class Machine:
                 self._layers.keep_leases()
         before, key_range = self._revision, self.key_range
         self._revision_before_entry = before
+        if skip_to_revision > before:
+            self._skip_to(skip_to_revision, digest)
         self._layers.begin_entry()
         self.lessor.locks.changes.clear()
         if not key_range.has_all_keys and slot == key_range.split_slot + 1:
@@ -204,7 +222,7 @@ class Machine:
             self.staging.observe_ballot(ballot)
             self._participant.slot, self._participant.level = slot, self._level
         if group_ms:
-            self._revision = self.lessor.advance_time(group_ms, before, digest)
+            self._revision = self.lessor.advance_time(group_ms, self._revision, digest)
         results = [self._execute(data, digest) for data in commands]
         if split is not None and self._level >= Level.SHARDS:
             self._split(slot, split, digest)
@@ -215,8 +233,18 @@ class Machine:
         self._applied_slot, self._digest = slot, digest.value()
         return results
 
+    def _skip_to(self, revision: int, digest: StateDigest) -> None:
+        self._history.skip(self._revision, revision)
+        self._times.note_gap(self._revision + 1)
+        self._revision = revision
+        digest.skip(revision)
+
     def _split(self, slot: int, split: Split, digest: StateDigest) -> None:
-        if self.key_range.split(slot, split.group, split.at, self._revision, self.configuration):
+        revision, configuration = self._revision, self.configuration
+        if split.HasField("repeated"):
+            voters = {voter.replica: voter.node for voter in split.repeated.voters}
+            revision, configuration = split.repeated.revision, Configuration(split.repeated.epoch, voters)
+        if self.key_range.split(slot, split.group, split.at, revision, configuration):
             digest.split(split.group, split.at)
 
     def _seal(self, slot: int, payload: bytes, digest: StateDigest) -> None:
@@ -408,6 +436,10 @@ class Machine:
     def check_changes(self, after: int) -> Rejected | None:
         """Return an error if compaction has discarded some of the changes after this revision, or else None."""
         return self._history.check_changes(after)
+
+    def check_lost(self, revision: int) -> Rejected | None:
+        """Return an error if this revision belongs to the history that a recovery has lost, or else None."""
+        return self._history.check_lost(revision)
 
     def scan_changes(self, query: ChangeQuery, bytes_max: int) -> ChangeScan:
         """Return a scan that finds changes in the history.

@@ -70,6 +70,10 @@ class StateDigest:
     def compact(self, revision: int) -> None:
         self._hash.update(_COMPACT.pack(b"C", revision))
 
+    def skip(self, revision: int) -> None:
+        """Hash the revision to which a recovery has skipped."""
+        self._hash.update(_COMPACT.pack(b"J", revision))
+
     def revision_time(self, unix_ms: int) -> None:
         """Add the wall-clock time that was recorded for a log entry's revisions to the state hash."""
         self._hash.update(_MADE_AT.pack(b"M", unix_ms))

@@ -53,6 +53,12 @@ class Epoch:
         self._assign_roles()
         return is_later
 
+    def skip_to(self, number: int) -> None:
+        """Enter a later epoch without knowing its voters."""
+        assert number > self.number
+        self.number, self.highest_round = number, round_before(number)
+        self._assign_roles()
+
     def admit(self, replicas: Iterable[ReplicaId]) -> None:
         """Replace the set of replicas that may take part in the group even if they are not voters."""
         self._admitted = frozenset(replicas)

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 from math import inf
 from typing import TYPE_CHECKING, Any
 
-from ostraka_server.epochs import FIRST_EPOCH, Configuration, next_configuration
+from ostraka_server.epochs import FIRST_EPOCH, Configuration, next_configuration, recovery_ballot
 from ostraka_server.paxos.acceptor import AHEAD_ENTRIES_MAX, Acceptor, Durable
 from ostraka_server.paxos.adoption import adopt, open_slots
 from ostraka_server.paxos.campaign import Campaign, Phase
@@ -119,6 +119,11 @@ class Replica:
         return self._acceptor.is_sealed
 
     @property
+    def is_frozen(self) -> bool:
+        """Whether this replica has promised the ballot of a recovery, and waits for the epoch after the forced seal."""
+        return self.ballot == recovery_ballot(self.epoch)
+
+    @property
     def leads(self) -> bool:
         """Whether a quorum has promised this replica's ballot, as far as it knows."""
         return self.leadership is not None
@@ -147,6 +152,11 @@ class Replica:
     def decided_through(self) -> int:
         """The last slot of the decided prefix: all slots up to it are known to be decided."""
         return self._acceptor.decided_through
+
+    @property
+    def last_slot(self) -> int:
+        """The highest slot that this replica has decided or accepted."""
+        return max(self.decided_through, 0, *self._acceptor.accepted, *self._acceptor.faulty)
 
     @property
     def has_room(self) -> bool:
@@ -276,6 +286,23 @@ class Replica:
         self._acceptor.install(through)
         self._catch_up(now)
 
+    def freeze(self, epoch: int, now: float) -> None:
+        """Promise the ballot of a recovery in `epoch`, unless this replica has reached that epoch.
+
+        That epoch has no voters. The replica's log therefore stays as it is until `force` or a snapshot changes it.
+        """
+        if epoch > self.epoch:
+            self._abandon_ballot(now)
+            self._leader, self._leader_heard_at = None, -inf
+            self._epoch.skip_to(epoch)
+            self._acceptor.enter(recovery_ballot(epoch), self._ready)
+
+    def force(self, payloads: Iterable[bytes]) -> None:
+        """Decide these payloads for the next slots without a quorum. Only the last one may be the forced seal."""
+        assert self.is_frozen and not self.is_sealed, "only a frozen replica may decide entries without a quorum"
+        slots = enumerate(payloads, self.decided_through + 1)
+        self._acceptor.learn([Entry(slot, self.ballot, payload) for slot, payload in slots], self._ready)
+
     # Output
 
     def synced(self, promise: Ballot) -> None:
@@ -364,7 +391,8 @@ class Replica:
             self._after_sync(sender, Progress(message.ballot, self.decided_through, copies))
 
     def _on_progress(self, sender: ReplicaId, message: Progress, now: float) -> None:
-        self._acceptor.recover_marked(message.accepted, self._ready)
+        if not self.is_frozen:
+            self._acceptor.recover_marked(message.accepted, self._ready)
         self._fetch_now(sender, message.decided_through, now)
 
     def _on_sealed(self, now: float) -> None:
@@ -448,6 +476,8 @@ class Replica:
             # learned another leader's decisions, they would mistake its entries for the chosen ones. It must step down
             # first.
             return self._ignore("a leader learns from nobody")
+        if self.is_frozen:
+            return self._ignore("frozen by a recovery")
         slots = [entry.slot for entry in message.entries]
         if not slots or message.first > self.decided_through + 1 or self._acceptor.is_sealed:
             return self._ignore("decided entries of no use")

@@ -33,6 +33,7 @@ class Entry(_message.Message):
     SPLIT_FIELD_NUMBER: _builtins.int
     WALL_MS_FIELD_NUMBER: _builtins.int
     SEAL_FIELD_NUMBER: _builtins.int
+    SKIP_TO_REVISION_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     """The feature level at which the entry was proposed."""
     proposer: _builtins.int
@@ -44,6 +45,10 @@ class Entry(_message.Message):
     wall_ms: _builtins.int
     """The proposer's wall clock, in milliseconds since the Unix epoch. It records when revisions were created, and seeds
     the generation of fencing tokens.
+    """
+    skip_to_revision: _builtins.int
+    """Set in the entries that a recovery has written or changed. It requires feature level 10. Before the entry's commands
+    run, the shard skips to this revision unless it is already there, and marks the skipped revisions as lost.
     """
     @_builtins.property
     def commands(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
@@ -69,10 +74,11 @@ class Entry(_message.Message):
         split: Global___Split | None = ...,
         wall_ms: _builtins.int = ...,
         seal: Global___Seal | None = ...,
+        skip_to_revision: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["seal", b"seal", "split", b"split"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commands", b"commands", "format", b"format", "group_ms", b"group_ms", "number", b"number", "proposer", b"proposer", "round", b"round", "seal", b"seal", "split", b"split", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commands", b"commands", "format", b"format", "group_ms", b"group_ms", "number", b"number", "proposer", b"proposer", "round", b"round", "seal", b"seal", "skip_to_revision", b"skip_to_revision", "split", b"split", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -88,21 +94,57 @@ class Split(_message.Message):
 
     GROUP_FIELD_NUMBER: _builtins.int
     AT_FIELD_NUMBER: _builtins.int
+    REPEATED_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     at: _builtins.bytes
+    @_builtins.property
+    def repeated(self) -> Global___RepeatedSplit:
+        """Set by a recovery that repeats a lost split."""
+
     def __init__(
         self,
         *,
         group: _builtins.int = ...,
         at: _builtins.bytes = ...,
+        repeated: Global___RepeatedSplit | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["repeated", b"repeated"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "group", b"group"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "group", b"group", "repeated", b"repeated"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Split: _TypeAlias = Split  # noqa: Y015
+
+@_typing.final
+class RepeatedSplit(_message.Message):
+    """What the child shard of a repeated split does not inherit from its parent."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REVISION_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    VOTERS_FIELD_NUMBER: _builtins.int
+    revision: _builtins.int
+    """The revision of the original split."""
+    epoch: _builtins.int
+    """The epoch and the voters with which the child starts. Without voters, the child exists already and is not created."""
+    @_builtins.property
+    def voters(self) -> _containers.RepeatedCompositeFieldContainer[Global___Voter]: ...
+    def __init__(
+        self,
+        *,
+        revision: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+        voters: _abc.Iterable[Global___Voter] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "revision", b"revision", "voters", b"voters"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RepeatedSplit: _TypeAlias = RepeatedSplit  # noqa: Y015
 
 @_typing.final
 class Seal(_message.Message):
@@ -112,7 +154,10 @@ class Seal(_message.Message):
 
     EPOCH_FIELD_NUMBER: _builtins.int
     VOTERS_FIELD_NUMBER: _builtins.int
+    FORCED_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
+    forced: _builtins.bool
+    """Set by a recovery. The seal then also ends any earlier epoch, and the next epoch is still `epoch` + 1."""
     @_builtins.property
     def voters(self) -> _containers.RepeatedCompositeFieldContainer[Global___Voter]:
         """The voters of the next epoch."""
@@ -122,10 +167,11 @@ class Seal(_message.Message):
         *,
         epoch: _builtins.int = ...,
         voters: _abc.Iterable[Global___Voter] | None = ...,
+        forced: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "forced", b"forced", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -34,23 +34,53 @@ class Compacted(_message.Message):
 
     REVISION_FIELD_NUMBER: _builtins.int
     KEEPS_CHANGES_FIELD_NUMBER: _builtins.int
+    LOST_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     """The oldest readable revision."""
     keeps_changes: _builtins.bool
     """True if the rows that ended at that revision are kept, which they are from feature level 10 on."""
+    @_builtins.property
+    def lost(self) -> _containers.RepeatedCompositeFieldContainer[Global___LostHistory]:
+        """The gaps that recoveries have left in the history, oldest first."""
+
     def __init__(
         self,
         *,
         revision: _builtins.int = ...,
         keeps_changes: _builtins.bool = ...,
+        lost: _abc.Iterable[Global___LostHistory] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keeps_changes", b"keeps_changes", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keeps_changes", b"keeps_changes", "lost", b"lost", "revision", b"revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Compacted: _TypeAlias = Compacted  # noqa: Y015
+
+@_typing.final
+class LostHistory(_message.Message):
+    """A recovery has continued from revision `kept` at revision `resumed`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEPT_FIELD_NUMBER: _builtins.int
+    RESUMED_FIELD_NUMBER: _builtins.int
+    kept: _builtins.int
+    resumed: _builtins.int
+    def __init__(
+        self,
+        *,
+        kept: _builtins.int = ...,
+        resumed: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kept", b"kept", "resumed", b"resumed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LostHistory: _TypeAlias = LostHistory  # noqa: Y015
 
 @_typing.final
 class Domain(_message.Message):
@@ -113,7 +143,9 @@ class Birth(_message.Message):
     revision: _builtins.int
     """The revision of both shards at the time of the split."""
     epoch: _builtins.int
-    """The epoch and the voters with which the child starts. Both are absent in the first epoch."""
+    """The epoch and the voters with which the child starts. Both are absent in the first epoch. The voters are absent if
+    a recovery has repeated the split of a child that has survived.
+    """
     @_builtins.property
     def voters(self) -> _containers.RepeatedCompositeFieldContainer[_entry_pb2.Voter]: ...
     def __init__(
@@ -146,9 +178,12 @@ class Configuration(_message.Message):
     EPOCH_FIELD_NUMBER: _builtins.int
     VOTERS_FIELD_NUMBER: _builtins.int
     BEGAN_FIELD_NUMBER: _builtins.int
+    FORCED_SLOT_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     began: _builtins.int
     """The slot of the seal that began the epoch. A child shard may have the record of its parent."""
+    forced_slot: _builtins.int
+    """The slot of the latest forced seal, or 0."""
     @_builtins.property
     def voters(self) -> _containers.RepeatedCompositeFieldContainer[_entry_pb2.Voter]: ...
     def __init__(
@@ -157,10 +192,11 @@ class Configuration(_message.Message):
         epoch: _builtins.int = ...,
         voters: _abc.Iterable[_entry_pb2.Voter] | None = ...,
         began: _builtins.int = ...,
+        forced_slot: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["began", b"began", "epoch", b"epoch", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["began", b"began", "epoch", b"epoch", "forced_slot", b"forced_slot", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -65,6 +65,10 @@ class RevisionTimes:
         self._touch(unix_ms)
         return unix_ms
 
+    def note_gap(self, revision: int) -> None:
+        """Map the times after the last recorded second to `revision`, the first one that a recovery has lost."""
+        self.note(self._times[-1] // 1000 * 1000 + 1000 if self._times else 0, revision)
+
     def revision_at(self, unix_ms: int) -> int:
         """Return the last revision known to exist at this time, or 1 (the empty shard) if there is none."""
         after = bisect_right(self._times, unix_ms)

@@ -1,0 +1,77 @@
+"""Builds the entries that a recovery decides without a quorum. Nothing here performs I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.recovery_pb2 import KnownShard, LogPage, RecoveryPlan
+from ostraka_server.epochs import Voters, encode_seal, encode_voters
+from ostraka_server.gateway.routing import LAYOUT_KEY, SYSTEM_GROUP
+from ostraka_server.levels import Level
+from ostraka_server.wire.entry_pb2 import Entry, RepeatedSplit, Split
+
+
+class ForcedEntries:
+    """Builds the payloads with which one group continues under a plan."""
+
+    def __init__(self, plan: RecoveryPlan, group: int, voters: Voters, wall_ms: int) -> None:
+        """Create the builder. `voters` are those of the epoch after the recovery, and `wall_ms` is the current time."""
+        self._plan = plan
+        self._group = group
+        self._voters = voters
+        self._wall_ms = wall_ms
+
+    def adopted(self, pages: Collection[LogPage], first: int, last: int, *, is_own_log: bool) -> list[bytes]:
+        """Return a payload for each slot in [first, last]: the one with the highest ballot, or an empty entry.
+
+        An entry of the group's own log stays as it is if it is known to be decided and has only commands. Any other
+        entry may differ from what the lost nodes have decided, so it skips their revisions first.
+        """
+        entries = [entry for page in pages for entry in page.entries]
+        highest = {entry.slot: entry.payload for entry in sorted(entries, key=_ballot)}
+        decided = {entry.slot for page in pages for entry in page.entries if entry.slot <= page.decided_slot}
+        payloads = []
+        for slot in range(first, last + 1):
+            original = Entry.FromString(highest.get(slot, b""))
+            entry = self._only_commands(original)
+            is_unchanged = is_own_log and slot in decided and entry == original
+            payloads.append(highest[slot] if is_unchanged else self._skipping(entry))
+        return payloads
+
+    def empty(self) -> bytes:
+        """Return an entry that only skips the lost revisions."""
+        return self._skipping(Entry())
+
+    def split(self, shard: KnownShard, *, creates_child: bool) -> bytes:
+        """Return an entry that repeats a split. Unless it creates the child, it only shrinks the key range."""
+        voters = encode_voters(self._voters) if creates_child else ()
+        repeated = RepeatedSplit(revision=shard.revision, epoch=self._plan.epoch + 1, voters=voters)
+        return self._skipping(Entry(split=Split(group=shard.shard, at=shard.start, repeated=repeated)))
+
+    def seal(self) -> bytes:
+        """Return the forced seal, which is the last entry of a recovery."""
+        return encode_seal(self._plan.epoch, self._voters, forced=True) + self.empty()
+
+    def _only_commands(self, original: Entry) -> Entry:
+        """Return an entry without its changes to the voters and the shard layout, which the plan determines."""
+        entry = Entry()
+        entry.CopyFrom(original)
+        entry.ClearField("seal")
+        entry.ClearField("split")
+        if self._group == SYSTEM_GROUP:
+            entry.commands[:] = [command for command in original.commands if not _publishes_layout(command)]
+        return entry
+
+    def _skipping(self, entry: Entry) -> bytes:
+        entry.format = max(entry.format, Level.MEMBERSHIP)
+        entry.wall_ms, entry.skip_to_revision = self._wall_ms, self._plan.revision
+        return entry.SerializeToString()
+
+
+def _ballot(entry: LogPage.Entry) -> tuple[int, int, int]:
+    return entry.epoch, entry.round, entry.replica
+
+
+def _publishes_layout(data: bytes) -> bool:
+    return any(operation.put.key == LAYOUT_KEY for operation in Command.FromString(data).txn.then)

@@ -1,0 +1,209 @@
+"""Derives the plan of a recovery from the reports of the survivors. Nothing here performs I/O."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
+from hashlib import blake2b
+from typing import NamedTuple
+
+from google.protobuf.message import DecodeError
+
+from ostraka.v1.recovery_pb2 import GroupRecovery, InspectedReplica, InspectResponse, KnownShard, RecoveryPlan
+from ostraka_server.disk.log import MAX_GROUPS
+from ostraka_server.gateway.routing import SYSTEM_GROUP
+from ostraka_server.membership.directory import LINEAGE_SHIFT, RECOVERIES_SHIFT, Directory, NodeRecord, State
+from ostraka_server.paxos.quorum import majority
+
+EPOCH_JUMP = 1000
+"""The number of epochs that a recovery skips, so that its ballots exceed all lost ones."""
+
+REVISION_JUMP = 1 << 32
+"""The number of revisions that a recovery skips, so that no lost revision or fencing token is used again."""
+
+EXACT_TOKENS = 1 << 53
+"""Fencing tokens below this number are exact as floating-point numbers."""
+
+SHARD_NUMBER_JUMP = 16
+"""The number of unreserved shard numbers that a recovery of the system group skips."""
+
+
+class Held(NamedTuple):
+    """One survivor's replica or tombstone of a group."""
+
+    node: NodeRecord
+    replica: InspectedReplica
+
+
+class Inventory:
+    """What the survivors have reported about the cluster."""
+
+    def __init__(self, directory: Directory, reports: Mapping[NodeRecord, InspectResponse]) -> None:
+        """Combine the report of every survivor. All other admitted nodes of `directory` are lost."""
+        self.directory = directory
+        self.survivors = sorted(reports, key=lambda node: node.name)
+        self.lost = [node for node in directory.admitted if node not in reports]
+        self.highest_shard = max(report.highest_shard for report in reports.values())
+        known = {shard.shard: shard for node in self.survivors for shard in reports[node].shards}
+        self.shards = sorted(known.values(), key=lambda shard: shard.start)
+        self.groups = sorted({SYSTEM_GROUP, *known})
+        self.held: defaultdict[int, list[Held]] = defaultdict(list)
+        for node in self.survivors:
+            for replica in reports[node].replicas:
+                self.held[replica.group].append(Held(node, replica))
+
+    def replicas(self) -> Iterator[InspectedReplica]:
+        """Yield every replica and tombstone of every survivor."""
+        return (each.replica for held in self.held.values() for each in held)
+
+    def best_copy(self, group: int) -> Held | None:
+        """Return the survivor that has the group's state and the longest decided prefix, or None."""
+        copies = (each for each in self.held[group] if each.replica.has_state)
+        return max(copies, key=lambda each: (each.replica.decided_slot, each.replica.epoch), default=None)
+
+    def has_quorum(self, group: int) -> bool:
+        """Return whether a majority of the latest epoch's voters has survived, and can get the state of that epoch."""
+        held, best = self.held[group], self.best_copy(group)
+        if best is None or any(each.replica.promised_epoch > best.replica.epoch for each in held):
+            return False
+        voting = [each for each in held if each.replica.is_open and each.node.replica_in(group) in best.replica.voters]
+        return len(voting) >= majority(len(best.replica.voters))
+
+    def obstacle(self) -> str:
+        """Describe a replica whose state is still changing although its group has no quorum, or return ""."""
+        for group in self.groups:
+            for node, replica in () if self.has_quorum(group) else self.held[group]:
+                if replica.leads:
+                    return f"node {node.name} has not noticed yet that shard {group} has no quorum"
+                if replica.is_busy:
+                    return f"node {node.name} is still applying or copying the data of shard {group}"
+        return ""
+
+    def may_change(self) -> bool:
+        """Return whether a group that has kept a majority of its voters has no leader yet.
+
+        Its election may apply a split or a seal, and so change which groups have a quorum.
+        """
+        for group in self.groups:
+            if (best := self.best_copy(group)) is not None:
+                voters = best.replica.voters
+                is_kept = sum(node.replica_in(group) in voters for node in self.survivors) >= majority(len(voters))
+                if is_kept and not any(each.replica.serving for each in self.held[group]):
+                    return True
+        return False
+
+
+def recorded_plan(directory: Directory) -> RecoveryPlan:
+    """Return the latest confirmed plan. Its ID is empty if there is none."""
+    try:
+        return RecoveryPlan.FromString(directory.recovery)
+    except DecodeError:
+        return RecoveryPlan()
+
+
+def can_continue(plan: RecoveryPlan, inventory: Inventory) -> bool:
+    """Return whether a confirmed plan still has all the nodes and all the copies that it relies on."""
+    if not plan.id or plan.finished or inventory.lost:
+        return False
+    return all(
+        inventory.has_quorum(group.shard)
+        or any(each.node.name == group.node and each.replica.has_state for each in inventory.held[group.shard])
+        for group in plan.groups
+        if group.source == GroupRecovery.COPY
+    )
+
+
+def make_plan(inventory: Inventory) -> RecoveryPlan:
+    """Return the plan for the groups that have no quorum. It has no groups if all of them have one."""
+    previous = recorded_plan(inventory.directory)
+    revision = max(previous.revision, 1, *(each.revision for each in inventory.replicas()))
+    token = max(previous.token_floor, revision, *(each.token_offset + revision for each in inventory.replicas()))
+    jump = REVISION_JUMP if token >= EXACT_TOKENS else min(REVISION_JUMP, (EXACT_TOKENS - token) // 2)
+    plan = RecoveryPlan(
+        lost=sorted(node.name for node in inventory.lost),
+        survivors=[node.name for node in inventory.survivors],
+        groups=_plan_groups(inventory),
+    )
+    identity = inventory.directory.version >> RECOVERIES_SHIFT, [node.id for node in inventory.directory.admitted]
+    plan.id = blake2b(repr(identity).encode() + plan.SerializeToString(deterministic=True), digest_size=5).hexdigest()
+    # These numbers are not part of the ID, because they also depend on groups that are still serving requests.
+    plan.revision, plan.revision_jump, plan.token_floor = revision + jump, jump, token + jump
+    plan.epoch = max(previous.epoch, 0, *(each.promised_epoch for each in inventory.replicas())) + EPOCH_JUMP
+    return plan
+
+
+def confirmed_directory(inventory: Inventory, plan: RecoveryPlan) -> Directory:
+    """Return the directory that starts a plan. It removes the lost nodes, and cancels the changes in progress."""
+    directory, data = inventory.directory, plan.SerializeToString(deterministic=True)
+    # The hash orders two plans that are confirmed on different nodes at the same time.
+    lineage = int.from_bytes(blake2b(data, digest_size=4).digest()) % (1 << RECOVERIES_SHIFT - LINEAGE_SHIFT)
+    version = ((directory.version >> RECOVERIES_SHIFT) + 1 << RECOVERIES_SHIFT) + (lineage << LINEAGE_SHIFT)
+    retired = max(directory.retired_shards, inventory.highest_shard, *inventory.groups)
+    if any(group.shard == SYSTEM_GROUP for group in plan.groups):
+        retired += min(SHARD_NUMBER_JUMP, (MAX_GROUPS - retired) // 2)
+    leaving = (node for node in inventory.survivors if node.state is State.LEAVING)
+    return replace(directory, version=version, recovery=data, retired_shards=retired, requested_moves=()).with_nodes(
+        *(replace(node, state=State.REMOVED, drained_until_ms=0) for node in inventory.lost),
+        *(replace(node, state=State.ACTIVE, successor=0) for node in leaving),
+    )
+
+
+def finished_directory(directory: Directory) -> Directory:
+    """Return the next directory, whose plan is marked as finished. It omits the keys, because every Hello carries it."""
+    plan = recorded_plan(directory)
+    plan.finished = True
+    for group in plan.groups:
+        group.start = group.end = b""
+        del group.missed_splits[:]
+    return replace(directory, recovery=plan.SerializeToString()).with_nodes()
+
+
+def _plan_groups(inventory: Inventory) -> list[GroupRecovery]:
+    needed = [group for group in inventory.groups if not inventory.has_quorum(group)]
+    copies = {group: best for group in needed if (best := inventory.best_copy(group)) is not None}
+    planned = {group: _from_copy(inventory, group, best) for group, best in copies.items()}
+    ends = [*(shard.start for shard in inventory.shards[1:]), b""]
+    for shard, end in zip(inventory.shards, ends, strict=True):
+        if shard.shard in needed and shard.shard not in copies:
+            planned[shard.shard] = _without_copy(inventory, shard, end, copies.values())
+    if SYSTEM_GROUP in needed and SYSTEM_GROUP not in copies:
+        planned[SYSTEM_GROUP] = _without_copy(inventory, KnownShard(shard=SYSTEM_GROUP), b"", ())
+    return [planned[group] for group in needed]
+
+
+def _from_copy(inventory: Inventory, group: int, best: Held) -> GroupRecovery:
+    return GroupRecovery(
+        shard=group,
+        node=best.node.name,
+        revision=best.replica.revision,
+        written_at_ms=best.replica.written_at_ms,
+        after_slot=best.replica.decided_slot,
+        last_slot=_last_slot(inventory.held[group]),
+        missed_splits=[shard for shard in reversed(inventory.shards) if _has_missed(best.replica, shard)],
+    )
+
+
+def _without_copy(inventory: Inventory, shard: KnownShard, end: bytes, copies: Collection[Held]) -> GroupRecovery:
+    """Plan a group from the closest ancestor that still holds its keys, or else as an empty group."""
+    held = inventory.held[shard.shard]
+    after_slot = max((each.replica.truncated_slot for each in held), default=0) or 1
+    planned = GroupRecovery(shard=shard.shard, after_slot=after_slot, last_slot=max(after_slot, _last_slot(held)))
+    ancestors = [each for each in copies if _has_missed(each.replica, shard)]
+    if ancestors:
+        node, parent = max(ancestors, key=lambda each: each.replica.start)
+        planned.source, planned.node, planned.parent = GroupRecovery.PARENT, node.name, parent.group
+        planned.revision, planned.written_at_ms = parent.revision, parent.written_at_ms
+    else:
+        planned.source, planned.node = GroupRecovery.EMPTY, inventory.survivors[0].name
+        planned.start, planned.end = shard.start, end
+    return planned
+
+
+def _has_missed(copy: InspectedReplica, shard: KnownShard) -> bool:
+    """Return whether the copy of one shard still holds the first key of another one."""
+    return copy.group != SYSTEM_GROUP and copy.start < shard.start and (not copy.end or shard.start < copy.end)
+
+
+def _last_slot(held: Sequence[Held]) -> int:
+    return max((each.replica.last_slot for each in held), default=0)

@@ -1,0 +1,141 @@
+"""Rebuilds one group on the survivor that the plan has chosen for it.
+
+The entry for each slot follows from the plan and from the frozen logs. After a restart, the rebuild therefore simply
+continues after the replica's last decided slot.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from ostraka.clock import Clock, WallClock
+from ostraka.transport import TransportError
+from ostraka.v1.recovery_pb2 import GroupRecovery, LogPage, RecoveryPlan
+from ostraka_server.disk.store import MemoryFactory, Owner, Store, StoreError
+from ostraka_server.hosting.hosted_group import HostedGroup
+from ostraka_server.hosting.replicas import Replicas
+from ostraka_server.logging_setup import LogLimiter, fields
+from ostraka_server.machine import Machine
+from ostraka_server.membership.roster import Roster
+from ostraka_server.recovery.entries import ForcedEntries
+from ostraka_server.recovery.remote import Nodes
+from ostraka_server.recovery.survivor import PAGE_SLOTS, POLL_S
+from ostraka_server.values import EMPTY_STATE
+
+RETRY_S = 0.2
+"""The pause before a step is repeated that has failed because of another survivor or of the disk."""
+
+log = logging.getLogger("ostraka.group")
+
+
+class Rebuild:
+    """Decides the entries of one frozen group, through its forced seal."""
+
+    def __init__(
+        self,
+        plan: RecoveryPlan,
+        planned: GroupRecovery,
+        replicas: Replicas,
+        nodes: Nodes,
+        roster: Roster,
+        clock: Clock,
+        wall: WallClock,
+    ) -> None:
+        self._plan = plan
+        self._planned = planned
+        self._replicas = replicas
+        self._nodes = nodes
+        self._own = own = roster.own
+        self._survivors = [node for node in roster.directory.admitted if node.name in plan.survivors]
+        self._clock = clock
+        self._entries = ForcedEntries(plan, planned.shard, {own.replica_in(planned.shard): own.name}, wall.unix_ms())
+        self._children = {
+            each.shard: each
+            for each in plan.groups
+            if each.source == GroupRecovery.PARENT and each.parent == planned.shard
+        }
+        """The shards that are created again from this one."""
+
+    async def run(self) -> None:
+        """Return once the group has left the epoch of the recovery. This node must have frozen it."""
+        number, log_limiter = self._planned.shard, LogLimiter(self._clock)
+        while self._replicas.log.state(number).promised.epoch <= self._plan.epoch:
+            try:
+                await self._step()
+            except (TransportError, StoreError, OSError) as error:
+                if log_limiter.is_due("retry"):
+                    log.info("the recovery of a group is waiting", extra=fields(group=number, why=str(error)))
+                await self._clock.sleep(RETRY_S)
+            await self._clock.sleep(POLL_S)
+
+    async def _step(self) -> None:
+        """Decide the next entries, if the previous ones have been applied."""
+        hosted = self._replicas.hosted.get(self._planned.shard)
+        if hosted is None or hosted.group.lost:
+            if self._planned.source == GroupRecovery.EMPTY:
+                await self._start_empty()
+            return
+        group, replica = hosted.group, hosted.group.replica
+        decided = replica.decided_through
+        if not replica.is_frozen or replica.is_sealed or group.machine.applied_slot < decided:
+            return
+        payloads = await self._payloads_from(decided + 1) or await self._last_payloads(hosted)
+        if replica.is_frozen and replica.decided_through == decided and not group.lost:
+            replica.force(payloads)
+            hosted.wake()
+
+    async def _payloads_from(self, slot: int) -> list[bytes]:
+        """Return the next payloads that precede the splits and the seal, or nothing if all of those are decided.
+
+        The group's own log comes first, then the logs of the children that it creates again, and then enough empty
+        entries for each child to start above all slots that survivors have for it.
+        """
+        pages = await self._read(self._planned.shard, slot)
+        others = (page.last_slot for node, page in zip(self._survivors, pages, strict=True) if node.id != self._own.id)
+        end = max([self._planned.last_slot, *others])  # A lost node may have sent entries since the plan was made.
+        if slot <= end:
+            return self._entries.adopted(pages, slot, _covered(pages, end), is_own_log=True)
+        for child in self._children.values():
+            if (first := child.after_slot + slot - end) <= child.last_slot:
+                pages = await self._read(child.shard, first)
+                return self._entries.adopted(pages, first, _covered(pages, child.last_slot), is_own_log=False)
+            end += child.last_slot - child.after_slot
+        missing = max((child.last_slot + 1 - slot for child in self._children.values()), default=0)
+        return [self._entries.empty()] * min(missing, PAGE_SLOTS)
+
+    async def _last_payloads(self, hosted: HostedGroup) -> list[bytes]:
+        """Return the splits that have not been repeated yet, and the seal."""
+        splits = [each for each in self._planned.missed_splits if hosted.group.machine.key_range.has(each.start)]
+        for split in splits:
+            if (child := self._children.get(split.shard)) is not None:  # Its entries are now in this group's log.
+                await self._replicas.driver.truncate_and_wait(child.shard, child.last_slot)
+        repeated = (self._entries.split(each, creates_child=each.shard in self._children) for each in splits)
+        return [*repeated, self._entries.seal()]
+
+    async def _read(self, group: int, first: int) -> list[LogPage]:
+        """Return a page from every survivor. Each page also proves that its sender is frozen."""
+        return [await self._nodes.read_log(node, self._plan.id, group, first) for node in self._survivors]
+
+    async def _start_empty(self) -> None:
+        """Give the replica a store without keys, from which it continues like any other copy."""
+        planned = self._planned
+        hosted = await self._replicas.open_without_state(planned.shard, planned.after_slot)
+        slot = max(planned.after_slot, hosted.group.applier.base)
+        factory = MemoryFactory()
+        store = Store.open(factory, Owner(f"{self._replicas.cluster:016x}", self._own.name, planned.shard))
+        try:
+            machine = Machine(store, EMPTY_STATE._replace(applied_slot=slot - 1), group=planned.shard)
+            machine.apply(slot, self._entries.empty())
+            machine.start_empty(planned.start, planned.end, self._plan.token_floor)
+            delta = machine.begin_flush()
+            assert delta is not None
+            store.write(delta)
+            image = factory.serialize()
+        finally:
+            store.close()
+        await hosted.install_image(image, slot)
+
+
+def _covered(pages: list[LogPage], last: int) -> int:
+    """Return the highest slot up to `last` that all pages cover."""
+    return min(last, *(page.through_slot for page in pages))

@@ -1,0 +1,136 @@
+"""The part of a recovery that every survivor plays: it reports its replicas, freezes them, and serves their logs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from ostraka.clock import Clock
+from ostraka.v1.recovery_pb2 import InspectedReplica, InspectResponse, LogPage, RecoveryPlan
+from ostraka_server.calls import errors
+from ostraka_server.disk.log import AcceptorLog
+from ostraka_server.disk.store import DamagedStore
+from ostraka_server.gateway.routing import LAYOUT_KEY, SYSTEM_GROUP, Layout
+from ostraka_server.hosting.replicas import Replicas
+from ostraka_server.membership.roster import Roster
+from ostraka_server.peers.known_peers import KnownPeers
+from ostraka_server.shard.group import Group
+
+POLL_S = 0.02
+"""How often a recovery checks whether a local step has finished."""
+
+PAGE_SLOTS = 1024
+PAGE_BYTES = 1 << 20
+"""A page of a log ends after this many slots, or with the entry that reaches this size."""
+
+
+class Survivor:
+    """Gives a recovery access to the replicas and the log of this node."""
+
+    def __init__(
+        self, replicas: Replicas, roster: Roster, known_peers: KnownPeers, hears: Callable[[str], bool], clock: Clock
+    ) -> None:
+        """Create the component. `hears` returns whether a node is connected to this one."""
+        self._replicas = replicas
+        self._roster = roster
+        self._known_peers = known_peers
+        self._hears = hears
+        self._clock = clock
+        self.frozen_for = ""
+        """The ID of the plan that this node has durably recorded, and whose groups it has durably frozen."""
+
+    async def inspect(self) -> InspectResponse:
+        """Describe this node's replicas and tombstones, and the shards that it knows."""
+        replicas = self._replicas
+        logged = await replicas.driver.use_log(lambda: [_logged(replicas.log, group) for group in replicas.log.groups])
+        report = InspectResponse(
+            node_id=self._roster.own.id,
+            directory_version=self._roster.directory.version,
+            connected=[name for name in self._roster.directory.occupants if self._hears(name)],
+            replicas=[each for each in logged if each.group not in replicas.groups],
+        )
+        report.replicas.extend(map(_described, replicas.groups.values()))
+        stored = _stored_layout(replicas.groups[SYSTEM_GROUP])
+        for shard in (*(stored.shards if stored else ()), *replicas.local.table.layout.shards):
+            report.shards.add(shard=shard.group, start=shard.start, revision=shard.revision)
+        # Each shard has also reserved a number for its next child.
+        report.highest_shard = max(stored.allotted if stored else 0, 2 * len(replicas.local.table.layout.shards))
+        return report
+
+    async def freeze(self, plan: RecoveryPlan) -> None:
+        """Make the directory with this plan durable, and then the promise of the plan's epoch in each of its groups."""
+        await self._known_peers.until_saved(self._clock)
+        replicas = self._replicas
+        for planned in plan.groups:
+            if (group := await replicas.freeze(planned.shard, plan.epoch)) is not None and group.replica.is_frozen:
+                group.watches.reset()
+                for call in group.proposer.writes.forget(group.replica.last_slot):  # Their entries may be adopted.
+                    call.respond(errors.outcome_unknown(group.shard))
+        while any(replicas.log.state(planned.shard).promised.epoch < plan.epoch for planned in plan.groups):
+            await self._clock.sleep(POLL_S)
+        await replicas.driver.use_log(replicas.log.flush)
+        self.frozen_for = plan.id
+
+    async def read_log(self, group: int, first: int) -> LogPage:
+        """Return the page of a group's log that starts at the slot `first`."""
+        return await self._replicas.driver.use_log(partial(_read_page, self._replicas.log, group, first))
+
+
+def _logged(log: AcceptorLog, group: int) -> InspectedReplica:
+    """Describe a group from its state in the log. This runs on the log's thread."""
+    state = log.recover(group)
+    slots = [each.slot for each in state.entries] + [each.slot for each in state.faulty]
+    return InspectedReplica(
+        group=group,
+        promised_epoch=state.promised.epoch,
+        truncated_slot=state.base,
+        decided_slot=state.decided_through,
+        last_slot=max([state.decided_through, *slots]),
+    )
+
+
+def _described(group: Group) -> InspectedReplica:
+    replica, machine = group.replica, group.machine
+    described = InspectedReplica(
+        group=group.id,
+        promised_epoch=replica.epoch,
+        truncated_slot=group.applier.base,
+        decided_slot=replica.decided_through,
+        last_slot=max(replica.last_slot, group.applier.base),
+        is_open=True,
+        leads=replica.leads,
+        serving=replica.serving,
+    )
+    if not group.lost:
+        described.has_state = True
+        described.is_busy = machine.applied_slot < replica.decided_through or not group.has_own_store
+        described.epoch = replica.configuration.epoch
+        described.voters.extend(group.voters)
+        described.start, described.end = machine.key_range.range
+        described.revision, described.written_at_ms = machine.revision, machine.written_at_ms
+        described.token_offset = machine.lessor.locks.token_at(0)
+    return described
+
+
+def _stored_layout(system: Group) -> Layout | None:
+    try:
+        row = None if system.lost else system.applier.get(LAYOUT_KEY)
+    except DamagedStore:  # The group has noticed the damage.
+        return None
+    return None if row is None else Layout.decode(row.value)
+
+
+def _read_page(log: AcceptorLog, group: int, first: int) -> LogPage:
+    """Read the entries from the slot `first` on, skipping missing and damaged ones. This runs on the log's thread."""
+    logged = _logged(log, group)
+    page = LogPage(decided_slot=logged.decided_slot, last_slot=logged.last_slot, through_slot=first + PAGE_SLOTS - 1)
+    slot, last, room = max(first, logged.truncated_slot + 1), min(page.through_slot, logged.last_slot), PAGE_BYTES
+    while slot <= last and room > 0:
+        entries = log.read(group, slot, last, room)
+        for entry in entries:
+            page.entries.add(slot=entry.slot, payload=entry.payload, **entry.ballot._asdict())
+            room -= len(entry.payload)
+        slot += len(entries) or 1
+    if slot <= last:
+        page.through_slot = slot - 1
+    return page
