@@ -52,7 +52,7 @@ class LayoutPublisher:
             return
         layout = FIRST_LAYOUT if row is None else Layout.decode(row.value)
         if self._system.machine.level >= Level.SHARDS:
-            layout = allot(self._table.layout, layout)
+            layout = allot(self._table.layout, layout, self._table.retired)
         if row is None or row.value != layout.encode():
             self._write(layout, row)
 
@@ -60,7 +60,8 @@ class LayoutPublisher:
         """Return the number that is reserved for the group's next child shard, or 0 if this node knows none yet."""
         shards = published_shards(self._system)
         taken = {each.group for each in self._table.layout.shards}
-        return next((each.next for each in shards if each.group == group and each.next not in taken), 0)
+        number = next((each.next for each in shards if each.group == group), 0)
+        return number if number > self._table.retired and number not in taken else 0
 
     def _write(self, layout: Layout, previous: Row | None) -> None:
         """Store the shard layout if the stored one is still `previous`.

@@ -404,7 +404,8 @@ class Driver:
 
     def _serve_fetches(self, group: Group, fetches: Iterable[ServeDecided]) -> None:
         for fetch in fetches:
-            if fetch.first <= group.applier.base:  # Entries that the log still has there may not be the decided ones.
+            # Entries that the log still has up to its base may not be the decided ones, and a recovery's are not shared.
+            if fetch.first <= max(group.applier.base, group.machine.forced_slot):
                 self._hosted[group.id].offer_snapshot(fetch.to, fetch.ballot)
             else:
                 entries = tuple(self._log.read(group.id, fetch.first, fetch.through, DECIDED_BYTES_MAX))

@@ -97,19 +97,20 @@ class Layout:
         return cls(layout.number, shards, layout.allotted)
 
 
-def allot(present: Layout, known: Layout) -> Layout:
+def allot(present: Layout, known: Layout, retired: int = 0) -> Layout:
     """Merge this node's shard layout into the stored one, `known`, and reserve shard numbers for future splits.
 
     Every shard gets one number for its next child. Existing reservations are kept. A shard can use its reserved number
-    without asking the system group, so no more numbers are reserved than the log supports groups.
+    without asking the system group, so no more numbers are reserved than the log supports groups. Reservations
+    up to `retired` are replaced, because splits that a recovery has lost may have used them.
     """
-    highest = max(known.allotted, *(max(each.group, each.next) for each in (*present.shards, *known.shards)))
+    highest = max(retired, known.allotted, *(max(each.group, each.next) for each in (*present.shards, *known.shards)))
     by_start = {each.start: each for each in (*known.shards, *present.shards)}  # This node's layout may be older.
     taken, reserved = {each.group for each in by_start.values()}, {each.group: each.next for each in known.shards}
     shards = []
     for start, end in pairwise((*sorted(by_start), b"")):
         number = reserved.get(by_start[start].group, 0)
-        if not number or number in taken:
+        if number <= retired or number in taken:
             number = highest + 1 if highest + 1 < MAX_GROUPS else 0
             highest = max(highest, number)
         shards.append(replace(by_start[start], end=end, next=number))
@@ -150,6 +151,9 @@ class RoutingTable:
 
     def __init__(self) -> None:
         self.layout = FIRST_LAYOUT
+        self.retired = 0
+        """No split may use a shard number up to this one."""
+        self._skipped_layouts = 0
         self._descriptors = {group: ShardDescriptor(Shard(shard, group, b"", b"")) for group, shard in SHARDS.items()}
         self._listeners: list[Callable[[int], object]] = []
 
@@ -157,6 +161,14 @@ class RoutingTable:
     def has_one_shard(self) -> bool:
         """Whether one shard holds all keys."""
         return len(self.layout.shards) == 1
+
+    def note_recoveries(self, recoveries: int, retired: int) -> None:
+        """Skip the layout versions and the shard numbers of the splits that this many recoveries may have lost.
+
+        SDKs ignore a layout whose version is lower than one that they have seen.
+        """
+        self.retired, self._skipped_layouts = retired, recoveries * MAX_GROUPS
+        self.layout = replace(self.layout, number=self._skipped_layouts + len(self.layout.shards))
 
     def subscribe(self, listener: Callable[[int], object]) -> None:
         """Call `listener` with a group's number after each update of its descriptor."""
@@ -171,7 +183,8 @@ class RoutingTable:
                 each.shard.start: each.shard for group, each in self._descriptors.items() if group != SYSTEM_GROUP
             }
             bounds = pairwise((*sorted(shards), b""))
-            self.layout = Layout(len(shards), tuple(replace(shards[start], end=end) for start, end in bounds))
+            number = self._skipped_layouts + len(shards)
+            self.layout = Layout(number, tuple(replace(shards[start], end=end) for start, end in bounds))
         for descriptor in descriptors:
             for listener in self._listeners:
                 listener(descriptor.shard.group)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -22,6 +23,7 @@ from ostraka_server.disk.store import (
     Owner,
     Store,
     StoreError,
+    complete,
     copy_for_child,
     records_in,
 )
@@ -169,7 +171,7 @@ class HostedGroup:
         )
         self.reclaimer = Reclaimer(self.group.applier, self.flusher, node.store_runner, clock)
         self._compactor = Compactor(self.group, config.history, clock, node.wall)
-        self.load, self._measured = RequestRate(clock.now()), (self.group.machine, self.group.machine.key_range.range)
+        self.load, self._measured = RequestRate(clock.now()), self._measured_state
         driver.add(self)
 
     @classmethod
@@ -213,11 +215,15 @@ class HostedGroup:
             )
 
     def measure(self) -> None:
-        """Update `load`. Call this periodically. The averages restart after a snapshot or a split."""
-        measured = self.group.machine, self.group.machine.key_range.range
-        if self._measured != measured:
+        """Update `load`. Call this periodically. The averages restart after a snapshot, a split or a recovery."""
+        if self._measured != (measured := self._measured_state):
             self._measured, self.load = measured, RequestRate(self._node.clock.now())
         self.load.measure(self.group.machine.revision, self.group.stats.keys_read, self._node.clock.now())
+
+    @property
+    def _measured_state(self) -> object:
+        machine = self.group.machine
+        return machine, machine.key_range.range, machine.recoveries
 
     @property
     def store_bytes(self) -> int:
@@ -261,11 +267,23 @@ class HostedGroup:
         """Whether the group has state and keeps it in its own store."""
         return self.group.has_own_store
 
+    async def install_image(self, data: bytes, slot: int) -> None:
+        """Install a small store that this node has built, like a snapshot at `slot`. Raises StoreError or OSError."""
+
+        def write() -> Image:
+            image = self._factory.begin()
+            image.write(0, data)
+            complete(image, hashlib.sha256(data).digest(), self._owner)
+            return image
+
+        await self._install(await self._node.snapshot_runner.run(write), slot)
+
     async def _install(self, image: Image, slot: int) -> bool:
         """Install a snapshot once all child shards that it names have their own stores.
 
         The snapshot replaces the state from which those children can be created (rule 4 in `DESIGN.md`).
         """
+        was_frozen = self.group.replica.is_frozen
         try:
             records = await self._node.snapshot_runner.run(lambda: records_in(image))
         except StoreError as error:
@@ -276,6 +294,8 @@ class HostedGroup:
         children = children_in(records, self._descriptor.group)
         await self._node.services.host_all(children)
         await self._node.services.await_stores(children)
+        if self.group.replica.is_frozen and not was_frozen:  # A recovery may already have replaced these slots.
+            return False
         installed = await self._installer.install(image, slot)
         self._node.services.refresh()
         return installed
@@ -314,12 +334,13 @@ class HostedGroup:
         """Handle another replica's request for a snapshot, or a part of a snapshot that it sent."""
         if isinstance(message, OfferSnapshot | Chunk):
             self.sink.receive(sender, message)
-        else:
+        elif not self.group.replica.is_frozen:
             self.source.receive(sender, message)
 
     def offer_snapshot(self, to: ReplicaId, ballot: Ballot) -> None:
         """Offer a snapshot to a replica that has requested truncated entries."""
-        self.source.offer(to, ballot)
+        if not self.group.replica.is_frozen:
+            self.source.offer(to, ballot)
 
     # Opening
 

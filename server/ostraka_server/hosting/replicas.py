@@ -30,7 +30,7 @@ from ostraka_server.hosting.notices import notice_of
 from ostraka_server.hosting.peer_replicas import PeerReplicas
 from ostraka_server.hosting.reconciler import Reconciler
 from ostraka_server.hosting.reports import GroupReports
-from ostraka_server.hosting.tombstones import is_tombstone, skip_to
+from ostraka_server.hosting.tombstones import freeze, is_tombstone, skip_to
 from ostraka_server.levels import UnknownLevel
 from ostraka_server.logging_setup import fields
 from ostraka_server.machine import Caches, ChildShard
@@ -257,6 +257,15 @@ class Replicas:
         await hosted.remove_files()
         self._deleting.remove(number)
         log.info("deleted the replica of a shard that has moved away", extra=fields(group=number, epoch=notice.epoch))
+
+    async def freeze(self, number: int, epoch: int) -> None:
+        """Freeze a group's replica for a recovery in `epoch`, or its tombstone if it has none (`recovery/DESIGN.md`)."""
+        async with self._hosting:
+            if (hosted := self.hosted.get(number)) is None:
+                await self.driver.use_log(partial(freeze, self.log, number, epoch))
+            else:
+                hosted.group.replica.freeze(epoch, self._clock.now())
+                hosted.wake()
 
     # The groups call these methods. See `hosted_group.NodeServices`.
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from ostraka_server.disk.log import AcceptorLog, RecoveredGroup
 from ostraka_server.disk.store import ConnectionFactory
-from ostraka_server.epochs import FIRST_EPOCH, round_before
+from ostraka_server.epochs import FIRST_EPOCH, recovery_ballot, round_before
 from ostraka_server.values import Ballot
 
 
@@ -23,6 +23,13 @@ def skip_to(log: AcceptorLog, group: int, epoch: int, base: int) -> RecoveredGro
     log.truncate(group, max(base, state.decided_through))
     log.flush()
     return log.recover(group)
+
+
+def freeze(log: AcceptorLog, group: int, epoch: int) -> None:
+    """Durably promise the ballot of a recovery, unless the group has reached its epoch. This blocks."""
+    if epoch > log.state(group).promised.epoch:
+        log.promise(group, recovery_ballot(epoch))
+        log.flush()
 
 
 def is_tombstone(log: AcceptorLog, group: int, store: ConnectionFactory, *, is_founder: bool) -> bool:

@@ -178,6 +178,11 @@ class Machine:
         return self._configuration.forced_slot
 
     @property
+    def written_at_ms(self) -> int:
+        """The Unix time at which the current revision was created, or 0 if nothing was ever written."""
+        return self._times.last_ms
+
+    @property
     def recoveries(self) -> int:
         """The number of times that a recovery has made the revision jump."""
         return len(self._history.gaps)

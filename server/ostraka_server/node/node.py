@@ -35,6 +35,7 @@ from ostraka_server.peers.handshake import Handshake
 from ostraka_server.peers.legacy import LegacyAdapter
 from ostraka_server.peers.links import Links
 from ostraka_server.peers.standing import NodeRemoved
+from ostraka_server.recovery.recovery import Recovery
 from ostraka_server.shard.transfer import within
 from ostraka_server.status.call_samples import CallSamples
 from ostraka_server.status.node_load import NodeLoad
@@ -144,6 +145,18 @@ class Node:
             since=clock.now(),
         )
 
+    def _recovery_for(self, serving: Serving) -> Recovery:
+        return Recovery(
+            serving.replicas,
+            serving.control.store,
+            roster=self.roster,
+            known_peers=self.handshake.known_peers,
+            hears=self.peers.hears,
+            clients=self.surroundings.clients,
+            clock=self.surroundings.clock,
+            wall=self.surroundings.wall,
+        )
+
     def stop(self) -> None:
         """Begin a graceful shutdown. `run` returns when it is complete."""
         self._stop.set()
@@ -203,7 +216,8 @@ class Node:
         serving = self.serving = self._assemble(replicas)
         log.info("serving", extra=fields(cluster=f"{replicas.cluster:016x}", groups=len(replicas.groups)))
         ports.serve(serving)
-        runs = (replicas.run, serving.transactions.run, self.handshake.run, serving.reporter.run)
+        recovery = self.services.recovery.recovery = self._recovery_for(serving)
+        runs = (replicas.run, serving.transactions.run, self.handshake.run, serving.reporter.run, recovery.run)
         tasks: list[asyncio.Task[object]] = [asyncio.create_task(run()) for run in (*runs, *serving.control.tasks)]
         try:
             await self._until_stopped(asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED))
@@ -212,6 +226,7 @@ class Node:
                 tasks += asyncio.create_task(self._retire(replicas)), asyncio.create_task(self._failed.wait())
                 await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
+            self.services.recovery.recovery = None
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)

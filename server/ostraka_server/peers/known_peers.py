@@ -14,12 +14,16 @@ from functools import partial
 from hashlib import blake2b
 from typing import Any
 
+from ostraka.clock import Clock
 from ostraka_server.disk.directory.storage import Storage
 from ostraka_server.membership.directory import Contact, Directory
 from ostraka_server.membership.roster import Roster
 from ostraka_server.peers.address_book import AddressBook
 from ostraka_server.peers.hellos import valid_contact
 from ostraka_server.peers.standing import Standing
+
+SAVE_RETRY_S = 0.1
+"""How often `until_saved` checks the file, and requests another attempt to write it."""
 
 log = logging.getLogger("ostraka.peers")
 
@@ -51,6 +55,12 @@ class KnownPeers:
         finally:
             runner.close()
 
+    async def until_saved(self, clock: Clock) -> None:
+        """Return once the file holds the current roster. While the disk is full, this keeps trying."""
+        while self._unsaved() is not None:
+            self._changed.set()
+            await clock.sleep(SAVE_RETRY_S)
+
     def save(self) -> None:
         """Save the roster if it has changed. This blocks the calling thread."""
         if (text := self._unsaved()) is not None:
@@ -63,7 +73,7 @@ class KnownPeers:
 
     def _save(self, text: str) -> None:
         self._storage.save_known_peers(text)
-        self._saved = text
+        self._saved = self._storage.known_peers()  # A failed write is not reported.
 
 
 def encode(cluster: int, roster: Roster, routes: dict[str, tuple[str, str]]) -> str:

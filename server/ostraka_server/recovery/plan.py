@@ -144,7 +144,7 @@ def confirmed_directory(inventory: Inventory, plan: RecoveryPlan) -> Directory:
         retired += min(SHARD_NUMBER_JUMP, (MAX_GROUPS - retired) // 2)
     leaving = (node for node in inventory.survivors if node.state is State.LEAVING)
     return replace(directory, version=version, recovery=data, retired_shards=retired, requested_moves=()).with_nodes(
-        *(replace(node, state=State.REMOVED, drained_until_ms=0) for node in inventory.lost),
+        *(replace(node, state=State.REMOVED) for node in inventory.lost),
         *(replace(node, state=State.ACTIVE, successor=0) for node in leaving),
     )
 

@@ -119,8 +119,9 @@ class Rebuild:
     async def _start_empty(self) -> None:
         """Give the replica a store without keys, from which it continues like any other copy."""
         planned = self._planned
-        hosted = await self._replicas.open_without_state(planned.shard, planned.after_slot)
-        slot = max(planned.after_slot, hosted.group.applier.base)
+        await self._replicas.add(planned.shard, 0, planned.after_slot)
+        hosted = self._replicas.hosted[planned.shard]
+        slot = max(planned.after_slot, hosted.group.applier.base)  # Opening a tombstone can truncate it further.
         factory = MemoryFactory()
         store = Store.open(factory, Owner(f"{self._replicas.cluster:016x}", self._own.name, planned.shard))
         try:

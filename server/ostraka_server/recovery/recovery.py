@@ -17,6 +17,7 @@ from ostraka_server.disk.log import MAX_GROUPS
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.logging_setup import fields
+from ostraka_server.membership.directory import RECOVERIES_SHIFT
 from ostraka_server.membership.roster import Roster
 from ostraka_server.peers.known_peers import KnownPeers
 from ostraka_server.recovery.plan import finished_directory, recorded_plan
@@ -59,7 +60,8 @@ class Recovery:
         self._nodes = Nodes(self.survivor, roster, clients)
         self._planner = Planner(self._nodes, roster, clock)
         self._directory_changed = asyncio.Event()
-        roster.listeners.append(self._directory_changed.set)
+        roster.listeners.append(self._on_directory)
+        self._on_directory()
 
     async def recover(self, request: pb.RecoverRequest, timeout_s: float) -> pb.RecoverResponse | Reply:
         """Return the plan for the request with its progress, and start it if the request confirms it."""
@@ -95,6 +97,11 @@ class Recovery:
                 if work is not None:
                     work.cancel()
             self.survivor.frozen_for = ""
+
+    def _on_directory(self) -> None:
+        directory = self._roster.directory
+        self._replicas.local.table.note_recoveries(directory.version >> RECOVERIES_SHIFT, directory.retired_shards)
+        self._directory_changed.set()
 
     def _takes_part(self, plan: pb.RecoveryPlan) -> bool:
         own = self._roster.own

@@ -62,7 +62,8 @@ class Survivor:
         await self._known_peers.until_saved(self._clock)
         replicas = self._replicas
         for planned in plan.groups:
-            if (group := await replicas.freeze(planned.shard, plan.epoch)) is not None and group.replica.is_frozen:
+            await replicas.freeze(planned.shard, plan.epoch)
+            if (group := replicas.groups.get(planned.shard)) is not None and group.replica.is_frozen:
                 group.watches.reset()
                 for call in group.proposer.writes.forget(group.replica.last_slot):  # Their entries may be adopted.
                     call.respond(errors.outcome_unknown(group.shard))

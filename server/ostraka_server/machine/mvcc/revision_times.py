@@ -65,9 +65,14 @@ class RevisionTimes:
         self._touch(unix_ms)
         return unix_ms
 
+    @property
+    def last_ms(self) -> int:
+        """The last recorded time, or 0 if there is none."""
+        return self._times[-1] if self._times else 0
+
     def note_gap(self, revision: int) -> None:
         """Map the times after the last recorded second to `revision`, the first one that a recovery has lost."""
-        self.note(self._times[-1] // 1000 * 1000 + 1000 if self._times else 0, revision)
+        self.note(self.last_ms // 1000 * 1000 + 1000, revision)
 
     def revision_at(self, unix_ms: int) -> int:
         """Return the last revision known to exist at this time, or 1 (the empty shard) if there is none."""

@@ -103,10 +103,11 @@ class SnapshotSource:
     async def _offer(self, to: ReplicaId, want: WantSnapshot) -> None:
         if self._applier.lost:
             return
-        if self._snapshot is None or self._snapshot.slot < want.slot:
+        slot = max(want.slot, self._applier.machine.forced_slot)  # Logs can disagree up to a forced seal.
+        if self._snapshot is None or self._snapshot.slot < slot:
             await self._renew()
         snapshot = self._snapshot
-        if snapshot is not None and snapshot.slot >= want.slot:
+        if snapshot is not None and snapshot.slot >= slot:
             self._mark_used()
             self._send(to, OfferSnapshot(want.ballot, snapshot.slot, snapshot.image.size, snapshot.digest))
 

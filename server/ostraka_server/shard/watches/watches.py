@@ -85,6 +85,8 @@ class Watches:
         elif (named := required_revision(request)) > machine.revision:
             why = f"revision {named} does not exist yet: the shard is at revision {machine.revision}"
             call.respond(errors.future_revision(f"{why}, so use a revision or position that this shard has returned"))
+        elif (rejected := machine.check_lost(request.after) or machine.check_lost(named)) is not None:
+            call.respond(errors.rejected(rejected))
         elif not request.continuing and (rejected := machine.check_changes(request.after)) is not None:
             call.respond(errors.rejected(rejected))
         elif (query := query_of(request, machine)).after < min(buffer.after, query.through):

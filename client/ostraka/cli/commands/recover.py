@@ -1,0 +1,158 @@
+"""The `recover` command, which lets a cluster continue after it has permanently lost a quorum."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING
+
+import click
+
+from ostraka.cli.formats.records import text_field
+from ostraka.cli.output.console import printable, write_json, write_table, write_text
+from ostraka.cli.parameters import valid_name
+from ostraka.cli.session import Session, pass_session
+from ostraka.errors import OutcomeUnknown, Retryable
+from ostraka.transport import Method
+from ostraka.v1.recovery_pb2 import GroupRecovery, RecoverRequest, RecoverResponse, RecoveryPlan
+
+if TYPE_CHECKING:
+    from ostraka.aio import Client
+
+RECOVER = Method("/ostraka.v1.Recovery/Recover", RecoverResponse)
+
+TIMEOUT_S = 15.0
+"""The minimum timeout of a request, which waits for the lost nodes to respond and for elections to end."""
+
+POLL_S = 0.2
+
+
+@click.command()
+@click.option(
+    "--lost",
+    type=valid_name,
+    metavar="NAME...",
+    multiple=True,
+    required=True,
+    help="The nodes that will never return. Every other node must be running.",
+)
+@click.argument("more_lost", type=valid_name, metavar="", nargs=-1)
+@click.option("--confirm", metavar="PLAN_ID", default="", help="Carry out the plan with this ID. This is irreversible.")
+@click.option("--accept-empty", is_flag=True, help="Let a shard of which no copy has survived continue without keys.")
+@pass_session
+def recover(
+    session: Session, lost: tuple[str, ...], more_lost: tuple[str, ...], confirm: str, accept_empty: bool
+) -> None:
+    """Recover from the permanent loss of a quorum.
+
+    This can lose acknowledged writes. Use it only if the lost nodes cannot be started again. Without --confirm, the
+    command prints a plan and changes nothing. With --confirm, it starts that plan and waits until it is finished. The
+    nodes finish it even if the command is interrupted. See docs/recovery.md for the procedure.
+
+    \b
+    Examples:
+      ostraka recover --lost n2 n3
+      ostraka recover --lost n2 n3 --confirm 3f9a1c07be
+    """
+    request = RecoverRequest(lost=[*lost, *more_lost], confirm=confirm, accept_empty=accept_empty)
+    response = session.run(lambda client: _run(client, request, max(session.timeout, TIMEOUT_S)), reports_outages=True)
+    if session.json:
+        write_json(_document(response))
+    elif response.state == RecoverResponse.FINISHED:
+        _write_result(response.plan)
+    else:
+        _write_plan(response, request)
+
+
+async def _run(client: Client, request: RecoverRequest, timeout_s: float) -> RecoverResponse:
+    """Send the request. If it confirms a plan, repeat it until the plan is finished, and report the progress."""
+    response = await client._caller.call_any(RECOVER, request, write=bool(request.confirm), timeout=timeout_s)
+    reported = ""
+    while request.confirm and response.state != RecoverResponse.FINISHED:
+        if (progress := _progress(response)) != reported:
+            click.echo(reported := progress, err=True)
+        await client._clock.sleep(POLL_S)
+        try:
+            response = await client._caller.call_any(RECOVER, request, write=False, timeout=timeout_s)
+        except Retryable as error:
+            raise OutcomeUnknown(f"the plan has started, so run the command again to follow it: {error.why}") from None
+    return response
+
+
+def _progress(response: RecoverResponse) -> str:
+    if pending := response.pending_shards:
+        return f"waiting for {', '.join(map(_group_name, pending))}"
+    return "waiting for the system group to record the recovery"
+
+
+def _write_plan(response: RecoverResponse, request: RecoverRequest) -> None:
+    plan = response.plan
+    write_text(f"Plan {plan.id}\n  lost:      {', '.join(plan.lost) or 'already removed'}\n")
+    write_text(f"  survivors: {', '.join(plan.survivors)}\n\n")
+    rows = [(_group_name(each.shard), each.node, _source(each), each.last_slot, _loss(each)) for each in plan.groups]
+    write_table(("GROUP", "SURVIVOR", "CONTINUES FROM", "SLOT", "MAY BE LOST"), rows)
+    write_text(
+        "\nWrites that a survivor has accepted are kept. Other groups are not changed.\n"
+        f"Revisions and fencing tokens of these groups jump by at least {plan.revision_jump}.\n"
+        "The lost nodes are removed for good.\n\n"
+    )
+    if response.state == RecoverResponse.RUNNING:
+        write_text(f"This plan is already running, and is {_progress(response)}. To follow it, run:\n")
+    else:
+        write_text("Nothing has been changed. To carry out this plan, run:\n")
+    options = f"--confirm {plan.id}{' --accept-empty' * request.accept_empty}"
+    write_text(f"  ostraka recover --lost {' '.join(request.lost)} {options}\n")
+
+
+def _write_result(plan: RecoveryPlan) -> None:
+    groups = ", ".join(_group_name(each.shard) for each in plan.groups)
+    write_text(f"Recovered {groups}. Removed {', '.join(plan.lost) or 'no further node'}.\n")
+    write_text("Each has one copy until the cluster has made more: check `ostraka placement`, and add nodes if needed.\n")
+
+
+def _group_name(shard: int) -> str:
+    return f"shard {shard}" if shard else "system group"
+
+
+def _source(group: GroupRecovery) -> str:
+    if group.source == GroupRecovery.EMPTY:
+        return "no copy"
+    return f"revision {group.revision}" + (f" of shard {group.parent}" if group.source == GroupRecovery.PARENT else "")
+
+
+def _loss(group: GroupRecovery) -> str:
+    if group.source == GroupRecovery.EMPTY and group.shard:
+        start = f'"{printable(group.start)}"' if group.start else "the first"
+        end = f'before "{printable(group.end)}"' if group.end else "the last"
+        return f"ALL KEYS from {start} to {end}"
+    what = "writes" if group.shard else "changes of nodes and settings"
+    return f"{what} after {_time(group)}" if group.written_at_ms else f"all {what}"
+
+
+def _time(group: GroupRecovery) -> str:
+    return datetime.fromtimestamp(group.written_at_ms // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+def _document(response: RecoverResponse) -> dict[str, object]:
+    plan = response.plan
+    return {
+        "plan_id": plan.id,
+        "state": RecoverResponse.State.Name(response.state).lower(),
+        "lost": list(plan.lost),
+        "survivors": list(plan.survivors),
+        "revision": plan.revision,
+        "revision_jump": plan.revision_jump,
+        "groups": [_group_document(group) for group in plan.groups],
+    }
+
+
+def _group_document(group: GroupRecovery) -> dict[str, object]:
+    document: dict[str, object] = {
+        "shard": group.shard,
+        "node": group.node,
+        "source": GroupRecovery.Source.Name(group.source).lower(),
+        "parent": group.parent or None,
+        "revision": group.revision,
+        "written_at": _time(group) if group.written_at_ms else None,
+        "last_slot": group.last_slot,
+    }
+    return document | dict(text_field(name, key) for name, key in (("start", group.start), ("end", group.end)) if key)
