@@ -404,7 +404,7 @@ class Driver:
 
     def _serve_fetches(self, group: Group, fetches: Iterable[ServeDecided]) -> None:
         for fetch in fetches:
-            # Entries that the log still has up to its base may not be the decided ones, and a recovery's are not shared.
+            # Entries that the log still has up to its base may not be the decided ones. Forced ones stay local.
             if fetch.first <= max(group.applier.base, group.machine.forced_slot):
                 self._hosted[group.id].offer_snapshot(fetch.to, fetch.ballot)
             else:

@@ -259,7 +259,7 @@ class Replicas:
         log.info("deleted the replica of a shard that has moved away", extra=fields(group=number, epoch=notice.epoch))
 
     async def freeze(self, number: int, epoch: int) -> None:
-        """Freeze a group's replica for a recovery in `epoch`, or its tombstone if it has none (`recovery/DESIGN.md`)."""
+        """Freeze a group's replica, or else its tombstone, for a recovery in `epoch` (`recovery/DESIGN.md`)."""
         async with self._hosting:
             if (hosted := self.hosted.get(number)) is None:
                 await self.driver.use_log(partial(freeze, self.log, number, epoch))

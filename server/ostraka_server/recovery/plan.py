@@ -150,7 +150,7 @@ def confirmed_directory(inventory: Inventory, plan: RecoveryPlan) -> Directory:
 
 
 def finished_directory(directory: Directory) -> Directory:
-    """Return the next directory, whose plan is marked as finished. It omits the keys, because every Hello carries it."""
+    """Return the next directory, with the plan marked as finished and without its keys. Every Hello carries it."""
     plan = recorded_plan(directory)
     plan.finished = True
     for group in plan.groups:

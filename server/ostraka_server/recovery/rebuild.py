@@ -80,7 +80,7 @@ class Rebuild:
         if not replica.is_frozen or replica.is_sealed or group.machine.applied_slot < decided:
             return
         payloads = await self._payloads_from(decided + 1) or await self._last_payloads(hosted)
-        if replica.is_frozen and replica.decided_through == decided and not group.lost:
+        if replica.decided_through == decided and replica.epoch == self._plan.epoch and not group.lost:
             replica.force(payloads)
             hosted.wake()
 

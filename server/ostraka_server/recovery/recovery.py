@@ -124,4 +124,6 @@ class Recovery:
     def _pending(self, plan: pb.RecoveryPlan) -> list[int]:
         """Return the groups of a plan that are not known to have a leader in an epoch after the recovery."""
         descriptors = {each.shard: self._replicas.local.table.descriptor(each.shard) for each in plan.groups}
-        return [group for group, known in descriptors.items() if not (known and known.leader and known.epoch > plan.epoch)]
+        return [
+            group for group, known in descriptors.items() if not (known and known.leader and known.epoch > plan.epoch)
+        ]

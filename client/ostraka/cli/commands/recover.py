@@ -106,7 +106,9 @@ def _write_plan(response: RecoverResponse, request: RecoverRequest) -> None:
 def _write_result(plan: RecoveryPlan) -> None:
     groups = ", ".join(_group_name(each.shard) for each in plan.groups)
     write_text(f"Recovered {groups}. Removed {', '.join(plan.lost) or 'no further node'}.\n")
-    write_text("Each has one copy until the cluster has made more: check `ostraka placement`, and add nodes if needed.\n")
+    write_text(
+        "Each has one copy until the cluster has made more: check `ostraka placement`, and add nodes if needed.\n"
+    )
 
 
 def _group_name(shard: int) -> str:

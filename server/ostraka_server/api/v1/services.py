@@ -30,7 +30,8 @@ class Services:
     """All gRPC services of the `ostraka.v1` API: KV, Watch, Lease, Lock, Session, Exchange, Cluster and Recovery."""
 
     files = tuple(
-        module.DESCRIPTOR for module in (kv_pb2, watch_pb2, lease_pb2, lock_pb2, session_pb2, exchange_pb2, cluster_pb2, recovery_pb2)
+        module.DESCRIPTOR
+        for module in (kv_pb2, watch_pb2, lease_pb2, lock_pb2, session_pb2, exchange_pb2, cluster_pb2, recovery_pb2)
     )
 
     def __init__(

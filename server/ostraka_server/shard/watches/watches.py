@@ -80,14 +80,13 @@ class Watches:
     def serve(self, call: Call) -> bool:
         """Reply to a request or hold it. Return False if its changes have to be replayed from the history."""
         request, machine, buffer = call.parsed.changes, self._applier.machine, self._activate()
+        check = machine.check_lost if request.continuing else machine.check_changes
         if self._last_reply is not None and self._last_reply[0] == call.command:
             self._respond(call, self._last_reply[1])
         elif (named := required_revision(request)) > machine.revision:
             why = f"revision {named} does not exist yet: the shard is at revision {machine.revision}"
             call.respond(errors.future_revision(f"{why}, so use a revision or position that this shard has returned"))
-        elif (rejected := machine.check_lost(request.after) or machine.check_lost(named)) is not None:
-            call.respond(errors.rejected(rejected))
-        elif not request.continuing and (rejected := machine.check_changes(request.after)) is not None:
+        elif (rejected := check(request.after) or machine.check_lost(named)) is not None:
             call.respond(errors.rejected(rejected))
         elif (query := query_of(request, machine)).after < min(buffer.after, query.through):
             return False
