@@ -68,6 +68,7 @@ TOPICS = {
         "split": "cluster:split",
         "transfer-leader": "cluster:transfer_leader",
         "upgrade": "upgrade:upgrade",
+        "recover": "recover:recover",
     },
     "Other": {
         "version": "about:version",

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+from google.protobuf.message import DecodeError
+
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.recovery_pb2 import KnownShard, LogPage, RecoveryPlan
 from ostraka_server.epochs import Voters, encode_seal, encode_voters
@@ -33,7 +35,7 @@ class ForcedEntries:
         decided = {entry.slot for page in pages for entry in page.entries if entry.slot <= page.decided_slot}
         payloads = []
         for slot in range(first, last + 1):
-            original = Entry.FromString(highest.get(slot, b""))
+            original = _parsed(highest.get(slot, b""))
             entry = self._only_commands(original)
             is_unchanged = is_own_log and slot in decided and entry == original
             payloads.append(highest[slot] if is_unchanged else self._skipping(entry))
@@ -73,5 +75,16 @@ def _ballot(entry: LogPage.Entry) -> tuple[int, int, int]:
     return entry.epoch, entry.round, entry.replica
 
 
+def _parsed(payload: bytes) -> Entry:
+    """Parse an accepted entry. Bytes that no leader proposes become an empty entry, so that the recovery continues."""
+    try:
+        return Entry.FromString(payload)
+    except DecodeError:
+        return Entry()
+
+
 def _publishes_layout(data: bytes) -> bool:
-    return any(operation.put.key == LAYOUT_KEY for operation in Command.FromString(data).txn.then)
+    try:
+        return any(operation.put.key == LAYOUT_KEY for operation in Command.FromString(data).txn.then)
+    except DecodeError:
+        return False
