@@ -32,7 +32,7 @@ from ostraka_server.wire.entry_pb2 import Entry
 from tests.api.cluster import Cluster, ManualClock
 from tests.api.cluster_node import ClusterNode
 from tests.client.virtual_time import VirtualClock, virtual_time
-from tests.fuzz import from_hellos
+from tests.fuzz import from_hellos, from_recovery
 from tests.fuzz.decoder import Decoder
 from tests.fuzz.traffic import Traffic
 from tests.gateway.wiring import connect, hosting
@@ -71,6 +71,7 @@ def decoders(traffic: Traffic) -> list[Decoder]:
             traffic.samples("replica"), shape=replica_pb2.Message,
         ),
         *from_hellos.decoders(),
+        *from_recovery.decoders(),
         Decoder(
             "entry", ("machine.entry:decode_entry", "machine.machine:Machine._execute"), _entry,
             entries, (UnknownEntry,), Entry,

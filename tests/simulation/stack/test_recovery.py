@@ -65,9 +65,8 @@ def test_the_survivor_keeps_what_it_has_accepted_and_the_cluster_grows_again() -
         await admit(cluster, client, 2)
         await cluster.until(lambda: all(len(cluster.voters(group)) == 3 for group in (0, 1)), 20.0)
         await cluster.until_level()
-        await client.members()
         lose(cluster, survivor)
-        assert (await client.put("last", "again", prev=True)).prev.value == b"last"
+        assert (await cluster.client(timeout=20).put("last", "again", prev=True)).prev.value == b"last"
 
     run(scenario)
 
@@ -138,7 +137,8 @@ def test_a_client_that_knows_lost_splits_continues_and_their_numbers_are_not_reu
         version = lost[0].up.node.roster.directory.version
         lose(cluster, *lost)
         await recover(cluster, lost)
-        lease = await client.lease(60)
+        lease = client.lease(60)
+        await lease.grant()
         await client.txn(then=[Put(key, "new", lease=lease) for key in "az"])
         assert await contents(client) == {"a": "new", "z": "new"}
         assert (await client.shards()).layout > layout and (await client.nodes()).version > version
