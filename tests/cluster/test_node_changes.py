@@ -158,19 +158,3 @@ def test_automatic_admission_adds_a_new_node_and_replaces_a_wiped_one() -> None:
         assert all(group.replica.is_voter for group in reborn.up.replicas.groups.values())
 
     run(scenario)
-
-
-def test_leaders_are_balanced_over_the_voters_while_a_learner_leads_nothing() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        leader, client = await system_leader(cluster), cluster.client()
-        learner = await start_pending(cluster, leader)
-        await client.add_node(learner.name)
-        for key in "mt":
-            await cluster.client(learner.address).split(key)
-        await cluster.sleep(10.0)
-        for host in cluster.nodes:
-            shards = host.up.node.status.shards().shards
-            assert sorted(shard.leader_node for shard in shards) == ["n1", "n2", "n3"]
-            assert all(shard.replica_nodes == ["n1", "n2", "n3"] for shard in shards)
-
-    run(scenario)

@@ -250,4 +250,6 @@ async def test_the_upgrade_is_incomplete_while_a_notice_shows_another_group_at_a
     for sender, level, is_complete in ((2, 9, False), (3, HIGHEST, True)):
         node.board.post(sender, Notices(replicas=[Notice(group=7, feature_level=level)]))
         assert node.upgrade.is_complete(HIGHEST) == is_complete
+    node.board.post(3, Notices(replicas=[Notice(group=7, feature_level=HIGHEST, children=[{"group": 8}])]))
+    assert not node.upgrade.is_complete(HIGHEST), "no node has reported the child shard"
     await node.stop()

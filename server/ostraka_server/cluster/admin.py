@@ -80,9 +80,9 @@ class Admin:
             return errors.no_such_shard(request.shard)
         if (node := self._roster.directory.named(request.node)) is None:
             return errors.no_such_node(request.node)
-        if descriptor.leader == request.node:
-            return pb.TransferLeaderResponse()
         group = self._local.groups.get(descriptor.shard.group)
+        if group is not None and descriptor.leader == request.node:  # Without a replica, this may be seconds old.
+            return pb.TransferLeaderResponse()
         if group is None or not group.leads:
             return await self._forward(TRANSFER_LEADER, descriptor.shard.group, request, timeout_s)
         target = node.replica_in(group.id)

@@ -83,12 +83,18 @@ class Upgrade:
         return True
 
     def is_complete(self, level: int) -> bool:
-        """Return whether this node's replicas, and all groups that it knows only from notices, have this level."""
+        """Return whether this node's replicas, and all groups that it knows only from notices, have this level.
+
+        A replica that is still being copied says nothing about its group's level.
+        """
         remote: dict[int, int] = {}
         for _, notices in self._board.current():
             for each in notices.replicas:
                 remote[each.group] = max(each.feature_level, remote.get(each.group, 0))
-        levels = remote | {number: group.machine.level for number, group in self._groups.items()}
+                for child in each.children:
+                    remote.setdefault(child.group, 0)
+        local = {number: group.machine.level for number, group in self._groups.items() if not group.lost}
+        levels = dict.fromkeys(self._groups, 0) | remote | local
         return all(each >= level for each in levels.values())
 
     @property
@@ -115,7 +121,7 @@ class Upgrade:
 
     def waits_for(self, group: Group) -> Sequence[str]:
         """Return what the group needs to reach the highest feature level (`goal`), or nothing if it has that level."""
-        if group.machine.level >= self.goal:
+        if group.machine.level >= self.goal or (group.lost and self.is_complete(self.goal)):
             return ()
         if missing := self.missing:
             return missing
