@@ -41,7 +41,9 @@ MAP_SETTINGS = "[placement]\nreplicas = 3\ndead_after_ms = 20000\n"
 MAP_TIMEOUT_S = 600
 FREEZE_IF_MOVING = """
 if (!document.querySelector('#map .target') || !document.querySelector('#map .down')) return false;
-show = showSummary = () => {};
+const shown = verdict(false);
+verdict = () => shown;
+show = () => {};
 return true;
 """
 """Stops the page from changing if it shows a repair in progress, and returns whether it did."""

@@ -92,11 +92,12 @@ def test_a_pod_without_its_volume_replaces_itself_and_a_further_pod_joins_and_le
 
             pods.config_maps.update(_documented_config_map())
             pods.delete_volumes(names[1])
-            running.start(create(1), create(3))
+            running.start(create(1), fourth := create(3))
             running.until_ready()
             asyncio.run(until(spans_all_zones, "the pod in the third zone votes in both groups"))
 
             client.output("ostraka", "node", "remove", names[3])
+            running.kill(fourth)  # The operator lowers `replicas`.
             assert votes() == dict.fromkeys(names[:3], 2)
             assert client.output("ostraka", "get", "greeting") == "hello\n"
 

@@ -8,9 +8,10 @@ from itertools import count
 import pytest
 
 from ostraka.v1.transaction_pb2 import Attempt
-from ostraka_server.gateway.routing import SHARDS_MAX, Shard, ShardDescriptor
+from ostraka_server.gateway.routing import Shard, ShardDescriptor
 from ostraka_server.machine.txn.staging import Commit
-from ostraka_server.membership.directory import RECOVERIES_SHIFT, NodeRecord, State
+from ostraka_server.membership.directory import NodeRecord, State
+from ostraka_server.status import readiness
 from ostraka_server.status.node_status import STARTUP_S
 from ostraka_server.wire.replica_pb2 import Report
 from tests.metered_node import MeteredNode
@@ -144,8 +145,23 @@ def test_a_deleted_replica_leaves_no_metrics_and_no_status() -> None:
     assert [each.group for each in node.status.report().replicas] == [0]
 
 
-def test_the_layout_number_rises_with_a_recovery() -> None:
+def test_the_election_that_follows_a_move_is_tolerated_briefly_but_not_during_startup(monkeypatch) -> None:
+    def enter_epoch(epoch: int) -> None:
+        node.replicas.local.table.update(ShardDescriptor(Shard(1, 1, b"", b""), epoch, ("n1", "n2", "n3")))
+
     node = MeteredNode()
     node.serve()
-    node.roster.directory = replace(node.roster.directory, version=1 << RECOVERIES_SHIFT)
-    assert node.status.shards().layout > SHARDS_MAX
+    electing = {node.group}
+    monkeypatch.setattr(readiness, "why_not_ready", lambda group: "no leader" if group in electing else None)
+    assert not node.status.ready
+    enter_epoch(5)
+    assert not node.status.ready
+    electing.clear()
+    assert node.status.ready
+    electing.add(node.group)
+    assert not node.status.ready
+    enter_epoch(6)
+    assert node.status.ready
+    node.clock.advance(readiness.NEW_EPOCH_S)
+    enter_epoch(6)
+    assert node.status.problems() == ["shard 1: no leader"]

@@ -12,10 +12,9 @@ from ostraka.v1 import cluster_pb2 as pb
 from ostraka.v1.common_pb2 import ResponseHeader
 from ostraka_server.config import Config, Member
 from ostraka_server.disk.directory.data_directory import cluster_id
-from ostraka_server.disk.log import MAX_GROUPS
 from ostraka_server.gateway.routing import SHARDS, SYSTEM_GROUP
 from ostraka_server.levels import HIGHEST
-from ostraka_server.membership.directory import RECOVERIES_SHIFT, Contact, State
+from ostraka_server.membership.directory import Contact, State
 from ostraka_server.membership.roster import Roster
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.handshake import Handshake
@@ -23,7 +22,13 @@ from ostraka_server.peers.links import Links
 from ostraka_server.shard.group import Group
 from ostraka_server.status.locks import contended_locks
 from ostraka_server.status.nodes import VoterCount, count_voters, report_nodes
-from ostraka_server.status.readiness import replacement_problems, replica_problems, routing_problems, votes_in
+from ostraka_server.status.readiness import (
+    NewEpochs,
+    replacement_problems,
+    replica_problems,
+    routing_problems,
+    votes_in,
+)
 from ostraka_server.status.serving import Serving
 
 STARTUP_S = 60.0
@@ -69,6 +74,7 @@ class NodeStatus:
         self._started_at = clock.now()
         self._starting_until = inf
         self._has_routes = self._has_started = False
+        self._new_epochs: NewEpochs | None = None
 
     @property
     def groups(self) -> Mapping[int, Group]:
@@ -104,7 +110,9 @@ class NodeStatus:
         if not self._has_routes:
             unroutable = routing_problems(local, self.name) if self._is_starting() else []
             self._has_routes = not unroutable
-        own = replica_problems(local, self.name)
+        own = replica_problems(local, self.name, self._new_epochs or ())
+        if not own and self._new_epochs is None:  # A starting voter that learns of an epoch has not caught up yet.
+            self._new_epochs = NewEpochs(local.table, self._clock)
         return [*own, *unroutable, *self._links.problems(), *replacement_problems(self.roster)]
 
     def is_healthy(self) -> bool:
@@ -231,8 +239,7 @@ class NodeStatus:
             return response
         table = serving.replicas.local.table
         addresses = self.roster.client_addresses
-        # A recovery can lose splits, and SDKs ignore a layout whose number is lower than one that they have seen.
-        response.layout = table.layout.number + MAX_GROUPS * (self.roster.directory.version >> RECOVERIES_SHIFT)
+        response.layout = table.layout.number
         for each in table.layout.shards:
             shard = response.shards.add(shard=each.shard, group=each.group, start=each.start, end=each.end)
             if (descriptor := table.descriptor(each.group)) is not None:

@@ -2,16 +2,44 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
+from math import inf
 
+from ostraka.clock import Clock
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.local import LocalReplicas, published_shards
-from ostraka_server.gateway.routing import SYSTEM_GROUP, SYSTEM_SHARD
+from ostraka_server.gateway.routing import SYSTEM_GROUP, SYSTEM_SHARD, RoutingTable
 from ostraka_server.membership.directory import State
 from ostraka_server.membership.roster import Roster
+from ostraka_server.shard.group import Group
 from ostraka_server.shard.status import why_not_ready
 
+NEW_EPOCH_S = 2.0
+"""How long the election that follows a change of voters may take before it makes them unready."""
+
 _NO_REPLICA = "this node is a voter, but has not created its replica yet"
+
+
+class NewEpochs:
+    """The set of groups whose voters have changed within the last `NEW_EPOCH_S`."""
+
+    def __init__(self, table: RoutingTable, clock: Clock) -> None:
+        self._table = table
+        self._clock = clock
+        self._epochs: dict[object, tuple[int, float]] = {}
+        """The latest epoch of each group, and when it replaced an earlier one."""
+        table.subscribe(self._update)
+        for group in (SYSTEM_GROUP, *(shard.group for shard in table.layout.shards)):
+            self._update(group)
+
+    def __contains__(self, group: object) -> bool:
+        return group in self._epochs and self._clock.now() < self._epochs[group][1] + NEW_EPOCH_S
+
+    def _update(self, group: int) -> None:
+        if (descriptor := self._table.descriptor(group)) is None:
+            return
+        if descriptor.epoch > self._epochs.setdefault(group, (descriptor.epoch, -inf))[0]:
+            self._epochs[group] = descriptor.epoch, self._clock.now()
 
 
 def node_problems(gateway: Gateway, problems: Callable[[], Sequence[str]]) -> list[str]:
@@ -33,7 +61,7 @@ def replacement_problems(roster: Roster) -> list[str]:
 def votes_in(local: LocalReplicas, node: str, number: int) -> bool:
     """Return whether this node, whose name is `node`, votes in the latest known epoch of a group.
 
-    The local replica alone cannot tell. A new one knows only the founders, and an outdated one may have been replaced.
+    The local replica is not sufficient: a new one knows only the founders, and an outdated one may have moved away.
     """
     group, descriptor = local.groups.get(number), local.table.descriptor(number)
     if group is not None and (descriptor is None or descriptor.epoch <= group.replica.configuration.epoch):
@@ -41,23 +69,28 @@ def votes_in(local: LocalReplicas, node: str, number: int) -> bool:
     return descriptor is not None and node in descriptor.replicas
 
 
-def replica_problems(local: LocalReplicas, node: str) -> list[str]:
+def replica_problems(local: LocalReplicas, node: str, electing: Container[int] = ()) -> list[str]:
     """Return one problem for each group in which this node's vote is missing, or which it cannot serve as a voter.
 
-    Learners do not count, except that every node needs the state of the system group.
+    Learners do not count, except that every node needs the state of the system group. Neither do the groups in
+    `electing` if their replicas have state, because every move ends with an election.
     """
+
+    def why(group: Group) -> str | None:
+        return None if group.id in electing and not group.lost else why_not_ready(group)
+
     table, system = local.table, local.groups[SYSTEM_GROUP]
     reasons: dict[int, str | None] = {}
     if system.lost or votes_in(local, node, SYSTEM_GROUP):
-        reasons[SYSTEM_SHARD] = why_not_ready(system)
+        reasons[SYSTEM_SHARD] = why(system)
     for shard in table.layout.shards:
         if votes_in(local, node, shard.group):
             group = local.groups.get(shard.group)
-            reasons[shard.shard] = _NO_REPLICA if group is None else why_not_ready(group)
+            reasons[shard.shard] = _NO_REPLICA if group is None else why(group)
     for shard in published_shards(system):  # A new shard has the voters of its parent.
         if table.descriptor(shard.group) is None and votes_in(local, node, table.layout.shard_of(shard.start).group):
             reasons[shard.shard] = _NO_REPLICA
-    return [f"shard {shard}: {why}" for shard, why in sorted(reasons.items()) if why]
+    return [f"shard {shard}: {reason}" for shard, reason in sorted(reasons.items()) if reason]
 
 
 def routing_problems(local: LocalReplicas, node: str) -> list[str]:
