@@ -63,7 +63,7 @@ def test_a_drained_node_leads_nothing_and_is_not_repaired_until_the_drain_expire
         await cluster.until(lambda: entry(other, drained).votes == 0, 12.0)
         assert (entry(other, drained).drained, entry(other, drained).dead) == (False, True)
 
-    run(scenario, size=4, placement=Placement(dead_after_ms=2000))
+    run(scenario, size=4, placement=Placement(replicas=3, dead_after_ms=2000))
 
 
 def test_a_pause_outlasts_the_leader_and_every_node_reports_the_blocked_repair() -> None:
@@ -79,7 +79,7 @@ def test_a_pause_outlasts_the_leader_and_every_node_reports_the_blocked_repair()
         await client.configure_placement(paused=False, wait_timeout=10.0)
         assert {len(shard.live_voters) for shard in report(cluster.alive[0]).shards} == {3}
 
-    run(scenario, size=4, placement=Placement(dead_after_ms=2000))
+    run(scenario, size=4, placement=Placement(replicas=3, dead_after_ms=2000))
 
 
 @pytest.mark.parametrize("end", ["stuck", "target dies", "done"])
@@ -107,4 +107,13 @@ def test_a_requested_move_is_forgotten_when_it_fails_or_expires(end: str, monkey
         assert not source.up.node.roster.directory.requested_moves
         assert not report(source).moves
 
-    run(scenario, size=4)
+    run(scenario, size=4, placement=Placement(replicas=3))
+
+
+@pytest.mark.parametrize(("replicas", "voters"), [(0, 5), (3, 3)])
+def test_a_new_cluster_keeps_all_founders_as_voters_unless_a_factor_is_set(replicas: int, voters: int) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await sharded(cluster)
+        assert (report(cluster.nodes[0]).replication_factor, len(cluster.voters(1))) == (voters, voters)
+
+    run(scenario, size=5, placement=Placement(replicas=replicas))

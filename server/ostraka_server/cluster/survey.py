@@ -97,7 +97,7 @@ class Survey:
     def _directory(self) -> Directory:
         """Return the directory. Until one is stored, this has the replication factor that the first one will have."""
         directory = self._roster.directory
-        if not directory.version and self._levels.formed_with >= Level.MEMBERSHIP:
+        if not directory.version and self._settings.replicas and self._levels.formed_with >= Level.MEMBERSHIP:
             directory = replace(directory, replication_factor=self._settings.replicas)
         return replace(directory, nodes=tuple(replace(n, contact=self._roster.contact(n)) for n in directory.nodes))
 

@@ -250,8 +250,8 @@ class Config:
                 f"the addresses of {self.node} in members differ from advertise_replica ({own.replica_address}) and "
                 f"advertise_client ({own.client_address}): use the same addresses in both places"
             )
-        if self.placement.replicas not in REPLICATION_FACTORS:
-            yield f"placement.replicas must be 1, 3, 5 or 7, not {self.placement.replicas}"
+        if self.placement.replicas not in (0, *REPLICATION_FACTORS):
+            yield f"placement.replicas must be 1, 3, 5, 7 or 0 for the default, not {self.placement.replicas}"
         if len({member.node for member in self.members}) < len(self.members):
             yield "members lists a node name twice: give each node its own name"
         if len(self.members) > 1:

@@ -157,11 +157,13 @@ class Placement:
     replicas: Annotated[
         int,
         About(
-            "Replication factor of a newly formed cluster: the number of nodes that store each shard. It must be 1, 3, "
-            "5 or 7. Use `ostraka placement --replicas` to change the factor of an existing cluster.",
+            "Replication factor of a newly formed cluster: the number of nodes that store each shard. Use 1, 3, 5 or "
+            "7. With 0, the factor is 3 or the number of members, whichever is greater. Use `ostraka placement "
+            "--replicas` to change the factor of an existing cluster.",
+            low=0,
             high=max(REPLICATION_FACTORS),
         ),
-    ] = 3
+    ] = 0
     dead_after_ms: Annotated[
         int,
         About(

@@ -23,7 +23,7 @@ DIRECTORY_BYTES_MAX = 300 << 10
 two log positions for each of its nodes, and a Hello that is too large would disconnect all nodes."""
 
 REPLICATION_FACTOR_MIN = 3
-"""The replication factor of an upgraded cluster is this number or the number of founders, whichever is greater."""
+"""The default replication factor is this number or the number of founders, whichever is greater."""
 
 LINEAGE_SHIFT = 32
 """A recovery raises the bits of the version from this one on, so that no lost version is reused."""

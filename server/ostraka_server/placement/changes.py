@@ -146,7 +146,7 @@ class Changes:
         return self._change([replace(n, state=State.ACTIVE, successor=0) for n in nodes if n.state is State.LEAVING])
 
     def drain(self, name: str, duration_ms: int = 0) -> Change:
-        """Announce that a node may stop for `duration_ms`, so that it gives up its leaderships and is not repaired."""
+        """Announce that a node may stop for `duration_ms`, so that it transfers its leaders and is not repaired."""
         _require_names([name])
         if duration_ms > WEEK_MS:
             raise Rejection(

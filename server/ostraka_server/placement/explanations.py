@@ -1,4 +1,4 @@
-"""The texts that tell an operator why a move is blocked or delayed, and what to do about it. None names the group."""
+"""Explanations of blocked and delayed moves, each with its remedy. They do not name the group."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ NO_REPLICA = (
 )
 
 
-def no_quorum(view: View, group: GroupView) -> str:
-    """Describe a group that has lost its quorum."""
-    down = view.names(group.voters - view.live.keys())
+def no_quorum(view: View, group: GroupView, reachable: Iterable[NodeId] | None = None) -> str:
+    """Describe a group that has lost its quorum. By default, the reachable nodes are the live ones."""
+    down = view.names(group.voters.difference(view.live if reachable is None else reachable))
     return (
         f"there is no quorum, because {', '.join(down)} of the voters {', '.join(view.names(group.voters))} cannot be "
         f"reached: start those nodes, or run `ostraka recover --lost {' '.join(down)}` if their data is lost"

@@ -105,7 +105,7 @@ def _describe_shards(view: View, moves: Sequence[PlannedMove], reachable: set[No
                 leader_node="" if group.leader is None else view.nodes[group.leader].name,
                 wanted_voters=view.wanted_voters(group),
                 bytes=group.size_bytes,
-                blocked=obstacles.get(number, "") if has_quorum else no_quorum(view, group),
+                blocked=obstacles.get(number, "") if has_quorum else no_quorum(view, group, reachable),
                 epoch=group.epoch,
             )
         )
