@@ -344,6 +344,7 @@ def test_join_accepts_lists_and_a_missing_port_and_needs_no_members(tmp_path: Pa
         ({"join": "7501"}, "host:port"),
         ({"join": "db1", "listen_replica": "127.0.0.1:0"}, "use fixed replica and client ports"),
         ({"join": "db1", "placement.admit": "auto"}, "set tls.cert"),
+        ({"join": "db1", "placement.replicas": "4"}, "must be 1, 3, 5, 7 or 0"),
     ],
 )
 def test_settings_that_cannot_join_are_rejected(flags: dict[str, str], said: str) -> None:
