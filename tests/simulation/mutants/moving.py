@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import ChainMap
-from collections.abc import Sequence
 from copy import copy
 from dataclasses import replace
 from typing import Any
@@ -15,29 +14,28 @@ from ostraka_server.gateway.routing import SHARDS
 from ostraka_server.hosting.child_shards import ChildShards
 from ostraka_server.hosting.hosted_group import Descriptor, HostedGroup, NodeParts
 from ostraka_server.hosting.mover import DecidedSlots, Mover
-from ostraka_server.hosting.replicas import Replicas
-from ostraka_server.machine import ChildShard
+from ostraka_server.hosting.reconciler import Reconciler
 from ostraka_server.membership.directory import NodeId, NodeRecord, State
 from ostraka_server.peers.standing import Standing
 from ostraka_server.placement.moves import due_removals
 from ostraka_server.placement.view import View
 from ostraka_server.shard.group import Group
-from ostraka_server.wire.membership_pb2 import Notices
+from ostraka_server.wire.membership_pb2 import Notice, Notices
 from tests.simulation.mutants.mutant import Patches
 
 
 def notices_enter_epochs() -> Patches:
     """A replica enters the epoch that another node reports, whatever its own state is."""
-    original = Replicas._on_notices
+    original = Reconciler._on_notices
 
-    def on_notices(self: Replicas, node: NodeId, notices: Notices) -> None:
+    def on_notices(self: Reconciler, node: NodeId, notices: Notices) -> None:
         original(self, node, notices)
         for notice in notices.replicas:
-            if notice.group in self.groups:
+            if (group := self._host.local.groups.get(notice.group)) is not None:
                 voters = {voter.replica: voter.node for voter in notice.voters}
-                self.groups[notice.group].configure(Configuration(notice.epoch, voters, notice.epoch_began))
+                group.configure(Configuration(notice.epoch, voters, notice.epoch_began))
 
-    return [patch.object(Replicas, "_on_notices", on_notices)]
+    return [patch.object(Reconciler, "_on_notices", on_notices)]
 
 
 def borrower_enters_epoch() -> Patches:
@@ -61,14 +59,13 @@ def admitted_nodes_vote() -> Patches:
 
 
 def unknown_shards_not_opened() -> Patches:
-    """A node that joins opens only the children that it splits off itself, and none that a notice or snapshot names."""
-    original = Replicas.host_all
+    """A node opens only the first shard and the children that it splits off itself, and no other that names it."""
+    original = Reconciler._must_open
 
-    async def host_all(self: Replicas, children: Sequence[ChildShard]) -> None:
-        is_founder = self._members.identity in self._members.members
-        await original(self, [child for child in children if is_founder or child.group in self.hosted])
+    def must_open(self: Reconciler, notice: Notice) -> bool:
+        return notice.group in SHARDS and original(self, notice)
 
-    return [patch.object(Replicas, "host_all", host_all)]
+    return [patch.object(Reconciler, "_must_open", must_open)]
 
 
 def removed_at_the_seal() -> Patches:
@@ -99,7 +96,7 @@ def late_split_resets_child() -> Patches:
 
     async def start(self: ChildShards, parent: HostedGroup) -> None:
         child = await self._host(parent.group.machine.key_range.children[-1])
-        if child.has_own_store:
+        if child is not None and child.has_own_store:
             child.borrow_store(parent)
         await original(self, parent)
 

@@ -16,6 +16,7 @@ from tests.simulation.mutants import (
     committing,
     coordinating,
     counting,
+    deleting,
     durability,
     keeping,
     locking,
@@ -29,6 +30,7 @@ from tests.simulation.mutants import (
     watching,
 )
 from tests.simulation.mutants.mutant import Mutant, Patches
+from tests.simulation.stack import deletions
 from tests.simulation.stack.resent_increments import resend_increments
 from tests.simulation.stack.slow_child import seal_before_the_copy
 
@@ -62,6 +64,11 @@ def _splitting(invariants: str, faults: set[Fault], bug: Callable[[], Patches]) 
 def _moving(invariants: str, bug: Callable[[], Patches], *faults: Fault) -> Mutant:
     """A bug outside `paxos` that appears only when nodes are added, replaced or removed."""
     return Mutant(frozenset(invariants.split()), bug, frozenset({Fault.MEMBERSHIP, *faults}), None, "members")
+
+
+def _deleting(invariants: str, bug: Callable[[], Patches], script: Callable[[int], object]) -> Mutant:
+    """A bug that appears only when a shard moves away from a node that stays in the cluster."""
+    return Mutant(frozenset(invariants.split()), bug, frozenset({Fault.MOVE}), None, "placement", script)
 
 
 def _spreading(bug: Callable[[], Patches]) -> Mutant:
@@ -207,6 +214,21 @@ MUTANTS: dict[str, Mutant] = {
     "seal above undecided slots": _moving("M4", moving.seal_above_undecided_slots, Fault.DELAY),
     "identity by name": _moving("P1 P12", moving.identity_by_name),
     "removal ignored": _moving("P14", moving.removal_ignored),
+    "deleted at the seal": _deleting("M7", deleting.deleted_at_the_seal, deletions.slow_election),
+    "store removed first": _deleting("M8", deleting.store_removed_first, deletions.restart_and_return),
+    "tombstone without promise": _deleting("M8", deleting.tombstone_without_promise, deletions.missed_seal),
+    "tombstone truncates too far": _deleting("M8", deleting.tombstone_truncates_too_far, deletions.restart_and_return),
+    "late split revives child": _deleting("M6", deleting.late_split_revives_child, deletions.replayed_split),
+    "snapshot waits for deleted child": _deleting(
+        "P14", deleting.snapshot_waits_for_deleted_child, deletions.snapshot_of_the_parent
+    ),
+    "parent deleted under child": _deleting(
+        "M7", deleting.parent_deleted_under_child, deletions.parent_leaves_during_the_copy
+    ),
+    "parent moves before child is copied": _deleting(
+        "M4", moving.seal_before_child_is_copied, deletions.seal_during_the_copies
+    ),
+    "moved child blocks seal": _deleting("P14", deleting.moved_child_blocks_seal, deletions.parent_follows_its_child),
     "staged parts given up unasked": _committing(20, committing.given_up_unasked),
     "parts of others ended": _committing(21, committing.parts_of_others_ended),
     "reads pass claims": _committing(22, committing.reads_pass_claims),

@@ -74,6 +74,17 @@ async def restart_and_return(cluster: Cluster, client: SimulatedClient, follower
 
 
 @_scripted()
+async def missed_seal(cluster: Cluster, client: SimulatedClient, follower: Host, outsider: Host) -> None:
+    """A node is down during the seal, and learns from a notice that it must delete its replica."""
+    follower.kill()
+    await move(cluster, client, PARENT, follower, outsider)
+    follower.disk.slowness["log"] = 500.0  # It cannot fetch the seal before the notice arrives.
+    follower.start()
+    await must(cluster, "the replica is deleted", lambda: PARENT not in follower.stores)
+    follower.disk.slowness.clear()
+
+
+@_scripted()
 async def replayed_split(cluster: Cluster, client: SimulatedClient, follower: Host, outsider: Host) -> None:
     """A node rebuilds the parent from its log, and applies the split again after it has deleted the child."""
     await _move_the_child(cluster, client, follower, outsider)

@@ -1,0 +1,18 @@
+"""Replicas are deleted at awkward times without violating an invariant, and the same runs expose the seeded bugs."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.simulation.mutants.hunt import hunt
+from tests.simulation.mutants.registry import MUTANTS
+
+pytestmark = pytest.mark.simulation
+
+BUGS = [name for name, mutant in MUTANTS.items() if mutant.tier == "placement"]
+
+
+@pytest.mark.parametrize("name", BUGS)
+def test_a_scripted_run_passes_without_its_seeded_bug_and_fails_with_it(name: str) -> None:
+    MUTANTS[name].script(0)
+    assert hunt(name, [0]).invariant in MUTANTS[name].invariants
