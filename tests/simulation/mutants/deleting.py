@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable
-from contextlib import asynccontextmanager
+from collections.abc import Callable, Iterable
+from contextlib import nullcontext
 from unittest.mock import patch
 
 from ostraka_server.disk.log import AcceptorLog, RecoveredGroup
@@ -98,13 +97,8 @@ def parent_deleted_under_child() -> Patches:
     """A parent is deleted while a child shard on the same node still uses its store."""
     original = Replicas.delete
 
-    @asynccontextmanager
-    async def immediately() -> AsyncIterator[None]:
-        await asyncio.sleep(0)
-        yield
-
     async def delete(self: Replicas, hosted: HostedGroup, release: Release) -> None:
-        with patch.object(hosted.flusher, "idle", immediately):
+        with patch.object(hosted.flusher, "idle", nullcontext):
             await original(self, hosted, release)
 
     return [patch.object(Replicas, "delete", delete)]

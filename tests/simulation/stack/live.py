@@ -47,6 +47,8 @@ BEHIND_WITHIN_S = 8.0
 """The load may be too small for more."""
 LINGERS_MS = 0, 500, 500, 2000, 10_000
 """The values of `placement.removed_linger_ms` among which a plan chooses."""
+STABLE_AFTER_MS = 0, 500, 2000
+"""The same for `placement.stable_after_ms`."""
 
 
 class Run:
@@ -77,8 +79,11 @@ class Run:
 
     async def _live(self) -> None:
         plan = self.plan
-        linger_ms = plan.random("linger").choice(LINGERS_MS)
-        placement = replace(plan.placement or on_all_founders(plan.members), removed_linger_ms=linger_ms)
+        placement = replace(
+            plan.placement or on_all_founders(plan.members),
+            removed_linger_ms=plan.random("linger").choice(LINGERS_MS),
+            stable_after_ms=plan.random("stable").choice(STABLE_AFTER_MS),
+        )
         of = configs(plan.members, plan.store, plan.limits, plan.log, plan.paxos, placement=placement, zones=plan.zones)
         cluster = self._cluster = Cluster(
             self.timeline, self.trace, plan.seed, of, older_releases=Fault.OLDER_RELEASE in plan.faults

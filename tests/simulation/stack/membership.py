@@ -84,9 +84,13 @@ class Membership:
         return {epoch.number: epoch for epoch in self._groups[group].agreement.epochs}
 
     def must_have_state(self, group: Group) -> bool:
-        """Return whether a replica has had a store, or is a first voter that was never deleted. Others start empty."""
-        key, first = (group.id, group.replica.id), self._groups[group.id].agreement.epochs[0]
-        return key in self._stored_through or (group.replica.id in first.voters and key not in self._deleted)
+        """Return whether a replica has had a store, or starts in its group's first epoch as a voter.
+
+        Other replicas start empty. That includes a first voter that learns of a child shard only in a later epoch.
+        """
+        key, (first, *later) = (group.id, group.replica.id), self._groups[group.id].agreement.epochs
+        starts_later = key in self._deleted or any(each.began <= group.applier.base for each in later)
+        return key in self._stored_through or (group.replica.id in first.voters and not starts_later)
 
     # Events
 

@@ -27,7 +27,6 @@ FIRST_SPLITS_S = 1.0, 1.3
 INTERVALS_S = {Fault.MOVE: (0.5, 1.5), Fault.SPLIT: (3.0, 8.0), Fault.DRAIN: (3.0, 20.0), Fault.MEMBERSHIP: (3.0, 20.0)}
 """The mean intervals of the operators' actions, among which each plan chooses."""
 DEAD_AFTER_MS = 0, 1500, 1500, 4000
-STABLE_AFTER_MS = 0, 500, 2000
 
 _WATCHES = WatchesTier()
 _TIERS = ShardsTier(), TxnsTier(), LeasesTier(), _WATCHES
@@ -58,9 +57,7 @@ class PlacementTier:
             members=random.choice((5, 6, 6, 7)),
             zones=random.choice((0, 0, 2, 3)),
             has_old_sdks=True,
-            placement=Placement(
-                replicas=3, dead_after_ms=random.choice(DEAD_AFTER_MS), stable_after_ms=random.choice(STABLE_AFTER_MS)
-            ),
+            placement=Placement(replicas=3, dead_after_ms=random.choice(DEAD_AFTER_MS)),
         )
 
     def run(self, plan: StackPlan, recorder: Recorder | None = None) -> Outcome:

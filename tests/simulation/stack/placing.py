@@ -90,7 +90,7 @@ async def move(cluster: Cluster, client: SimulatedClient, shard: int, source: Ho
 def request_voters(cluster: Cluster, shard: int, hosts: Iterable[Host]) -> bool:
     """Ask a shard's leader for any set of voters, until the request expires. Return False if there is no leader.
 
-    Placement replaces one voter at a time, so the request bypasses it, as if it came from a node with a later directory.
+    Placement replaces one voter at a time, so this bypasses it, as if a node with a later directory had asked.
     """
     leader = cluster.leader_of(shard)
     if leader is None:

@@ -13,7 +13,7 @@ import pytest
 from ostraka.checking import longest_gap
 from ostraka.errors import ChangeIncomplete, ChangeRejected, NoSuchNode, NotUpgraded
 from ostraka.v1.cluster_pb2 import Node
-from ostraka_server.config import Address, Log, Store
+from ostraka_server.config import Address, Log, Placement, Store
 from ostraka_server.levels import HIGHEST
 from ostraka_server.paxos import replica
 from ostraka_server.paxos.messages import TakeOver
@@ -245,7 +245,7 @@ def test_a_move_does_not_make_the_quorum_depend_on_a_node_that_the_leader_cannot
         await client.put("key", "value", timeout=1.0)
         await client.wait_for_change(change, wait_timeout=WAIT_S, timeout=10)
 
-    run(scenario)
+    run(scenario, placement=Placement(stable_after_ms=0))
 
 
 def test_a_removal_that_is_cancelled_leaves_the_node_active() -> None:
