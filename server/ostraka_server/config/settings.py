@@ -33,6 +33,7 @@ _UNITS = (
     "rpcs",
     "connections",
     "operations",
+    "replicas",
     "revisions",
     "watches",
 )
