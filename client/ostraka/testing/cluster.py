@@ -80,7 +80,7 @@ class Cluster:
 
         Args:
             nodes: The number of nodes, from 1 to 9. One node starts fastest, and three tolerate one fault.
-            replicas: The number of nodes that store each shard: 1, 3, 5 or 7. The default is the most possible.
+            replicas: The number of nodes that store each shard: 1, 3, 5 or 7. By default, every node does.
             zones: The number of zones, named z1, z2, ..., to which the nodes are assigned in turn.
             split_at: The keys at which further shards start.
             settings: Settings for every node, such as {"limits.value_bytes_max": "1KiB"}.
@@ -106,7 +106,7 @@ class Cluster:
             raise ClusterError(f"ostraka.testing cannot run nodes: {problem}")
         if replicas is None and (factor := (settings or {}).get("placement.replicas")) is not None:
             replicas = int(factor)
-        self._placement = plan.Placement.of(nodes, replicas, zones)
+        self._placement = plan.Placement(replicas, zones)
         self._timeout = timeout
         self._clock = BootClock()
         self._pid = os.getpid()

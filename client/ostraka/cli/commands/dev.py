@@ -48,7 +48,7 @@ START_OPTIONS = ("nodes", "replicas", "zones", "base_port", "split_at", "tls")
 @click.option(
     "--replicas",
     type=click.Choice(FACTORS),
-    help="Number of nodes that store each shard of a new cluster. The default is the most that --nodes allows.",
+    help="Number of nodes that store each shard of a new cluster. By default, every node stores every shard.",
 )
 @click.option("--zones", type=click.IntRange(1, 9), help="Assign the nodes to this many zones, named z1, z2, ...")
 @click.option(
@@ -138,7 +138,7 @@ def dev(
             raise Failure(in_use_message(busy, data_dir), Exit.REFUSED)
         if replicas is not None and any(node.data.exists() for node in planned):
             click.echo("the existing cluster keeps its replication factor; `ostraka placement --replicas` changes it")
-        placement = Placement.of(nodes, replicas, zones)
+        placement = Placement(replicas, zones)
         return run_cluster(planned, data_dir, lambda node: node.command, split_at, base_port, founders, placement)
 
 

@@ -16,7 +16,6 @@ NAME = re.compile("n[1-9][0-9]?")
 """The names of nodes. Higher numbers would make their client ports collide with replica ports."""
 REPLICA_PORTS = 100  # Offset from the client ports.
 HTTP_PORTS = 2000
-DEFAULT_FACTOR = 3
 FACTORS = (1, 3, 5, 7)
 """The replication factors that a cluster accepts."""
 
@@ -67,16 +66,9 @@ class Placement:
     """How a new cluster places its shards."""
 
     replicas: int | None = None
-    """The replication factor, or None for the default of the nodes."""
+    """The replication factor, or None for a replica on every founder."""
     zones: int | None = None
     """The number of zones, named z1, z2, ..., to which the nodes are assigned in turn."""
-
-    @classmethod
-    def of(cls, nodes: int, replicas: int | None, zones: int | None) -> Placement:
-        """Return the placement for this many nodes. The default is the highest factor that they allow."""
-        if replicas is None and nodes > DEFAULT_FACTOR:
-            replicas = max(factor for factor in FACTORS if factor <= nodes)
-        return cls(replicas, zones)
 
     def settings(self, node: Node) -> dict[str, str | int]:
         """Return the settings of a node."""
