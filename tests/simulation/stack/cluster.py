@@ -117,16 +117,11 @@ def configs(
             store=store,
             history=history,
             limits=limits,
-            placement=placement or on_all_founders(size),
+            placement=placement or Placement(),
             zone=f"zone{index % zones + 1}" if zones else "",
         )
         for index, name in enumerate(names)
     ]
-
-
-def on_all_founders(size: int) -> Placement:
-    """Return settings under which each of 1, 3, 5 or 7 founders is a voter of every shard."""
-    return Placement(replicas=size if size in (5, 7) else 3)
 
 
 def _located(config: Config, hostname: str, others: Iterable[Host], **settings: Any) -> Config:
@@ -250,8 +245,8 @@ class Cluster:
 
     @property
     def followers(self) -> list[Host]:
-        """The nodes that serve and are not `must_lead`."""
-        return [node for node in self.nodes if node.serves and node is not self.must_lead]
+        """The running voters of the first shard, except `must_lead`."""
+        return [node for node in self.voters(FIRST_GROUP) if node.serves and node is not self.must_lead]
 
     def groups(self, number: int) -> list[Group]:
         """A group's replicas on all admitted nodes that serve."""

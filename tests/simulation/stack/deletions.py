@@ -9,11 +9,9 @@ from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from functools import partial, wraps
 from typing import Any
-from unittest.mock import patch
 
 from ostraka_server.config import Placement, Store
 from ostraka_server.gateway.routing import FIRST_GROUP
-from ostraka_server.hosting.replicas import Replicas
 from tests.simulation.stack.cluster import LOG, Cluster, SimulatedClient, run
 from tests.simulation.stack.host import Host
 from tests.simulation.stack.placing import move, must, outsiders, settled, sharded
@@ -80,15 +78,10 @@ async def missed_seal(cluster: Cluster, client: SimulatedClient, follower: Host,
     """A node is down during the seal, and learns from a notice that it must delete its replica."""
     follower.kill()
     await move(cluster, client, PARENT, follower, outsider)
-    with patch.object(Replicas, "receive", _except_at(follower)):
-        follower.start()
-        await must(cluster, "the replica is deleted", lambda: PARENT not in follower.stores)
-
-
-def _except_at(host: Host) -> Callable[..., None]:
-    """Return a `Replicas.receive` with which one host gets no consensus messages. Notices still arrive."""
-    receive = Replicas.receive
-    return lambda replicas, *given: None if host.serves and replicas is host.up.replicas else receive(replicas, *given)
+    follower.on_serve = lambda: setattr(follower.up.replicas.driver, "receive", lambda *messages: None)
+    follower.start()  # It receives notices, but cannot fetch the seal.
+    await must(cluster, "the replica is deleted", lambda: PARENT not in follower.stores)
+    del follower.up.replicas.driver.receive
 
 
 @_scripted()

@@ -11,6 +11,7 @@ from typing import Any
 from ostraka.aio import Client
 from ostraka.errors import NotUpgraded, OutcomeUnknown, Retryable
 from ostraka.v1.cluster_pb2 import NodesResponse
+from ostraka_server.config import Placement
 from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
 from tests.simulation.coverage import MET
 from tests.simulation.faults import Fault
@@ -18,7 +19,7 @@ from tests.simulation.nemesis import Nemesis
 from tests.simulation.recorder import Recorder
 from tests.simulation.stack import audited, idle, loop
 from tests.simulation.stack.bounds import lowered
-from tests.simulation.stack.cluster import POLL_S, Cluster, configs, on_all_founders
+from tests.simulation.stack.cluster import POLL_S, Cluster, configs
 from tests.simulation.stack.conditions import Lasting
 from tests.simulation.stack.host import Host
 from tests.simulation.stack.injectors.all import Injectors
@@ -80,7 +81,7 @@ class Run:
     async def _live(self) -> None:
         plan = self.plan
         placement = replace(
-            plan.placement or on_all_founders(plan.members),
+            plan.placement or Placement(),
             removed_linger_ms=plan.random("linger").choice(LINGERS_MS),
             stable_after_ms=plan.random("stable").choice(STABLE_AFTER_MS),
         )

@@ -116,13 +116,14 @@ def metric(host: Host, name: str) -> float:
     return next(each.read(source) for metrics, source in sources for each in metrics if each.name == name)
 
 
-async def add_learner(cluster: Cluster) -> Host:
-    """Add a fourth node, which has a replica of the shard but no vote."""
+async def add_outsider(cluster: Cluster) -> Host:
+    """Add a fourth node, which has no replica of the shard."""
     client = await ready(cluster)
     host = await pending(cluster, cluster.join())
     await client.add_node(host.name, wait_timeout=20)
-    await cluster.until(lambda: host.serves and host.up.group.leader_node is not None, 5.0)
-    assert not host.up.group.replica.is_voter
+    await cluster.until(lambda: host.serves, 5.0)
+    await cluster.client_through(host).get("key")
+    assert host not in cluster.voters(1)
     return host
 
 
@@ -162,12 +163,12 @@ def test_an_idle_request_reports_progress_after_30_s_and_an_unwatched_shard_drop
     run(scenario, size=1)
 
 
-@pytest.mark.parametrize("role", ["leader", "follower", "learner"])
+@pytest.mark.parametrize("role", ["leader", "follower", "outsider"])
 def test_a_node_that_is_cut_off_releases_its_watchers_and_rejects_their_next_requests(role: str) -> None:
     async def scenario(cluster: Cluster) -> None:
-        learner = await add_learner(cluster) if role == "learner" else None
+        outsider = await add_outsider(cluster) if role == "outsider" else None
         revision = (await cluster.client().put("key", "value")).revision
-        host = learner or (cluster.must_lead if role == "leader" else cluster.followers[0])
+        host = outsider or (cluster.must_lead if role == "leader" else cluster.followers[0])
         poll = Poll(cluster, host, revision)
         await cluster.sleep(0.5)
         cluster.cut_off([host], 60)
@@ -194,24 +195,25 @@ def test_a_compaction_refreshes_an_idle_watcher_and_spares_one_that_continues_fr
     run(scenario)
 
 
-def test_a_learner_forwards_requests_and_their_cancellations() -> None:
+def test_a_node_without_the_shard_forwards_requests_and_their_cancellations() -> None:
     async def scenario(cluster: Cluster) -> None:
-        learner, client = await add_learner(cluster), cluster.client()
+        outsider, client = await add_outsider(cluster), cluster.client()
         revision = (await client.put("key", "first")).revision
-        poll, cancelled = Poll(cluster, learner, revision), Poll(cluster, learner, revision)
-        await cluster.until(lambda: cluster.must_lead.up.gateway.watches == 2, 1.0)
-        learner.process.call(learner.up.gateway.cancel, cancelled.call)
-        await cluster.until(lambda: cluster.must_lead.up.gateway.watches == 1, 1.0)
+        poll, cancelled = Poll(cluster, outsider, revision), Poll(cluster, outsider, revision)
+        await cluster.until(lambda: sum(host.up.gateway.watches for host in cluster.voters(1)) == 2, 1.0)
+        outsider.process.call(outsider.up.gateway.cancel, cancelled.call)
+        await cluster.until(lambda: sum(host.up.gateway.watches for host in cluster.voters(1)) == 1, 1.0)
         await client.put("key", "next")
-        assert (await poll.values(), poll.replies[0].changes.header.node) == ([b"next"], cluster.must_lead.name)
+        assert await poll.values() == [b"next"]
+        assert poll.replies[0].changes.header.node in [host.name for host in cluster.voters(1)]
 
     run(scenario)
 
 
 def test_a_forwarded_request_that_has_waited_for_a_while_follows_a_new_leader_without_an_error() -> None:
     async def scenario(cluster: Cluster) -> None:
-        learner, client = await add_learner(cluster), cluster.client()
-        poll = Poll(cluster, learner, (await client.put("key", "first")).revision)
+        outsider, client = await add_outsider(cluster), cluster.client()
+        poll = Poll(cluster, outsider, (await client.put("key", "first")).revision)
         await cluster.sleep(3)
         await client.transfer_leader(1, cluster.followers[0].name)
         await cluster.sleep(2)
@@ -364,10 +366,10 @@ def test_a_stream_continues_through_two_splits_and_each_position_resumes_it_on_a
     run(scenario)
 
 
-@pytest.mark.parametrize("is_learner", [False, True])
-def test_a_stream_continues_through_elections(is_learner: bool) -> None:
+@pytest.mark.parametrize("is_outsider", [False, True])
+def test_a_stream_continues_through_elections(is_outsider: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
-        host = await add_learner(cluster) if is_learner else cluster.followers[0]
+        host = await add_outsider(cluster) if is_outsider else cluster.followers[0]
         client, stream = cluster.client(timeout=10), await Stream(cluster, host, **ALL).started()
         for key in ("a", "b"):
             if (leader := cluster.must_lead) is host:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from random import Random
 
 from ostraka.errors import ChangeRejected, OutcomeUnknown, Retryable
+from ostraka.v1.cluster_pb2 import ChangeResponse
 from tests.simulation.faults import Fault
 from tests.simulation.nemesis import Injector
+from tests.simulation.stack.cluster import SimulatedClient
 from tests.simulation.stack.host import Host
 from tests.simulation.stack.injectors.members import Operators, Request
 from tests.simulation.stack.injectors.scene import Scene
@@ -51,7 +54,9 @@ class PlacementOperators:
             shard, target = self._scene.shard(random), None
         voters = self._cluster.voters(shard)
         others = [host for host in self._cluster.admitted if host not in voters]
-        if not others:
+        if not others:  # The factor stays high after an upgrade, or after a crash just after the cluster has formed.
+            if len(voters) > 3:
+                self._run("factor", partial(_set_factor, 3), random, Fault.DRAIN)
             return
         if len(others) >= len(voters) and random.random() < WHOLE_MOVES and self._operators.may_change:
             self._cluster.trace.count(
@@ -70,7 +75,7 @@ class PlacementOperators:
             "drain": lambda client: client.drain_node(name, duration=seconds, wait=False),
             "undrain": lambda client: client.undrain_node(name),
             "pause": lambda client: client.configure_placement(paused=paused, wait=False),
-            "factor": lambda client: client.configure_placement(replicas=factor, allow_lower=True, wait=False),
+            "factor": partial(_set_factor, factor),
         }
         (kind,) = random.choices(list(requests), (5, 1, 2, 2))
         self._has_paused |= kind == "pause" and paused
@@ -79,3 +84,7 @@ class PlacementOperators:
     def _run(self, kind: str, request: Request, random: Random, fault: Fault = Fault.MOVE) -> None:
         if self._operators.may_change:
             self._operators.run(kind, request, random, fault=fault)
+
+
+async def _set_factor(factor: int, client: SimulatedClient) -> ChangeResponse:
+    return await client.configure_placement(replicas=factor, allow_lower=True, wait=False)
