@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 
@@ -14,6 +16,7 @@ from tests.client.virtual_time import virtual_time
 from tests.hosting.nodes import started
 from tests.hosting.test_learners import has_caught_up
 from tests.shard.asking import get, put
+from tests.shard.one_node import CONFIG
 
 
 def follower(nodes):
@@ -223,3 +226,18 @@ async def test_a_divergence_is_no_longer_reported_once_its_replica_is_deleted(cl
         await clock.sleep(1.0)
         check.compare(clock.now())
         assert not check.mismatches and diverged.record.name not in check.nodes
+
+
+@virtual_time
+async def test_a_move_back_takes_one_snapshot_and_does_not_wait_for_the_periodic_flush(clock):
+    async with started(clock, founders=1) as nodes:
+        with patch(
+            "tests.hosting.nodes.CONFIG", replace(CONFIG, store=replace(CONFIG.store, flush_interval_ms=10_000))
+        ):
+            await nodes.admit(2)
+        await nodes.move((2,))
+        await nodes.until(lambda: not nodes[1].stores)
+        hosted, began = nodes[2].replicas.hosted[1], clock.now()
+        assert hosted.group.machine.unflushed_entries
+        await nodes.move((1,))
+        assert (hosted.source.taken, clock.now() - began < 1.0) == (1, True)

@@ -128,7 +128,15 @@ class HostedGroup:
         self._owner = _owner(descriptor, node)
         self.store = self._open_store()
         self.group = self._open_group(self._machine_over(self.store))
-        self.source = SnapshotSource(self.group.applier, factory, node.snapshot_runner, clock, self.send, node.space)
+        self.source = SnapshotSource(
+            self.group.applier,
+            factory,
+            node.snapshot_runner,
+            clock,
+            self.send,
+            node.space,
+            lambda slot: self.flusher.flush_through(slot),
+        )
         retention = Retention(
             descriptor.group,
             node.log,

@@ -32,11 +32,14 @@ class Source:
         self.factory, self.spare = MemoryFactory(), spare
         Store.open(self.factory, Owner("c", "n1", 1)).write(some_delta(3))
         self._said: list[SnapshotMessage] = []
-        self.source = SnapshotSource(new_group().applier, self.factory, runner, clock, self._send, self)
+        self.source = SnapshotSource(new_group().applier, self.factory, runner, clock, self._send, self, self._flush)
         self._running = asyncio.create_task(self.source.run())
 
     def _send(self, to: ReplicaId, message: SnapshotMessage) -> None:
         self._said.append(message)
+
+    async def _flush(self, slot):
+        return True
 
     def has_room(self, size: int) -> bool:
         return size <= self.spare

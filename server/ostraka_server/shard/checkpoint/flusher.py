@@ -19,6 +19,9 @@ from ostraka_server.runner import Runner
 from ostraka_server.shard.applier import Applier
 from ostraka_server.values import Delta
 
+FLUSH_WAIT_S, FLUSH_POLL_S = 1.0, 0.02
+"""How long `flush_through` waits for the store at most, and how often it checks."""
+
 
 class Checkpoint(Protocol):
     """The interface for writing to a shard's on-disk store. Its methods block, so they run in a worker thread."""
@@ -173,6 +176,19 @@ class Flusher:
         """Make the background task write the shard's changes to its store now, instead of after the interval."""
         self._work.set()
         self._urgent.set()
+
+    async def flush_through(self, slot: int) -> bool:
+        """Have the background task write the changes through `slot` now. Return whether the store includes them.
+
+        This waits only briefly, and not at all if the slot has not been applied or the store must not change.
+        """
+        deadline = self._clock.now() + FLUSH_WAIT_S
+        while (machine := self._applier.machine).applied_slot - machine.unflushed_entries < slot:
+            if machine.applied_slot < slot or self._applier.lost or self._is_forbidden or self._clock.now() > deadline:
+                return False
+            self.hurry()
+            await self._clock.sleep(FLUSH_POLL_S)
+        return True
 
     async def run(self) -> None:
         """Write the shard's changes to its store until cancelled: after an interval, or sooner if many accumulate."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from ostraka.clock import Clock
 from ostraka_server.disk.store import ConnectionFactory, DamagedStore, Snapshot, StoreError, take
@@ -46,7 +46,10 @@ class SnapshotSource:
         clock: Clock,
         send: Callable[[ReplicaId, SnapshotMessage], None],
         space: Space,
+        flush_through: Callable[[int], Awaitable[bool]],
     ) -> None:
+        """Create the source. `flush_through` brings the store up to a slot, and returns whether that succeeded."""
+        self._flush_through = flush_through
         self._applier = applier
         self._store = store
         self._runner = runner
@@ -105,6 +108,8 @@ class SnapshotSource:
             return
         slot = max(want.slot, self._applier.machine.forced_slot)  # Logs can disagree up to a forced seal.
         if self._snapshot is None or self._snapshot.slot < slot:
+            if not await self._flush_through(slot) or self._applier.lost:  # A copy of the store would be useless.
+                return
             await self._renew()
         snapshot = self._snapshot
         if snapshot is not None and snapshot.slot >= slot:
