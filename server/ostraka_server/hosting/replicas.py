@@ -89,25 +89,7 @@ class Replicas:
         self.cluster = cluster_id(members.members)
         self.log = open_log(config, self.cluster, storage, must_exist=True)
         self.driver = Driver(log=self.log, log_runner=self._log_runner, transport=transport, clock=clock)
-        self._parts = NodeParts(
-            config=config,
-            cluster=self.cluster,
-            clock=clock,
-            wall=wall,
-            random=random,
-            log=self.log,
-            driver=self.driver,
-            store_runner=storage.runner("store"),
-            snapshot_runner=storage.runner("snapshot"),
-            caches=Caches(config.store.cache_bytes),
-            memory=MemoryBudget(
-                lambda: len(self.groups), lambda: [each.machine.unflushed_bytes for each in self.groups.values()]
-            ),
-            change_buffers=ChangeBuffers(),
-            space=self.reserve,
-            copies=CopyQueue(config.placement.copy_bytes_per_s, clock),
-            services=self,
-        )
+        self._parts = self._share(config, wall, random)
         self.hosted: dict[int, HostedGroup] = {}
         self.digest_checks: dict[int, DigestCheck] = {}
         """The comparison of state digests for each group, by group number."""
@@ -125,6 +107,28 @@ class Replicas:
         self._reconciler = Reconciler(self, self._assignments, self._reports, self._peers, board, clock)
         self.driver.for_each_group(_log_changes)
         self.driver.for_each_group(lambda group: group.listeners.append(self._send_news))
+
+    def _share(self, config: Config, wall: WallClock, random: Random) -> NodeParts:
+        """Create the threads, caches and budgets that all replicas share."""
+        return NodeParts(
+            config=config,
+            cluster=self.cluster,
+            clock=self._clock,
+            wall=wall,
+            random=random,
+            log=self.log,
+            driver=self.driver,
+            store_runner=self._storage.runner("store"),
+            snapshot_runner=self._storage.runner("snapshot"),
+            caches=Caches(config.store.cache_bytes),
+            memory=MemoryBudget(
+                lambda: len(self.groups), lambda: [each.machine.unflushed_bytes for each in self.groups.values()]
+            ),
+            change_buffers=ChangeBuffers(),
+            space=self.reserve,
+            copies=CopyQueue(config.placement.copy_bytes_per_s, self._clock),
+            services=self,
+        )
 
     @property
     def groups(self) -> Mapping[int, Group]:

@@ -68,6 +68,9 @@ class GroupHost(Protocol):
 class Group:
     """Connects a Paxos replica, its state machine and the calls that wait for them. It runs only on the event loop."""
 
+    is_closed = False
+    """Whether the replica has been deleted from this node. It is then also `lost`, and is never used again."""
+
     def __init__(
         self,
         *,
@@ -100,8 +103,6 @@ class Group:
         self.stats = GroupStats()
         self.listeners: list[Callable[[], None]] = []
         """Called when the known leader or the voters change, or this replica starts or stops serving as the leader."""
-        self.is_closed = False
-        """Whether the replica has been deleted from this node. It is then also `lost`, and is never used again."""
         self._host, self._replies, self._clock = host, replies, clock
         self.applier = Applier(
             group,

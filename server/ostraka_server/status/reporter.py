@@ -20,13 +20,14 @@ from ostraka_server.peers.links import Links
 from ostraka_server.shard.divergence import DigestCheck
 from ostraka_server.shard.transfer import within
 from ostraka_server.wire.entry_pb2 import Voter
-from ostraka_server.wire.membership_pb2 import Notices
+from ostraka_server.wire.membership_pb2 import Move, Notices
 from ostraka_server.wire.replica_pb2 import Report
 
 REPORT_INTERVAL_S = 1.0
 
 BUSY_INTERVAL_S = 0.1
-"""Reports are sent this often until the node is connected to enough other nodes, and while a move names it."""
+"""Reports are sent this often until the node is connected to enough other nodes, and while a move that names it
+is about to be sealed."""
 
 NEWS_INTERVAL_S = 0.025
 """The shortest time between two reports. It limits the rate at which changed notices are sent."""
@@ -113,8 +114,13 @@ class Reporter:
         return notices
 
     def _is_moving_here(self, notices: Notices | None) -> bool:
-        """Return whether a requested move names this node. The leader of its group then needs recent notices."""
-        return notices is not None and any(_names(move.voters, self._roster.own, move.group) for move in notices.moves)
+        """Return whether a move that is not copying names this node. Its leader then needs recent notices."""
+        moves = () if notices is None else notices.moves
+        return any(_names(move.voters, self._roster.own, move.group) and not self._is_copying(move) for move in moves)
+
+    def _is_copying(self, move: Move) -> bool:
+        notices = (self._board.of_replica(voter.replica, move.group) for voter in move.voters)
+        return any(each is not None and not each.has_store for each in notices)
 
     def _name_of(self, replica: int, name: str) -> str:
         """Return a voter's name, marked if another node has taken it. A link to that node is no link to the voter."""
