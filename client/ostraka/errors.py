@@ -104,10 +104,10 @@ class OutcomeUnknown(OstrakaError):
 
 
 class ChangeIncomplete(OutcomeUnknown):
-    """The cluster recorded a change of its nodes, but the wait ended before the change was complete."""
+    """The cluster recorded a change of its nodes or placement, but the wait ended before it was complete."""
 
     what = "change incomplete"
-    remedy = "Run `ostraka node list` to see the state of the nodes. Repeating the request resumes the change."
+    remedy = "Run `ostraka placement` to see the nodes and their moves. Repeating the request resumes the change."
 
 
 class AnswerLost(OstrakaError):

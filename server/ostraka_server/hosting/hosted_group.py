@@ -128,31 +128,9 @@ class HostedGroup:
         self._owner = _owner(descriptor, node)
         self.store = self._open_store()
         self.group = self._open_group(self._machine_over(self.store))
+        self.flusher = self._create_flusher()
         self.source = SnapshotSource(
-            self.group.applier,
-            factory,
-            node.snapshot_runner,
-            clock,
-            self.send,
-            node.space,
-            lambda slot: self.flusher.flush_through(slot),
-        )
-        retention = Retention(
-            descriptor.group,
-            node.log,
-            entries_max=config.log.retain_entries,
-            bytes_max=config.log.retain_bytes,
-            needed_from=lambda: self.source.needed_from,
-            truncate=driver.truncate,
-        )
-        self.flusher = Flusher(
-            self.group.applier,
-            self.store,
-            node.store_runner,
-            clock,
-            config.store.flush_interval_ms / 1000,
-            config.store.unflushed_entries_max // 2,
-            retention,
+            self.group.applier, factory, node.snapshot_runner, clock, self.send, node.space, self.flusher.flush_through
         )
         self._installer = Installer(
             self.group,
@@ -351,6 +329,21 @@ class HostedGroup:
             self.source.offer(to, ballot)
 
     # Opening
+
+    def _create_flusher(self) -> Flusher:
+        node, config = self._node, self._node.config
+        retention = Retention(
+            self.group.id,
+            node.log,
+            entries_max=config.log.retain_entries,
+            bytes_max=config.log.retain_bytes,
+            needed_from=lambda: self.source.needed_from,
+            truncate=node.driver.truncate,
+        )
+        interval_s, urgent_entries = config.store.flush_interval_ms / 1000, config.store.unflushed_entries_max // 2
+        return Flusher(
+            self.group.applier, self.store, node.store_runner, node.clock, interval_s, urgent_entries, retention
+        )
 
     def _open_store(self) -> Store:
         """Open the store, which has already been verified at the start or when it was copied."""
