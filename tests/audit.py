@@ -21,6 +21,7 @@ from ostraka_server.values import Faulty, MachineState
 
 PASSING: Mapping[str, Set[str]] = {
     "History": {"_changed"},
+    "KeyRange": {"first_configuration"},  # It is read only while loading, into a configuration that is compared.
     "RevisionTimes": {"_dirty"},
     "Sessions": {"evicted", "repeats", "_gone", "_recorded", "_uses"},
     "Staging": {"_changed"},
