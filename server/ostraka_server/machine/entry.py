@@ -26,7 +26,7 @@ class DecodedEntry(NamedTuple):
 
     It holds the feature level (format version), the proposal time by the leader's wall clock and by the clock for
     leases, the serialized commands in order, an optional shard split, the ballot under which it was proposed, and the
-    revision to which a recovery skips.
+    two fields that a recovery sets.
     """
 
     level: int
@@ -36,6 +36,7 @@ class DecodedEntry(NamedTuple):
     split: Split | None = None
     ballot: tuple[int, int] = (0, 0)
     skip_to_revision: int = 0
+    follows_loss: bool = False
 
 
 _NO_OP = DecodedEntry(Level.FIRST, 0, 0, ())
@@ -54,5 +55,12 @@ def decode_entry(slot: int, payload: bytes) -> DecodedEntry:
     split = entry.split if entry.HasField("split") else None
     ballot = entry.round, entry.proposer
     return DecodedEntry(
-        entry.format, entry.wall_ms, entry.group_ms, entry.commands, split, ballot, entry.skip_to_revision
+        entry.format,
+        entry.wall_ms,
+        entry.group_ms,
+        entry.commands,
+        split,
+        ballot,
+        entry.skip_to_revision,
+        entry.follows_loss,
     )

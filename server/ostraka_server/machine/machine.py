@@ -205,7 +205,7 @@ class Machine:
         unusable.
         """
         assert slot == self._applied_slot + 1, f"slot {slot} cannot be applied after slot {self._applied_slot}"
-        level, wall_ms, group_ms, commands, split, ballot, skip_to_revision = decode_entry(slot, payload)
+        level, wall_ms, group_ms, commands, split, ballot, skip_to_revision, follows_loss = decode_entry(slot, payload)
         digest = StateDigest(self._digest, slot)
         if level > self._level:
             previous, self._level = self._level, level
@@ -218,6 +218,8 @@ class Machine:
         self._revision_before_entry = before
         if skip_to_revision > before:
             self._skip_to(skip_to_revision, digest)
+        if follows_loss:
+            self._sessions.is_incomplete = True
         self._layers.begin_entry()
         self.lessor.locks.changes.clear()
         if not key_range.has_all_keys and slot == key_range.split_slot + 1:
@@ -247,6 +249,7 @@ class Machine:
     def _split(self, slot: int, split: Split, digest: StateDigest) -> None:
         revision, configuration = self._revision, self.configuration
         if split.HasField("repeated"):
+            self._sessions.is_incomplete = False  # No adopted entry follows, and the child inherits this state.
             voters = {voter.replica: voter.node for voter in split.repeated.voters}
             revision, configuration = split.repeated.revision, Configuration(split.repeated.epoch, voters)
         if self.key_range.split(slot, split.group, split.at, revision, configuration):
@@ -255,6 +258,7 @@ class Machine:
     def _seal(self, slot: int, payload: bytes, digest: StateDigest) -> None:
         if (configuration := next_configuration(self._configuration.epoch, slot, payload)) is not None:
             self._configuration.enter(configuration)
+            self._sessions.is_incomplete = False
             digest.seal(configuration)
 
     def _execute(self, data: bytes, digest: StateDigest) -> Result:

@@ -3,7 +3,8 @@
 A write carries a client id, a sequence number and `answered_below`. The last never decreases, and says that the client
 no longer needs the results of lower sequence numbers.
 
-Rule 1. A write from an unknown client fails with EXPIRED. A write never registers its client.
+Rule 1. A write from an unknown client fails with EXPIRED. A write never registers its client, except while a recovery
+applies the entries that follow lost ones.
 Rule 2. A sequence below `answered_below` fails with EXPIRED. Its result is gone, so its outcome cannot be determined.
 Rule 3. A sequence that was already executed returns the saved result and has no other effect.
 Rule 4. A sequence `SESSION_WINDOW` or more above `answered_below` fails with INVALID, which bounds the table.
@@ -54,6 +55,9 @@ RESULT_BYTES = 250
 PREFIX = b"session/"
 """The name prefix of the checkpoint records that store client sessions."""
 
+_INCOMPLETE = b"incomplete sessions"
+"""The name of the checkpoint record that exists while `Sessions.is_incomplete` is true."""
+
 _UNKNOWN = Rejected(
     common_pb2.EXPIRED,
     "the client is not registered with this shard, or its session was evicted: register a new client id",
@@ -97,9 +101,12 @@ class Sessions:
         self.repeats = 0
         """The number of retried writes that were deduplicated since this replica loaded the shard's state."""
         self._uses = self._recorded = 0
+        self.is_incomplete = self._was_incomplete = False
+        """Whether a recovery is applying entries whose clients may have registered in entries that are lost."""
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
         """Load the client sessions from the records of a checkpoint."""
+        self.is_incomplete = self._was_incomplete = _INCOMPLETE in records
         stored = [(int.from_bytes(name), decode_session(data)) for name, data in named(records, PREFIX)]
         for client, record in sorted(stored, key=lambda each: each[1].used):
             session = self._table[client] = Session(record.used)
@@ -142,7 +149,10 @@ class Sessions:
         """
         session = self._table.get(client)
         if session is None:
-            return _UNKNOWN
+            if not self.is_incomplete:
+                return _UNKNOWN
+            self.register(client, digest)
+            session = self._table[client]
         self._uses = session.used = self._uses + 1
         self._table.move_to_end(client)
         if answered_below > session.answered_below:
@@ -172,6 +182,8 @@ class Sessions:
             if session.used <= self._recorded:
                 break
             changed[_name(client)] = encode_session(session.used, session.answered_below, session.results)
+        if self.is_incomplete != self._was_incomplete:
+            changed[_INCOMPLETE], self._was_incomplete = b"1" if self.is_incomplete else None, self.is_incomplete
         self._gone.clear()
         self._recorded = self._uses
         return changed

@@ -90,6 +90,11 @@ class Applicants:
             )
         if self._roster.directory.node(record.id) or self._roster.directory.node(record.system_replica):
             return f"node {record.name} has the ID of another node: start it with an empty data directory"
+        if greeting.directory is not None and greeting.directory.version < self._roster.directory.version:
+            return (
+                f"node {record.name} was admitted in a part of the history that a recovery has lost: start it with an "
+                "empty data directory"
+            )
         if not (dialable(contact.replica_address) and dialable(contact.client_address)):
             return f"node {record.name} advertises an invalid address: set its advertise_replica and advertise_client"
         return printable(greeting.hello.problem)

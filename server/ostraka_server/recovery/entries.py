@@ -38,12 +38,14 @@ class ForcedEntries:
             original = _parsed(highest.get(slot, b""))
             entry = self._only_commands(original)
             is_unchanged = is_own_log and slot in decided and entry == original
+            if slot not in highest or not is_own_log:
+                entry.follows_loss = True
             payloads.append(highest[slot] if is_unchanged else self._skipping(entry))
         return payloads
 
     def empty(self) -> bytes:
-        """Return an entry that only skips the lost revisions."""
-        return self._skipping(Entry())
+        """Return an entry without commands, which takes the place of lost ones."""
+        return self._skipping(Entry(follows_loss=True))
 
     def split(self, shard: KnownShard, *, creates_child: bool) -> bytes:
         """Return an entry that repeats a split. Unless it creates the child, it only shrinks the key range."""
@@ -53,7 +55,7 @@ class ForcedEntries:
 
     def seal(self) -> bytes:
         """Return the forced seal, which is the last entry of a recovery."""
-        return encode_seal(self._plan.epoch, self._voters, forced=True) + self.empty()
+        return encode_seal(self._plan.epoch, self._voters, forced=True) + self._skipping(Entry())
 
     def _only_commands(self, original: Entry) -> Entry:
         """Return an entry without its changes to the voters and the shard layout, which the plan determines."""

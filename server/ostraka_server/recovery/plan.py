@@ -106,12 +106,13 @@ def can_continue(plan: RecoveryPlan, inventory: Inventory) -> bool:
     """Return whether a confirmed plan still has all the nodes and all the copies that it relies on."""
     if not plan.id or plan.finished or inventory.lost:
         return False
-    return all(
-        inventory.has_quorum(group.shard)
-        or any(each.node.name == group.node and each.replica.has_state for each in inventory.held[group.shard])
-        for group in plan.groups
-        if group.source == GroupRecovery.COPY
-    )
+    for group in plan.groups:
+        held = (each.replica for each in inventory.held[group.shard] if each.node.name == group.node)
+        replica = next(held, InspectedReplica())
+        needs_state = group.source == GroupRecovery.COPY or replica.promised_epoch > plan.epoch
+        if needs_state and not replica.has_state and not inventory.has_quorum(group.shard):
+            return False
+    return True
 
 
 def make_plan(inventory: Inventory) -> RecoveryPlan:

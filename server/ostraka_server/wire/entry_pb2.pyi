@@ -34,6 +34,7 @@ class Entry(_message.Message):
     WALL_MS_FIELD_NUMBER: _builtins.int
     SEAL_FIELD_NUMBER: _builtins.int
     SKIP_TO_REVISION_FIELD_NUMBER: _builtins.int
+    FOLLOWS_LOSS_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     """The feature level at which the entry was proposed."""
     proposer: _builtins.int
@@ -49,6 +50,10 @@ class Entry(_message.Message):
     skip_to_revision: _builtins.int
     """Set in the entries that a recovery has written or changed. It requires feature level 10. Before the entry's commands
     run, the shard skips to this revision unless it is already there, and marks the skipped revisions as lost.
+    """
+    follows_loss: _builtins.bool
+    """Set by a recovery if entries up to this one are lost. They may have registered clients, so until the forced seal
+    the write of an unknown client registers it.
     """
     @_builtins.property
     def commands(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
@@ -75,10 +80,11 @@ class Entry(_message.Message):
         wall_ms: _builtins.int = ...,
         seal: Global___Seal | None = ...,
         skip_to_revision: _builtins.int = ...,
+        follows_loss: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["seal", b"seal", "split", b"split"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commands", b"commands", "format", b"format", "group_ms", b"group_ms", "number", b"number", "proposer", b"proposer", "round", b"round", "seal", b"seal", "skip_to_revision", b"skip_to_revision", "split", b"split", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commands", b"commands", "follows_loss", b"follows_loss", "format", b"format", "group_ms", b"group_ms", "number", b"number", "proposer", b"proposer", "round", b"round", "seal", b"seal", "skip_to_revision", b"skip_to_revision", "split", b"split", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -247,6 +247,62 @@ def test_missed_splits_are_repeated_without_overriding_a_surviving_child() -> No
     run(scenario)
 
 
+def test_a_child_that_is_created_again_keeps_the_entries_of_a_survivor_without_a_store() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        lost, (_, n4) = await miss_two_splits(cluster), cluster.nodes
+        middle = max(n4.up.replicas.groups)
+        n4.kill()
+        n4.lose_store(middle)
+        n4.start()
+        plan = await recover(cluster, lost)
+        assert [each.source for each in plan.groups[2:]] == [GroupRecovery.PARENT] * 2
+        assert await contents(cluster.client(timeout=20)) == {"a": "old", "n": "new", "z": "old"}
+
+    run(scenario)
+
+
+def test_a_survivor_without_any_store_keeps_its_log_and_can_restart() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client, (survivor, *lost) = cluster.client(timeout=20), cluster.nodes
+        for number in range(20):
+            await client.put("early", str(number))
+        await cluster.until(lambda: survivor.up.group.applier.base > 0, 10.0)
+        await cluster.sleep(1.0)
+        await client.put("last", "kept")
+        await cluster.sleep(0.05)
+        lose(cluster, *lost)
+        survivor.kill()
+        survivor.lose_store(1)
+        survivor.start()
+        plan = await recover(cluster, lost, accept_empty=True)
+        assert plan.groups[1].source == GroupRecovery.EMPTY
+        survivor.kill(power_loss=True)
+        survivor.start()
+        assert (await client.get("last")).value == b"kept"
+
+    run(scenario, log=replace(LOG, retain_entries=5), store=Store(flush_interval_ms=100))
+
+
+def test_a_node_that_only_the_lost_nodes_have_admitted_is_rejected() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        survivor, *lost = cluster.nodes
+        survivor.kill()
+        stranger = cluster.join()
+        await cluster.sleep(2.0)
+        await cluster.client(timeout=20).add_node(stranger.name, wait=False)
+        await cluster.until_serves(stranger)
+        stranger.kill()
+        lose(cluster, *lost)
+        survivor.start()
+        await recover(cluster, lost)
+        stranger.start()
+        await cluster.sleep(2.0)
+        with pytest.raises(ChangeRejected, match="history that a recovery has lost"):
+            await cluster.client(survivor.address).add_node(stranger.name)
+
+    run(scenario)
+
+
 async def _lose_all_but_a_copy_and_a_log(cluster: Cluster) -> list[Host]:
     """Of five voters, one survivor has an old copy. The other has no store, but has accepted the last writes."""
     client, lost = cluster.client(timeout=20), [cluster.must_lead, *cluster.followers]

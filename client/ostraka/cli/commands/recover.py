@@ -35,7 +35,7 @@ POLL_S = 0.2
     required=True,
     help="The nodes that will never return. Every other node must be running.",
 )
-@click.argument("more_lost", type=valid_name, metavar="", nargs=-1)
+@click.argument("more_lost", type=valid_name, metavar="--lost NAME...", nargs=-1)
 @click.option("--confirm", metavar="PLAN_ID", default="", help="Carry out the plan with this ID. This is irreversible.")
 @click.option("--accept-empty", is_flag=True, help="Let a shard of which no copy has survived continue without keys.")
 @pass_session
