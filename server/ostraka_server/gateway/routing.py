@@ -153,6 +153,7 @@ class RoutingTable:
         self.layout = FIRST_LAYOUT
         self.retired = 0
         """No split may use a shard number up to this one, because a recovery may have lost a split that has."""
+        self._skipped_layouts = 0
         self._descriptors = {group: ShardDescriptor(Shard(shard, group, b"", b"")) for group, shard in SHARDS.items()}
         self._listeners: list[Callable[[int], object]] = []
 
@@ -160,6 +161,14 @@ class RoutingTable:
     def has_one_shard(self) -> bool:
         """Whether one shard holds all keys."""
         return len(self.layout.shards) == 1
+
+    def note_recoveries(self, recoveries: int, retired: int) -> None:
+        """Skip the layout versions and the shard numbers of the splits that this many recoveries may have lost.
+
+        SDKs ignore a layout whose version is lower than one that they have seen.
+        """
+        self.retired, self._skipped_layouts = retired, recoveries * MAX_GROUPS
+        self.layout = replace(self.layout, number=self._skipped_layouts + len(self.layout.shards))
 
     def subscribe(self, listener: Callable[[int], object]) -> None:
         """Call `listener` with a group's number after each update of its descriptor."""
@@ -174,7 +183,8 @@ class RoutingTable:
                 each.shard.start: each.shard for group, each in self._descriptors.items() if group != SYSTEM_GROUP
             }
             bounds = pairwise((*sorted(shards), b""))
-            self.layout = Layout(len(shards), tuple(replace(shards[start], end=end) for start, end in bounds))
+            number = self._skipped_layouts + len(shards)
+            self.layout = Layout(number, tuple(replace(shards[start], end=end) for start, end in bounds))
         for descriptor in descriptors:
             for listener in self._listeners:
                 listener(descriptor.shard.group)
