@@ -230,6 +230,9 @@ tests:
       - {series: 'ostraka_group_epoch{job="ostraka-b", instance="n1", group="1"}', values: "1+1x40"}
       - {series: 'ostraka_moves_running{job="ostraka-c", instance="n1"}', values: "1 0x4 1 0x4 1 0x4 1 0x4 1 0x4 1 0x4 1 0x4"}
       - {series: 'ostraka_group_epoch{job="ostraka-c", instance="n1", group="1"}', values: "3x40"}
+      - {series: 'ostraka_group_epoch{job="ostraka-a", instance="n1", group="1"}', values: "3x40"}
+      - {series: 'ostraka_snapshot_received_bytes_total{job="ostraka-b", instance="n1", group="1"}', values: "3x40"}
+      - {series: 'ostraka_snapshot_received_bytes_total{job="ostraka-c", instance="n1", group="1"}', values: "3x40"}
     promql_expr_test:
       - expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'
         eval_time: 30m

@@ -129,8 +129,8 @@ groups:
       - alert: OstrakaMovesStalled
         expr: >-
           max by (job) (max_over_time(ostraka_moves_running[10m])) > 0
-          unless sum by (job) (changes(ostraka_group_epoch[10m])) > 0
-          unless sum by (job) (increase(ostraka_snapshot_received_bytes_total[10m])) > 0
+          and sum by (job) (changes(ostraka_group_epoch[10m])) == 0
+          and sum by (job) (increase(ostraka_snapshot_received_bytes_total[10m])) == 0
         for: 20m
         labels:
           severity: warning
