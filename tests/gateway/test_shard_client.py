@@ -132,6 +132,16 @@ async def test_calls_to_a_frozen_leader_end_soon_after_another_is_elected(clock:
 
 
 @virtual_time
+async def test_a_route_is_forgotten_after_its_last_call_was_abandoned(clock: VirtualClock) -> None:
+    node = Node(clock)
+    write = node.submit(put())
+    node.learn("n3")
+    await clock.sleep(2.0)
+    assert write
+    assert not node.gateway.backend.shards._routes
+
+
+@virtual_time
 async def test_a_former_leader_has_time_to_report_the_outcome(clock: VirtualClock) -> None:
     node = Node(clock)
     write = node.submit(put())

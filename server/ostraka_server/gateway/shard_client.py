@@ -210,7 +210,7 @@ class ShardClient:
             call.respond(errors.deadline(surely_not_done=not was_sent))
 
     def _schedule_check(self) -> None:
-        if self._in_flight and not self._is_check_scheduled:
+        if self._routes and not self._is_check_scheduled:
             self._is_check_scheduled = True
             self._clock.call_at(self._clock.now() + CHECK_INTERVAL_S, self._abandon_stranded)
 
