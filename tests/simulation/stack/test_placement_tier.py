@@ -1,0 +1,30 @@
+"""A seed of the `placement` tier passes, deletes replicas and is repeatable, and the plans use every fault class."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.simulation.faults import Fault
+from tests.simulation.stack.elsewhere import digest_elsewhere
+from tests.simulation.stack.placement_tier import PlacementTier
+
+pytestmark = pytest.mark.simulation
+
+TIER = PlacementTier()
+
+
+def digest(seed: int) -> str:
+    """Return the event hash of a run that passes, and in which replicas move."""
+    outcome = TIER.run(TIER.draw(seed))
+    assert outcome.failure is None, outcome.failure.detail
+    assert outcome.counts[Fault.MOVE]
+    assert outcome.counts["replica deleted"]
+    return outcome.digest
+
+
+def test_a_run_is_the_same_in_another_process() -> None:
+    assert digest_elsewhere(__name__, 0, "4711") == digest(0)
+
+
+def test_the_plans_use_every_fault_class() -> None:
+    assert frozenset().union(*(TIER.draw(seed).faults for seed in range(200))) == TIER.faults
