@@ -27,8 +27,8 @@ OWN_BYTES = {
     "disk.log.format:unpack_name",
     "disk.store.blocks:Block.__init__",
     "calls.lease_responses:_fill_owner",
+    "status.locks:contended_locks",
     "status.node_load:OrcaLoad.report",
-    "status.overview:Overview._locks",
 }
 """Functions that read bytes which the same process wrote, or whose CRC they have checked."""
 
