@@ -38,6 +38,11 @@ def _by_value_size(*names: str) -> list[Row]:
     return [("overload", f"{size:,}", *_cells(f"{size} bytes, ", *names)) for size in (128, 65_536, 1_000_000)]
 
 
+def _by_cluster_size(label: str, cell: str, sizes: int = 3) -> Row:
+    """Return a row with one cell for each size of cluster. In `cell`, `#` stands for the index of the size."""
+    return ("scale-out", label, *(cell.replace("#", str(index)) for index in range(sizes)))
+
+
 def _python_clients(title: str, figure: str, note: str = "") -> Measurements:
     """Return a table of one figure, with a row for each kind of program and a column for each operation."""
     operations = python_clients.OPERATIONS
@@ -115,6 +120,38 @@ TABLES = {
         [
             ("shards", f"{name.title()}s", *(f"{{{name}s, {callers} callers, share:.2f}}" for callers in CALLERS))
             for name in OPERATIONS
+        ],
+    ),
+    "scale-work": Measurements(
+        ("Busiest node, per put (relative to 3 nodes)", "3 nodes:", "6 nodes:", "9 nodes:"),
+        [
+            *(
+                _by_cluster_size(name.capitalize(), f"{{{name}[#]:{digits}}} ({{{name}, relative[#]:.0%}})")
+                for name, digits in (("entries applied", ".2f"), ("bytes logged", ",.0f"), ("bytes stored", ",.0f"))
+            ),
+            _by_cluster_size("Ideal: 3/N", "{ideal[#]:.0%}"),
+        ],
+        "The load is {requests/s} requests/s on {shards} shards. Each size runs once, with {rounds} rounds of "
+        "{seconds:g} s for each load. Figures are medians of the rounds, except that the stores are measured once.",
+    ),
+    "scale-cpu": Measurements(
+        ("Share of one core, busiest node / all nodes", "3 nodes:", "6 nodes:", "9 nodes:"),
+        [
+            _by_cluster_size(label, f"{{{load}, busiest[#]:.1%}} / {{{load}, total[#]:.0%}}")
+            for load, label in (
+                ("idle", "Idle"),
+                ("puts", "Puts"),
+                ("gets", "Gets"),
+                ("old gets", "Gets from the SDK of feature level 9"),
+            )
+        ],
+    ),
+    "scale-capacity": Measurements(
+        ("Capacity", "3 nodes:", "6 nodes:"),
+        [
+            _by_cluster_size("Disk of each node", "{disk MiB} MiB", 2),
+            _by_cluster_size("Values accepted", "{capacity MiB[#]} MiB", 2),
+            _by_cluster_size("Relative to 3 nodes", "{capacity, relative[#]:.2f}", 2),
         ],
     ),
     "splits": Measurements(

@@ -36,6 +36,7 @@ PARTS = (
     Part("single-calls", "bench.peers --json", "Compares single and unbatched requests with etcd."),
     Part("cost", "bench.cost", "Measures the CPU time per request."),
     Part("shards", "bench.shards_compare", "Compares the throughput of four shards with that of one."),
+    Part("scale-out", "bench.scale_out --plot=docs/scale-out.svg", "Measures the work per node on 3, 6 and 9 nodes."),
     Part("split-pause", "bench.split_pause", "Measures how long a split pauses writes."),
     Part("replace-node", "bench.replace_node", "Measures the replacement of a node that holds 1,000,000 keys."),
     Part("txns-speed", "bench.txns_compare", "Compares cross-shard with single-shard transactions."),
@@ -74,7 +75,9 @@ def main() -> None:
 
 def _commit() -> str:
     """Return the commit that is measured. Uncommitted results and generated tables do not mark it as dirty."""
-    generated = {f":!{path}" for path in (RESULTS.relative_to(ROOT), *(block.document for block in BLOCKS))}
+    generated = {
+        f":!{path}" for path in (RESULTS.relative_to(ROOT), "docs/*.svg", *(block.document for block in BLOCKS))
+    }
     changes = _git("status", "--porcelain", "--", ".", *generated)
     return _git("rev-parse", "--short=12", "HEAD") + "-dirty" * bool(changes)
 
