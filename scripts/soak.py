@@ -43,6 +43,10 @@ PARTS = (
         "Replaces a dead, a wiped and a running node under load, five times. Checks linearizability and atomicity.",
     ),
     _scenario(
+        "scale-out",
+        "Grows a cluster from three nodes to six and shrinks it again under load, three times. No request may fail.",
+    ),
+    _scenario(
         "splits", "Splits real data into eight shards under load, then kills nodes. Checks linearizability and a dump."
     ),
     _scenario(
@@ -74,9 +78,15 @@ PARTS = (
         "tests.model --operations=2000000",
         "Compares the state machine and its store with a simple model, across flushes and restarts.",
     ),
+    Part(
+        "recovery",
+        "tests.simulation.stack.recovery --runs=200",
+        "Simulates the permanent loss of a quorum, and checks the result of `ostraka recover`.",
+    ),
     _simulation("protocol", "hours", 500),
     _simulation("stack", "seeds", 2000),
     _simulation("shards", "seeds", 1000),
+    _simulation("placement", "seeds", 300),
     _simulation("txns", "seeds", 1000),
     _simulation("locks", "seeds", 1000),
     _simulation("leases", "seeds", 200),

@@ -26,6 +26,7 @@ from tests.e2e.membership import replace_every_node
 from tests.e2e.overload import bear_overload
 from tests.e2e.power_loss import survives_power_losses
 from tests.e2e.real_data import load_kill_dump
+from tests.e2e.scale_out import grow_and_shrink
 from tests.e2e.splits import splits_and_kills
 from tests.e2e.stop import stops_and_transfers
 from tests.e2e.traced import traced_writes
@@ -52,6 +53,7 @@ PARTS = {
     "overload": partial(bear_overload, seconds=60),
     "upgrade": partial(rolls, old_level=releases.RELEASED[-1], rounds=3, callers=100),
     "replace-nodes": partial(replace_every_node, rounds=5, callers=100),
+    "scale-out": partial(grow_and_shrink, rounds=3, callers=100),
     "splits": partial(splits_and_kills, callers=100, seconds=240, seed=SEED),
     "txns": partial(die_between_steps, callers=30, deaths=80, seed=SEED),
     "watch-faults": partial(follow_through_faults, kills=20, seed=SEED),

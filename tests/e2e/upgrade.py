@@ -133,7 +133,7 @@ async def replicas_agree(cluster, client):
         statuses = [await client.status(member.endpoint) for member in cluster]
         replicas = [replica for status in statuses for replica in status.replicas]
         states = {(replica.group, replica.applied_slot, replica.state_digest) for replica in replicas}
-        return all(len(states) == len(status.replicas) for status in statuses)
+        return len(states) == len({replica.group for replica in replicas})
 
     await until(same, "all replicas in the same state")
 

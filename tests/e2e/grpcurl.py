@@ -1,0 +1,188 @@
+"""Calls every RPC with grpcurl, without a .proto file, and checks the responses."""
+
+from __future__ import annotations
+
+import base64
+import json
+from typing import Any
+
+from tests.e2e.commands import output, run
+from tests.e2e.harness import SHARD, Cluster, tool
+
+Answer = dict[str, Any]
+
+
+def encoded(text: str) -> str:
+    return base64.b64encode(text.encode()).decode()
+
+
+KEY, VALUE, END = encoded("grpcurl/key"), encoded("value"), encoded("grpcurl/z")
+COUNTER = encoded("grpcurl-counter")
+PUT = {"key": KEY, "value": VALUE, "prevKv": True}
+READ = {"key": KEY, "rangeEnd": END}
+TXN = {
+    "compares": [{"key": KEY, "operator": "NOT_EQUAL", "version": "0"}, {"key": KEY, "rangeEnd": END, "value": VALUE}],
+    "then": [
+        {"get": {"key": KEY}},
+        {"put": {"key": encoded("grpcurl/txn"), "value": VALUE}},
+        {"range": {**READ, "sortOrder": "DESCENDING", "limit": "1"}},
+        {
+            "txn": {
+                "compares": [{"key": KEY, "operator": "GREATER", "modRevision": "0"}],
+                "then": [{"delete": {"key": KEY}}],
+            }
+        },
+    ],
+    "otherwise": [{"get": {"key": KEY}}],
+}
+FRAME = {
+    "calls": [
+        {"id": 1, "timeoutMs": 5000, "command": {"put": PUT}},
+        {"id": 2, "timeoutMs": 5000, "command": {"get": {"key": KEY}}},
+        {"id": 3, "timeoutMs": 5000, "command": {"range": READ}},
+        {"id": 4, "timeoutMs": 5000, "command": {"delete": READ}},
+    ]
+}
+CLIENT = str(0x0123456789ABCDEF)
+LEASE = "4711"
+# The RPCs are called in this order. Watch and Observe run until their deadline. Compact gets the revision of the Put.
+REQUESTS: dict[str, Answer] = {
+    "ostraka.v1.KV.Put": PUT,
+    "ostraka.v1.KV.Get": {"key": KEY},
+    "ostraka.v1.KV.Range": READ,
+    "ostraka.v1.Watch.Watch": {**READ, "initial": True},
+    "ostraka.v1.KV.Txn": TXN,
+    "ostraka.v1.KV.Delete": READ,
+    "ostraka.v1.KV.Compact": {},
+    "ostraka.v1.KV.Update": {"key": COUNTER, "increment": "-2", "expiry": "SET", "ttlMs": "60000", "prevKv": True},
+    "ostraka.v1.KV.Ttl": {"key": COUNTER},
+    "ostraka.v1.Lease.Grant": {"lease": LEASE, "ttlMs": "60000"},
+    "ostraka.v1.Lease.Put": {"lease": LEASE, "put": PUT},
+    "ostraka.v1.Lease.Renew": {"leases": [LEASE]},
+    "ostraka.v1.Lease.KeepAlive": {"leases": [LEASE]},
+    "ostraka.v1.Lease.Describe": {"lease": LEASE},
+    "ostraka.v1.Lease.List": {},
+    "ostraka.v1.Lease.Revoke": {"lease": LEASE},
+    "ostraka.v1.Lock.Acquire": {"name": KEY, "owner": LEASE, "ttlMs": "60000"},
+    "ostraka.v1.Lock.Describe": {"name": KEY},
+    "ostraka.v1.Lock.List": {},
+    "ostraka.v1.Lock.Observe": {"name": KEY},
+    "ostraka.v1.Lock.Verify": {"name": KEY},
+    "ostraka.v1.Lock.Proclaim": {"name": KEY, "value": VALUE},
+    "ostraka.v1.Lock.Write": {"put": PUT},
+    "ostraka.v1.Lock.Release": {"name": KEY, "owner": LEASE},
+    "ostraka.v1.Lock.RaiseTokenFloor": {"name": KEY, "floor": "1"},
+    "ostraka.v1.Session.Register": {"shard": SHARD, "client": CLIENT},
+    "ostraka.v1.Session.Close": {"shard": SHARD, "client": CLIENT},
+    "ostraka.v1.Exchange.Exchange": FRAME,
+    "ostraka.v1.Cluster.Status": {},
+    "ostraka.v1.Cluster.Members": {},
+    "ostraka.v1.Cluster.Shards": {},
+    "ostraka.v1.Cluster.TransferLeader": {"shard": SHARD},
+    "ostraka.v1.Cluster.FinishUpgrade": {},
+    "ostraka.v1.Cluster.Nodes": {},
+    "ostraka.v1.Recovery.Inspect": {},
+    "grpc.health.v1.Health.Check": {"service": "ostraka.v1.KV"},
+    "grpc.health.v1.Health.Watch": {"service": f"shard-{SHARD}"},
+}
+WATCH_SECONDS = "1"
+
+
+def grpcurl(*arguments: str, stdin: str | None = None) -> str:
+    return output(tool("grpcurl"), "-plaintext", *arguments, stdin=stdin)
+
+
+def _call_all(endpoint: str, voter: str) -> dict[str, list[Answer]]:
+    """Return the responses of each RPC."""
+    answers: dict[str, list[Answer]] = {}
+    for rpc, request in REQUESTS.items():
+        if rpc == "ostraka.v1.KV.Compact":
+            request = {"shard": SHARD, "revision": answers["ostraka.v1.KV.Put"][0]["header"]["revision"]}
+        if rpc in ("ostraka.v1.Lock.Verify", "ostraka.v1.Lock.Proclaim"):
+            request = request | {"token": answers["ostraka.v1.Lock.Acquire"][0]["token"]}
+        if rpc == "ostraka.v1.Lock.Write":
+            fence = {"name": KEY, "token": answers["ostraka.v1.Lock.Acquire"][0]["token"]}
+            request = request | {"fences": [fence]}
+        if rpc == "ostraka.v1.Cluster.TransferLeader":
+            request = request | {"node": voter}
+        answers[rpc] = call(endpoint, rpc, json.dumps(request))
+    return answers
+
+
+def call(endpoint: str, rpc: str, request: str) -> list[Answer]:
+    """Return the responses of one RPC."""
+    service, _, method = rpc.rpartition(".")
+    arguments = ("-d", "@", endpoint, f"{service}/{method}")
+    if method in ("Watch", "Observe"):
+        answer = run(tool("grpcurl"), "-plaintext", "-max-time", WATCH_SECONDS, *arguments, stdin=request)
+        assert "DeadlineExceeded" in answer.stderr
+        return messages(answer.stdout)
+    return messages(grpcurl(*arguments, stdin=request))
+
+
+def messages(text: str) -> list[Answer]:
+    """Parse consecutive JSON objects."""
+    found: list[Answer] = []
+    while text := text.lstrip():
+        message, end = json.JSONDecoder().raw_decode(text)
+        found.append(message)
+        text = text[end:]
+    return found
+
+
+def check_every_rpc(cluster: Cluster, endpoint: str, *, voter: str = "n2", shards: int = 1) -> None:
+    """Call every RPC on one node. All keys must be in the first shard, whose leadership is transferred to `voter`."""
+    answers = _call_all(endpoint, voter)
+    assert answers["ostraka.v1.KV.Get"][0]["kv"]["value"] == VALUE
+    assert [kv["key"] for kv in answers["ostraka.v1.KV.Range"][0]["kvs"]] == [KEY]
+    assert [event["kv"]["key"] for event in answers["ostraka.v1.Watch.Watch"][0]["events"]] == [KEY]
+    _check_transaction(answers["ostraka.v1.KV.Txn"][0])
+    assert answers["ostraka.v1.KV.Delete"][0]["deleted"] == "1"
+    _check_update(answers["ostraka.v1.KV.Update"][0], answers["ostraka.v1.KV.Ttl"][0])
+    assert answers["ostraka.v1.Lease.Describe"][0]["leases"][0]["keys"] == [KEY]
+    assert answers["ostraka.v1.Lease.Revoke"][0]["deleted"] == "1"
+    assert answers["ostraka.v1.Lock.Observe"][0]["locks"][0]["holder"]["owner"] == LEASE
+    assert answers["ostraka.v1.Lock.Verify"][0]["held"] is True
+    assert answers["ostraka.v1.Lock.Write"][0]["put"]["header"]["shard"] == SHARD
+    assert answers["ostraka.v1.Lock.Release"][0]["released"] is True
+    for shard_rpc in ("KV.Compact", "Session.Register", "Session.Close"):
+        assert answers[f"ostraka.v1.{shard_rpc}"][0]["header"]["shard"] == SHARD
+    _check_exchange(answers["ostraka.v1.Exchange.Exchange"])
+    assert answers["ostraka.v1.Cluster.Status"][0]["ready"] is True
+    assert len(answers["ostraka.v1.Cluster.Members"][0]["members"]) == len(cluster.endpoints)
+    assert [shard["shard"] for shard in answers["ostraka.v1.Cluster.Shards"][0]["shards"]] == [
+        *range(SHARD, SHARD + shards)
+    ]
+    active = [node["node"] for node in answers["ostraka.v1.Cluster.Nodes"][0]["nodes"] if node["state"] == "ACTIVE"]
+    assert sorted(active) == [member.name for member in cluster]
+    assert answers["grpc.health.v1.Health.Check"] == [{"status": "SERVING"}]
+    assert answers["grpc.health.v1.Health.Watch"] == [{"status": "SERVING"}]
+
+
+def _check_update(update: Answer, ttl: Answer) -> None:
+    before = int(base64.b64decode(update["prev_kv"]["value"])) if "prev_kv" in update else 0
+    assert int(update["number"]) == before - 2
+    assert (ttl["exists"], ttl["lease"]) == (True, update["lease"])
+    assert 0 < int(ttl["remaining_ms"]) <= 60_000
+
+
+def _check_transaction(answer: Answer) -> None:
+    assert answer["succeeded"] is True
+    get, put, found, nested = answer["responses"]
+    assert get["get"]["kv"]["value"] == VALUE
+    assert put["put"]["header"]["revision"] == answer["header"]["revision"]
+    assert [kv["key"] for kv in found["range"]["kvs"]] == [encoded("grpcurl/txn")]
+    assert (found["range"]["more"], found["range"]["count"]) == (True, "2")
+    assert nested["txn"]["succeeded"] is True
+    assert nested["txn"]["responses"][0]["delete"]["deleted"] == "1"
+
+
+def _check_exchange(frames: list[Answer]) -> None:
+    """Calls of one frame are concurrent: reads may see the key before the put, and after the delete."""
+    replies = {reply["id"]: reply for frame in frames for reply in frame["replies"]}
+    assert {id_: next(kind for kind in reply if kind != "id") for id_, reply in replies.items()} == {
+        "1": "put",
+        "2": "get",
+        "3": "range",
+        "4": "delete",
+    }
