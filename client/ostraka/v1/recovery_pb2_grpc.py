@@ -58,7 +58,7 @@ class RecoveryServicer(object):
 
     def Recover(self, request, context):
         """Returns the plan for continuing without the lost nodes, and starts it if the request confirms it. The surviving nodes
-        then carry it out by themselves. Repeat the request to follow their progress. Any survivor accepts it.
+        then execute it. Repeat the request to follow their progress. Any survivor accepts it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -35,7 +35,7 @@ class RecoveryStub:
     def __new__(cls, channel: _aio.Channel) -> RecoveryAsyncStub: ...
     Recover: _grpc.UnaryUnaryMultiCallable[_recovery_pb2.RecoverRequest, _recovery_pb2.RecoverResponse]
     """Returns the plan for continuing without the lost nodes, and starts it if the request confirms it. The surviving nodes
-    then carry it out by themselves. Repeat the request to follow their progress. Any survivor accepts it.
+    then execute it. Repeat the request to follow their progress. Any survivor accepts it.
     """
     Inspect: _grpc.UnaryUnaryMultiCallable[_recovery_pb2.InspectRequest, _recovery_pb2.InspectResponse]
     """The remaining RPCs are for the nodes, which call them on each other. They change nothing.
@@ -52,7 +52,7 @@ class RecoveryAsyncStub(RecoveryStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     Recover: _aio.UnaryUnaryMultiCallable[_recovery_pb2.RecoverRequest, _recovery_pb2.RecoverResponse]  # type: ignore[assignment]
     """Returns the plan for continuing without the lost nodes, and starts it if the request confirms it. The surviving nodes
-    then carry it out by themselves. Repeat the request to follow their progress. Any survivor accepts it.
+    then execute it. Repeat the request to follow their progress. Any survivor accepts it.
     """
     Inspect: _aio.UnaryUnaryMultiCallable[_recovery_pb2.InspectRequest, _recovery_pb2.InspectResponse]  # type: ignore[assignment]
     """The remaining RPCs are for the nodes, which call them on each other. They change nothing.
@@ -72,7 +72,7 @@ class RecoveryServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_recovery_pb2.RecoverResponse, _abc.Awaitable[_recovery_pb2.RecoverResponse]]:
         """Returns the plan for continuing without the lost nodes, and starts it if the request confirms it. The surviving nodes
-        then carry it out by themselves. Repeat the request to follow their progress. Any survivor accepts it.
+        then execute it. Repeat the request to follow their progress. Any survivor accepts it.
         """
 
     @_abc_1.abstractmethod

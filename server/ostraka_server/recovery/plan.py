@@ -30,14 +30,14 @@ SHARD_NUMBER_JUMP = 16
 
 
 class Held(NamedTuple):
-    """One survivor's replica or tombstone of a group."""
+    """The replica or tombstone that a survivor has of a group."""
 
     node: NodeRecord
     replica: InspectedReplica
 
 
 class Inventory:
-    """What the survivors have reported about the cluster."""
+    """The combined reports of the survivors about the cluster."""
 
     def __init__(self, directory: Directory, reports: Mapping[NodeRecord, InspectResponse]) -> None:
         """Combine the report of every survivor. All other admitted nodes of `directory` are lost."""

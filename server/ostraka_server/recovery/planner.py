@@ -119,7 +119,7 @@ def _check_responses(reports: Reports, lost: Collection[str]) -> Reply | None:
     """Return an error unless exactly the lost nodes have failed to respond."""
     for node, report in reports.items():
         if node.name in lost and isinstance(report, InspectResponse):
-            return _rejected(f"node {node.name} is still running: stop it for good, or do not name it as lost")
+            return _rejected(f"node {node.name} is still running: stop it permanently, or do not name it as lost")
     for node, report in reports.items():
         if node.name not in lost and isinstance(report, TransportError):
             return _rejected(f"node {node.name} does not respond ({report}): start it, or name it as lost too")
@@ -131,7 +131,7 @@ def _check_links(reports: Mapping[NodeRecord, InspectResponse], directory: Direc
     survivors = {node.name for node in reports}
     for node, report in reports.items():
         if lost := sorted(set(report.connected) - survivors):
-            return f"node {node.name} is still connected to node {lost[0]}, which must be stopped for good"
+            return f"node {node.name} is still connected to node {lost[0]}, which must be stopped permanently"
         if missing := sorted(survivors - {node.name, *report.connected}):
             return f"node {node.name} is not connected to node {missing[0]}"
         if report.directory_version != directory.version:

@@ -1,4 +1,4 @@
-"""Constructs a node's part of a recovery, and carries out the plan that its node directory holds."""
+"""Constructs a node's part of a recovery, and executes the plan that its node directory holds."""
 
 from __future__ import annotations
 
@@ -79,18 +79,18 @@ class Recovery:
         if request.group >= MAX_GROUPS or not 0 < request.first_slot <= SLOT_MAX:
             return errors.invalid(f"group must be below {MAX_GROUPS}, and first_slot between 1 and {SLOT_MAX}")
         if not request.plan or request.plan != self.survivor.frozen_for:
-            why = f"node {self._roster.own.name} is not carrying out this plan: try again once it has recorded it"
+            why = f"node {self._roster.own.name} is not executing this plan: try again once it has recorded it"
             return Condition.CHANGE_REJECTED.reply(why)
         data = (await self.survivor.read_log(request.group, request.first_slot)).SerializeToString()
         return pb.ReadLogResponse(data=data[request.offset : request.offset + RESPONSE_BYTES_MAX], size=len(data))
 
     async def run(self) -> None:
-        """Carry out each plan until it is finished or a later one replaces it. This runs until it is cancelled."""
+        """Execute each plan until it is finished or a later one replaces it. This runs until it is cancelled."""
         while True:
             recorded = self._roster.directory.recovery
             plan = recorded_plan(self._roster.directory)
             async with asyncio.TaskGroup() as tasks:
-                work = tasks.create_task(self._carry_out(plan)) if self._takes_part(plan) else None
+                work = tasks.create_task(self._execute(plan)) if self._takes_part(plan) else None
                 while self._roster.directory.recovery == recorded:
                     self._directory_changed.clear()
                     await self._directory_changed.wait()
@@ -108,7 +108,7 @@ class Recovery:
         listed = self._roster.directory.named(own.name)
         return not plan.finished and own.name in plan.survivors and listed is not None and listed.id == own.id
 
-    async def _carry_out(self, plan: pb.RecoveryPlan) -> None:
+    async def _execute(self, plan: pb.RecoveryPlan) -> None:
         log.warning("recovering from the loss of a quorum", extra=fields(plan=plan.id, lost=", ".join(plan.lost)))
         await self.survivor.freeze(plan)
         async with asyncio.TaskGroup() as tasks:

@@ -36,7 +36,7 @@ POLL_S = 0.2
     help="The nodes that will never return. Every other node must be running.",
 )
 @click.argument("more_lost", type=valid_name, metavar="--lost NAME...", nargs=-1)
-@click.option("--confirm", metavar="PLAN_ID", default="", help="Carry out the plan with this ID. This is irreversible.")
+@click.option("--confirm", metavar="PLAN_ID", default="", help="Execute the plan with this ID. This is irreversible.")
 @click.option("--accept-empty", is_flag=True, help="Let a shard of which no copy has survived continue without keys.")
 @pass_session
 def recover(
@@ -93,12 +93,12 @@ def _write_plan(response: RecoverResponse, request: RecoverRequest) -> None:
     write_text(
         "\nWrites that a survivor has accepted are kept. Other groups are not changed.\n"
         f"Revisions and fencing tokens of these groups jump by at least {plan.revision_jump}.\n"
-        "The lost nodes are removed for good.\n\n"
+        "The lost nodes are removed permanently.\n\n"
     )
     if response.state == RecoverResponse.RUNNING:
         write_text(f"This plan is already running, and is {_progress(response)}. To follow it, run:\n")
     else:
-        write_text("Nothing has been changed. To carry out this plan, run:\n")
+        write_text("Nothing has been changed. To execute this plan, run:\n")
     options = f"--confirm {plan.id}{' --accept-empty' * request.accept_empty}"
     write_text(f"  ostraka recover --lost {' '.join(request.lost)} {options}\n")
 
