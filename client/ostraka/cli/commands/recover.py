@@ -44,9 +44,9 @@ def recover(
 ) -> None:
     """Recover from the permanent loss of a quorum.
 
-    This can lose acknowledged writes. Use it only if the lost nodes cannot be started again. Without --confirm, the
-    command prints a plan and changes nothing. With --confirm, it starts that plan and waits until it is finished. The
-    nodes finish it even if the command is interrupted. See docs/recovery.md for the procedure.
+    This can lose acknowledged writes. Use it only if the nodes in --lost NAME... cannot be started again. Without
+    --confirm, the command prints a plan and changes nothing. With --confirm, it starts that plan and waits until it is
+    finished. The nodes finish it even if the command is interrupted. See docs/recovery.md for the procedure.
 
     \b
     Examples:
