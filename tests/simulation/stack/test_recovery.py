@@ -205,7 +205,7 @@ def test_only_groups_without_a_quorum_change_and_a_shard_without_a_copy_needs_co
         await place(cluster, client, reduced, n3, n5, n6)
         await place(cluster, client, empty, n5, n6, n7)
         revisions = [(await client.put(key, key)).revision for key in "aiq"]
-        before, epoch = await token(client, "z"), n1.up.group.replica.epoch
+        before = await token(client, "z")
         await cluster.sleep(1.0)
         lose(cluster, *(lost := [n5, n6, n7]))
         with pytest.raises(ChangeRejected, match=f"no survivor has a copy of shard {empty}"):
@@ -216,7 +216,7 @@ def test_only_groups_without_a_quorum_change_and_a_shard_without_a_copy_needs_co
             empty: GroupRecovery.EMPTY,
         }
         assert await contents(client) == {"a": "a", "i": "i"}
-        assert (await client.put("a", "b")).revision == revisions[0] + 1 and n1.up.group.replica.epoch == epoch
+        assert (await client.put("a", "b")).revision == revisions[0] + 1 and not n1.up.group.machine.forced_slot
         assert before < await token(client, "z") < 1 << 53
         with pytest.raises(Compacted):
             await client.get("q", revision=revisions[2])
