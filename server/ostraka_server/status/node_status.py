@@ -225,6 +225,9 @@ class NodeStatus:
             response.MergeFrom(
                 report_nodes(serving.control.view(), self.roster.applicants.values(), self._is_reachable)
             )
+            if self.roster.own.id not in self.roster.names:  # A removed node no longer receives notices.
+                for name in ("groups", "shards", "moves", "suspended"):
+                    response.ClearField(name)
         return response
 
     def voter_counts(self) -> Mapping[int, VoterCount]:
