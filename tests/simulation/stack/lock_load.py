@@ -23,6 +23,9 @@ BENT = frozenset({Fault.DRIFT, Fault.STROBE, Fault.JUMP, Fault.SUSPEND})
 class LockLoad:
     """As `Load`, which the injectors know."""
 
+    extra_clients = 3
+    """These are added to the plan's clients, so that locks are contended."""
+
     def __init__(self, plan, cluster):
         self._plan, self._cluster = plan, cluster
         self._stopped = False
@@ -34,7 +37,7 @@ class LockLoad:
         self._granted = defaultdict(int)
         self._written = defaultdict(int)
         """The highest token, of each lock, with which one was acquired, and with which a write was acknowledged."""
-        for number in range(plan.clients + 3):
+        for number in range(plan.clients + self.extra_clients):
             self.hire(plan.random(f"client {number}"))
 
     def hire(self, random):

@@ -13,6 +13,7 @@ from google.protobuf.text_format import MessageToString
 from ostraka.errors import Retryable
 from ostraka.v1.cluster_pb2 import NodesResponse
 from ostraka_server.epochs import encode_voters
+from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.wire.membership_pb2 import Move, Notices
 from tests.simulation.stack.cluster import POLL_S, Cluster, SimulatedClient
 from tests.simulation.stack.host import Host
@@ -64,6 +65,24 @@ async def sharded(cluster: Cluster, keys: Iterable[str] = (), *, paused: bool = 
     if paused:
         await client.configure_placement(paused=True, wait=False)
     return client
+
+
+async def grow(cluster: Cluster, nodes: int) -> None:
+    """Start and admit one node after the other, until the cluster has this many.
+
+    For a large cluster, this takes much less CPU time than forming it with all its nodes as founders.
+    """
+    await must(cluster, "the node directory is stored", lambda: cluster.watch.membership.directory.version > 0)
+    client = cluster.client(timeout=WITHIN_S)
+    while len(cluster.nodes) < nodes:
+        host = cluster.join(through=cluster.nodes[:1])
+        await must(cluster, f"{host.name} is pending", partial(_is_pending, cluster, host))
+        await client.add_node(host.name, wait=False)
+
+
+def _is_pending(cluster: Cluster, host: Host) -> bool:
+    leader = cluster.leader_of(SYSTEM_GROUP)
+    return leader is not None and host.name in leader.up.node.roster.applicants
 
 
 async def settled(cluster: Cluster, client: SimulatedClient, within_s: float = WITHIN_S) -> NodesResponse:

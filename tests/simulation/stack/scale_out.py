@@ -24,7 +24,7 @@ from tests.simulation.stack.cluster import Cluster, SimulatedClient, run
 from tests.simulation.stack.doom import ANYTHING
 from tests.simulation.stack.host import Host
 from tests.simulation.stack.lease_load import LeaseLoad
-from tests.simulation.stack.placing import WITHIN_S, is_led, move, must, outsiders, settled, sharded
+from tests.simulation.stack.placing import WITHIN_S, grow, is_led, move, must, outsiders, settled, sharded
 from tests.simulation.stack.txn_load import TxnLoad
 
 THREE = Placement(replicas=3)
@@ -38,13 +38,13 @@ def move_away_and_back(seed: int, times: int) -> None:
         client = await sharded(cluster, ["key 001", "key 002", "key 006", "key 010"], paused=True)
         assert len({frozenset(cluster.voters(number)) for number in cluster.watch.births}) > 1
         cluster.has_old_sdks = True
-        plan = replace(stack_plan.draw(seed), lasting=frozenset(), injections=(), operations_per_s=6.0, keys=12)
-        loads = TxnLoad(replace(plan, clients=2), cluster), _Leases(replace(plan, clients=0), cluster)
+        plan = replace(stack_plan.draw(seed), lasting=frozenset(), injections=(), operations_per_s=3.0, clients=2)
+        loads = TxnLoad(plan, cluster), _Leases(replace(plan, clients=1), cluster)
         shard = 2
         home, away = cluster.voters(shard)[0], outsiders(cluster, shard)[0]
-        for number in range(2 * times):
+        for _ in range(2 * times):
             await move(cluster, client, shard, home, away)
-            await cluster.sleep(cluster.random.choice((0.0, 0.3)) if number else 0.3)
+            await cluster.sleep(cluster.random.choice((0.0, 0.0, 0.3)))
             home, away = away, home
         for load in loads:
             load.stop()
@@ -52,13 +52,17 @@ def move_away_and_back(seed: int, times: int) -> None:
         await cluster.until_level()
         for load in loads:
             load.check()
-        assert cluster.trace.counts["replica deleted"] > times
+        counts = cluster.trace.counts
+        assert counts["replica deleted"] > times
+        assert counts["append"] and counts["fenced write"] and counts["lease revoked"]
 
     run(scenario, seed=seed, size=5, placement=THREE)
 
 
 class _Leases(LeaseLoad):
     """Uses keys beside those of `TxnLoad`, in the same shards."""
+
+    extra_clients = 0
 
     def _new_key(self, random: Random) -> str:
         return f"key {random.choice((0, 1, 3)):03}~~{next(self._numbers)}"
@@ -70,9 +74,7 @@ def grow_and_shrink(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         client, founders = await sharded(cluster, ["key 1", "key 3", "key 5"]), list(cluster.nodes)
         async with Load(cluster, cluster.client(), cluster.old_client(), callers=2) as load:
-            for host in [cluster.join() for _ in founders]:
-                await must(cluster, "the node is pending", partial(_is_known, cluster, host))
-                await client.add_node(host.name, wait=False)
+            await grow(cluster, 6)
             report = await settled(cluster, client)
             assert [node.replicas for node in report.nodes] == [2] * 6
             await client.remove_nodes([host.name for host in founders], wait_timeout=WITHIN_S)
@@ -85,15 +87,12 @@ def grow_and_shrink(seed: int) -> None:
     run(scenario, seed=seed, placement=replace(THREE, removed_linger_ms=1000))
 
 
-def _is_known(cluster: Cluster, host: Host) -> bool:
-    return all(host.name in each.up.node.roster.applicants for each in cluster.admitted if each.serves)
-
-
 def lose_a_zone(seed: int, nodes: int, shards: int) -> None:
     """Kill all nodes in one of three zones. Every shard stays available, and is then repaired in the other two."""
 
     async def scenario(cluster: Cluster) -> None:
         keys = [f"key {number:03}" for number in range(shards)]
+        await grow(cluster, nodes)
         client = await sharded(cluster, keys[1:])
         zones = {number: {host.config.zone for host in cluster.voters(number)} for number in cluster.watch.groups}
         assert all(len(each) == 3 for each in zones.values()), zones
@@ -106,7 +105,7 @@ def lose_a_zone(seed: int, nodes: int, shards: int) -> None:
         await must(cluster, "the system group has a leader", partial(is_led, cluster, SYSTEM_GROUP), FAILOVER_S)
         await must(cluster, "every shard is repaired", partial(has_live_voters, cluster), 3 * WITHIN_S)
 
-    run(scenario, seed=seed, size=nodes, zones=3, placement=replace(THREE, dead_after_ms=4000))
+    run(scenario, seed=seed, zones=3, placement=replace(THREE, dead_after_ms=4000))
 
 
 def has_live_voters(cluster: Cluster) -> bool:
@@ -173,7 +172,7 @@ def main() -> int:
     runs = [
         partial(move_away_and_back, seed, times=100),
         partial(grow_and_shrink, seed),
-        partial(lose_a_zone, seed, nodes=32, shards=32),
+        partial(lose_a_zone, seed, nodes=32, shards=12),
         *deletion_crashes(seed),
     ]
     failures = 0

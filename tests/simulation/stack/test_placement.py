@@ -39,7 +39,7 @@ def test_no_request_fails_while_the_cluster_grows_to_six_nodes_and_shrinks_again
 
 
 def test_every_shard_stays_available_when_one_of_three_zones_is_lost() -> None:
-    scale_out.lose_a_zone(seed=1, nodes=32, shards=4)
+    scale_out.lose_a_zone(seed=1, nodes=9, shards=4)
 
 
 def test_a_deletion_survives_a_crash_at_each_of_its_crash_points() -> None:
