@@ -20,9 +20,9 @@ from tests.simulation.stack.tier import LeasesTier, ShardsTier, TxnsTier
 from tests.simulation.stack.watches_tier import WatchesTier, for_watches
 from tests.simulation.tier import Outcome
 
-FROM_S, FAULTS_S = 1.5, 10.0
-"""The start of the faults and their duration. The first node directory is usually stored by then."""
-FIRST_SPLITS_S = 1.0, 1.3
+FROM_S, FAULTS_S = 3.2, 10.0
+"""The start of the faults and their duration. By then, the first shards usually have three voters."""
+FIRST_SPLITS_S = 2.0, 2.3
 """Every plan has these splits, so that there are several shards to place."""
 INTERVALS_S = {Fault.MOVE: (0.5, 1.5), Fault.SPLIT: (3.0, 8.0), Fault.DRAIN: (3.0, 20.0), Fault.MEMBERSHIP: (3.0, 20.0)}
 """The mean intervals of the operators' actions, among which each plan chooses."""

@@ -114,14 +114,13 @@ def has_live_voters(cluster: Cluster) -> bool:
     return all(len(each) >= 3 and all(host.serves for host in each) for each in voters)
 
 
-def deletion_crashes(seed: int) -> Iterator[Callable[[], None]]:
-    """Yield a run for each crash point of a replica's deletion, once with a power loss and once without."""
+def deletion_crashes(seed: int, *, loses_power: bool) -> Iterator[Callable[[], None]]:
+    """Yield a run for each crash point of a replica's deletion."""
     points: list[str] = []
     run(partial(_delete_a_replica, points, 0, False), seed=seed, size=4, placement=THREE)
     assert any("remove" in point for point in points), points
     for point in range(1, len(points) + 1):
-        for loses_power in (False, True):
-            yield partial(_crash_in_deletion, seed, point, loses_power)
+        yield partial(_crash_in_deletion, seed, point, loses_power)
 
 
 def _crash_in_deletion(seed: int, point: int, loses_power: bool) -> None:
@@ -173,7 +172,8 @@ def main() -> int:
         partial(move_away_and_back, seed, times=100),
         partial(grow_and_shrink, seed),
         partial(lose_a_zone, seed, nodes=32, shards=12),
-        *deletion_crashes(seed),
+        *deletion_crashes(seed, loses_power=False),
+        *deletion_crashes(seed, loses_power=True),
     ]
     failures = 0
     for each in runs:

@@ -42,8 +42,8 @@ def test_every_shard_stays_available_when_one_of_three_zones_is_lost() -> None:
     scale_out.lose_a_zone(seed=1, nodes=9, shards=4)
 
 
-def test_a_deletion_survives_a_crash_at_each_of_its_crash_points() -> None:
-    for crash in scale_out.deletion_crashes(seed=1):
+def test_a_deletion_survives_a_power_loss_at_each_of_its_crash_points() -> None:
+    for crash in scale_out.deletion_crashes(seed=1, loses_power=True):
         crash()
 
 
