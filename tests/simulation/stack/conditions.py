@@ -23,6 +23,8 @@ class Lasting:
         self._going = True
 
     def begin(self) -> None:
+        if not self._going:
+            return
         plan, wires, trace = self._plan, self._cluster.wires, self._cluster.trace
         wires.frames.conditions = wires.lines.conditions = plan.conditions
         if Fault.BANDWIDTH in plan.lasting:

@@ -105,7 +105,10 @@ class Run:
         scene = Scene(plan, self.timeline, cluster, plan.random("operator"))
         injectors = Injectors(scene, load)
         lasting = Lasting(plan, cluster, self.timeline)
-        lasting.begin()
+        if plan.conditions_from_s > cluster.now:
+            self.timeline.at(plan.conditions_from_s, lasting.begin)
+        else:
+            lasting.begin()
         outages = Outages(scene).by_fault if isinstance(plan, OutagePlan) else {}
         nemesis = Nemesis(plan, self.timeline, self.trace, {**injectors.by_fault, **outages})
         if plan.dies_at is not None:

@@ -57,6 +57,7 @@ class PlacementTier:
             members=random.choice((5, 6, 6, 7)),
             zones=random.choice((0, 0, 2, 3)),
             has_old_sdks=True,
+            conditions_from_s=FROM_S,
             placement=Placement(replicas=3, dead_after_ms=random.choice(DEAD_AFTER_MS)),
         )
 

@@ -56,6 +56,8 @@ class StackPlan(Plan):
     """The limits of the nodes unless `lasting` has `TINY_LIMITS`."""
     placement: Placement | None = None
     """The nodes' placement settings. By default, every founder is a voter of every shard."""
+    conditions_from_s: float = 0.0
+    """The time before which the lasting conditions of the network and the processes do not hold."""
     zones: int = 0
     """The number of zones to which the nodes are assigned in turn."""
     has_old_sdks: bool = False
