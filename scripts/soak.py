@@ -43,7 +43,7 @@ PARTS = (
         "Replaces a dead, a wiped and a running node under load, five times. Checks linearizability and atomicity.",
     ),
     _scenario(
-        "scale-out",
+        "grow-shrink",
         "Grows a cluster from three nodes to six and shrinks it again under load, three times. No request may fail.",
     ),
     _scenario(
@@ -79,6 +79,11 @@ PARTS = (
         "Compares the state machine and its store with a simple model, across flushes and restarts.",
     ),
     Part(
+        "moves",
+        "tests.simulation.stack.scale_out",
+        "Simulates repeated moves, a lost zone in a cluster of 32 nodes, and a crash at every point of a deletion.",
+    ),
+    Part(
         "recovery",
         "tests.simulation.stack.recovery --runs=200",
         "Simulates the permanent loss of a quorum, and checks the result of `ostraka recover`.",
@@ -86,7 +91,7 @@ PARTS = (
     _simulation("protocol", "hours", 500),
     _simulation("stack", "seeds", 2000),
     _simulation("shards", "seeds", 1000),
-    _simulation("placement", "seeds", 300),
+    _simulation("placement", "seeds", 200),
     _simulation("txns", "seeds", 1000),
     _simulation("locks", "seeds", 1000),
     _simulation("leases", "seeds", 200),

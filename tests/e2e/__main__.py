@@ -53,7 +53,7 @@ PARTS = {
     "overload": partial(bear_overload, seconds=60),
     "upgrade": partial(rolls, old_level=releases.RELEASED[-1], rounds=3, callers=100),
     "replace-nodes": partial(replace_every_node, rounds=5, callers=100),
-    "scale-out": partial(grow_and_shrink, rounds=3, callers=100),
+    "grow-shrink": partial(grow_and_shrink, rounds=3, callers=100),
     "splits": partial(splits_and_kills, callers=100, seconds=240, seed=SEED),
     "txns": partial(die_between_steps, callers=30, deaths=80, seed=SEED),
     "watch-faults": partial(follow_through_faults, kills=20, seed=SEED),
