@@ -83,7 +83,9 @@ def test_a_pause_outlasts_the_leader_and_every_node_reports_the_blocked_repair()
 
 
 @pytest.mark.parametrize("end", ["stuck", "target dies", "done"])
-def test_a_requested_move_is_forgotten_when_it_fails_or_expires(end: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_requested_move_is_cancelled_when_it_fails_and_forgotten_when_it_expires(
+    end: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(history, "STUCK_S", 4.0 if end == "stuck" else 60.0)
     monkeypatch.setattr(placer, "PIN_S", 3.0 if end == "done" else 60.0)
 
@@ -104,7 +106,8 @@ def test_a_requested_move_is_forgotten_when_it_fails_or_expires(end: str, monkey
             target.kill()
         await cluster.sleep(6.0)
         assert (target in cluster.voters(1)) == (end == "done")
-        assert not source.up.node.roster.directory.requested_moves
+        epochs = [each.epoch for each in source.up.node.roster.directory.requested_moves]
+        assert epochs == ([] if end == "done" else [0]), "a failed request only pins its shard"
         assert not report(source).moves
 
     run(scenario, size=4, placement=Placement(replicas=3))

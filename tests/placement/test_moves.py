@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
+from ostraka_server.membership.directory import RECOVERIES_SHIFT
 from ostraka_server.placement.moves import CONCURRENT_MOVES_MAX, SMALL_SHARD_BYTES, Reason, due_removals, is_settled
 from ostraka_server.placement.planner import plan
 from ostraka_server.placement.view import LAG_SLOTS_MAX, View
@@ -54,6 +57,22 @@ def test_one_voter_grows_to_three_in_one_seal_once_there_are_three_nodes() -> No
     model.add("n3")
     assert model.settle() == len(model.voters)
     assert all(model.voter_names(group) == ["n1", "n2", "n3"] for group in model.voters)
+
+
+def test_after_a_recovery_every_survivor_gets_a_copy_and_the_lack_of_nodes_is_reported() -> None:
+    model = Model(2)
+    model.directory = replace(model.directory, version=1 << RECOVERIES_SHIFT)
+    for group in model.voters:
+        model.place(group, "n1")
+    model.settle()
+    assert all(model.voter_names(group) == ["n1", "n2"] for group in model.voters)
+    report = report_nodes(model.view(), (), lambda name: True)
+    assert {(len(each.live_voters), each.wanted_voters) for each in report.shards} == {(2, 3)}
+    assert all("ostraka node add" in each.blocked for each in report.shards)
+    model.add("n3")
+    model.settle()
+    report = report_nodes(model.view(), (), lambda name: True)
+    assert {(len(each.live_voters), each.wanted_voters, each.blocked) for each in report.shards} == {(3, 3, "")}
 
 
 def test_a_group_grows_to_an_odd_size_while_there_are_too_few_nodes_for_the_factor() -> None:

@@ -66,8 +66,8 @@ class ChangeWaiter:
         elif self._clock.now() >= self._missing_since + VANISHED_S:
             target = ", ".join(move.to_nodes)
             raise ChangeIncomplete(
-                f"the cluster has abandoned the move of shard {move.shard}: check that {target} is running and has "
-                "disk space"
+                f"the cluster has abandoned the move of shard {move.shard}: make sure that {target} is running and has "
+                "disk space first"
             )
 
     async def _request(self) -> NodesResponse:

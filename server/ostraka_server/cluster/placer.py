@@ -87,15 +87,14 @@ class Placer:
         return bool(view.starting) or any(not move.obstacle and not move.delay for move in planned)
 
     async def _update_directory(self, view: View, failed_requests: Collection[int]) -> None:
-        """Remove the released nodes, end the expired drains, and forget the expired and the failed requests."""
+        """Remove the released nodes, end the expired drains, cancel the failed requests and forget old ones."""
         directory, age_ms = view.directory, self._survey.age_ms
         released = due_removals(view)
         undrained = [node for node in directory.admitted if 0 < node.drain_ms <= age_ms(node.changed_in)]
         requests = tuple(
-            request
+            replace(request, epoch=0) if request.group in failed_requests else request  # It still pins the shard.
             for request in directory.requested_moves
-            if request.group not in failed_requests
-            and (age_ms(request.made_in) < 1000 * PIN_S or request.group in view.running)
+            if age_ms(request.made_in) < 1000 * PIN_S or request.group in view.running
         )
         if not released and not undrained and requests == directory.requested_moves:
             return

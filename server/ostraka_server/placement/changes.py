@@ -286,10 +286,11 @@ class Changes:
     def _member(self, name: str) -> NodeRecord:
         node = self._latest(name)
         if node.state is State.REMOVED:
+            is_pending = name in self._applicants
+            remedy = "admit the new node" if is_pending else "start a node with an empty data directory, and admit it"
             raise Rejection(
                 Cause.CONFLICT,
-                f"node {name} has already been removed: start a node with an empty data directory, and admit it with "
-                "`ostraka node add`",
+                f"node {name} has already been removed: {remedy} with `ostraka node add {name}`",
             )
         return node
 

@@ -18,6 +18,11 @@ NO_REPLICA = (
     "data is lost"
 )
 
+LOST_NODES = (
+    "a recovery has left fewer nodes than the replication factor: add nodes with `ostraka node add`, or lower the "
+    "factor with `ostraka placement --replicas`"
+)
+
 
 def no_quorum(view: View, group: GroupView, reachable: Iterable[NodeId] | None = None) -> str:
     """Describe a group that has lost its quorum. By default, the reachable nodes are the live ones."""
@@ -32,7 +37,10 @@ def no_target(causes: Iterable[str]) -> str:
     """Describe a group for which no new voter can be found. `causes` has the reason for each node that is ruled out."""
     if listed := list(islice(causes, CAUSES_MAX)):
         return f"no other node can take a replica ({'; '.join(listed)}): correct that, or add a node"
-    return "every active node already has a replica: add a node with `ostraka node add`, or use `ostraka node replace`"
+    return (
+        "every active node already has a replica: add a node with `ostraka node add`, or use `ostraka node replace` or "
+        "`ostraka node remove` for a node that will not return"
+    )
 
 
 def unusable_target(view: View, node: NodeId, lacking_bytes: int) -> str:

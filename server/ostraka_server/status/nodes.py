@@ -11,7 +11,7 @@ from ostraka.v1 import cluster_pb2 as pb
 from ostraka_server.cluster.survey import describe_moves
 from ostraka_server.membership.directory import NodeId, NodeRecord, State
 from ostraka_server.membership.roster import Applicant
-from ostraka_server.placement.explanations import NO_REPLICA, no_quorum
+from ostraka_server.placement.explanations import LOST_NODES, NO_REPLICA, no_quorum
 from ostraka_server.placement.moves import PlannedMove, is_settled
 from ostraka_server.placement.planner import plan
 from ostraka_server.placement.view import SYSTEM_GROUP, GroupView, View, add_progress
@@ -94,6 +94,7 @@ def _describe_admitted(view: View, moves: Sequence[PlannedMove], reachable: set[
 
 def _describe_shards(view: View, moves: Sequence[PlannedMove], reachable: set[NodeId]) -> list[pb.ShardPlacement]:
     obstacles = {move.group.number: move.obstacle for move in reversed(moves) if move.obstacle}
+    least, lack = (view.directory.replication_factor, LOST_NODES) if view.has_lost_nodes else (0, "")
     described = []
     for number, group in view.groups.items():
         has_quorum = 2 * len(group.voters & reachable) > len(group.voters)
@@ -103,9 +104,9 @@ def _describe_shards(view: View, moves: Sequence[PlannedMove], reachable: set[No
                 voters=view.names(group.voters),
                 live_voters=view.names(group.voters & reachable),
                 leader_node="" if group.leader is None else view.nodes[group.leader].name,
-                wanted_voters=view.wanted_voters(group),
+                wanted_voters=max(least, view.wanted_voters(group)),
                 bytes=group.size_bytes,
-                blocked=obstacles.get(number, "") if has_quorum else no_quorum(view, group, reachable),
+                blocked=obstacles.get(number, lack) if has_quorum else no_quorum(view, group, reachable),
                 epoch=group.epoch,
             )
         )

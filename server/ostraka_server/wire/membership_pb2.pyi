@@ -86,7 +86,7 @@ class RequestedMove(_message.Message):
     MADE_IN_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     epoch: _builtins.int
-    """The request is pending while the group is in this epoch."""
+    """The request is pending while the group is in this epoch. It is 0 if the request has been cancelled."""
     source: _builtins.int
     target: _builtins.int
     made_in: _builtins.int

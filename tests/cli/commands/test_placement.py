@@ -81,6 +81,7 @@ def test_a_map_of_many_shards_fits_a_narrow_terminal(cluster: ChangingCluster) -
 
 def test_a_move_is_displayed_until_the_new_node_votes(command: Command) -> None:
     assert command("move", "1", "n3", "n4", "--dry-run").out == b"dry run: would move shard 1 from n3 to n4\n"
+    assert command("move", "S", "n3", "n4", "--dry-run").out == command("move", "0", "n3", "n4", "--dry-run").out != b""
     assert command("move", "1", "n3", "n4").out == b"shard 1 has moved from n3 to n4; its replicas are on n1, n2, n4\n"
 
 

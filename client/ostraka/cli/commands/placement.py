@@ -12,7 +12,7 @@ from ostraka.cli.node_changes import Change, change_options, run_change
 from ostraka.cli.output.console import printable, write_json, write_table, write_text
 from ostraka.cli.output.nodes import admitted, nodes_json
 from ostraka.cli.output.phrases import size
-from ostraka.cli.output.placement import condition_of, headline, map_lines, sections
+from ostraka.cli.output.placement import SYSTEM_LABEL, condition_of, headline, map_lines, sections
 from ostraka.cli.parameters import valid_name
 from ostraka.cli.session import Session, pass_session
 
@@ -84,8 +84,13 @@ def _row(node: Node) -> tuple[object, ...]:
     return (*names, condition_of(node), node.replicas, node.leaders, *space)
 
 
+def _shard_number(text: str) -> int:
+    """Parse a shard's number, or the label of the system group in the map."""
+    return 0 if text.upper() == SYSTEM_LABEL else int(click.IntRange(0, 2**32 - 1).convert(text, None, None))
+
+
 @click.command()
-@click.argument("shard", type=click.IntRange(0, 2**32 - 1))
+@click.argument("shard", type=_shard_number)
 @click.argument("from_node", metavar="FROM", type=valid_name)
 @click.argument("to_node", metavar="TO", type=valid_name)
 @change_options
