@@ -30,7 +30,7 @@ class PlacementOperators:
         self._scene = scene
         self._cluster = scene.cluster
         self._operators = operators
-        self._moves: list[tuple[int, Host, Host]] = []
+        self._moves: list[tuple[int, Host]] = []
         self._has_paused = False
         self.by_fault: Mapping[Fault, Injector] = {Fault.MOVE: self._move, Fault.DRAIN: self._maintain}
 
@@ -47,9 +47,9 @@ class PlacementOperators:
                     self._has_paused = False
 
     def _move(self, random: Random) -> None:
-        """Move a replica. Half of the moves return a shard to a node that it has left, or continue to empty one."""
+        """Move a replica. Half of the moves return a shard to a node that it has recently left."""
         if self._moves and random.random() < 0.5:
-            shard, target, _ = random.choice(self._moves[-3:])
+            shard, target = random.choice(self._moves[-3:])
         else:
             shard, target = self._scene.shard(random), None
         voters = self._cluster.voters(shard)
@@ -64,7 +64,7 @@ class PlacementOperators:
             )
             return
         source, target = random.choice(voters), target if target in others else random.choice(others)
-        self._moves.append((shard, source, target))
+        self._moves.append((shard, source))
         self._run("move", lambda client: client.move_replica(shard, source.name, target.name, wait=False), random)
 
     def _maintain(self, random: Random) -> None:
