@@ -2,7 +2,7 @@
 
 Everything in the table is a hint. A node that lags sends a request to the wrong place, and the replica that receives it
 has the last word. The system group also stores the shard layout (`cluster/layout_publisher.py`), to allocate each
-shard number once and to tell a starting node about shards of which it has no replica. Routing never waits for it.
+shard number once and to inform a starting node of shards of which it has no replica. Routing never waits for it.
 """
 
 from __future__ import annotations

@@ -35,7 +35,7 @@ class Assignments:
         return is_new
 
     def is_learner(self, group: int, epoch: int) -> bool:
-        """Return whether this node was named as a learner of the epoch so recently that it keeps its copy for long."""
+        """Return whether this node is a learner of the epoch, and has at least half of `LEARNER_KEPT_S` left."""
         return self._since_named(group, epoch) < LEARNER_KEPT_S / 2
 
     def is_voter(self, notice: Notice) -> bool:

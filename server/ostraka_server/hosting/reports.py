@@ -1,4 +1,4 @@
-"""What the other nodes report about each group, indexed so that only the groups that changed need to be looked at."""
+"""Indexes the notices of the other nodes by group, and detects the groups whose notices have changed."""
 
 from __future__ import annotations
 
