@@ -121,7 +121,10 @@ class NoLeader(Retryable):
     """The key's shard has no reachable leader."""
 
     what = "no leader"
-    remedy = "Try again. A leader is elected within seconds if a majority of nodes is up; check `ostraka status`."
+    remedy = (
+        "Try again. A leader is elected within seconds if a majority of the shard's voters is up; check "
+        "`ostraka status`."
+    )
 
 
 class NodeNotReady(Retryable):

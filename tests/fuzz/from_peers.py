@@ -138,7 +138,8 @@ def _replica_message(data: bytes) -> None:
 def _seal(payload: bytes) -> None:
     """Any payload either ends nothing, or names voters that a new seal can name again."""
     if (sealed := next_configuration(1, 5, payload)) is not None:
-        assert next_configuration(1, 5, encode_seal(1, sealed.voters)) == sealed
+        ended = sealed.epoch - 1  # A forced seal skips epochs.
+        assert ended >= 1 and next_configuration(ended, 5, encode_seal(ended, sealed.voters)) == sealed
 
 
 def _entry(payload: bytes) -> None:

@@ -288,7 +288,7 @@ def test_closing_at_any_point_of_a_call_leaves_no_socket_task_or_log_line(new_lo
         before = sockets()
         with socket.create_server(("127.0.0.1", 0)) as listener:
             listener.setblocking(False)
-            for steps in range(25):
+            for steps in range(1000):
                 transport, peer = GrpcTransport(), None
                 call = asyncio.create_task(transport.unary(f"127.0.0.1:{listener.getsockname()[1]}", "/a/b", b"", 30))
                 for _ in range(steps + 1):
@@ -303,6 +303,8 @@ def test_closing_at_any_point_of_a_call_leaves_no_socket_task_or_log_line(new_lo
                 assert len(asyncio.all_tasks()) == 1, steps
                 with suppress(BlockingIOError):
                     (peer or listener.accept()[0]).close()
+                if was_connected and steps >= 24:  # On a busy machine, connecting takes more steps.
+                    break
         assert was_connected
 
     gc.collect()
