@@ -9,10 +9,12 @@ import pytest
 
 from ostraka_server.membership.directory import State
 from ostraka_server.placement.changes import Rejection
-from ostraka_server.placement.moves import Reason, is_settled
+from ostraka_server.placement.moves import Reason, due_moves, is_settled
 from ostraka_server.placement.planner import plan
+from ostraka_server.placement.view import View
+from ostraka_server.status.nodes import report_nodes
 from tests.placement.model import Model
-from tests.placement.random_views import check_all
+from tests.placement.random_views import check_all, random_model
 
 NAMES = [f"n{number}" for number in range(1, 9)]
 CLUSTERS_PER_SEED, STEPS = 10, 60
@@ -83,3 +85,15 @@ def test_one_plan_spreads_128_shards_over_100_nodes_in_the_fewest_moves() -> Non
     assert set(model.replicas().values()) == {3, 4}
     assert len(moves) == 1 + sum(count for name, count in model.replicas().items() if name not in model.founders)
     assert plan(model.view()) == []
+
+
+@pytest.mark.parametrize("seed", range(25))
+def test_no_move_is_requested_to_a_node_that_falls_silent_just_after_its_admission(seed: int) -> None:
+    model, _ = random_model(Random(seed))
+    model.requested = model.due()
+    for silent in model.notices():
+        notices = {node: each for node, each in model.notices().items() if node != silent}
+        view = View(model.directory, notices, {silent}, observer=min(notices, default=0))
+        for move in due_moves(view, plan(view)):
+            assert silent not in view.owners(move.voters) - view.groups[move.group].voters
+        assert not report_nodes(view, (), lambda name: True).settled

@@ -78,7 +78,9 @@ class _Planner:
             return
         reason, after = Reason(running.reason), running.voters
         departing, joining = group.voters - after, after - group.voters
-        if not joining <= self._usable or view.count_live(after) < min(view.count_live(group.voters), len(after)):
+        if not joining <= self._usable & view.live.keys():
+            return
+        if view.count_live(after) < min(view.count_live(group.voters), len(after)):
             return
         if group.number != SYSTEM_GROUP and not all(view.live[n].free_bytes > group.missing_bytes(n) for n in joining):
             return
