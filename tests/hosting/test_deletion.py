@@ -241,3 +241,15 @@ async def test_a_move_back_takes_one_snapshot_and_does_not_wait_for_the_periodic
         assert hosted.group.machine.unflushed_entries
         await nodes.move((1,))
         assert (hosted.source.taken, clock.now() - began < 1.0) == (1, True)
+
+
+@virtual_time
+async def test_the_tombstone_of_a_learner_has_a_promise_even_if_no_leader_has_reached_it(clock):
+    async with started(clock) as nodes:
+        learner = await nodes.admit(4)
+        nodes.drops = lambda sender, receiver: learner in (sender, receiver)
+        nodes.request((1, 2, 4))
+        await nodes.until(lambda: learner.shards)
+        nodes.moves = []
+        await nodes.until(lambda: not learner.stores, within_s=2 * LEARNER_KEPT_S)
+        assert learner.replicas.log.state(1).promised.epoch == 1

@@ -18,7 +18,7 @@ def skip_to(log: AcceptorLog, group: int, epoch: int, base: int) -> RecoveredGro
     All slots through `base` must be decided. An `epoch` that is not above the promise leaves the promise as it is.
     """
     state = log.state(group)
-    if epoch > max(state.promised.epoch, FIRST_EPOCH):
+    if epoch > state.promised.epoch:
         log.promise(group, Ballot(epoch, round_before(epoch), 0))
     log.truncate(group, max(base, state.decided_through))
     log.flush()
