@@ -86,7 +86,11 @@ def _row(node: Node) -> tuple[object, ...]:
 
 def _shard_number(text: str) -> int:
     """Parse a shard's number, or the label of the system group in the map."""
-    return 0 if text.upper() == SYSTEM_LABEL else int(click.IntRange(0, 2**32 - 1).convert(text, None, None))
+    if text.upper() == SYSTEM_LABEL:
+        return 0
+    if not text.isdecimal() or len(text) > 9:
+        raise click.BadParameter(f"use a shard's number from `ostraka shards`, or {SYSTEM_LABEL} for the system group")
+    return int(text)
 
 
 @click.command()
