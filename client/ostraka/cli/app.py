@@ -48,6 +48,9 @@ TOPICS = {
         "load": "load:load",
         "dump": "dump:dump",
     },
+    "Back up and restore": {
+        "backup": "backup:backup",
+    },
     "Inspect a cluster": {
         "ping": "status:ping",
         "status": "status:status",
