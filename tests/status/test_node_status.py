@@ -162,6 +162,6 @@ def test_the_election_that_follows_a_move_is_tolerated_briefly_but_not_during_st
     assert not node.status.ready
     enter_epoch(6)
     assert node.status.ready
-    node.clock.advance(readiness.NEW_EPOCH_S)
+    node.clock.advance(readiness.ELECTION_S)
     enter_epoch(6)
     assert node.status.problems() == ["shard 1: no leader"]

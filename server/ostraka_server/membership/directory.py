@@ -128,6 +128,11 @@ class Directory:
         return cls(0, nodes, max(REPLICATION_FACTOR_MIN, len(nodes)))
 
     @property
+    def recoveries(self) -> int:
+        """The number of recoveries from a lost quorum that the cluster has had."""
+        return self.version >> RECOVERIES_SHIFT
+
+    @property
     def admitted(self) -> list[NodeRecord]:
         """The nodes that take part in the cluster: the active and the leaving ones."""
         return [node for node in self.nodes if node.state is not State.REMOVED]

@@ -9,7 +9,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from ostraka_server.levels import Level
-from ostraka_server.membership.directory import RECOVERIES_SHIFT, Directory, NodeId, NodeRecord, RequestedMove, State
+from ostraka_server.membership.directory import Directory, NodeId, NodeRecord, RequestedMove, State
 from ostraka_server.wire.entry_pb2 import Voter
 from ostraka_server.wire.membership_pb2 import Notice, Notices
 
@@ -224,7 +224,7 @@ class View:
     def has_lost_nodes(self) -> bool:
         """Whether a recovery has left fewer nodes than the replication factor. Every copy then counts."""
         directory = self.directory
-        return directory.version >> RECOVERIES_SHIFT > 0 and self._active_count < directory.replication_factor
+        return directory.recoveries > 0 and self._active_count < directory.replication_factor
 
     def pending_request(self, group: GroupView) -> RequestedMove | None:
         """Return the move of this group that an operator has requested and that has not happened yet, or None."""

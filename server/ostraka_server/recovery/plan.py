@@ -126,7 +126,7 @@ def make_plan(inventory: Inventory) -> RecoveryPlan:
         survivors=[node.name for node in inventory.survivors],
         groups=_plan_groups(inventory),
     )
-    identity = inventory.directory.version >> RECOVERIES_SHIFT, [node.id for node in inventory.directory.admitted]
+    identity = inventory.directory.recoveries, [node.id for node in inventory.directory.admitted]
     plan.id = blake2b(repr(identity).encode() + plan.SerializeToString(deterministic=True), digest_size=5).hexdigest()
     # These numbers are not part of the ID, because they also depend on groups that are still serving requests.
     plan.revision, plan.revision_jump, plan.token_floor = revision + jump, jump, token + jump
@@ -139,7 +139,7 @@ def confirmed_directory(inventory: Inventory, plan: RecoveryPlan) -> Directory:
     directory, data = inventory.directory, plan.SerializeToString(deterministic=True)
     # The hash orders two plans that are confirmed on different nodes at the same time.
     lineage = int.from_bytes(blake2b(data, digest_size=4).digest()) % (1 << RECOVERIES_SHIFT - LINEAGE_SHIFT)
-    version = ((directory.version >> RECOVERIES_SHIFT) + 1 << RECOVERIES_SHIFT) + (lineage << LINEAGE_SHIFT)
+    version = (directory.recoveries + 1 << RECOVERIES_SHIFT) + (lineage << LINEAGE_SHIFT)
     retired = max(directory.retired_shards, inventory.highest_shard, *inventory.groups)
     if any(group.shard == SYSTEM_GROUP for group in plan.groups):
         retired += min(SHARD_NUMBER_JUMP, (MAX_GROUPS - retired) // 2)

@@ -17,7 +17,6 @@ from ostraka_server.disk.log import MAX_GROUPS
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.logging_setup import fields
-from ostraka_server.membership.directory import RECOVERIES_SHIFT
 from ostraka_server.membership.roster import Roster
 from ostraka_server.peers.known_peers import KnownPeers
 from ostraka_server.recovery.plan import finished_directory, recorded_plan
@@ -100,7 +99,7 @@ class Recovery:
 
     def _on_directory(self) -> None:
         directory = self._roster.directory
-        self._replicas.local.table.note_recoveries(directory.version >> RECOVERIES_SHIFT, directory.retired_shards)
+        self._replicas.local.table.note_recoveries(directory.recoveries, directory.retired_shards)
         self._directory_changed.set()
 
     def _takes_part(self, plan: pb.RecoveryPlan) -> bool:

@@ -23,7 +23,7 @@ from ostraka_server.shard.group import Group
 from ostraka_server.status.locks import contended_locks
 from ostraka_server.status.nodes import VoterCount, count_voters, report_nodes
 from ostraka_server.status.readiness import (
-    NewEpochs,
+    Elections,
     replacement_problems,
     replica_problems,
     routing_problems,
@@ -74,7 +74,7 @@ class NodeStatus:
         self._started_at = clock.now()
         self._starting_until = inf
         self._has_routes = self._has_started = False
-        self._new_epochs: NewEpochs | None = None
+        self._elections: Elections | None = None
 
     @property
     def groups(self) -> Mapping[int, Group]:
@@ -110,9 +110,9 @@ class NodeStatus:
         if not self._has_routes:
             unroutable = routing_problems(local, self.name) if self._is_starting() else []
             self._has_routes = not unroutable
-        own = replica_problems(local, self.name, self._new_epochs or ())
-        if not own and self._new_epochs is None:  # A starting voter that learns of an epoch has not caught up yet.
-            self._new_epochs = NewEpochs(local.table, self._clock)
+        own = replica_problems(local, self.name, self._elections)
+        if not own and self._elections is None:  # A starting voter that learns of an epoch has not caught up yet.
+            self._elections = Elections(local, self._clock)
         return [*own, *unroutable, *self._links.problems(), *replacement_problems(self.roster)]
 
     def is_healthy(self) -> bool:

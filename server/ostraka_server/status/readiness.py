@@ -2,44 +2,59 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Sequence
 from math import inf
 
 from ostraka.clock import Clock
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.local import LocalReplicas, published_shards
-from ostraka_server.gateway.routing import SYSTEM_GROUP, SYSTEM_SHARD, RoutingTable
+from ostraka_server.gateway.routing import SYSTEM_GROUP, SYSTEM_SHARD
 from ostraka_server.membership.directory import State
 from ostraka_server.membership.roster import Roster
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.status import why_not_ready
 
-NEW_EPOCH_S = 2.0
-"""How long the election that follows a change of voters may take before it makes them unready."""
+ELECTION_S = 2.0
+"""How long the election that follows a change of leader or voters may take before it makes the voters unready."""
 
 _NO_REPLICA = "this node is a voter, but has not created its replica yet"
 
 
-class NewEpochs:
-    """The set of groups whose voters have changed within the last `NEW_EPOCH_S`."""
+class Elections:
+    """Tracks the groups whose voters have changed, or whose working leader was lost, within the last `ELECTION_S`.
 
-    def __init__(self, table: RoutingTable, clock: Clock) -> None:
-        self._table = table
+    Every leader transfer and every move includes an election. It usually takes milliseconds, and is not a problem.
+    """
+
+    def __init__(self, local: LocalReplicas, clock: Clock) -> None:
+        self._local = local
         self._clock = clock
-        self._epochs: dict[object, tuple[int, float]] = {}
-        """The latest epoch of each group, and when it replaced an earlier one."""
-        table.subscribe(self._update)
-        for group in (SYSTEM_GROUP, *(shard.group for shard in table.layout.shards)):
+        self._epochs: dict[int, int] = {}
+        self._working: set[int] = set()
+        """The groups whose replicas were ready at their last update. Repeated elections are tolerated only once."""
+        self._began_at: dict[int, float] = {}
+        local.table.subscribe(self._update)
+        for group in (SYSTEM_GROUP, *(shard.group for shard in local.table.layout.shards)):
             self._update(group)
 
-    def __contains__(self, group: object) -> bool:
-        return group in self._epochs and self._clock.now() < self._epochs[group][1] + NEW_EPOCH_S
+    def tolerates(self, group: Group) -> bool:
+        """Return whether the group's election has begun recently. The routing table learns of it after a sync."""
+        is_beginning = group.has_changed and group.id in self._working
+        return not group.lost and (is_beginning or self._clock.now() < self._began_at.get(group.id, -inf) + ELECTION_S)
 
-    def _update(self, group: int) -> None:
-        if (descriptor := self._table.descriptor(group)) is None:
+    def _update(self, number: int) -> None:
+        if (descriptor := self._local.table.descriptor(number)) is None:
             return
-        if descriptor.epoch > self._epochs.setdefault(group, (descriptor.epoch, -inf))[0]:
-            self._epochs[group] = descriptor.epoch, self._clock.now()
+        group = self._local.groups.get(number)
+        works = group is not None and why_not_ready(group) is None
+        epoch = self._epochs.get(number, descriptor.epoch)
+        if descriptor.epoch > epoch or (number in self._working and not works):
+            self._began_at[number] = self._clock.now()
+        self._epochs[number] = max(epoch, descriptor.epoch)
+        if works:
+            self._working.add(number)
+        else:
+            self._working.discard(number)
 
 
 def node_problems(gateway: Gateway, problems: Callable[[], Sequence[str]]) -> list[str]:
@@ -69,15 +84,15 @@ def votes_in(local: LocalReplicas, node: str, number: int) -> bool:
     return descriptor is not None and node in descriptor.replicas
 
 
-def replica_problems(local: LocalReplicas, node: str, electing: Container[int] = ()) -> list[str]:
+def replica_problems(local: LocalReplicas, node: str, elections: Elections | None = None) -> list[str]:
     """Return one problem for each group in which this node's vote is missing, or which it cannot serve as a voter.
 
-    Learners do not count, except that every node needs the state of the system group. Neither do the groups in
-    `electing` if their replicas have state, because every move ends with an election.
+    Learners do not count, except that every node needs the state of the system group. Neither do the groups
+    that `elections` tolerates.
     """
 
     def why(group: Group) -> str | None:
-        return None if group.id in electing and not group.lost else why_not_ready(group)
+        return None if elections is not None and elections.tolerates(group) else why_not_ready(group)
 
     table, system = local.table, local.groups[SYSTEM_GROUP]
     reasons: dict[int, str | None] = {}

@@ -139,6 +139,13 @@ def test_waiting_outlasts_an_outage_and_ends_at_the_first_healthy_check(client: 
     assert [report.health for report in reports] == [Health.UNAVAILABLE, Health.DEGRADED]
 
 
+def test_a_leader_transfer_does_not_make_the_cluster_unavailable(client: FakeClient) -> None:
+    forget_leader(client, 1)
+    assert asyncio.run(check(client, SteppingClock(), 0, 5, pytest.fail)).health is Health.UNAVAILABLE
+    clock = SteppingClock(lambda: setattr(client.statuses["n2:1"].replicas[1], "leader_node", "n2"))
+    assert asyncio.run(check(client, clock, 0, 5, pytest.fail)).health is Health.HEALTHY
+
+
 def test_waiting_ends_at_the_deadline_with_the_last_verdict(client: FakeClient) -> None:
     del client.statuses["n3:1"]
     clock = SteppingClock()

@@ -30,6 +30,20 @@ async def holds(cluster: Cluster, expected: dict[Host, bool], seconds: float) ->
         await cluster.sleep(0.05)
 
 
+def test_a_leader_transfer_makes_no_node_unready():
+    async def scenario(cluster: Cluster) -> None:
+        await all_ready(cluster)
+        for target in (*cluster.followers, cluster.must_lead):
+            assert cluster.must_lead.up.group.transfer(target.up.group.replica.id)
+            for _ in range(500):
+                assert [node.up.node.status.problems() for node in cluster.nodes] == [[]] * 3
+                await cluster.sleep(0.0002)
+            await cluster.sleep(3.0)
+            assert cluster.leader is target
+
+    run(scenario)
+
+
 def block_connections(source: Host, target: Host) -> set[str]:
     """Make the connections from one node to another fail, until the returned set is cleared."""
     blocked, sockets = {target.name}, source.up.node.peers._sockets

@@ -169,6 +169,9 @@ async def check(
     while True:
         try:
             found = await survey(client, request_timeout, known)
+            if not wait and "" in found.leaders().values():  # A leader transfer leaves a gap of milliseconds.
+                await clock.sleep(POLL_S)
+                found = await survey(client, request_timeout, found.members)
             verdict, known = found.verdict(), found.members
         except Retryable as error:
             verdict = Verdict(
