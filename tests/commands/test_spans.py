@@ -92,6 +92,10 @@ ONE_KEY = {
     "proclaim": Command(proclaim=ProclaimRequest(name=b"k", token=5)),
     "wait": Command(wait=WaitRequest(name=b"k", owner=5)),
     "locks": Command(locks=LocksRequest(name=b"k")),
+    **{
+        f"restore_{step}": Command(**{f"restore_{step}": {"key": b"k"}})
+        for step in ("state", "begin", "import", "finish", "cancel")
+    },
     "stage": Command(stage=StageRequest(start=b"k", end=b"k\0")),
     "commit": Command(commit=CommitRequest(start=b"k", end=b"k\0")),
     "resolve": Command(resolve=ResolveRequest(start=b"k", end=b"k\0")),

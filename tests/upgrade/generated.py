@@ -14,7 +14,21 @@ NESTING_MAX = 2
 KEYS = (b"a", b"b", b"c", b"d")
 ENDS = (b"e", b"\0")
 ALWAYS_SET = frozenset(
-    ("key", "name", "lease", "leases", "owner", "ttl_ms", "token", "fences", "commands", "put", "client")
+    (
+        "key",
+        "name",
+        "lease",
+        "leases",
+        "owner",
+        "ttl_ms",
+        "token",
+        "fences",
+        "commands",
+        "put",
+        "client",
+        "run",
+        "backup",
+    )
 )
 """Fields without which a request is usually malformed."""
 
@@ -76,6 +90,8 @@ class Generator:
     def _is_set(self, field, depth):
         if field.full_name == "ostraka.v1.LeasedPutRequest.ttl_ms":  # It is not allowed in a transaction.
             return self._random.random() < 0.3
+        if field.full_name == "ostraka.v1.RestoredLease.remaining_ms":
+            return True
         if field.full_name == "ostraka.v1.ReleaseRequest.owner":  # It is not allowed in a release by force.
             return self._random.random() < 0.6
         if field.name in ALWAYS_SET or field.name in ("keys", "values"):

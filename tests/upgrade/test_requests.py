@@ -222,9 +222,24 @@ def test_a_range_compare_in_a_log_of_level_4_is_executed():
     assert EXECUTED_AT_EVERY_LEVEL in generated_log(Level.FIRST, 0, lambda command: True)[1]
 
 
+def names_in_a_restore():
+    """Execute a restore, and return the names in its commands. It needs an empty shard, which generated logs lack."""
+    machine, step = empty_machine(), {"key": b"a", "run": 1}
+    row = {"key": b"a", "value": b"b", "create_revision": 2, "mod_revision": 3, "version": 2, "lease": 1}
+    lease = {"lease": 1, "ttl_ms": 100, "remaining_ms": 100, "of_key": True}
+    steps = [
+        Command(restore_begin={**step, "backup": "text"}),
+        Command(restore_import={**step, "rows": [row], "leases": [lease, {**lease, "shards": [2]}]}),
+        Command(restore_finish={**step, "revision": 10, "token_floor": 10}),
+    ]
+    entry = Entry(format=HIGHEST, commands=[each.SerializeToString() for each in steps])
+    assert not any(isinstance(result, Rejected) for result in machine.apply(1, entry.SerializeToString()))
+    return set().union(*map(names_in, steps))
+
+
 def test_every_field_occurs_in_a_generated_request_that_is_executed():
     """Otherwise the tests above would compare only how malformed requests are rejected."""
-    executed = generated_log(HIGHEST, 0, lambda command: True)[1]
+    executed = generated_log(HIGHEST, 0, lambda command: True)[1] | names_in_a_restore()
     for command, reply, _ in serve(HIGHEST)[1]:
         if reply is None or reply.error.detail.reason not in (INVALID, CLAIMED):
             executed |= names_in(command)

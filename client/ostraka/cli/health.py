@@ -4,7 +4,7 @@ Rules:
 1. The cluster is *unavailable* if no responding node knows a leader for one of the shards, or if no node has a shard.
    A replica forgets a silent leader within two election timeouts, so any replica's report counts. A leader that only
    this client cannot reach therefore does not make the cluster unavailable. If none of a shard's replicas responds,
-   the node that reports the placement is asked instead.
+   the node that reports the placement is asked instead. A shard that is closed for a restore counts as unavailable too.
 2. Otherwise it is *degraded* if a node is down, unreachable or not ready, if a replica has diverged, or if the system
    group has no leader. Reads and writes do not wait for the system group. It is also degraded while a voter is missing:
    a node that still votes has lost its name to its replacement, or a group has fewer live voters than it should.
@@ -76,7 +76,13 @@ class Survey:
         )
         node_summary = f"{len(self.nodes) - len(node_problems)} of {counted(len(self.nodes), 'node')} ready"
         summary = f"{node_summary}{self._voter_summary()}, {shard_summary}"
-        if leaderless or not shards:
+        if restoring := sorted({replica.restoring for replica in self._replicas()} - {""}):
+            problems.append(
+                f"A restore of {restoring[0]} has not finished, so requests are rejected. If it was interrupted, run "
+                "the same `ostraka restore` command again."
+            )
+            summary += ", being restored"
+        if leaderless or restoring or not shards:
             return Verdict(Health.UNAVAILABLE, summary, problems)
         return Verdict(Health.DEGRADED if problems else Health.HEALTHY, summary, problems)
 

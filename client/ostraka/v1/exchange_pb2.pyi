@@ -12,6 +12,7 @@ from ostraka.v1 import kv_pb2 as _kv_pb2
 from ostraka.v1 import lease_pb2 as _lease_pb2
 from ostraka.v1 import load_pb2 as _load_pb2
 from ostraka.v1 import lock_pb2 as _lock_pb2
+from ostraka.v1 import restore_pb2 as _restore_pb2
 from ostraka.v1 import session_pb2 as _session_pb2
 from ostraka.v1 import transaction_pb2 as _transaction_pb2
 from ostraka.v1 import watch_pb2 as _watch_pb2
@@ -136,6 +137,11 @@ class Command(_message.Message):
     TXNS_FIELD_NUMBER: _builtins.int
     UPDATE_FIELD_NUMBER: _builtins.int
     TTL_FIELD_NUMBER: _builtins.int
+    RESTORE_STATE_FIELD_NUMBER: _builtins.int
+    RESTORE_BEGIN_FIELD_NUMBER: _builtins.int
+    RESTORE_IMPORT_FIELD_NUMBER: _builtins.int
+    RESTORE_FINISH_FIELD_NUMBER: _builtins.int
+    RESTORE_CANCEL_FIELD_NUMBER: _builtins.int
     client: _builtins.int
     """The id of a registered client (see the Session service), which makes a write take effect at most once however often
     it is sent. 0 means no session.
@@ -228,6 +234,18 @@ class Command(_message.Message):
     def update(self) -> _kv_pb2.UpdateRequest: ...
     @_builtins.property
     def ttl(self) -> _kv_pb2.TtlRequest: ...
+    @_builtins.property
+    def restore_state(self) -> _restore_pb2.RestoreStateRequest:
+        """The response to each step of a restore is Reply.restore."""
+
+    @_builtins.property
+    def restore_begin(self) -> _restore_pb2.RestoreBeginRequest: ...
+    @_builtins.property
+    def restore_import(self) -> _restore_pb2.RestoreImportRequest: ...
+    @_builtins.property
+    def restore_finish(self) -> _restore_pb2.RestoreFinishRequest: ...
+    @_builtins.property
+    def restore_cancel(self) -> _restore_pb2.RestoreCancelRequest: ...
     def __init__(
         self,
         *,
@@ -267,12 +285,17 @@ class Command(_message.Message):
         txns: Global___TxnsRequest | None = ...,
         update: _kv_pb2.UpdateRequest | None = ...,
         ttl: _kv_pb2.TtlRequest | None = ...,
+        restore_state: _restore_pb2.RestoreStateRequest | None = ...,
+        restore_begin: _restore_pb2.RestoreBeginRequest | None = ...,
+        restore_import: _restore_pb2.RestoreImportRequest | None = ...,
+        restore_finish: _restore_pb2.RestoreFinishRequest | None = ...,
+        restore_cancel: _restore_pb2.RestoreCancelRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "request", b"request", "resolve", b"resolve", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update", "wait", b"wait"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "request", b"request", "resolve", b"resolve", "restore_begin", b"restore_begin", "restore_cancel", b"restore_cancel", "restore_finish", b"restore_finish", "restore_import", b"restore_import", "restore_state", b"restore_state", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "answered_below", b"answered_below", "attempt", b"attempt", "batch", b"batch", "changes", b"changes", "client", b"client", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "request", b"request", "resolve", b"resolve", "revoke", b"revoke", "sequence", b"sequence", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update", "wait", b"wait"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "answered_below", b"answered_below", "attempt", b"attempt", "batch", b"batch", "changes", b"changes", "client", b"client", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "request", b"request", "resolve", b"resolve", "restore_begin", b"restore_begin", "restore_cancel", b"restore_cancel", "restore_finish", b"restore_finish", "restore_import", b"restore_import", "restore_state", b"restore_state", "revoke", b"revoke", "sequence", b"sequence", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update", "wait", b"wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["get", "range", "put", "delete", "txn", "compact", "register", "close", "puts", "gets", "leased_put", "fenced", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "wait", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor", "changes", "txns", "update", "ttl"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["get", "range", "put", "delete", "txn", "compact", "register", "close", "puts", "gets", "leased_put", "fenced", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "wait", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor", "changes", "txns", "update", "ttl", "restore_state", "restore_begin", "restore_import", "restore_finish", "restore_cancel"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
@@ -471,6 +494,7 @@ class Reply(_message.Message):
     TXNS_FIELD_NUMBER: _builtins.int
     UPDATE_FIELD_NUMBER: _builtins.int
     TTL_FIELD_NUMBER: _builtins.int
+    RESTORE_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """The id of the call."""
     @_builtins.property
@@ -529,6 +553,8 @@ class Reply(_message.Message):
     def update(self) -> _kv_pb2.UpdateResponse: ...
     @_builtins.property
     def ttl(self) -> _kv_pb2.TtlResponse: ...
+    @_builtins.property
+    def restore(self) -> _restore_pb2.RestoreResponse: ...
     def __init__(
         self,
         *,
@@ -561,12 +587,13 @@ class Reply(_message.Message):
         txns: Global___TxnsResponse | None = ...,
         update: _kv_pb2.UpdateResponse | None = ...,
         ttl: _kv_pb2.TtlResponse | None = ...,
+        restore: _restore_pb2.RestoreResponse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "error", b"error", "forget", b"forget", "get", b"get", "grant", b"grant", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "resolve", b"resolve", "result", b"result", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "error", b"error", "forget", b"forget", "get", b"get", "grant", b"grant", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "resolve", b"resolve", "restore", b"restore", "result", b"result", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "error", b"error", "forget", b"forget", "get", b"get", "grant", b"grant", "id", b"id", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "resolve", b"resolve", "result", b"result", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "error", b"error", "forget", b"forget", "get", b"get", "grant", b"grant", "id", b"id", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "resolve", b"resolve", "restore", b"restore", "result", b"result", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["error", "get", "range", "put", "delete", "txn", "compact", "register", "close", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor", "changes", "txns", "update", "ttl"]  # noqa: Y015
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["error", "get", "range", "put", "delete", "txn", "compact", "register", "close", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor", "changes", "txns", "update", "ttl", "restore"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
 

@@ -62,6 +62,7 @@ class Condition(Enum):
     STREAM_EXPIRED = Status.DEADLINE_EXCEEDED, Reason.DEADLINE
     FORMING = Status.UNAVAILABLE, Reason.NOT_READY, 200
     LOADING = Status.UNAVAILABLE, Reason.NOT_READY, 200
+    RESTORING = Status.UNAVAILABLE, Reason.NOT_READY, 500
     SHUTTING_DOWN = Status.UNAVAILABLE, Reason.SHUTTING_DOWN
     INTERNAL_ERROR = Status.UNAVAILABLE, Reason.NO_LEADER, 100
 
@@ -102,7 +103,10 @@ def should_retry_separately(reply: Reply) -> bool:
 
 def can_retry_elsewhere(reply: Reply, *, is_read: bool) -> bool:
     """Return whether the node could not serve the request, and sending it to another node or shard is safe."""
-    return reply.error.code == Status.UNAVAILABLE and (reply.error.detail.surely_not_done or is_read)
+    detail = reply.error.detail
+    if detail.reason == Reason.NOT_READY and detail.retry_after_ms == Condition.RESTORING.retry_after_ms:
+        return False  # Every replica would respond in the same way.
+    return reply.error.code == Status.UNAVAILABLE and (detail.surely_not_done or is_read)
 
 
 def named_leader(reply: Reply) -> str:

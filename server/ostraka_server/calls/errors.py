@@ -25,6 +25,7 @@ _REJECTIONS = {
     Reason.WRONG_SHARD: Condition.WRONG_SHARD,
     Reason.CLAIMED: Condition.CLAIMED,
     Reason.NOT_LEADER: Condition.COORDINATOR_CHANGED,
+    Reason.NOT_READY: Condition.RESTORING,
 }
 """Maps the state machine's error reasons, which are stored in sessions and state digests, to each `Condition`."""
 

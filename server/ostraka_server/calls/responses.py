@@ -12,6 +12,7 @@ from typing import Any
 from ostraka.v1.common_pb2 import WRONG_SHARD, Reason, ResponseHeader
 from ostraka.v1.exchange_pb2 import BatchResponse, Reply, TxnsResponse
 from ostraka.v1.kv_pb2 import Columns, GetRequest, GetsRequest, RangeRequest, TxnRequest
+from ostraka.v1.restore_pb2 import RestoreStateRequest
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.change_responses import fill_changes
@@ -20,7 +21,18 @@ from ostraka_server.commands import results
 from ostraka_server.commands.result_codec import fill_range, fill_response, fill_row, fill_rows, fill_transaction
 from ostraka_server.commands.results import Rejected, Result
 from ostraka_server.commands.spec import CommandSpec, CrossShard
-from ostraka_server.commands.table import COMMIT, GET, GETS, RANGE, TOKEN_FLOOR, TXN, TXNS, WAIT
+from ostraka_server.commands.table import (
+    COMMIT,
+    GET,
+    GETS,
+    RANGE,
+    RESTORE_STATE,
+    RESTORE_WRITES,
+    TOKEN_FLOOR,
+    TXN,
+    TXNS,
+    WAIT,
+)
 from ostraka_server.machine import ChangePage, ChangeQuery, ChangeScan, KeyChange, Machine, RangeScan, page_of, read
 from ostraka_server.machine.mvcc.range_scan import MESSAGE_BYTES
 from ostraka_server.machine.mvcc.rows import Rows
@@ -178,6 +190,8 @@ def _fill_by_request(
     if isinstance(result, results.NumbersResult) and call.spec is TOKEN_FLOOR:
         reply.token_floor.end = machine.key_range.end  # A shard that was split off since has inherited the floor.
         return reply.token_floor.header
+    if isinstance(result, results.NumbersResult) and call.spec in RESTORE_WRITES:
+        return machine.restore.describe(reply.restore)  # A shard that was split off since has inherited the effect.
     if isinstance(result, results.NumbersResult):
         return fill_numbers(reply, call.spec, call.request, result.numbers)
     if call.spec is TXNS:
@@ -261,11 +275,17 @@ def _read_transaction(reply: Reply, request: TxnRequest, machine: Machine, bytes
     return result if isinstance(result, Rejected) else fill_response(reply, result)
 
 
+def _read_restore(reply: Reply, request: RestoreStateRequest, machine: Machine, bytes_max: int) -> ResponseHeader:
+    reply.restore.empty = machine.restore.is_empty()
+    return machine.restore.describe(reply.restore)
+
+
 READERS: Mapping[CommandSpec[Any], Callable[[Reply, Any, Machine, int], ResponseHeader | Rejected]] = {
     GET: _read_key,
     GETS: _read_keys,
     RANGE: _read_range,
     TXN: _read_transaction,
+    RESTORE_STATE: _read_restore,
 }
 """The handlers of the reads of keys. Each fills in the response and returns its header, or returns an error."""
 

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from ostraka.v1 import kv_pb2 as kv
 from ostraka.v1 import lock_pb2 as lock
+from ostraka.v1 import restore_pb2 as restore
 from ostraka.v1.exchange_pb2 import TxnsRequest
 from ostraka.v1.lease_pb2 import GrantRequest, LeasesRequest, RenewRequest, RevokeRequest
 from ostraka.v1.transaction_pb2 import CommitRequest, ForgetRequest, OutcomeRequest, Part, ResolveRequest, StageRequest
@@ -203,6 +204,17 @@ def of_wait(request: lock.WaitRequest) -> Iterator[Span]:
 def of_token_floor(request: lock.TokenFloorRequest) -> Iterator[Span]:
     """Yield the lock name that selects the shard for a request to raise the minimum fencing token of all its locks."""
     return _if_named(LOCKS, request.name)
+
+
+def of_restore(
+    request: restore.RestoreStateRequest
+    | restore.RestoreBeginRequest
+    | restore.RestoreImportRequest
+    | restore.RestoreFinishRequest
+    | restore.RestoreCancelRequest,
+) -> Iterator[Span]:
+    """Yield the key that selects the shard for a step of a restore. The step concerns that whole shard."""
+    return _if_named(KEYS, request.key)
 
 
 def of_locks(request: lock.LocksRequest) -> Iterator[Span]:

@@ -105,6 +105,8 @@ class CommandSpec(Generic[R]):
     """The command's name for users, such as "a lease", in the error that says that it needs a cluster upgrade."""
     internal: bool = False
     """Whether only nodes, and not clients, may send this command. This is true of the steps of two-phase commit."""
+    while_closed: bool = False
+    """Whether a shard that is closed for a restore from a backup accepts the command."""
 
     routing: Routing = Routing.KEYS
     cross_shard: CrossShard = CrossShard.REJECT

@@ -10,11 +10,12 @@ from google.protobuf.empty_pb2 import Empty
 from ostraka.v1 import kv_pb2 as kv
 from ostraka.v1 import lease_pb2 as lease
 from ostraka.v1 import lock_pb2 as lock
+from ostraka.v1 import restore_pb2 as restore
 from ostraka.v1 import session_pb2 as session
 from ostraka.v1 import transaction_pb2 as transaction
 from ostraka.v1 import watch_pb2 as watch
 from ostraka.v1.exchange_pb2 import BatchRequest, Command, TxnsRequest
-from ostraka_server.commands import spans, txn_validation, validation
+from ostraka_server.commands import restore_validation, spans, txn_validation, validation
 from ostraka_server.commands.bounds import Bounds, enclosing
 from ostraka_server.commands.results import Rejected
 from ostraka_server.commands.spec import CommandSpec, CrossShard, Routing, always
@@ -178,7 +179,9 @@ CHANGES = CommandSpec(
 # Commands that name a shard
 
 COMPACT = CommandSpec("compact", kv.CompactRequest, check_limits=validation.limit_compact, routing=Routing.SHARD_NUMBER)
-_SESSION = _shared(check=validation.check_client, routing=Routing.SHARD_NUMBER, cross_shard=CrossShard.BROADCAST)
+_SESSION = _shared(
+    check=validation.check_client, routing=Routing.SHARD_NUMBER, cross_shard=CrossShard.BROADCAST, while_closed=True
+)
 REGISTER = CommandSpec("register", session.RegisterRequest, **_SESSION)
 CLOSE = CommandSpec("close", session.CloseRequest, **_SESSION)
 
@@ -321,6 +324,36 @@ BATCH = CommandSpec(
     size=lambda request: len(request.commands),
 )
 
+# The steps of a restore
+
+_RESTORE = _shared(spans=spans.of_restore, level=Level.RESTORES, feature="a restore", while_closed=True)
+_RESTORE_MARK = _shared(**_RESTORE, check_limits=validation.limit_key)
+RESTORE_STATE = CommandSpec(
+    "restore_state",
+    restore.RestoreStateRequest,
+    check=validation.check_key,
+    check_limits=restore_validation.limit_state,
+    read_only=always,
+    **_RESTORE,
+)
+RESTORE_BEGIN = CommandSpec(
+    "restore_begin", restore.RestoreBeginRequest, check=restore_validation.check_begin, **_RESTORE_MARK
+)
+RESTORE_IMPORT = CommandSpec(
+    "restore_import",
+    restore.RestoreImportRequest,
+    check=restore_validation.check_import,
+    check_limits=restore_validation.limit_import,
+    **_RESTORE,
+)
+RESTORE_FINISH = CommandSpec(
+    "restore_finish", restore.RestoreFinishRequest, check=restore_validation.check_finish, **_RESTORE_MARK
+)
+RESTORE_CANCEL = CommandSpec(
+    "restore_cancel", restore.RestoreCancelRequest, check=restore_validation.check_step, **_RESTORE_MARK
+)
+RESTORE_WRITES = RESTORE_BEGIN, RESTORE_IMPORT, RESTORE_FINISH, RESTORE_CANCEL
+
 # The steps of two-phase commit
 
 _STEP = _shared(
@@ -339,10 +372,11 @@ RESOLVE = CommandSpec(
     transaction.ResolveRequest,
     custom_bounds=spans.declared_bounds,
     deletes_ranges=lambda request: any(each.many for each in request.staged),
+    while_closed=True,
     **_STEP,
 )
-OUTCOME = CommandSpec("outcome", transaction.OutcomeRequest, spans=spans.of_outcome, **_STEP)
-FORGET = CommandSpec("forget", transaction.ForgetRequest, spans=spans.of_forget, **_STEP)
+OUTCOME = CommandSpec("outcome", transaction.OutcomeRequest, spans=spans.of_outcome, while_closed=True, **_STEP)
+FORGET = CommandSpec("forget", transaction.ForgetRequest, spans=spans.of_forget, while_closed=True, **_STEP)
 
 SPECS: Mapping[str, CommandSpec[Any]] = {
     each.name: each for each in list(globals().values()) if isinstance(each, CommandSpec) and each is not MISSING

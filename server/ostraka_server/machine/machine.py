@@ -57,6 +57,7 @@ from ostraka_server.machine.mvcc.revision_times import RevisionTimes
 from ostraka_server.machine.mvcc.rows import Base, Rows, row_put
 from ostraka_server.machine.older_levels import clear_newer_fields
 from ostraka_server.machine.records import Records
+from ostraka_server.machine.restore import CLOSED, Restore
 from ostraka_server.machine.sessions import Session, Sessions, is_final
 from ostraka_server.machine.state_digest import StateDigest
 from ostraka_server.machine.txn.participant import CLAIMED, Participant
@@ -91,8 +92,10 @@ class Machine:
         self._participant = Participant(group, self._layers, self.lessor, self.staging, self.rows_at)
         leases, locks = self.lessor.leases, self.lessor.locks
         self._configuration = StoredConfiguration()
+        self.restore = Restore(self._layers, self.key_range, self.lessor, self.staging, self._discard_history)
+        """The state of the latest restore from a backup. Callers must not modify it."""
         parts = self.key_range, self._history, self._times, self._sessions, leases, locks, self.staging
-        self._records = Records(base.records(), (*parts, self._configuration))
+        self._records = Records(base.records(), (*parts, self._configuration, self.restore))
         self._configuration.begin_after(self.key_range.began, self.key_range.first_configuration)
         self._applied_slot, self._revision, self._digest, self._level = state
         self._flushed_slot = self._flushing_slot = state.applied_slot
@@ -131,6 +134,10 @@ class Machine:
             table.RESOLVE: revising(participant.resolve),
             table.OUTCOME: revising(participant.report_outcome),
             table.FORGET: revising(participant.forget),
+            table.RESTORE_BEGIN: revising(self.restore.begin),
+            table.RESTORE_IMPORT: revising(self.restore.import_rows),
+            table.RESTORE_FINISH: revising(self.restore.finish),
+            table.RESTORE_CANCEL: revising(self.restore.cancel),
         }
 
     def _revising(self, execute: Callable[[Any, int, StateDigest], tuple[Result, int]]) -> Handler:
@@ -228,7 +235,7 @@ class Machine:
         if self._level >= Level.TRANSACTIONS:
             self.staging.observe_ballot(ballot)
             self._participant.slot, self._participant.level = slot, self._level
-        if group_ms:
+        if group_ms and not self.restore.is_closed:
             self._revision = self.lessor.advance_time(group_ms, self._revision, digest)
         results = [self._execute(data, digest) for data in commands]
         if split is not None and self._level >= Level.SHARDS:
@@ -300,6 +307,8 @@ class Machine:
             return _UNKNOWN  # Reject it like an older release, which does not know these fields.
         if not self.key_range.has_all_keys and (rejected := self.key_range.check(spec, request)) is not None:
             return _PARTLY_ELSEWHERE if spec.cross_shard in _PLANNED_AGAIN else rejected
+        if self.restore.is_closed and not spec.while_closed:
+            return CLOSED
         claims = self.staging.claims
         # The participant checks the claims of transactions itself, because an attempt never conflicts with its own,
         # and a batch skips only the transactions that conflict.
@@ -422,6 +431,10 @@ class Machine:
         self._times.prune(revision)
         digest.compact(revision)
         return CompactResult(self._revision)
+
+    def _discard_history(self, revision: int) -> None:
+        self._history.compact(revision, revision, keep_changes=True)
+        self._times.prune(revision)
 
     def get(self, key: bytes) -> Row | None:
         """Return the current row (value, revisions, version and lease) of `key`, or None if the key does not exist."""

@@ -225,7 +225,7 @@ def is_final(command: Command, result: Result) -> bool:
     """Return whether a write's result must be saved in its client's session and returned to every retry.
 
     If it is not, the client may send the same write again: to the shard that has its keys, after a conflicting
-    transaction has finished, or in another attempt of a cross-shard transaction.
+    transaction or a restore has finished, or in another attempt of a cross-shard transaction.
     """
     if type(result) is Rejected:
         return result.reason not in _RETRYABLE and not command.HasField("commit")
@@ -240,7 +240,7 @@ def is_never_done(command: Command, error: Rejected) -> bool:
     return bool(command.client) and error.reason != common_pb2.EXPIRED and is_final(command, error)
 
 
-_RETRYABLE = (common_pb2.WRONG_SHARD, common_pb2.CLAIMED)
+_RETRYABLE = (common_pb2.WRONG_SHARD, common_pb2.CLAIMED, common_pb2.NOT_READY)
 
 
 class StoredSession(NamedTuple):

@@ -107,6 +107,10 @@ class StateDigest:
         """Add the offset of the shard's fencing tokens to the state hash."""
         self._hash.update(_TOKEN_BASE.pack(b"B", base))
 
+    def restore(self, run: int, *, closed: bool) -> None:
+        """Hash that a restore has closed or opened the shard."""
+        self._hash.update(_CLIENT.pack(b"(" if closed else b")", run))
+
     def split(self, group: int, at: bytes) -> None:
         """Hash a split that moves the keys from `at` on to another shard."""
         self._hash.update(_SPLIT.pack(b"/", group, len(at)) + at)

@@ -19,6 +19,7 @@ from ostraka_server.commands.table import CHANGES
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.epochs import SEAL_TAG, Configuration, Voters
 from ostraka_server.machine import Machine
+from ostraka_server.machine.restore import CLOSED
 from ostraka_server.paxos import Ready, Replica
 from ostraka_server.paxos.messages import Fetch, Message, Send
 from ostraka_server.shard.applier import Applier
@@ -130,6 +131,7 @@ class Group:
         self._inbox_bytes = 0
         self._announced = (replica.leader, replica.serving)
         self._has_new_voters = False
+        self._is_restoring = machine.restore.is_closed
 
     @property
     def machine(self) -> Machine:
@@ -211,6 +213,8 @@ class Group:
         """Serve a read from the current state, however old it is. The read is rerouted if the store is damaged."""
         if self.machine.key_range.check(call.spec, call.request) is not None:
             return self._host.reroute(call)  # The shard was split after the call had been routed.
+        if self.machine.restore.is_closed and not call.spec.while_closed:
+            return call.respond(errors.rejected(CLOSED))
         if call.spec is CHANGES:
             return self._serve_changes(call)
         if self._waits.take_read(call):
@@ -368,6 +372,8 @@ class Group:
             self.replica.install(machine.applied_slot, configuration, now)
         has_other_keys = machine.key_range.range != self.machine.key_range.range
         self.applier.replace_machine(machine)
+        if machine.restore.is_closed != self._is_restoring:
+            self._on_restore()
         if has_other_keys:  # The snapshot has skipped a split.
             self._reroute(self._local.take_all())
         for call in self.proposer.writes.forget(machine.applied_slot):
@@ -425,6 +431,8 @@ class Group:
         self._serve_reads()
 
     def _on_applied(self, entry: Entry, results: Sequence[Result]) -> None:
+        if self.machine.restore.is_closed != self._is_restoring:
+            self._on_restore()
         self.watches.on_applied()  # This comes first, because the calls below may serve a request for changes.
         carried, lost = self.proposer.writes.settle(entry)
         self.stats.proposal_failures += bool(lost)
@@ -453,6 +461,13 @@ class Group:
                 self._host.reroute(call)
             elif not self._waits.take_applied(call, result):
                 call.respond(self._replies.to_write(call, result, self.machine, ballot_round))
+
+    def _on_restore(self) -> None:
+        """Make the reads that have begun start again, because a restore has closed or opened the shard."""
+        self._is_restoring = self.machine.restore.is_closed
+        self.watches.reset()
+        self._reroute(self._local.take_all())
+        self._host.wake()  # The next step stops or starts the clock for leases.
 
     def _on_split(self) -> None:
         self._host.on_split()

@@ -307,6 +307,7 @@ def _replica_status(serving: Serving, group: Group, votes: bool) -> pb.ReplicaSt
         reads_per_s=round(hosted.load.reads_per_s),
         locks_held=machine.lessor.locks.held,
         lock_waiters=machine.lessor.locks.waiting,
+        restoring=machine.restore.unfinished,
         verified_slot=check.verified_slot,
     )
     for node, mismatch in sorted(check.mismatches.items()):

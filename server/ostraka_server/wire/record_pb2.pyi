@@ -842,6 +842,42 @@ class TokenBase(_message.Message):
 Global___TokenBase: _TypeAlias = TokenBase  # noqa: Y015
 
 @_typing.final
+class Restore(_message.Message):
+    """The record `restore`, from feature level 10 on. It describes the shard's latest restore from a backup."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RUN_FIELD_NUMBER: _builtins.int
+    BACKUP_FIELD_NUMBER: _builtins.int
+    CLOSED_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    run: _builtins.int
+    backup: _builtins.str
+    closed: _builtins.bool
+    """True until the restore has finished. The remaining fields are set only until then."""
+    revision: _builtins.int
+    """The shard's revision when it was closed."""
+    token: _builtins.int
+    """No fencing token that the shard has issued exceeds this one."""
+    def __init__(
+        self,
+        *,
+        run: _builtins.int = ...,
+        backup: _builtins.str = ...,
+        closed: _builtins.bool = ...,
+        revision: _builtins.int = ...,
+        token: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "closed", b"closed", "revision", b"revision", "run", b"run", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Restore: _TypeAlias = Restore  # noqa: Y015
+
+@_typing.final
 class Lease(_message.Message):
     """A lease. The record's name is `lease/` followed by the 8-byte lease id."""
 

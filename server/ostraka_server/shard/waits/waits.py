@@ -132,6 +132,8 @@ class Waits:
         replica, machine = self._replica, self._applier.machine
         if machine.level < Level.LEASES or not replica.serving:
             return
+        if machine.restore.is_closed:  # Restored leases count their time from the end of the restore.
+            return self.follow()
         if self._lease_clock.ballot != replica.ballot:
             self._lease_clock.stop()  # Another replica may have led since this one last did.
             if machine.applied_slot < replica.decided_through:

@@ -1,0 +1,170 @@
+"""Executes the steps that fill an empty shard from a backup. "Restores" in DESIGN.md has the invariants.
+
+Each handler takes the shard's revision and returns the new one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+
+from ostraka.v1 import common_pb2
+from ostraka.v1 import restore_pb2 as pb
+from ostraka_server.commands.results import NumbersResult, Rejected
+from ostraka_server.commands.validation import invalid
+from ostraka_server.machine.key_range import KeyRange
+from ostraka_server.machine.lease.leases import LEASES_MAX, Lease
+from ostraka_server.machine.lease.lessor import Applied, Lessor
+from ostraka_server.machine.mvcc.layers import Layers
+from ostraka_server.machine.records import decoded
+from ostraka_server.machine.state_digest import StateDigest
+from ostraka_server.machine.txn.staging import Staging
+from ostraka_server.values import Row, row_of
+from ostraka_server.wire.record_pb2 import Restore as Record
+
+_NAME = b"restore"
+
+CLOSED = Rejected(
+    common_pb2.NOT_READY,
+    "the cluster is being restored from a backup and serves no requests yet: wait for `ostraka restore` to finish, or "
+    "run the same command again if it was interrupted",
+)
+"""The error for every other request to a shard that is closed for a restore."""
+
+
+class Restore:
+    """The state of a shard's latest restore, and the handlers of its steps. It is saved in checkpoints."""
+
+    def __init__(
+        self, layers: Layers, key_range: KeyRange, lessor: Lessor, staging: Staging, compact: Callable[[int], None]
+    ) -> None:
+        """Create the component. `compact` discards the shard's history before a new revision."""
+        self.is_closed = False
+        """Whether the shard rejects all requests except those of the restore."""
+        self._record = Record()
+        self._is_changed = False
+        self._layers = layers
+        self._key_range = key_range
+        self._lessor = lessor
+        self._staging = staging
+        self._compact = compact
+
+    def load(self, records: Mapping[bytes, bytes]) -> None:
+        self._record = decoded(Record, records.get(_NAME, b""))
+        self.is_closed = self._record.closed
+
+    def changed(self) -> Mapping[bytes, bytes | None]:
+        if not self._is_changed:
+            return {}
+        self._is_changed = False
+        return {_NAME: self._record.SerializeToString() or None}
+
+    @property
+    def unfinished(self) -> str:
+        """The name of the backup while the shard is closed, or else ""."""
+        return self._record.backup if self.is_closed else ""
+
+    def describe(self, response: pb.RestoreResponse) -> common_pb2.ResponseHeader:
+        """Fill in the response to a step, and return its unfilled header."""
+        response.start, response.end = self._key_range.range
+        response.run, response.backup, response.closed = self._record.run, self._record.backup, self.is_closed
+        return response.header
+
+    def is_empty(self) -> bool:
+        """Return whether the shard has no keys, no leases or held locks, and no staged transactions."""
+        if len(self._lessor.leases) or self._staging.stages:
+            return False
+        with self._layers.scan(self._key_range.start, self._key_range.end or None, values=False) as rows:
+            return next(rows, None) is None
+
+    def begin(self, request: pb.RestoreBeginRequest, revision: int, digest: StateDigest) -> Applied:
+        if request.run != self._record.run:
+            if self.is_closed:
+                return self._other_run(), revision
+            if not self.is_empty():
+                return invalid(f"shard {self._key_range.group} is not empty: restore into a new cluster"), revision
+            token = self._lessor.locks.token_at(revision)
+            record = Record(run=request.run, backup=request.backup, closed=True, revision=revision, token=token)
+            self._store(record, digest)
+        return NumbersResult(revision, ()), revision
+
+    def cancel(self, request: pb.RestoreCancelRequest, revision: int, digest: StateDigest) -> Applied:
+        if request.run == self._record.run:
+            if revision != self._record.revision:
+                return invalid("the restore cannot be cancelled, because it has imported data: finish it"), revision
+            self._store(Record(), digest)
+        return NumbersResult(revision, ()), revision
+
+    def import_rows(self, request: pb.RestoreImportRequest, revision: int, digest: StateDigest) -> Applied:
+        if request.run != self._record.run:
+            return self._other_run(), revision
+        if not self.is_closed:
+            return invalid("the restore has already finished, so nothing more can be imported"), revision
+        rows, leases = self._new_rows(request), self._lessor.leases
+        new_leases = self._new_leases(request, rows)
+        if len(leases) + len(new_leases) > LEASES_MAX:
+            why = f"shard {self._key_range.group} would exceed the maximum of {LEASES_MAX} leases: split it"
+            return Rejected(common_pb2.TOO_LARGE, f"{why}, and run the restore again"), revision
+        for lease in new_leases:
+            digest.lease(leases.insert(lease).id, lease.deadline_ms)
+        for row in rows:
+            self._layers.put(row, None)
+            if row.lease and (held := leases.get(row.lease)) is not None:
+                self._lessor.attach(row.key, row.value, held, digest)
+        for link in request.leases:
+            if link.shards and (held := leases.get(link.lease)) is not None:
+                leases.add_shards(held, (shard for shard in link.shards if shard != self._key_range.group))
+        if rows:
+            digest.put_many(rows)
+        if rows or new_leases:
+            revision = self._advance(max([revision, *(row.mod_revision for row in rows)]) + 1, digest)
+        return NumbersResult(revision, ()), revision
+
+    def finish(self, request: pb.RestoreFinishRequest, revision: int, digest: StateDigest) -> Applied:
+        record, locks = self._record, self._lessor.locks
+        if request.run != record.run:
+            return self._other_run(), revision
+        if self.is_closed:
+            revision = self._advance(max(revision + 1, request.revision), digest)
+            locks.token_base = 0  # The jump of the revision must not count towards the tokens.
+            locks.raise_token_floor(max(request.token_floor, record.token), revision)
+            digest.token_base(locks.token_base)
+            self._store(Record(run=record.run, backup=record.backup), digest)
+        return NumbersResult(revision, ()), revision
+
+    def _new_rows(self, request: pb.RestoreImportRequest) -> Sequence[Row]:
+        """Return the request's rows that belong to this shard and that it does not have yet."""
+        has, get = self._key_range.has, self._layers.get
+        rows = {
+            key: row_of((key, row.value, row.create_revision, row.mod_revision, row.version, row.lease))
+            for row in request.rows
+            if has(key := row.key) and get(key) is None
+        }
+        return list(rows.values())
+
+    def _new_leases(self, request: pb.RestoreImportRequest, rows: Sequence[Row]) -> Sequence[Lease]:
+        """Return the request's leases that the shard lacks, except those of skipped rows only."""
+        if not request.leases:
+            return ()
+        leases, used = self._lessor.leases, {row.lease for row in rows}
+        skipped = {row.lease for row in request.rows} - used
+        new = {
+            each.lease: Lease(each.lease, each.ttl_ms, leases.time_ms + each.remaining_ms, of_key=each.of_key)
+            for each in request.leases
+            if not each.shards and each.lease not in skipped and leases.is_free(each.lease)
+        }
+        return list(new.values())
+
+    def _advance(self, revision: int, digest: StateDigest) -> int:
+        """Make `revision` the only readable one, because imported rows were not part of the earlier ones."""
+        self._compact(revision)
+        digest.compact(revision)
+        return revision
+
+    def _store(self, record: Record, digest: StateDigest) -> None:
+        self._record, self.is_closed, self._is_changed = record, record.closed, True
+        digest.restore(record.run, closed=record.closed)
+
+    def _other_run(self) -> Rejected:
+        if self.is_closed:
+            return invalid(f"another restore, of {self._record.backup}, is in progress: let that one finish")
+        return invalid("the restore has not begun in this shard, or was cancelled: run it again")
