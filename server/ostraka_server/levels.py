@@ -27,10 +27,11 @@ class Level(IntEnum):
     SHARDS = LEASES = TRANSACTIONS = 9
     """Splits; leases, locks and fenced writes; and cross-shard transactions. Entries carry the group time."""
 
-    TOKEN_BASE = MEMBERSHIP = WATCHES = TXN_BATCHES = UPDATES = RESTORES = 10
+    TOKEN_BASE = MEMBERSHIP = WATCHES = TXN_BATCHES = UPDATES = BACKUPS = RESTORES = 10
     """A base for fencing tokens, which keeps them small and can be raised to a floor; seals and the node directory;
     watches, for which the history keeps leases and the changes of the compaction revision; batched transactions;
-    updates, which increment a key or change its expiry; and restores from a backup."""
+    updates, which increment a key or change its expiry; compaction holds and the other requests of a backup; and
+    restores from a backup."""
 
 
 SUPPORTED: Final = frozenset(Level)

@@ -80,6 +80,7 @@ ONE_KEY = {
     "leased_put": leased(b"k"),
     "update": Command(update={"key": b"k"}),
     "ttl": Command(ttl={"key": b"k"}),
+    **{name: Command(**{name: {"key": b"k"}}) for name in ("hold", "describe_shard", "export_leases")},
     "fenced": fenced(b"k", put=PutRequest(key=b"k")),
     "batch": batch(put(b"k")),
     "grant": Command(grant=GrantRequest(key=b"k", lease=5)),

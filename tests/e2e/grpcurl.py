@@ -82,6 +82,11 @@ REQUESTS: dict[str, Answer] = {
     "ostraka.v1.Cluster.FinishUpgrade": {},
     "ostraka.v1.Cluster.Nodes": {},
     "ostraka.v1.Recovery.Inspect": {},
+    "ostraka.v1.Backup.Describe": {},
+    "ostraka.v1.Backup.Record": {},
+    "ostraka.v1.Backup.DescribeNode": {},
+    "ostraka.v1.Backup.ReadReplica": {"shard": SHARD},
+    "ostraka.v1.Backup.ReadReplicaLeases": {"shard": SHARD},
     "grpc.health.v1.Health.Check": {"service": "ostraka.v1.KV"},
     "grpc.health.v1.Health.Watch": {"service": f"shard-{SHARD}"},
 }

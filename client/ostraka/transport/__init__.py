@@ -22,6 +22,7 @@ from typing import Final, Generic, Protocol, TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from ostraka.errors import Status, to_wire
+from ostraka.v1.backup_pb2 import DescribeClusterResponse, RecordBackupResponse
 from ostraka.v1.cluster_pb2 import (
     ChangeResponse,
     FinishUpgradeResponse,
@@ -124,3 +125,5 @@ REMOVE_NODES: Final = Method("/ostraka.v1.Cluster/RemoveNodes", ChangeResponse)
 DRAIN_NODE: Final = Method("/ostraka.v1.Cluster/DrainNode", ChangeResponse)
 MOVE_REPLICA: Final = Method("/ostraka.v1.Cluster/MoveReplica", ChangeResponse)
 CONFIGURE_PLACEMENT: Final = Method("/ostraka.v1.Cluster/ConfigurePlacement", ChangeResponse)
+DESCRIBE_CLUSTER: Final = Method("/ostraka.v1.Backup/Describe", DescribeClusterResponse)
+RECORD_BACKUP: Final = Method("/ostraka.v1.Backup/Record", RecordBackupResponse)

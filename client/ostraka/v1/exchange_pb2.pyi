@@ -7,6 +7,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from ostraka.v1 import backup_pb2 as _backup_pb2
 from ostraka.v1 import common_pb2 as _common_pb2
 from ostraka.v1 import kv_pb2 as _kv_pb2
 from ostraka.v1 import lease_pb2 as _lease_pb2
@@ -137,6 +138,9 @@ class Command(_message.Message):
     TXNS_FIELD_NUMBER: _builtins.int
     UPDATE_FIELD_NUMBER: _builtins.int
     TTL_FIELD_NUMBER: _builtins.int
+    HOLD_FIELD_NUMBER: _builtins.int
+    DESCRIBE_SHARD_FIELD_NUMBER: _builtins.int
+    EXPORT_LEASES_FIELD_NUMBER: _builtins.int
     RESTORE_STATE_FIELD_NUMBER: _builtins.int
     RESTORE_BEGIN_FIELD_NUMBER: _builtins.int
     RESTORE_IMPORT_FIELD_NUMBER: _builtins.int
@@ -235,6 +239,12 @@ class Command(_message.Message):
     @_builtins.property
     def ttl(self) -> _kv_pb2.TtlRequest: ...
     @_builtins.property
+    def hold(self) -> _backup_pb2.HoldRequest: ...
+    @_builtins.property
+    def describe_shard(self) -> _backup_pb2.DescribeShardRequest: ...
+    @_builtins.property
+    def export_leases(self) -> _backup_pb2.ExportLeasesRequest: ...
+    @_builtins.property
     def restore_state(self) -> _restore_pb2.RestoreStateRequest:
         """The response to each step of a restore is Reply.restore."""
 
@@ -285,17 +295,20 @@ class Command(_message.Message):
         txns: Global___TxnsRequest | None = ...,
         update: _kv_pb2.UpdateRequest | None = ...,
         ttl: _kv_pb2.TtlRequest | None = ...,
+        hold: _backup_pb2.HoldRequest | None = ...,
+        describe_shard: _backup_pb2.DescribeShardRequest | None = ...,
+        export_leases: _backup_pb2.ExportLeasesRequest | None = ...,
         restore_state: _restore_pb2.RestoreStateRequest | None = ...,
         restore_begin: _restore_pb2.RestoreBeginRequest | None = ...,
         restore_import: _restore_pb2.RestoreImportRequest | None = ...,
         restore_finish: _restore_pb2.RestoreFinishRequest | None = ...,
         restore_cancel: _restore_pb2.RestoreCancelRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "request", b"request", "resolve", b"resolve", "restore_begin", b"restore_begin", "restore_cancel", b"restore_cancel", "restore_finish", b"restore_finish", "restore_import", b"restore_import", "restore_state", b"restore_state", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update", "wait", b"wait"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "describe_shard", b"describe_shard", "export_leases", b"export_leases", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "hold", b"hold", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "request", b"request", "resolve", b"resolve", "restore_begin", b"restore_begin", "restore_cancel", b"restore_cancel", "restore_finish", b"restore_finish", "restore_import", b"restore_import", "restore_state", b"restore_state", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "answered_below", b"answered_below", "attempt", b"attempt", "batch", b"batch", "changes", b"changes", "client", b"client", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "request", b"request", "resolve", b"resolve", "restore_begin", b"restore_begin", "restore_cancel", b"restore_cancel", "restore_finish", b"restore_finish", "restore_import", b"restore_import", "restore_state", b"restore_state", "revoke", b"revoke", "sequence", b"sequence", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update", "wait", b"wait"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "answered_below", b"answered_below", "attempt", b"attempt", "batch", b"batch", "changes", b"changes", "client", b"client", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "describe_shard", b"describe_shard", "export_leases", b"export_leases", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "hold", b"hold", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "request", b"request", "resolve", b"resolve", "restore_begin", b"restore_begin", "restore_cancel", b"restore_cancel", "restore_finish", b"restore_finish", "restore_import", b"restore_import", "restore_state", b"restore_state", "revoke", b"revoke", "sequence", b"sequence", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update", "wait", b"wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["get", "range", "put", "delete", "txn", "compact", "register", "close", "puts", "gets", "leased_put", "fenced", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "wait", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor", "changes", "txns", "update", "ttl", "restore_state", "restore_begin", "restore_import", "restore_finish", "restore_cancel"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["get", "range", "put", "delete", "txn", "compact", "register", "close", "puts", "gets", "leased_put", "fenced", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "wait", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor", "changes", "txns", "update", "ttl", "hold", "describe_shard", "export_leases", "restore_state", "restore_begin", "restore_import", "restore_finish", "restore_cancel"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
@@ -494,6 +507,9 @@ class Reply(_message.Message):
     TXNS_FIELD_NUMBER: _builtins.int
     UPDATE_FIELD_NUMBER: _builtins.int
     TTL_FIELD_NUMBER: _builtins.int
+    HOLD_FIELD_NUMBER: _builtins.int
+    DESCRIBE_SHARD_FIELD_NUMBER: _builtins.int
+    EXPORT_LEASES_FIELD_NUMBER: _builtins.int
     RESTORE_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """The id of the call."""
@@ -554,6 +570,12 @@ class Reply(_message.Message):
     @_builtins.property
     def ttl(self) -> _kv_pb2.TtlResponse: ...
     @_builtins.property
+    def hold(self) -> _backup_pb2.HoldResponse: ...
+    @_builtins.property
+    def describe_shard(self) -> _backup_pb2.DescribeShardResponse: ...
+    @_builtins.property
+    def export_leases(self) -> _backup_pb2.ExportLeasesResponse: ...
+    @_builtins.property
     def restore(self) -> _restore_pb2.RestoreResponse: ...
     def __init__(
         self,
@@ -587,13 +609,16 @@ class Reply(_message.Message):
         txns: Global___TxnsResponse | None = ...,
         update: _kv_pb2.UpdateResponse | None = ...,
         ttl: _kv_pb2.TtlResponse | None = ...,
+        hold: _backup_pb2.HoldResponse | None = ...,
+        describe_shard: _backup_pb2.DescribeShardResponse | None = ...,
+        export_leases: _backup_pb2.ExportLeasesResponse | None = ...,
         restore: _restore_pb2.RestoreResponse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "error", b"error", "forget", b"forget", "get", b"get", "grant", b"grant", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "resolve", b"resolve", "restore", b"restore", "result", b"result", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "describe_shard", b"describe_shard", "error", b"error", "export_leases", b"export_leases", "forget", b"forget", "get", b"get", "grant", b"grant", "hold", b"hold", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "resolve", b"resolve", "restore", b"restore", "result", b"result", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "error", b"error", "forget", b"forget", "get", b"get", "grant", b"grant", "id", b"id", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "resolve", b"resolve", "restore", b"restore", "result", b"result", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "describe_shard", b"describe_shard", "error", b"error", "export_leases", b"export_leases", "forget", b"forget", "get", b"get", "grant", b"grant", "hold", b"hold", "id", b"id", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "resolve", b"resolve", "restore", b"restore", "result", b"result", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["error", "get", "range", "put", "delete", "txn", "compact", "register", "close", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor", "changes", "txns", "update", "ttl", "restore"]  # noqa: Y015
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["error", "get", "range", "put", "delete", "txn", "compact", "register", "close", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor", "changes", "txns", "update", "ttl", "hold", "describe_shard", "export_leases", "restore"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
 

@@ -11,8 +11,23 @@ from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.kv_pb2 import TtlRequest
 from ostraka.v1.lease_pb2 import LeaseInfo, LeasesRequest
 from ostraka.v1.lock_pb2 import LockInfo, LockOwner, LocksRequest, WaitRequest
+from ostraka_server.calls import backup_responses
 from ostraka_server.commands.spec import CommandSpec
-from ostraka_server.commands.table import ACQUIRE, GRANT, LEASES, LOCKS, PROCLAIM, RELEASE, RENEW, REVOKE, TTL, WAIT
+from ostraka_server.commands.table import (
+    ACQUIRE,
+    DESCRIBE_SHARD,
+    EXPORT_LEASES,
+    GRANT,
+    HOLD,
+    LEASES,
+    LOCKS,
+    PROCLAIM,
+    RELEASE,
+    RENEW,
+    REVOKE,
+    TTL,
+    WAIT,
+)
 from ostraka_server.machine import Contender, Lessor, Lock, Machine, lock_status
 from ostraka_server.machine.lease.leases import Lease
 
@@ -91,8 +106,11 @@ LEASE_READERS: Mapping[CommandSpec[Any], Callable[[Reply, Any, Machine, int], Re
     LOCKS: _read_locks,
     WAIT: _read_lock_status,
     TTL: _read_ttl,
+    HOLD: backup_responses.read_hold,
+    DESCRIBE_SHARD: backup_responses.read_description,
+    EXPORT_LEASES: backup_responses.read_exported_leases,
 }
-"""The handlers of the reads of leases and locks.
+"""The handlers of the reads that only a leader serves: those of leases and locks, and those for backups.
 
 Each fills in the response as of a group time (the clock for leases), and returns its header.
 """

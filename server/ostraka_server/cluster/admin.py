@@ -7,7 +7,7 @@ leader's client port, where every release accepts it.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
@@ -84,7 +84,7 @@ class Admin:
         if group is not None and descriptor.leader == request.node:  # Without a replica, this may be seconds old.
             return pb.TransferLeaderResponse()
         if group is None or not group.leads:
-            return await self._forward(TRANSFER_LEADER, descriptor.shard.group, request, timeout_s)
+            return await self.forward(TRANSFER_LEADER, descriptor.shard.group, request, timeout_s)
         target = node.replica_in(group.id)
         active = self._roster.directory.in_state(State.ACTIVE)
         eligible = [each for each in active if each.replica_in(group.id) in group.voters and not each.is_drained]
@@ -113,7 +113,7 @@ class Admin:
         if request.key != (shard.start or b"\0"):
             group = self._local.groups.get(shard.group)
             if group is None or not group.leads:
-                return await self._forward(SPLIT, shard.group, request, timeout_s)
+                return await self.forward(SPLIT, shard.group, request, timeout_s)
             deadline = self._clock.now() + TIMEOUT_FRACTION * timeout_s
             result = await self._splitter.split(shard.group, request.key or None, deadline)
             if isinstance(result, Reply):
@@ -135,7 +135,7 @@ class Admin:
         if not view.directory.version and (known is None or known.feature_level < Level.MEMBERSHIP):
             # The leader may run a release that does not have this RPC.
             return errors.needs_upgrade("changing the nodes or the placement of a cluster", Level.MEMBERSHIP)
-        return await self._forward(method, SYSTEM_GROUP, request, timeout_s)
+        return await self.forward(method, SYSTEM_GROUP, request, timeout_s)
 
     async def finish_upgrade(self, without: Collection[str], timeout_s: float) -> pb.FinishUpgradeResponse | Reply:
         """Raise every group to the highest feature level that a node supports, if all nodes support it.
@@ -149,13 +149,14 @@ class Admin:
             return errors.deadline(surely_not_done=False)
         return pb.FinishUpgradeResponse(feature_level=goal)
 
-    async def _forward(
+    async def forward(
         self,
         method: Method[Response],
         group: int,
-        request: pb.TransferLeaderRequest | pb.SplitRequest | ChangeRequest,
+        request: Any,
         timeout_s: float,
     ) -> Response | Reply:
+        """Send an RPC to the leader of a group, at most once. `request` is a message with a `forwarded` field."""
         leader = self._table.leader_of(group)
         address = self._roster.client_addresses.get(leader or "")
         if leader is None or not address:

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from ostraka.v1 import kv_pb2 as kv
 from ostraka.v1 import lock_pb2 as lock
 from ostraka.v1 import restore_pb2 as restore
+from ostraka.v1.backup_pb2 import DescribeShardRequest, ExportLeasesRequest, HoldRequest
 from ostraka.v1.exchange_pb2 import TxnsRequest
 from ostraka.v1.lease_pb2 import GrantRequest, LeasesRequest, RenewRequest, RevokeRequest
 from ostraka.v1.transaction_pb2 import CommitRequest, ForgetRequest, OutcomeRequest, Part, ResolveRequest, StageRequest
@@ -228,6 +229,19 @@ def of_locks(request: lock.LocksRequest) -> Iterator[Span]:
 
 def locks_bounds(request: lock.LocksRequest) -> Bounds | None:
     return declared_bounds(request) if request.start or request.end else bounds_of(of_locks(request))
+
+
+# Backups
+
+
+def of_shard_key(request: HoldRequest | DescribeShardRequest) -> Iterator[Span]:
+    """Yield the key that selects the shard of a request that accesses no keys, locks or leases."""
+    return _if_named(KEYS, request.key)
+
+
+def of_export_leases(request: ExportLeasesRequest) -> Iterator[Span]:
+    yield from _if_named(KEYS, request.key)
+    yield Span(LEASES, b"", None, reads=True)
 
 
 # Two-phase commit

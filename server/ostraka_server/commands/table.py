@@ -7,6 +7,7 @@ from typing import Any
 
 from google.protobuf.empty_pb2 import Empty
 
+from ostraka.v1 import backup_pb2 as backup
 from ostraka.v1 import kv_pb2 as kv
 from ostraka.v1 import lease_pb2 as lease
 from ostraka.v1 import lock_pb2 as lock
@@ -249,6 +250,19 @@ TOKEN_FLOOR = CommandSpec(
     level=Level.TOKEN_BASE,
     feature="a token floor",
 )
+
+# Backups
+
+_BACKUP = _shared(
+    check=validation.check_key,
+    check_limits=validation.limit_key,
+    level=Level.BACKUPS,
+    feature="a backup",
+    read_only=always,
+)
+HOLD = CommandSpec("hold", backup.HoldRequest, spans=spans.of_shard_key, **_BACKUP)
+DESCRIBE_SHARD = CommandSpec("describe_shard", backup.DescribeShardRequest, spans=spans.of_shard_key, **_BACKUP)
+EXPORT_LEASES = CommandSpec("export_leases", backup.ExportLeasesRequest, spans=spans.of_export_leases, **_BACKUP)
 
 # Commands that contain other commands
 

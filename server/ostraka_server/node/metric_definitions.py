@@ -22,12 +22,13 @@ from ostraka.v1.common_pb2 import Reason
 from ostraka_server.api.grpc.context import code_name
 from ostraka_server.api.grpc.interceptor import MethodStats
 from ostraka_server.api.v1.exchange_service import ExchangeService
+from ostraka_server.cluster.backups import last_backup_s
 from ostraka_server.coordination.txn.coordinator import Coordinator
 from ostraka_server.disk.directory.disk_reserve import DiskReserve
 from ostraka_server.disk.log import AcceptorLog
 from ostraka_server.driver.driver import Driver
 from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.gateway.routing import RoutingTable
+from ostraka_server.gateway.routing import SYSTEM_GROUP, RoutingTable
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.levels import HIGHEST
@@ -56,6 +57,17 @@ def undecided(group: Group) -> int:
 
 def history(group: Group) -> int:
     return group.machine.revision - max(1, group.machine.compact_revision) + 1
+
+
+def held_revisions(group: Group) -> int:
+    oldest = group.holds.oldest() if group.leads else None
+    return 0 if oldest is None else group.machine.revision - max(oldest, group.machine.compact_revision)
+
+
+def last_backup(replicas: Replicas) -> Mapping[Labels, float]:
+    """Return the time of the last backup, or nothing while this node cannot read it."""
+    seconds = last_backup_s(replicas.groups[SYSTEM_GROUP])
+    return {} if seconds is None else {(): seconds}
 
 
 def ignored(group: Group) -> Labelled:
@@ -165,6 +177,13 @@ OF_GROUP: tuple[Metric[Group], ...] = (
         G, "ostraka_group_compact_revision", "Oldest revision that can be read.", lambda g: g.machine.compact_revision
     ),
     Metric(G, "ostraka_group_history_revisions", "Number of revisions that can be read.", history),
+    Metric(
+        G,
+        "ostraka_group_compaction_holds",
+        "Backups and dumps that hold the shard's history.",
+        lambda g: len(g.holds) if g.leads else 0,
+    ),
+    Metric(G, "ostraka_group_held_revisions", "Revisions written since the oldest compaction hold.", held_revisions),
     Metric(G, "ostraka_group_leases", "Active leases.", lambda g: len(g.machine.lessor.leases)),
     Metric(
         C,
@@ -472,6 +491,9 @@ OF_VOTERS: tuple[Metric[VoterCount], ...] = (
     Metric(G, "ostraka_group_voters", "Nodes that vote in the group.", lambda v: v.total),
     Metric(G, "ostraka_group_live_voters", "Voters that this node can reach, including itself.", lambda v: v.live),
 )
+OF_LAST_BACKUP: tuple[Metric[float], ...] = (
+    Metric(G, "ostraka_last_backup_timestamp_seconds", "Time of the last backup, as a Unix timestamp, or 0.", float),
+)
 OF_CERTIFICATES: tuple[Metric[Certificates], ...] = (
     Metric(
         G,
@@ -529,6 +551,7 @@ def show_serving(metrics: Metrics, serving: Serving) -> None:
     metrics.show_each(OF_GROUP_LOG, BY_GROUP, lambda: by_group(group_logs(replicas)))
     metrics.show(OF_ROUTING, replicas.local.table)
     metrics.show(OF_DISK, replicas.reserve)
+    metrics.show_each(OF_LAST_BACKUP, (), lambda: last_backup(replicas))
     metrics.show(OF_TRANSACTIONS, serving.transactions)
     metrics.show_each(OF_GROUP, BY_GROUP, lambda: by_group(replicas.groups))
     metrics.show_each(OF_DIGEST_CHECK, BY_GROUP, lambda: by_group(replicas.digest_checks))

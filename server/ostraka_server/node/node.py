@@ -16,6 +16,7 @@ from ostraka.background import Background
 from ostraka.clock import Clock
 from ostraka_server.api.v1.services import Services
 from ostraka_server.calls.conditions import Condition
+from ostraka_server.cluster.backups import Backups
 from ostraka_server.cluster.control_plane import ControlPlane
 from ostraka_server.config import Config
 from ostraka_server.coordination.merges import MERGES
@@ -217,6 +218,14 @@ class Node:
         log.info("serving", extra=fields(cluster=f"{replicas.cluster:016x}", groups=len(replicas.groups)))
         ports.serve(serving)
         recovery = self.services.recovery.recovery = self._recovery_for(serving)
+        self.services.backup.backups = Backups(
+            self.config,
+            replicas.groups,
+            serving.control.admin,
+            self.roster,
+            self.surroundings.clock,
+            self.surroundings.wall,
+        )
         runs = (replicas.run, serving.transactions.run, self.handshake.run, serving.reporter.run, recovery.run)
         tasks: list[asyncio.Task[object]] = [asyncio.create_task(run()) for run in (*runs, *serving.control.tasks)]
         try:
@@ -227,6 +236,7 @@ class Node:
                 await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
             self.services.recovery.recovery = None
+            self.services.backup.backups = None
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)

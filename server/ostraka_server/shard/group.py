@@ -15,7 +15,7 @@ from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.responses import ReplyBuilder, needs_other_shards
 from ostraka_server.commands.results import Result
-from ostraka_server.commands.table import CHANGES
+from ostraka_server.commands.table import CHANGES, HOLD
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.epochs import SEAL_TAG, Configuration, Voters
 from ostraka_server.machine import Machine
@@ -24,6 +24,7 @@ from ostraka_server.paxos import Ready, Replica
 from ostraka_server.paxos.messages import Fetch, Message, Send
 from ostraka_server.shard.applier import Applier
 from ostraka_server.shard.budgets import ApplyBudget, MemoryBudget
+from ostraka_server.shard.checkpoint.holds import Holds
 from ostraka_server.shard.proposals import Proposer
 from ostraka_server.shard.reads.local_reads import LocalReads
 from ostraka_server.shard.reads.read_index import ReadIndex, ReadIndexMessage
@@ -102,6 +103,7 @@ class Group:
         self.names = names
         """The node of every replica that can be reached, including this one. The mapping is live."""
         self.stats = GroupStats()
+        self.holds = Holds(clock)
         self.listeners: list[Callable[[], None]] = []
         """Called when the known leader or the voters change, or this replica starts or stops serving as the leader."""
         self._host, self._replies, self._clock = host, replies, clock
@@ -217,6 +219,8 @@ class Group:
             return call.respond(errors.rejected(CLOSED))
         if call.spec is CHANGES:
             return self._serve_changes(call)
+        if call.spec is HOLD and (rejection := self.holds.update(call.parsed.hold, self.machine.revision)) is not None:
+            return call.respond(rejection)
         if self._waits.take_read(call):
             return None
         self.stats.reads += 1

@@ -7,7 +7,18 @@ from random import Random
 import grpc
 
 from ostraka.clock import Clock
-from ostraka.v1 import cluster_pb2, exchange_pb2, kv_pb2, lease_pb2, lock_pb2, recovery_pb2, session_pb2, watch_pb2
+from ostraka.v1 import (
+    backup_pb2,
+    cluster_pb2,
+    exchange_pb2,
+    kv_pb2,
+    lease_pb2,
+    lock_pb2,
+    recovery_pb2,
+    session_pb2,
+    watch_pb2,
+)
+from ostraka.v1.backup_pb2_grpc import add_BackupServicer_to_server
 from ostraka.v1.cluster_pb2_grpc import add_ClusterServicer_to_server
 from ostraka.v1.kv_pb2_grpc import add_KVServicer_to_server
 from ostraka.v1.lease_pb2_grpc import add_LeaseServicer_to_server
@@ -15,6 +26,7 @@ from ostraka.v1.lock_pb2_grpc import add_LockServicer_to_server
 from ostraka.v1.recovery_pb2_grpc import add_RecoveryServicer_to_server
 from ostraka.v1.session_pb2_grpc import add_SessionServicer_to_server
 from ostraka.v1.watch_pb2_grpc import add_WatchServicer_to_server
+from ostraka_server.api.v1.backup_service import BackupService
 from ostraka_server.api.v1.cluster_service import ClusterService
 from ostraka_server.api.v1.command_services import KvService, LeaseService, LockService, SessionService
 from ostraka_server.api.v1.exchange_service import ExchangeService
@@ -27,11 +39,21 @@ from ostraka_server.status.node_status import NodeStatus
 
 
 class Services:
-    """All gRPC services of the `ostraka.v1` API: KV, Watch, Lease, Lock, Session, Exchange, Cluster and Recovery."""
+    """All gRPC services of the `ostraka.v1` API."""
 
     files = tuple(
         module.DESCRIPTOR
-        for module in (kv_pb2, watch_pb2, lease_pb2, lock_pb2, session_pb2, exchange_pb2, cluster_pb2, recovery_pb2)
+        for module in (
+            kv_pb2,
+            watch_pb2,
+            lease_pb2,
+            lock_pb2,
+            session_pb2,
+            exchange_pb2,
+            cluster_pb2,
+            recovery_pb2,
+            backup_pb2,
+        )
     )
 
     def __init__(
@@ -45,6 +67,7 @@ class Services:
         self.exchange = ExchangeService(gateway, limits, clock, random, load)
         self.cluster = ClusterService(status, gateway)
         self.recovery = RecoveryService(status, gateway)
+        self.backup = BackupService(status, gateway)
 
     def add_to(self, server: grpc.aio.Server) -> None:
         """Register every service with `server`."""
@@ -56,3 +79,4 @@ class Services:
         server.add_generic_rpc_handlers((self.exchange.handler(),))
         add_ClusterServicer_to_server(self.cluster, server)
         add_RecoveryServicer_to_server(self.recovery, server)
+        add_BackupServicer_to_server(self.backup, server)

@@ -16,6 +16,8 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from heapq import heapify, heappop, heappush, heapreplace
 
+from sortedcontainers import SortedList
+
 from ostraka_server.commands.expiry import TTL_MS_MAX
 from ostraka_server.machine.claims import Claim, of_key, of_lease, of_lock
 from ostraka_server.machine.records import MalformedRecord, decoded, named
@@ -78,6 +80,8 @@ class Leases:
         self.attached = attached
         """The lease of each key that has one."""
         self._table: dict[int, Lease] = {}
+        self._ids = SortedList()
+        """The ids in `_table`, so that a page of a listing costs only as much as its own leases."""
         self._order: list[tuple[int, int]] = []
         """A heap of (deadline, lease id) that orders the leases by expiry.
 
@@ -98,6 +102,7 @@ class Leases:
             lease = Lease(int.from_bytes(name), record.ttl_ms, record.deadline_ms, record.lock, of_key=record.of_key)
             lease.also = tuple(record.also)
             self._add(lease)
+        self._ids.update(self._table)
         for key, data in named(records, KEY_PREFIX):
             leased = decoded(Leased, data)
             if leased.lease not in self._table:
@@ -176,8 +181,8 @@ class Leases:
         return lease not in self._table
 
     def after(self, lease: int) -> Iterable[Lease]:
-        """Iterate over the leases with a higher id, in order."""
-        return (self._table[each] for each in sorted(self._table) if each > lease)
+        """Iterate over the leases with a higher id, in order. No lease may be added or ended meanwhile."""
+        return map(self._table.__getitem__, self._ids.irange(lease + 1))
 
     def grant(self, lease: int, ttl_ms: int, lock: bytes = b"", *, of_key: bool = False) -> Lease:
         """Create a lease with an unused id.
@@ -189,6 +194,7 @@ class Leases:
     def insert(self, lease: Lease) -> Lease:
         """Add a new lease, whose id must be unused, to the table."""
         self._touched[lease.id] = None
+        self._ids.add(lease.id)
         return self._add(lease)
 
     def renew(self, lease: Lease, ttl_ms: int = 0, *, add: bool = False) -> int:
@@ -209,6 +215,7 @@ class Leases:
     def end(self, lease: Lease) -> None:
         """Remove a lease, and detach its keys."""
         del self._table[lease.id]
+        self._ids.remove(lease.id)
         self._drop_stale()
         self._touched[lease.id] = None
         for key in lease.keys:

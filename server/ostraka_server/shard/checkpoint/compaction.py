@@ -1,19 +1,23 @@
 """Automatic compaction: the leader of a group discards the history that exceeds the configured limits.
 
 A revision is kept if it is younger than `age_ms` and among the newest `revisions`. A compaction is an ordinary command
-in the log, so a new leader needs no state to continue.
+in the log, so a new leader needs no state to continue. It never passes a compaction hold (`holds.py`).
 """
 
 from __future__ import annotations
 
+from math import inf
 from typing import Protocol
 
 from ostraka.clock import Clock, WallClock
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import CompactRequest
 from ostraka_server.calls.call import Call
+from ostraka_server.levels import Level
 from ostraka_server.machine import Machine
+from ostraka_server.shard.checkpoint.holds import NEW_LEADER_GRACE_S
 from ostraka_server.shard.group import Group
+from ostraka_server.values import Ballot
 
 CHECK_INTERVAL_S = 5.0
 """How often a leader checks whether a compaction is due."""
@@ -31,12 +35,15 @@ class HistoryLimits(Protocol):
     def revisions(self) -> int: ...
 
 
-def due(machine: Machine, unix_ms: int, limits: HistoryLimits) -> int | None:
-    """Return the revision to which a shard's history should be compacted, or None if that would discard too little."""
+def due(machine: Machine, unix_ms: int, limits: HistoryLimits, held: int | None = None) -> int | None:
+    """Return the revision to which a shard's history should be compacted, or None if that would discard too little.
+
+    `held` is the oldest revision that must stay readable, if there is one.
+    """
     revision = machine.revision
     by_age = machine.revision_at(unix_ms - limits.age_ms) if limits.age_ms else 1
     by_number = revision - limits.revisions if limits.revisions else 1
-    oldest, wanted = max(1, machine.compact_revision), max(by_age, by_number)
+    oldest, wanted = max(1, machine.compact_revision), min(max(by_age, by_number), held or revision)
     return wanted if wanted > oldest and (wanted - oldest) * MIN_SHARE_DIVISOR >= revision - oldest else None
 
 
@@ -48,6 +55,9 @@ class Compactor:
         self._limits = limits
         self._clock = clock
         self._wall = wall
+        self._ballot: Ballot | None = None
+        self._leads_since = inf
+        """The time of the first check at which this replica led under `_ballot`."""
 
     async def run(self) -> None:
         """Check every `CHECK_INTERVAL_S` whether the shard's history needs a compaction, and propose it if so."""
@@ -59,7 +69,11 @@ class Compactor:
         group = self._group
         if not group.replica.serving or group.lost:
             return
-        revision = due(group.machine, self._wall.unix_ms(), self._limits)
+        if self._ballot != group.replica.ballot:
+            self._ballot, self._leads_since = group.replica.ballot, self._clock.now()
+        if group.machine.level >= Level.BACKUPS and self._clock.now() < self._leads_since + NEW_LEADER_GRACE_S:
+            return  # The previous leader may have had holds.
+        revision = due(group.machine, self._wall.unix_ms(), self._limits, group.holds.oldest())
         if revision is None:
             return
         command = Command(compact=CompactRequest(revision=revision))

@@ -1,0 +1,143 @@
+"""Compaction holds, which keep a cut readable while a backup or a dump reads it.
+
+1. Every shard is held before the cut is taken, so no automatic compaction can pass the cut in between.
+2. Each shard's hold is renewed by a task of its own, so a shard without a leader delays no other.
+3. A renewal reports where its shard ends. After a split, the child shard therefore gets a task too. The child shares
+   its parent's revisions, so the cut still names the revision to hold.
+4. A failed renewal is repeated and never raised. If the hold is lost, the reads at the cut raise `Compacted`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from typing import TYPE_CHECKING, Final
+
+from ostraka._codec import SMALLEST_KEY
+from ostraka.background import Background
+from ostraka.errors import OstrakaError, Permanent
+from ostraka.position import Position
+from ostraka.v1.backup_pb2 import HoldRequest, HoldResponse
+from ostraka.v1.common_pb2 import Position as WirePosition
+from ostraka.v1.exchange_pb2 import Command
+
+if TYPE_CHECKING:
+    from ostraka.aio import Client
+
+RENEW_INTERVAL_S: Final = 3.0
+"""The time between two renewals, and the timeout of each. A new leader waits for several of them before it compacts."""
+
+RELEASE_TIMEOUT_S: Final = 0.5
+"""The time limit for releasing a hold. A hold that is not released expires."""
+
+
+class Hold:
+    """A cut that automatic compaction does not pass. Obtain it from `held_cut`."""
+
+    def __init__(self, renewer: _Renewer, cut: Position) -> None:
+        self._renewer = renewer
+        self.cut = cut
+        """The cut that `held_cut` has taken, or the last one that was passed to `advance`."""
+
+    async def next_cut(self) -> Position:
+        """Take a new cut. The hold does not move, so the changes since the held cut stay readable.
+
+        Raises:
+            Retryable: A shard did not respond in time.
+        """
+        return await self._renewer.client.position()
+
+    def advance(self, cut: Position) -> None:
+        """Move the hold to a later cut, and allow the history before it to be compacted."""
+        self.cut = self._renewer.position = cut
+
+
+@asynccontextmanager
+async def held_cut(client: Client, since: Position | None = None, *, required: bool = True) -> AsyncIterator[Hold]:
+    """Take a cut, and keep it from being compacted automatically until the end of an `async with` block.
+
+    The hold is renewed in the background, so the block must not stall the event loop for more than a few seconds. It
+    survives leader changes, moves and splits. It does not prevent a manual compaction, and it loses its effect after 6
+    hours at the same cut.
+
+    Args:
+        since: An earlier cut, from which the history is held instead until `Hold.advance` is called.
+        required: If false, take the cut without a hold if the cluster rejects holds.
+
+    Raises:
+        NotUpgraded: The cluster is below feature level 10.
+        TooLarge: A shard already has the maximum number of holds.
+        Retryable: A shard did not respond in time.
+
+    Example:
+        async with held_cut(client) as hold:
+            async for kv in client.range(revision=hold.cut):
+                print(kv.key)
+    """
+    renewer = _Renewer(client, since)
+    try:
+        try:
+            await renewer.start()
+        except Permanent:
+            if required:
+                raise
+        hold = Hold(renewer, await client.position())
+        if since is None:
+            hold.advance(hold.cut)
+        yield hold
+    finally:
+        await renewer.stop()
+
+
+class _Renewer:
+    """Places one hold in every shard, renews it and releases it."""
+
+    def __init__(self, client: Client, position: Position | None) -> None:
+        self.client = client
+        self.position = position
+        """The revisions to hold. While it is None, a request holds its shard's current revision."""
+        self._id = client._ids.getrandbits(64)
+        self._starts: dict[bytes, None] = {}
+        """The first keys of the shards that may have the hold."""
+        self._background = Background()
+
+    async def start(self) -> None:
+        """Hold every shard, and start the renewals."""
+        current, key = WirePosition(), SMALLEST_KEY
+        while key:
+            response = await self._send(key, self.client._timeout)
+            current.parts.add(start=key, revision=response.header.revision)
+            self._starts[key] = None
+            key = response.end
+        self.position = self.position or Position(current)
+        for start in self._starts:
+            self._background.start(self._renew(start, delay=RENEW_INTERVAL_S))
+
+    async def stop(self) -> None:
+        """End the renewals, and try to release the hold."""
+        await self._background.cancel()
+        releases = (self._send(start, RELEASE_TIMEOUT_S, release=True) for start in self._starts)
+        await asyncio.gather(*releases, return_exceptions=True)
+
+    async def _renew(self, start: bytes, delay: float = 0.0) -> None:
+        caller, clock = self.client._caller, self.client._clock
+        due = clock.now() + delay
+        while not caller.is_closed:
+            await caller.pause(due)
+            due = clock.now() + RENEW_INTERVAL_S
+            with suppress(OstrakaError):
+                self._include((await self._send(start, RENEW_INTERVAL_S)).end)
+            if start == SMALLEST_KEY:  # The client may also know the child of a shard that has no leader.
+                for known in caller.router.starts:
+                    self._include(known)
+
+    def _include(self, start: bytes) -> None:
+        if start and start not in self._starts:
+            self._starts[start] = None
+            self._background.start(self._renew(start))
+
+    async def _send(self, key: bytes, timeout: float, *, release: bool = False) -> HoldResponse:
+        revision = 0 if self.position is None else self.position.revision_of(key)
+        command = Command(hold=HoldRequest(key=key, hold=self._id, revision=revision, release=release))
+        return (await self.client._caller.call(command.SerializeToString(), key, write=False, timeout=timeout)).hold
