@@ -110,6 +110,13 @@ class ChangeIncomplete(OutcomeUnknown):
     remedy = "Run `ostraka placement` to see the nodes and their moves. Repeating the request resumes the change."
 
 
+class RestoreIncomplete(OutcomeUnknown):
+    """A restore from a backup was interrupted. The cluster may reject other requests until it is resumed."""
+
+    what = "restore incomplete"
+    remedy = "Run the same restore again to resume it. Until then, the cluster may reject all other requests."
+
+
 class AnswerLost(OstrakaError):
     """A retried write had already been applied, but its result is unavailable because it was too large to keep."""
 
@@ -285,6 +292,13 @@ class ChangeRejected(Permanent):
     what = "change rejected"
     remedy = "Nothing was changed; `ostraka node list` shows the state of every node."
     refusal = True
+
+
+class RestoreRejected(Permanent):
+    """A backup cannot be restored, for example because the cluster is not empty. The message gives the remedy."""
+
+    what = "restore rejected"
+    remedy = "No data was changed."
 
 
 class NotUpgraded(Permanent):

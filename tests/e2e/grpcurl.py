@@ -82,6 +82,7 @@ REQUESTS: dict[str, Answer] = {
     "ostraka.v1.Cluster.FinishUpgrade": {},
     "ostraka.v1.Cluster.Nodes": {},
     "ostraka.v1.Recovery.Inspect": {},
+    "ostraka.v1.Restore.WriteSettings": {"run": "1"},
     "ostraka.v1.Backup.Describe": {},
     "ostraka.v1.Backup.Record": {},
     "ostraka.v1.Backup.DescribeNode": {},

@@ -34,6 +34,7 @@ from ostraka.v1.cluster_pb2 import (
     TransferLeaderResponse,
 )
 from ostraka.v1.exchange_pb2 import Error
+from ostraka.v1.restore_pb2 import RestoreSettingsResponse
 
 DETAIL_KEY: Final = "ostraka-error-bin"
 """The key in a failed call's trailing metadata whose value is a serialized `ErrorDetail`."""
@@ -127,3 +128,4 @@ MOVE_REPLICA: Final = Method("/ostraka.v1.Cluster/MoveReplica", ChangeResponse)
 CONFIGURE_PLACEMENT: Final = Method("/ostraka.v1.Cluster/ConfigurePlacement", ChangeResponse)
 DESCRIBE_CLUSTER: Final = Method("/ostraka.v1.Backup/Describe", DescribeClusterResponse)
 RECORD_BACKUP: Final = Method("/ostraka.v1.Backup/Record", RecordBackupResponse)
+WRITE_SETTINGS: Final = Method("/ostraka.v1.Restore/WriteSettings", RestoreSettingsResponse)

@@ -20,8 +20,58 @@ else:
 DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
+class RestoreSettingsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RUN_FIELD_NUMBER: _builtins.int
+    SETTINGS_FIELD_NUMBER: _builtins.int
+    FORWARDED_FIELD_NUMBER: _builtins.int
+    run: _builtins.int
+    """The id of the restore, as in RestoreBeginRequest."""
+    forwarded: _builtins.bool
+    """Internal to the cluster. Set by a node that forwards the request."""
+    @_builtins.property
+    def settings(self) -> _containers.RepeatedCompositeFieldContainer[_common_pb2.KeyValue]:
+        """The keys and values from Backup.Describe. Every key starts with "settings/"."""
+
+    def __init__(
+        self,
+        *,
+        run: _builtins.int = ...,
+        settings: _abc.Iterable[_common_pb2.KeyValue] | None = ...,
+        forwarded: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["forwarded", b"forwarded", "run", b"run", "settings", b"settings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestoreSettingsRequest: _TypeAlias = RestoreSettingsRequest  # noqa: Y015
+
+@_typing.final
+class RestoreSettingsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> _common_pb2.ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: _common_pb2.ResponseHeader | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestoreSettingsResponse: _TypeAlias = RestoreSettingsResponse  # noqa: Y015
+
+@_typing.final
 class RestoreStateRequest(_message.Message):
-    """The steps by which `ostraka restore` fills an empty cluster from a backup. They require feature level 10.
+    """The other steps by which `ostraka restore` fills an empty cluster from a backup. They require the same level.
 
     Each step is a Command for the one shard that holds `key`, and can be repeated without a further effect. The response
     reports that shard's key range, so a client visits all shards by continuing at `end`. From RestoreBegin until

@@ -3,6 +3,7 @@
 import grpc
 import warnings
 
+from ostraka.v1 import restore_pb2 as ostraka_dot_v1_dot_restore__pb2
 
 GRPC_GENERATED_VERSION = '1.76.0'
 GRPC_VERSION = grpc.__version__
@@ -22,3 +23,79 @@ if _version_not_supported:
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
+
+
+class RestoreStub(object):
+    """The last step of `ostraka restore`. It requires feature level 10.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.WriteSettings = channel.unary_unary(
+                '/ostraka.v1.Restore/WriteSettings',
+                request_serializer=ostraka_dot_v1_dot_restore__pb2.RestoreSettingsRequest.SerializeToString,
+                response_deserializer=ostraka_dot_v1_dot_restore__pb2.RestoreSettingsResponse.FromString,
+                _registered_method=True)
+
+
+class RestoreServicer(object):
+    """The last step of `ostraka restore`. It requires feature level 10.
+    """
+
+    def WriteSettings(self, request, context):
+        """Stores the cluster settings of a backup atomically. A repeated request with the same `run` has no effect.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_RestoreServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'WriteSettings': grpc.unary_unary_rpc_method_handler(
+                    servicer.WriteSettings,
+                    request_deserializer=ostraka_dot_v1_dot_restore__pb2.RestoreSettingsRequest.FromString,
+                    response_serializer=ostraka_dot_v1_dot_restore__pb2.RestoreSettingsResponse.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'ostraka.v1.Restore', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('ostraka.v1.Restore', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class Restore(object):
+    """The last step of `ostraka restore`. It requires feature level 10.
+    """
+
+    @staticmethod
+    def WriteSettings(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/ostraka.v1.Restore/WriteSettings',
+            ostraka_dot_v1_dot_restore__pb2.RestoreSettingsRequest.SerializeToString,
+            ostraka_dot_v1_dot_restore__pb2.RestoreSettingsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)

@@ -5,9 +5,16 @@ isort:skip_file
 
 from collections import abc as _abc
 from grpc import aio as _aio
+from ostraka.v1 import restore_pb2 as _restore_pb2
 import abc as _abc_1
 import grpc as _grpc
+import sys
 import typing as _typing
+
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
+else:
+    from typing_extensions import Self as _Self
 
 _T = _typing.TypeVar("_T")
 
@@ -18,3 +25,34 @@ class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ig
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
+
+class RestoreStub:
+    """The last step of `ostraka restore`. It requires feature level 10."""
+
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> RestoreAsyncStub: ...
+    WriteSettings: _grpc.UnaryUnaryMultiCallable[_restore_pb2.RestoreSettingsRequest, _restore_pb2.RestoreSettingsResponse]
+    """Stores the cluster settings of a backup atomically. A repeated request with the same `run` has no effect."""
+
+@_typing.type_check_only
+class RestoreAsyncStub(RestoreStub):
+    """The last step of `ostraka restore`. It requires feature level 10."""
+
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    WriteSettings: _aio.UnaryUnaryMultiCallable[_restore_pb2.RestoreSettingsRequest, _restore_pb2.RestoreSettingsResponse]  # type: ignore[assignment]
+    """Stores the cluster settings of a backup atomically. A repeated request with the same `run` has no effect."""
+
+class RestoreServicer(metaclass=_abc_1.ABCMeta):
+    """The last step of `ostraka restore`. It requires feature level 10."""
+
+    @_abc_1.abstractmethod
+    def WriteSettings(
+        self,
+        request: _restore_pb2.RestoreSettingsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_restore_pb2.RestoreSettingsResponse, _abc.Awaitable[_restore_pb2.RestoreSettingsResponse]]:
+        """Stores the cluster settings of a backup atomically. A repeated request with the same `run` has no effect."""
+
+def add_RestoreServicer_to_server(servicer: RestoreServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -15,6 +15,7 @@ from ostraka.v1 import (
     lease_pb2,
     lock_pb2,
     recovery_pb2,
+    restore_pb2,
     session_pb2,
     watch_pb2,
 )
@@ -24,6 +25,7 @@ from ostraka.v1.kv_pb2_grpc import add_KVServicer_to_server
 from ostraka.v1.lease_pb2_grpc import add_LeaseServicer_to_server
 from ostraka.v1.lock_pb2_grpc import add_LockServicer_to_server
 from ostraka.v1.recovery_pb2_grpc import add_RecoveryServicer_to_server
+from ostraka.v1.restore_pb2_grpc import add_RestoreServicer_to_server
 from ostraka.v1.session_pb2_grpc import add_SessionServicer_to_server
 from ostraka.v1.watch_pb2_grpc import add_WatchServicer_to_server
 from ostraka_server.api.v1.backup_service import BackupService
@@ -31,6 +33,7 @@ from ostraka_server.api.v1.cluster_service import ClusterService
 from ostraka_server.api.v1.command_services import KvService, LeaseService, LockService, SessionService
 from ostraka_server.api.v1.exchange_service import ExchangeService
 from ostraka_server.api.v1.recovery_service import RecoveryService
+from ostraka_server.api.v1.restore_service import RestoreService
 from ostraka_server.api.v1.watch_service import WatchService
 from ostraka_server.config import Limits
 from ostraka_server.gateway.gateway import Gateway
@@ -53,6 +56,7 @@ class Services:
             cluster_pb2,
             recovery_pb2,
             backup_pb2,
+            restore_pb2,
         )
     )
 
@@ -68,6 +72,7 @@ class Services:
         self.cluster = ClusterService(status, gateway)
         self.recovery = RecoveryService(status, gateway)
         self.backup = BackupService(status, gateway)
+        self.restore = RestoreService(status, gateway, clock)
 
     def add_to(self, server: grpc.aio.Server) -> None:
         """Register every service with `server`."""
@@ -80,3 +85,4 @@ class Services:
         add_ClusterServicer_to_server(self.cluster, server)
         add_RecoveryServicer_to_server(self.recovery, server)
         add_BackupServicer_to_server(self.backup, server)
+        add_RestoreServicer_to_server(self.restore, server)
