@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from ostraka._atomic_file import replacing
 from ostraka.cli import app
-from ostraka.cli.output.files import replacing
 from ostraka.clock import BootClock
 from ostraka_server import file_system
 from ostraka_server.disk.log.files import PosixDirectory

@@ -8,13 +8,13 @@ import re
 import stat
 import sys
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
-from importlib.util import find_spec
-from itertools import count
+from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO
 
 import click
+
+from ostraka._atomic_file import replacing
 
 # Paths of descriptors that the shell has already opened. They may refer to a regular file opened for appending.
 _OPEN_DESCRIPTOR = re.compile(r"/dev/(stdout|stderr|fd/\d+)|/proc/[\w-]+/fd/\d+")
@@ -62,43 +62,3 @@ def _is_special(file: Path) -> bool:
 
 def _open_for_append(file: Path) -> BinaryIO:
     return os.fdopen(os.open(file, os.O_WRONLY | os.O_APPEND), "wb")
-
-
-def replacing(file: Path, mode: int | None = None) -> AbstractContextManager[BinaryIO]:
-    """Return a temporary file that atomically replaces or creates `file` when the `with` block ends.
-
-    If `mode` is None, the file keeps its previous mode and owner. Otherwise it gets `mode`, restricted by the umask. On
-    Windows it inherits the permissions of its directory instead. Raises OSError if the file cannot be written.
-    """
-    if sys.platform != "win32" and find_spec("fcntl") is not None:
-        from ostraka.cli.output import files_posix
-
-        return files_posix.replacing(file, mode)
-    return _replacing_portably(file, 0o666 if mode is None else mode)
-
-
-@contextmanager
-def _replacing_portably(file: Path, mode: int) -> Iterator[BinaryIO]:
-    """Provide a temporary file that atomically replaces `file` when the `with` block ends, without file locks.
-
-    A temporary file that a killed process left behind is not reused.
-    """
-    partial, out = _new_partial(file, mode)
-    try:
-        with out:  # Windows cannot rename or remove an open file.
-            yield out
-            out.flush()
-            os.fsync(out.fileno())
-        partial.replace(file)
-    except BaseException:
-        partial.unlink(missing_ok=True)
-        raise
-
-
-def _new_partial(file: Path, mode: int) -> tuple[Path, BinaryIO]:
-    """Create and open a temporary file next to `file`, under the first name that is free."""
-    for number in count(1):
-        partial = file.with_name(f"{file.name}.{number}.partial")
-        with suppress(FileExistsError):
-            return partial, open(partial, "xb", opener=lambda path, flags: os.open(path, flags, mode))
-    raise AssertionError("unreachable: count() never ends")

@@ -19,7 +19,7 @@ assert sys.platform != "win32"
 def replacing(file: Path, mode: int | None = None) -> Iterator[BinaryIO]:
     """Provide a temporary file that atomically replaces or creates `file` when the `with` block ends (POSIX only)."""
     partial, descriptor = _open_partial(file)
-    with os.fdopen(descriptor, "wb") as out:
+    with open(partial, "wb", opener=lambda path, flags: descriptor) as out:
         try:
             if mode is None:
                 _copy_permissions(file, descriptor)

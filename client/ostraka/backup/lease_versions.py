@@ -1,0 +1,72 @@
+"""Records the leases of a cut in such a way that a lease needs a new row only if its behavior has changed.
+
+The remaining time of every lease differs from cut to cut. A row therefore stores a rule that predicts it: either the
+lease counts down to a deadline, or it is being kept alive and has its full TTL. The row stays while its rule holds.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterable
+from typing import Final
+
+from ostraka.backup.model import Lease
+
+UNLISTED_TTL_MS: Final = 10_000
+"""The TTL of a lease that had keys at the cut, but ended before the leases were listed."""
+DEADLINE_TOLERANCE_MS: Final = 2_000
+"""The amount by which a deadline may seem to move, because the leases are not listed at the instant of the cut."""
+RENEWAL_AGE_MAX_MS: Final = 60_000
+"""A lease counts as kept alive only if it was renewed within this time, and within half of its TTL."""
+
+_WAS_JUST_RENEWED: Final = (
+    f"listed.ttl_ms - listed.remaining_ms BETWEEN 0 AND min(listed.ttl_ms / 2, {RENEWAL_AGE_MAX_MS})"
+)
+
+
+def prepare(connection: sqlite3.Connection) -> None:
+    """Create the temporary table in which the leases of a cut are collected."""
+    connection.execute("CREATE TEMP TABLE listed (lease TEXT PRIMARY KEY, ttl_ms, remaining_ms) WITHOUT ROWID")
+
+
+def stage(connection: sqlite3.Connection, leases: Iterable[Lease]) -> None:
+    """Collect leases. Of the copies that several shards have of a lease, the one that expires last is kept."""
+    connection.executemany(
+        """INSERT INTO listed VALUES (?, ?, ?) ON CONFLICT (lease) DO UPDATE
+        SET ttl_ms = excluded.ttl_ms, remaining_ms = excluded.remaining_ms
+        WHERE excluded.remaining_ms > remaining_ms""",
+        ((str(lease), ttl_ms, remaining_ms) for lease, ttl_ms, remaining_ms in leases),
+    )
+
+
+def stage_unlisted(connection: sqlite3.Connection, new_rows: str) -> None:
+    """Collect the leases that rows of `kv` have but that were not listed, so that those keys still expire.
+
+    Such a lease belongs either to the previous cut or to a row in the table `new_rows`.
+    """
+    for candidates in (f"{new_rows} AS c WHERE c.lease IS NOT NULL", "lease_versions AS c WHERE until_cut IS NULL"):
+        connection.execute(
+            f"""INSERT OR IGNORE INTO listed SELECT c.lease, {UNLISTED_TTL_MS}, {UNLISTED_TTL_MS} FROM {candidates}
+            AND c.lease NOT IN (SELECT lease FROM listed) AND EXISTS (SELECT 1 FROM kv WHERE kv.lease = c.lease)"""
+        )
+
+
+def record(connection: sqlite3.Connection, cut: int, time_ms: int) -> None:
+    """Make the collected leases those of a new cut."""
+    parameters = {"cut": cut, "now": time_ms}
+    connection.execute(
+        f"""UPDATE lease_versions AS old SET until_cut = :cut WHERE until_cut IS NULL AND NOT EXISTS (
+            SELECT 1 FROM listed WHERE listed.lease = old.lease AND listed.ttl_ms = old.ttl_ms AND CASE
+                WHEN expires_ms IS NULL THEN {_WAS_JUST_RENEWED}
+                ELSE expires_ms > :now AND abs(expires_ms - :now - remaining_ms) <= {DEADLINE_TOLERANCE_MS}
+            END)""",
+        parameters,
+    )
+    has_row = "EXISTS (SELECT 1 FROM lease_versions AS old WHERE old.until_cut IS {} AND old.lease = listed.lease)"
+    connection.execute(
+        f"""INSERT INTO lease_versions SELECT lease, ttl_ms,
+            CASE WHEN {_WAS_JUST_RENEWED} AND {has_row.format(":cut")} THEN NULL ELSE :now + max(remaining_ms, 1) END,
+            :cut, NULL
+        FROM listed WHERE NOT {has_row.format("NULL")}""",
+        parameters,
+    )

@@ -1,0 +1,77 @@
+"""The records of a backup: cuts, and the shards and leases of a cut."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from typing import NamedTuple
+
+from ostraka.position import Position
+from ostraka.v1.common_pb2 import Position as WirePosition
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+class Shard(NamedTuple):
+    """A shard of the source cluster at a cut. Its key range ends where that of the next shard starts."""
+
+    start: bytes
+    revision: int
+    generation: int = 0
+    """With `token_base`, the parameters of the shard's fencing tokens: `(generation << 44) + token_base + revision`."""
+    token_base: int = 0
+
+
+class Lease(NamedTuple):
+    """A lease at a cut."""
+
+    id: int
+    """An unsigned 64-bit number."""
+    ttl_ms: int
+    remaining_ms: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Cut:
+    """A state of the source cluster that a backup has recorded, and that can be restored."""
+
+    number: int
+    """The first cut of a file has the number 1, and each update adds 1."""
+    time_ms: int
+    """The Unix time at which the cut was taken."""
+    shards: tuple[Shard, ...]
+    """The shards in key order."""
+    consistent: bool
+    """False if the data was read from one node without a quorum, so that it may contain partial transactions."""
+    missing: tuple[tuple[bytes, bytes], ...]
+    """The key ranges that the cut lacks. Each has a start and an exclusive end, which is empty if it is unbounded."""
+    keys: int
+    size_bytes: int
+    """The total length of the keys and values."""
+    leases: int
+    changes: int
+    """The number of keys that were put or deleted since the previous cut. It is 0 for the first cut."""
+    row_hash: int
+    lease_hash: int
+    settings_hash: int
+
+    @property
+    def position(self) -> Position:
+        """The revision of each shard."""
+        parts = [WirePosition.Part(start=shard.start, revision=shard.revision) for shard in self.shards]
+        return Position(WirePosition(parts=parts))
+
+    @property
+    def highest_revision(self) -> int:
+        """The highest revision of any shard."""
+        return max((shard.revision for shard in self.shards), default=0)
+
+
+def timestamp(unix_ms: int) -> str:
+    """Format a Unix time in UTC, such as `2026-03-01T12:30:00.250Z`."""
+    return (_EPOCH + timedelta(milliseconds=unix_ms)).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+def unix_ms_of(time: datetime) -> int:
+    """Return a time that has a time zone as Unix time, rounded down to milliseconds."""
+    return (time - _EPOCH) // timedelta(milliseconds=1)

@@ -1,0 +1,278 @@
+"""Reads the cuts of a backup file, in short transactions that let another process extend the file meanwhile."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sqlite3
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from typing import Any, BinaryIO, Final, Self
+
+from ostraka import row_hash
+from ostraka.backup import schema
+from ostraka.backup.database import (
+    MAGIC,
+    check_format,
+    code_of,
+    connect,
+    decoding,
+    explained,
+    is_same_file,
+    not_a_backup,
+    sidecar,
+    uri_of,
+)
+from ostraka.backup.errors import BackupDamaged, NoSuchCut
+from ostraka.backup.model import Cut, Lease, Shard, timestamp
+from ostraka.row_hash import RowFields
+
+PAGE_ROWS, PAGE_BYTES = 2000, 1 << 20  # The limits on what one transaction reads.
+LOCK_ATTEMPTS = 300
+"""Limits the wait for a writer. Each attempt takes 1 s, and appending a large cut takes several seconds."""
+
+_AT_CUT: Final = "cut <= :cut AND (until_cut IS NULL OR until_cut > :cut)"
+
+
+class BackupReader:
+    """An open backup. It is a context manager, and any one thread at a time may use it.
+
+        with BackupReader("shop.db") as backup:
+            for key, value, *_ in backup.rows(backup.latest):
+                print(key, value)
+
+    The reader sees the cuts that existed when it was opened. All methods block, and raise BackupFileError.
+
+    Attributes:
+        name: The name of the file in messages.
+        meta: The description of the source cluster.
+        format: The version of the file's format.
+        size_bytes: The size of the file.
+        latest: The latest cut.
+    """
+
+    def __init__(self, path: str | os.PathLike[str], *, name: str | None = None) -> None:
+        """Open the backup at `path`. Raises NotABackup, NewerFormat or BackupDamaged if it cannot be used."""
+        self.name = name or os.fspath(path)
+        self._path = Path(os.path.realpath(path))
+        with explained(self.name, "read"), ExitStack() as self._resources:
+            self._identity = self._path.stat()
+            check_format(self._path, self.name)
+            self._connect()
+            with self.transaction() as connection, decoding(self.name):
+                self.size_bytes = self._checked_size(connection)
+                self.format: int = connection.execute("PRAGMA user_version").fetchone()[0]
+                self.meta: dict[str, str] = dict(connection.execute("SELECT name, value FROM meta"))
+                self.latest = self._read_cut(connection, latest_number(connection))
+            self._resources = self._resources.pop_all()
+
+    @classmethod
+    def from_stream(cls, stream: BinaryIO, name: str = "standard input") -> Self:
+        """Copy a backup from a pipe to a private temporary file, and open it. Closing the reader deletes the file."""
+        with ExitStack() as resources:
+            head = stream.read(100)
+            if not head.startswith(MAGIC):
+                raise not_a_backup(name, head)
+            with explained(f"a temporary copy of {name} (in TMPDIR)", "write"):
+                copy = _temporary_directory(resources) / "backup.db"
+                with copy.open("wb") as out:
+                    out.write(head)
+                    shutil.copyfileobj(stream, out)
+            reader = cls(copy, name=name)
+            if os.name == "posix":  # The open file stays readable, and even a killed process leaves nothing behind.
+                resources.close()
+            resources.push(reader._resources)
+            reader._resources = resources.pop_all()
+            return reader
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close the file."""
+        self._resources.close()
+
+    def cuts(self) -> Iterator[Cut]:
+        """Yield all cuts, starting with the oldest."""
+        return map(self.cut, range(1, self.latest.number + 1))
+
+    def cut(self, number: int | None = None, at_ms: int | None = None) -> Cut:
+        """Return the cut with a `number`, or the last one taken at or before the Unix time `at_ms`, or the latest.
+
+        Raises NoSuchCut if there is none, and ValueError if both arguments are given.
+        """
+        latest = self.latest.number
+        if at_ms is not None:
+            if number is not None:
+                raise ValueError("select a cut either by its number or by a time, but not both")
+            # Comparing checked cuts, instead of querying the table, prevents a damaged time from selecting another cut.
+            for cut in map(self.cut, range(latest, 0, -1)):
+                if cut.time_ms <= at_ms:
+                    return cut
+            raise NoSuchCut(
+                f"{self.name} has no cut at or before {timestamp(at_ms)}: its first cut was taken at "
+                f"{timestamp(self.cut(1).time_ms)}; choose a later time or an older backup"
+            )
+        if number is None:
+            return self.latest
+        if not 1 <= number <= latest:
+            raise NoSuchCut(f"{self.name} has no cut {number}: its latest is {latest}; see `ostraka backup info`")
+        with self.transaction() as connection, decoding(self.name):
+            return self._read_cut(connection, number)
+
+    def rows(self, cut: Cut, start: bytes = b"", end: bytes = b"") -> Iterator[RowFields]:
+        """Yield the rows of `cut` in key order, from `start` to the exclusive `end`, which is unbounded if empty.
+
+        The rows are not compared with the cut's hash. Call `verify` before you rely on them.
+        """
+        in_range = "key >= :start AND cut <= :cut" + " AND key < :end" * bool(end)
+        select = (
+            f"SELECT {schema.ROW_COLUMNS} FROM kv WHERE {in_range} UNION ALL "
+            f"SELECT {schema.ROW_COLUMNS} FROM history WHERE {in_range} AND until_cut > :cut ORDER BY key"
+        )
+        while True:
+            with self.transaction() as connection, decoding(self.name):
+                page = schema.row_fields(page_of(connection, select, {"start": start, "end": end, "cut": cut.number}))
+                if not page:
+                    return
+                start = page[-1][0] + b"\0"
+            yield from page
+
+    def leases(self, cut: Cut) -> Iterator[Lease]:
+        """Yield the leases of `cut` in a stable order. They include the lease of every row.
+
+        Raises BackupDamaged after the last one if they do not match the cut's hash.
+        """
+        for _, _, ttl_ms, expires_ms, _, lease in self._versions(cut, "lease", schema.LEASE_AS_ROW, cut.lease_hash):
+            yield Lease(lease, ttl_ms, expires_ms - cut.time_ms if expires_ms else ttl_ms)
+
+    def settings(self, cut: Cut) -> dict[bytes, bytes]:
+        """Return the cluster settings of `cut`. Raises BackupDamaged if they do not match the cut's hash."""
+        rows = self._versions(cut, "setting", schema.SETTING_AS_ROW, cut.settings_hash)
+        return dict(sorted(row[:2] for row in rows))
+
+    def _versions(self, cut: Cut, noun: str, columns: str, expected_hash: int) -> Iterator[RowFields]:
+        select = f"SELECT {columns}, rowid FROM {noun}_versions WHERE rowid > :after AND {_AT_CUT} ORDER BY rowid"
+        after = total = 0
+        while True:
+            with self.transaction() as connection, decoding(self.name):
+                stored = page_of(connection, select, {"after": after, "cut": cut.number})
+                page = schema.row_fields(row[:-1] for row in stored)
+                total = row_hash.combine(total, row_hash.hash_rows(page))
+            if not page:
+                break
+            after = stored[-1][-1]
+            yield from page
+        if total != expected_hash:
+            raise BackupDamaged.because(self.name, f"the {noun}s of cut {cut.number} do not match their hash")
+
+    @contextmanager
+    def transaction(self) -> Iterator[sqlite3.Connection]:
+        """Provide a read-only connection in a transaction. No cut can be appended until the `with` block ends."""
+        with explained(self.name, "read"):
+            self._begin()
+            try:
+                yield self._connection
+            finally:
+                self._connection.rollback()
+
+    def _connect(self) -> None:
+        self._connection = self._resources.enter_context(closing(connect(uri_of(self._path, "mode=ro"))))
+
+    def _begin(self) -> None:
+        for attempt in range(1, LOCK_ATTEMPTS + 1):
+            self._connection.execute("BEGIN")
+            try:
+                self._connection.execute("PRAGMA schema_version")  # This takes the shared lock.
+                return
+            except sqlite3.Error as error:
+                self._connection.rollback()
+                code = code_of(error)
+                if code not in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_READONLY_ROLLBACK) or attempt == LOCK_ATTEMPTS:
+                    raise
+                if code == sqlite3.SQLITE_READONLY_ROLLBACK:
+                    self._roll_back()
+
+    def _roll_back(self) -> None:
+        """Undo the append of a process that was killed. If the file is read-only, continue with a temporary copy."""
+        try:
+            with closing(connect(uri_of(self._path, "mode=rw"))) as connection:
+                connection.execute("PRAGMA schema_version")
+        except sqlite3.Error as error:
+            if code_of(error) == sqlite3.SQLITE_BUSY:
+                return
+            if not is_same_file(self._path, self._identity):  # The journal belongs to a file that replaced this one.
+                raise
+            copy = _temporary_directory(self._resources) / "backup.db"
+            for suffix in ("-journal", ""):
+                shutil.copyfile(sidecar(self._path, suffix), sidecar(copy, suffix))
+            self._path = copy
+            self._connect()
+
+    def _checked_size(self, connection: sqlite3.Connection) -> int:
+        """Return the size of the file. SQLite itself does not notice that a part of the last page is missing."""
+        pages, page_size, mode = (
+            connection.execute(f"PRAGMA {name}").fetchone()[0] for name in ("page_count", "page_size", "journal_mode")
+        )
+        expected: int = pages * page_size
+        status = self._path.stat()
+        if status.st_size < expected and mode != "wal" and os.path.samestat(status, self._identity):
+            raise BackupDamaged.because(self.name, f"it is truncated to {status.st_size:,} of {expected:,} bytes")
+        return expected
+
+    def _read_cut(self, connection: sqlite3.Connection, number: int) -> Cut:
+        def select(columns: str, table: str, of: int = number) -> list[Any]:
+            return connection.execute(f"SELECT {columns} FROM {table} WHERE cut = ? ORDER BY 1", (of,)).fetchall()
+
+        found = select(
+            "time, time_ms, consistent, keys, size_bytes, leases, changes, row_hash, lease_hash, settings_hash, "
+            "checksum",
+            "cuts",
+        )
+        previous = select("checksum", "cuts", number - 1) if number > 1 else [(schema.meta_checksum(self.meta),)]
+        if not (found and previous):
+            raise BackupDamaged.because(self.name, f"cut {number - 1 if found else max(number, 1)} is missing")
+        shown_time, time_ms, consistent, keys, size, leases, changes, of_rows, of_leases, of_settings, stored = found[0]
+        cut = Cut(
+            number=number,
+            time_ms=time_ms,
+            shards=tuple(map(Shard._make, select("start_key, revision, generation, token_base", "shards"))),
+            consistent=consistent == 1,
+            missing=tuple(select("start_key, end_key", "missing_ranges")),
+            keys=keys,
+            size_bytes=size,
+            leases=leases,
+            changes=changes,
+            row_hash=int(of_rows, 16),
+            lease_hash=int(of_leases, 16),
+            settings_hash=int(of_settings, 16),
+        )
+        if stored != schema.cut_checksum(previous[0][0], cut) or shown_time != timestamp(time_ms):
+            raise BackupDamaged.because(self.name, f"the description of cut {number} does not match its checksum")
+        return cut
+
+
+def latest_number(connection: sqlite3.Connection) -> int:
+    """Return the number of the latest cut in the database, or 0 if it has none."""
+    return connection.execute("SELECT max(cut) FROM cuts").fetchone()[0] or 0
+
+
+def page_of(connection: sqlite3.Connection, select: str, parameters: dict[str, Any] | Sequence[Any]) -> list[Any]:
+    """Return as many of the first rows of a query as fit in a page. Its first two columns are a key and a value."""
+    page, size = [], 0
+    with closing(connection.execute(f"{select} LIMIT {PAGE_ROWS}", parameters)) as cursor:
+        for row in cursor:
+            page.append(row)
+            size += len(row[0]) + len(row[1])
+            if size >= PAGE_BYTES:
+                break
+    return page
+
+
+def _temporary_directory(resources: ExitStack) -> Path:
+    return Path(resources.enter_context(tempfile.TemporaryDirectory(prefix="ostraka-backup-")))

@@ -1,0 +1,146 @@
+"""Verifies every cut of a backup in one pass over the file.
+
+A stored row belongs to a run of consecutive cuts. Its hash is added where the run starts and subtracted where it ends,
+so the running sum over the cuts gives the hash of each cut.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, Final
+
+from ostraka import row_hash
+from ostraka.backup import schema
+from ostraka.backup.database import code_of, decoding
+from ostraka.backup.errors import BackupDamaged
+from ostraka.backup.reader import BackupReader, latest_number, page_of
+
+_FIRST: Final = float("-inf")
+"""Sorts before a value of any type, so that a scan also finds a key that was changed to text or to a number."""
+
+# Each query selects the columns of a row, `cut`, `until_cut`, and two columns that depend on the table.
+_ROWS: Final = f"""
+    SELECT {schema.ROW_COLUMNS}, cut, NULL, key_is_text, value_is_text FROM kv WHERE (key, cut) > (?1, ?2) UNION ALL
+    SELECT {schema.ROW_COLUMNS}, cut, coalesce(until_cut, 0), key_is_text, value_is_text FROM history
+    WHERE (key, cut) > (?1, ?2) ORDER BY key, cut"""
+_OTHERS: Final = "SELECT {}, cut, until_cut, rowid FROM {} WHERE rowid > ? ORDER BY rowid"
+
+
+def verify(backup: BackupReader, advance: Callable[[int], None] | None = None) -> None:
+    """Check the structure of the file, and the rows, leases, settings and description of all its cuts.
+
+    `advance` is called with the number of rows after each page; `stored_rows` returns their total.
+
+    Raises:
+        BackupDamaged: The file differs from what was written.
+    """
+    _check_structure(backup)
+    with decoding(backup.name):
+        rows = _sum_rows(backup, advance)
+        leases = _sum_others(backup, "leases", _OTHERS.format(schema.LEASE_AS_ROW, "lease_versions"))
+        settings = _sum_others(backup, "settings", _OTHERS.format(schema.SETTING_AS_ROW, "setting_versions"))
+    for cut in backup.cuts():
+        rows.check(cut.number, cut.row_hash, cut.keys)
+        leases.check(cut.number, cut.lease_hash, cut.leases)
+        settings.check(cut.number, cut.settings_hash)
+
+
+def stored_rows(backup: BackupReader) -> int:
+    """Return the number of versions of keys in the file."""
+    with backup.transaction() as connection:
+        return int(connection.execute("SELECT (SELECT count(*) FROM kv) + count(*) FROM history").fetchone()[0])
+
+
+@contextmanager
+def interruptible(connection: sqlite3.Connection) -> Iterator[None]:
+    """Let Ctrl-C interrupt the statements in the block. Python handles signals only while Python code runs."""
+    connection.set_progress_handler(lambda: 0, 100_000)
+    try:
+        yield
+    except sqlite3.Error as error:
+        if code_of(error) == sqlite3.SQLITE_INTERRUPT:
+            raise KeyboardInterrupt from None
+        raise
+    finally:
+        connection.set_progress_handler(None, 0)
+
+
+def _check_structure(backup: BackupReader) -> None:
+    with backup.transaction() as connection, interruptible(connection):
+        (result,) = connection.execute("PRAGMA integrity_check(1)").fetchone()
+        if result != "ok":
+            raise BackupDamaged.because(backup.name, f"SQLite's integrity check failed ({result.splitlines()[-1]})")
+        latest = latest_number(connection)
+        for table in ("cuts", "shards", "missing_ranges"):
+            if connection.execute(f"SELECT 1 FROM {table} WHERE cut NOT BETWEEN 1 AND ?", (latest,)).fetchall():
+                raise BackupDamaged.because(backup.name, f"the table {table} refers to a cut that is missing")
+
+
+class _Sums:
+    """The hash and the number of one kind of record, as differences from each cut to the next."""
+
+    def __init__(self, name: str, noun: str) -> None:
+        self._name, self._noun = name, noun
+        self._hashes: defaultdict[int, int] = defaultdict(int)
+        self._counts: defaultdict[int, int] = defaultdict(int)
+        self._hash = self._count = 0
+
+    def add(self, page: list[Any], latest: int) -> None:
+        """Add stored rows. `latest` is the latest cut of the transaction that read them."""
+        runs = defaultdict(list)
+        for row in page:
+            runs[row[6:8]].append(row[:6])
+        for (first, until), rows in runs.items():
+            if not (1 <= first <= latest and (until is None or first < until <= latest)):
+                raise BackupDamaged.because(self._name, f"one of its {self._noun} refers to a cut that is missing")
+            total = row_hash.hash_rows(schema.row_fields(rows))
+            self._hashes[first] += total
+            self._counts[first] += len(rows)
+            if until is not None:
+                self._hashes[until] -= total
+                self._counts[until] -= len(rows)
+
+    def check(self, cut: int, expected_hash: int, expected_count: int | None = None) -> None:
+        """Advance to the next cut, and compare its records with the expected values."""
+        self._hash = row_hash.combine(self._hash, self._hashes.pop(cut, 0))
+        self._count += self._counts.pop(cut, 0)
+        if expected_count not in (None, self._count):
+            problem = f"the number of {self._noun} in cut {cut} is {self._count:,} instead of {expected_count:,}"
+            raise BackupDamaged.because(self._name, problem)
+        if self._hash != expected_hash:
+            raise BackupDamaged.because(self._name, f"the {self._noun} of cut {cut} do not match their hash")
+
+
+def _sum_rows(backup: BackupReader, advance: Callable[[int], None] | None) -> _Sums:
+    sums = _Sums(backup.name, "keys")
+    # The order is that of (key, cut), which an append does not change when it moves a row from `kv` to `history`.
+    for page in _pages(backup, sums, _ROWS, (_FIRST, _FIRST), lambda row: (row[0], row[6])):
+        if any(row[8] != schema.is_text(row[0]) or row[9] != schema.is_text(row[1]) for row in page):
+            raise BackupDamaged.because(backup.name, "a key or value does not match its text flag")
+        if advance:
+            advance(len(page))
+    return sums
+
+
+def _sum_others(backup: BackupReader, noun: str, select: str) -> _Sums:
+    sums = _Sums(backup.name, noun)
+    for _ in _pages(backup, sums, select, (_FIRST,), lambda row: row[8:]):
+        pass
+    return sums
+
+
+def _pages(
+    backup: BackupReader, sums: _Sums, select: str, after: tuple[Any, ...], place_of: Callable[[Any], tuple[Any, ...]]
+) -> Iterator[list[Any]]:
+    """Add the pages of a query to `sums`, and yield them. `place_of` returns the parameters that follow a row."""
+    while True:
+        with backup.transaction() as connection:
+            page, latest = page_of(connection, select, after), latest_number(connection)
+        if not page:
+            return
+        sums.add(page, latest)
+        after = place_of(page[-1])
+        yield page

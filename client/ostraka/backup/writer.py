@@ -1,0 +1,411 @@
+"""Writes a backup file: `BackupWriter` creates it with its first cut, and `CutWriter` appends a cut.
+
+Both collect their input without touching the existing file, and change that file only in `commit`. All methods block
+and raise BackupFileError. Any one thread at a time may use a writer.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import sys
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final, Self
+
+from ostraka import row_hash
+from ostraka._atomic_file import replacing
+from ostraka.backup import lease_versions, schema
+from ostraka.backup.database import check_format, code_of, connect, decoding, explained, is_same_file, sidecar, uri_of
+from ostraka.backup.errors import BackupChanged, BackupDamaged, BackupFileError, NewerFormat, NotABackup
+from ostraka.backup.model import Cut, Lease, Shard, timestamp
+from ostraka.backup.reader import BackupReader
+from ostraka.backup.schema import ROW_COLUMNS, STORED_COLUMNS, is_text
+from ostraka.row_hash import RowFields
+from ostraka.values import Event
+
+MODE: Final = 0o600
+
+
+@dataclass(slots=True)
+class _Totals:
+    """The number, size and hash of a set of rows."""
+
+    count: int = 0
+    size_bytes: int = 0
+    hash: int = 0
+
+    def add(self, rows: Sequence[RowFields], sign: int = 1) -> None:
+        self.count += sign * len(rows)
+        self.size_bytes += sign * sum(len(row[0]) + len(row[1]) for row in rows)
+        self.hash = row_hash.combine(self.hash, sign * row_hash.hash_rows(rows))
+
+    def add_stored(self, rows: sqlite3.Cursor, sign: int = 1) -> None:
+        while page := rows.fetchmany(16):  # A value can have several megabytes.
+            self.add(schema.row_fields(page), sign)
+
+
+class _Abandoned(Exception):
+    """Makes the context managers of a writer that was not committed discard their work."""
+
+
+class _Writer:
+    """The part of writing a cut that is the same for the first cut and for later ones."""
+
+    _connection: sqlite3.Connection
+    _resources: ExitStack
+
+    def __init__(self, path: str | os.PathLike[str]) -> None:
+        self._name = os.fspath(path)
+        self._path = Path(os.path.realpath(path))
+        self._is_incomplete = False
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Release all resources, and discard the cut if it has not been committed."""
+        with suppress(_Abandoned), self._resources:
+            raise _Abandoned
+
+    def add_leases(self, leases: Iterable[Lease]) -> None:
+        """Add some of the cut's leases. If an id is added several times, the longest remaining time is kept."""
+        with self._adding():
+            lease_versions.stage(self._connection, leases)
+
+    @contextmanager
+    def _adding(self) -> Iterator[None]:
+        """Run a block that adds input. If it fails, a part of the input is lost, so no commit is possible."""
+        self._check_complete()
+        self._is_incomplete = True
+        with explained(self._name, "write"):
+            self._connection.execute("BEGIN")
+            yield
+            self._connection.execute("COMMIT")
+        self._is_incomplete = False
+
+    def _check_complete(self) -> None:
+        if self._is_incomplete:
+            raise BackupFileError(f"cannot write {self._name}, because an earlier step failed; start again")
+
+    def _record(
+        self,
+        previous: Cut | None,
+        checksum: str,
+        rows: _Totals,
+        *,
+        changes: int,
+        time_ms: int,
+        shards: Iterable[Shard],
+        settings: Mapping[bytes, bytes] | None,
+        consistent: bool,
+        missing: Iterable[tuple[bytes, bytes]],
+    ) -> Cut:
+        """Write the leases, the settings and the description of a cut whose rows are in the table `kv`."""
+        connection, number = self._connection, previous.number + 1 if previous else 1
+        lease_versions.record(connection, number, time_ms)
+        self._record_settings(number, settings or {})
+        leases = _Totals(previous.leases, 0, previous.lease_hash) if previous else _Totals()
+        of_settings = _Totals(hash=previous.settings_hash if previous else 0)
+        for totals, select in (
+            (leases, f"SELECT {schema.LEASE_AS_ROW} FROM lease_versions"),
+            (of_settings, f"SELECT {schema.SETTING_AS_ROW} FROM setting_versions"),
+        ):
+            with decoding(self._name):
+                totals.add_stored(connection.execute(f"{select} WHERE until_cut IS NULL AND cut = ?", (number,)))
+                totals.add_stored(connection.execute(f"{select} WHERE until_cut = ?", (number,)), -1)
+        cut = Cut(
+            number=number,
+            time_ms=time_ms,
+            shards=tuple(sorted(shards)),
+            consistent=consistent,
+            missing=tuple(sorted(missing)),
+            keys=rows.count,
+            size_bytes=rows.size_bytes,
+            leases=leases.count,
+            changes=changes,
+            row_hash=rows.hash,
+            lease_hash=leases.hash,
+            settings_hash=of_settings.hash,
+        )
+        connection.executemany("INSERT INTO shards VALUES (?, ?, ?, ?, ?)", [(number, *each) for each in cut.shards])
+        connection.executemany("INSERT INTO missing_ranges VALUES (?, ?, ?)", [(number, *gap) for gap in cut.missing])
+        counts = (cut.keys, cut.size_bytes, cut.leases, changes)
+        hashes = map(schema.hash_text, (cut.row_hash, cut.lease_hash, cut.settings_hash))
+        with decoding(self._name):
+            checksum = schema.cut_checksum(checksum, cut)
+        connection.execute(
+            "INSERT INTO cuts VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+            (number, timestamp(time_ms), time_ms, consistent, *counts, *hashes, checksum),
+        )
+        return cut
+
+    def _record_settings(self, number: int, settings: Mapping[bytes, bytes]) -> None:
+        before = dict(self._connection.execute("SELECT key, value FROM setting_versions WHERE until_cut IS NULL"))
+        self._connection.executemany(
+            "UPDATE setting_versions SET until_cut = ? WHERE until_cut IS NULL AND key = ?",
+            [(number, key) for key, value in before.items() if settings.get(key) != value],
+        )
+        self._connection.executemany(
+            "INSERT INTO setting_versions VALUES (?, ?, ?, NULL)",
+            [(key, value, number) for key, value in sorted(settings.items()) if before.get(key) != value],
+        )
+
+
+class BackupWriter(_Writer):
+    """Creates a backup in a temporary file, which `commit` renames to its final name.
+
+    Example:
+        with BackupWriter("shop.db") as writer:
+            writer.add_rows(rows)
+            writer.add_leases(leases)
+            writer.commit(time_ms=now_ms, shards=shards, meta={"cluster_id": cluster_id})
+    """
+
+    def __init__(self, path: str | os.PathLike[str], *, overwrite: bool = False) -> None:
+        """Start a backup that will replace the file at `path`, if there is one.
+
+        Unless `overwrite` is true, raises NotABackup or NewerFormat if that file is neither empty nor a backup in a
+        known format.
+        """
+        super().__init__(path)
+        self._overwrite = overwrite
+        self._rows = _Totals()
+        self._cut: Cut | None = None
+        with explained(self._name, "write"), ExitStack() as resources:
+            self._check_replaceable()
+            self._partial = resources.enter_context(replacing(self._path, MODE))
+            # The file is private, and is discarded after any failure. It therefore needs neither locks nor a journal.
+            uri = uri_of(Path(self._partial.name), "mode=rw&nolock=1")
+            self._connection = resources.enter_context(closing(connect(uri)))
+            self._connection.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
+            schema.create_tables(self._connection)
+            lease_versions.prepare(self._connection)
+            self._resources = resources.pop_all()
+
+    def add_rows(self, rows: Iterable[RowFields]) -> None:
+        """Add a page of rows. Key order is fastest. Raises ValueError if a key has already been added."""
+        with self._adding():
+            page = list(rows)
+            self._rows.add(page)
+            try:
+                self._connection.executemany("INSERT INTO kv VALUES (?, ?, ?, ?, ?, ?, ?, ?, 1)", _stored(page))
+            except sqlite3.IntegrityError as error:
+                raise ValueError("a key was added to the backup twice") from error
+
+    def commit(
+        self,
+        *,
+        time_ms: int,
+        shards: Iterable[Shard],
+        meta: Mapping[str, str] | None = None,
+        settings: Mapping[bytes, bytes] | None = None,
+        consistent: bool = True,
+        missing: Iterable[tuple[bytes, bytes]] = (),
+    ) -> Cut:
+        """Complete the backup, make it durable under its final name, and return its cut.
+
+        `meta` describes the source cluster, and `settings` are its cluster settings. `Cut` explains the other
+        arguments. Raises BackupBusy if the file that is to be replaced is being extended; the call can be repeated.
+        """
+        if self._cut is None:
+            with self._adding():
+                meta = meta or {}
+                self._connection.executemany("INSERT INTO meta VALUES (?, ?)", sorted(meta.items()))
+                lease_versions.stage_unlisted(self._connection, "kv")
+                cut = self._record(
+                    None,
+                    schema.meta_checksum(meta),
+                    self._rows,
+                    changes=0,
+                    time_ms=time_ms,
+                    shards=shards,
+                    settings=settings,
+                    consistent=consistent,
+                    missing=missing,
+                )
+            with self._adding():
+                os.fsync(self._partial.fileno())  # The data must be durable before the header calls it complete.
+                self._connection.execute(f"PRAGMA application_id = {schema.APPLICATION_ID}")
+            self._cut = cut
+        self._check_complete()
+        with explained(self._name, "write"):
+            self._check_replaceable()
+            with _excluding_appends(self._path):
+                self._is_incomplete = True
+                self._resources.close()
+        return self._cut
+
+    def _check_replaceable(self) -> None:
+        if not self._path.exists():
+            return
+        if not self._path.is_file():
+            raise BackupFileError(f"cannot write {self._name}, because it is not a regular file; choose another path")
+        if self._overwrite or not self._path.stat().st_size:
+            return
+        try:
+            check_format(self._path, self._name)
+        except BackupDamaged:
+            pass
+        except (NotABackup, NewerFormat) as error:
+            kind = "a backup from a newer release" if isinstance(error, NewerFormat) else "not a backup"
+            raise type(error)(f"{self._name} exists and is {kind}; remove it, or choose another path") from error
+
+
+@contextmanager
+def _excluding_appends(path: Path) -> Iterator[None]:
+    """Keep writers out of a file that is about to be replaced, and remove its journals.
+
+    SQLite finds a journal by its name, so it would apply one that a killed process has left to the new file.
+    """
+    with ExitStack() as lock:
+        if path.exists() and path.stat().st_size:
+            try:
+                connection = lock.enter_context(closing(connect(uri_of(path, "mode=rw"))))
+                connection.execute("PRAGMA journal_mode = DELETE")  # This applies the journals to the old file.
+                connection.execute("BEGIN IMMEDIATE")
+            except sqlite3.Error as error:
+                if code_of(error) & 0xFF == sqlite3.SQLITE_BUSY:
+                    raise  # After any other error, no writer can use the file either.
+        for suffix in ("-journal", "-wal", "-shm"):
+            sidecar(path, suffix).unlink(missing_ok=True)
+        if sys.platform == "win32":  # Windows does not replace a file that any process has open.
+            lock.close()
+        yield
+
+
+class CutWriter(_Writer):
+    """Appends one cut to a backup. The changes wait in a temporary database until `commit` applies them atomically.
+
+        with CutWriter("shop.db") as writer:
+            writer.add_events(changes_after(writer.previous.position))
+            writer.add_leases(all_leases)
+            writer.commit(time_ms=now_ms, shards=shards)
+
+    Attributes:
+        previous: The latest cut of the file, to which the changes are applied.
+        meta: The description of the source cluster.
+    """
+
+    def __init__(self, path: str | os.PathLike[str]) -> None:
+        """Start a cut of the backup at `path`. Raises NotABackup, NewerFormat or BackupDamaged if it cannot be used."""
+        super().__init__(path)
+        with explained(self._name, "read"):
+            self._identity = self._path.stat()
+        with BackupReader(path) as backup, backup.transaction() as connection:
+            self.previous, self.meta = backup.latest, backup.meta
+            select = "SELECT checksum FROM cuts WHERE cut = ?"
+            (self._checksum,) = connection.execute(select, (self.previous.number,)).fetchone()
+        with explained(self._name, "write"), ExitStack() as resources:
+            self._connection = resources.enter_context(closing(connect("")))
+            self._connection.execute(f"CREATE TABLE staged ({ROW_COLUMNS}, key_is_text, value_is_text, UNIQUE (key))")
+            lease_versions.prepare(self._connection)
+            self._resources = resources.pop_all()
+
+    def add_events(self, events: Iterable[Event]) -> None:
+        """Add changes since the previous cut. The changes of one key must be in order; only the last one is kept."""
+        with self._adding():
+            self._connection.executemany("REPLACE INTO staged VALUES (?, ?, ?, ?, ?, ?, ?, ?)", _staged(events))
+
+    def commit(
+        self,
+        *,
+        time_ms: int,
+        shards: Iterable[Shard],
+        settings: Mapping[bytes, bytes] | None = None,
+        consistent: bool = True,
+        missing: Iterable[tuple[bytes, bytes]] = (),
+    ) -> Cut:
+        """Append the cut durably, and return it. The arguments are those of `BackupWriter.commit`.
+
+        Raises:
+            BackupBusy: Another program is using the file. The call can be repeated.
+            BackupChanged: Another process has extended or replaced the file since this writer was created.
+        """
+        self._check_complete()
+        with explained(self._name, "write"), self._exclusive_transaction():
+            rows, changes = self._apply_staged(self.previous.number + 1)
+            return self._record(
+                self.previous,
+                self._checksum,
+                rows,
+                changes=changes,
+                time_ms=time_ms,
+                shards=shards,
+                settings=settings,
+                consistent=consistent,
+                missing=missing,
+            )
+
+    @contextmanager
+    def _exclusive_transaction(self) -> Iterator[None]:
+        """Attach the backup and lock it, provided that it is still as it was. It is closed between attempts."""
+        connection = self._connection
+        self._check_unchanged(is_same_file(self._path, self._identity))
+        connection.execute("ATTACH ? AS backup", (uri_of(self._path, "mode=rw"),))
+        try:
+            connection.execute("PRAGMA backup.synchronous = EXTRA")
+            connection.execute("PRAGMA fullfsync = ON")
+            connection.execute("BEGIN EXCLUSIVE")
+            latest = connection.execute("SELECT checksum FROM cuts ORDER BY cut DESC LIMIT 1").fetchall()
+            self._check_unchanged(is_same_file(self._path, self._identity) and latest == [(self._checksum,)])
+            yield
+            connection.execute("COMMIT")
+        except BaseException as error:
+            if not isinstance(error, sqlite3.Error) or code_of(error) & 0xFF != sqlite3.SQLITE_BUSY:
+                self._is_incomplete = True
+            with suppress(sqlite3.Error):
+                connection.rollback()
+                if self._is_incomplete and is_same_file(self._path, self._identity):
+                    # After an I/O error, SQLite leaves the rollback to the next transaction.
+                    connection.execute("PRAGMA backup.schema_version").fetchall()
+            raise
+        finally:
+            with suppress(sqlite3.Error):
+                connection.execute("DETACH backup")
+
+    def _check_unchanged(self, is_unchanged: bool) -> None:
+        if not is_unchanged:
+            raise BackupChanged(
+                f"another process has extended, replaced or moved {self._name}, so this cut was not written; run only "
+                "one backup command for a file at a time"
+            )
+
+    def _apply_staged(self, number: int) -> tuple[_Totals, int]:
+        """Apply the changes to `kv` and keep the old rows in `history`. Return the totals and the number of changes."""
+        execute = self._connection.execute
+        execute("DELETE FROM staged WHERE value IS NULL AND NOT EXISTS (SELECT 1 FROM kv WHERE kv.key = staged.key)")
+        replaced = "kv WHERE key IN (SELECT key FROM staged)"
+        puts = "staged WHERE value IS NOT NULL ORDER BY key"
+        rows = _Totals(self.previous.keys, self.previous.size_bytes, self.previous.row_hash)
+        with decoding(self._name):
+            rows.add_stored(execute(f"SELECT {ROW_COLUMNS} FROM {replaced}"), -1)
+        rows.add_stored(execute(f"SELECT {ROW_COLUMNS} FROM {puts}"))
+        execute(f"INSERT INTO history SELECT {STORED_COLUMNS}, ? FROM {replaced}", (number,))
+        execute(f"DELETE FROM {replaced}")
+        execute(f"INSERT INTO kv ({STORED_COLUMNS}) SELECT *, ? FROM {puts}", (number,))
+        lease_versions.stage_unlisted(self._connection, "staged")
+        return rows, execute("SELECT count(*) FROM staged").fetchone()[0]
+
+
+def _stored(rows: Iterable[RowFields]) -> Iterator[tuple[Any, ...]]:
+    # Python's sqlite3 module binds bytes and bool slowly, because it first looks for an adapter.
+    for key, value, created, modified, version, lease in rows:
+        text_flags = +is_text(key), +is_text(value)
+        yield bytearray(key), bytearray(value), created, modified, version, str(lease) if lease else None, *text_flags
+
+
+def _staged(events: Iterable[Event]) -> Iterator[tuple[Any, ...]]:
+    """Yield a row for each event. A delete has no value."""
+    for event in events:
+        if event.kind == "delete":
+            yield event.key, *[None] * 7
+        else:
+            yield from _stored(
+                [(event.key, event.value, event.create_revision, event.revision, event.version, event.lease)]
+            )

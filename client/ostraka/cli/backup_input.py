@@ -1,0 +1,68 @@
+"""The argument and options with which a command opens a backup file and selects one of its cuts."""
+
+from __future__ import annotations
+
+import sys
+from datetime import datetime
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from ostraka.cli.output.files import is_stream
+from ostraka.cli.output.progress import progress
+from ostraka.cli.parameters import PathType, moment, stacked
+
+if TYPE_CHECKING:
+    from ostraka.backup.model import Cut
+    from ostraka.backup.reader import BackupReader
+
+backup_argument = click.argument("file", type=PathType(dir_okay=False, path_type=Path, allow_dash=True))
+
+cut_options = stacked(
+    click.option(
+        "--at",
+        callback=lambda context, parameter, text: None if text is None else moment(text),
+        metavar="MOMENT",
+        help="Use the backup's last cut at or before this time: a duration ago (10m, 1h30m) or a timestamp "
+        "(2026-03-01T12:00, in local time unless it ends in Z or an offset such as +01:00).",
+    ),
+    click.option(
+        "--cut",
+        type=click.IntRange(min=1),
+        metavar="NUMBER",
+        help="Use the backup's cut with this number; `ostraka backup info` lists the cuts. [default: the latest]",
+    ),
+)
+"""Passes `at` and `cut` to a command, which hands them to `selected_cut`."""
+
+
+def opened_backup(file: Path) -> BackupReader:
+    """Open a backup for a `with` statement. A pipe, or `-` for standard input, is copied to a temporary file."""
+    from ostraka.backup.reader import BackupReader
+
+    if str(file) == "-":
+        if sys.stdin.isatty():
+            raise click.UsageError("standard input is a terminal; pipe a backup into the command, or pass its path")
+        return BackupReader.from_stream(sys.stdin.buffer)
+    if is_stream(file):
+        with file.open("rb") as stream:
+            return BackupReader.from_stream(stream, str(file))
+    return BackupReader(file)
+
+
+def selected_cut(backup: BackupReader, at: datetime | None, cut: int | None) -> Cut:
+    """Return the cut that the `cut_options` select. Raises NoSuchCut if the backup does not have it."""
+    from ostraka.backup.model import unix_ms_of
+
+    if at is not None and cut is not None:
+        raise click.UsageError("--at and --cut cannot be combined")
+    return backup.cut(cut, None if at is None else unix_ms_of(at))
+
+
+def verify_with_progress(backup: BackupReader) -> None:
+    """Verify all cuts of a backup, with a progress bar on a terminal. Raises BackupDamaged."""
+    from ostraka.backup.verification import stored_rows, verify
+
+    with progress("verify", stored_rows(backup) if sys.stderr.isatty() else None, "rows", 1) as advance:
+        verify(backup, advance)
