@@ -268,6 +268,7 @@ def test_the_extras_are_those_of_the_distribution() -> None:
     for requirement in importlib.metadata.requires("ostraka") or ():
         if match := re.match(r"([\w.-]+).*extra == ['\"](\w+)['\"]", requirement):
             brought.setdefault(match[2], set()).add(modules[match[1].lower()])
-    assert brought["cli"] == set(extras.MODULES["cli"])
+    # Only the commands that need sqlite-utils check for it.
+    assert brought["cli"] - {"sqlite_utils"} == set(extras.MODULES["cli"])
     # gRPC comes with every install; uvloop only makes a node faster.
     assert brought["server"] - {"grpc", "uvloop"} == set(extras.MODULES["server"])

@@ -10,8 +10,6 @@ import sqlite3
 from collections.abc import Iterable
 from typing import Final
 
-from ostraka.backup.model import Lease
-
 UNLISTED_TTL_MS: Final = 10_000
 """The TTL of a lease that had keys at the cut, but ended before the leases were listed."""
 DEADLINE_TOLERANCE_MS: Final = 2_000
@@ -26,16 +24,17 @@ _WAS_JUST_RENEWED: Final = (
 
 def prepare(connection: sqlite3.Connection) -> None:
     """Create the temporary table in which the leases of a cut are collected."""
-    connection.execute("CREATE TEMP TABLE listed (lease TEXT PRIMARY KEY, ttl_ms, remaining_ms) WITHOUT ROWID")
+    connection.execute("CREATE TEMP TABLE listed (lease TEXT PRIMARY KEY, ttl_ms, remaining_ms, of_key) WITHOUT ROWID")
 
 
-def stage(connection: sqlite3.Connection, leases: Iterable[Lease]) -> None:
+def stage(connection: sqlite3.Connection, leases: Iterable[tuple[int, int, int, bool]]) -> None:
     """Collect leases. Of the copies that several shards have of a lease, the one that expires last is kept."""
     connection.executemany(
-        """INSERT INTO listed VALUES (?, ?, ?) ON CONFLICT (lease) DO UPDATE
-        SET ttl_ms = excluded.ttl_ms, remaining_ms = excluded.remaining_ms
-        WHERE excluded.remaining_ms > remaining_ms""",
-        ((str(lease), ttl_ms, remaining_ms) for lease, ttl_ms, remaining_ms in leases),
+        """INSERT INTO listed VALUES (?, ?, ?, ?) ON CONFLICT (lease) DO UPDATE SET
+            ttl_ms = CASE WHEN excluded.remaining_ms > remaining_ms THEN excluded.ttl_ms ELSE ttl_ms END,
+            remaining_ms = max(remaining_ms, excluded.remaining_ms),
+            of_key = of_key AND excluded.of_key""",
+        ((str(lease), ttl_ms, remaining_ms, +of_key) for lease, ttl_ms, remaining_ms, of_key in leases),
     )
 
 
@@ -46,7 +45,7 @@ def stage_unlisted(connection: sqlite3.Connection, new_rows: str) -> None:
     """
     for candidates in (f"{new_rows} AS c WHERE c.lease IS NOT NULL", "lease_versions AS c WHERE until_cut IS NULL"):
         connection.execute(
-            f"""INSERT OR IGNORE INTO listed SELECT c.lease, {UNLISTED_TTL_MS}, {UNLISTED_TTL_MS} FROM {candidates}
+            f"""INSERT OR IGNORE INTO listed SELECT c.lease, {UNLISTED_TTL_MS}, {UNLISTED_TTL_MS}, 0 FROM {candidates}
             AND c.lease NOT IN (SELECT lease FROM listed) AND EXISTS (SELECT 1 FROM kv WHERE kv.lease = c.lease)"""
         )
 
@@ -56,7 +55,8 @@ def record(connection: sqlite3.Connection, cut: int, time_ms: int) -> None:
     parameters = {"cut": cut, "now": time_ms}
     connection.execute(
         f"""UPDATE lease_versions AS old SET until_cut = :cut WHERE until_cut IS NULL AND NOT EXISTS (
-            SELECT 1 FROM listed WHERE listed.lease = old.lease AND listed.ttl_ms = old.ttl_ms AND CASE
+            SELECT 1 FROM listed
+            WHERE listed.lease = old.lease AND listed.ttl_ms = old.ttl_ms AND listed.of_key = old.of_key AND CASE
                 WHEN expires_ms IS NULL THEN {_WAS_JUST_RENEWED}
                 ELSE expires_ms > :now AND abs(expires_ms - :now - remaining_ms) <= {DEADLINE_TOLERANCE_MS}
             END)""",
@@ -66,7 +66,7 @@ def record(connection: sqlite3.Connection, cut: int, time_ms: int) -> None:
     connection.execute(
         f"""INSERT INTO lease_versions SELECT lease, ttl_ms,
             CASE WHEN {_WAS_JUST_RENEWED} AND {has_row.format(":cut")} THEN NULL ELSE :now + max(remaining_ms, 1) END,
-            :cut, NULL
+            of_key, :cut, NULL
         FROM listed WHERE NOT {has_row.format("NULL")}""",
         parameters,
     )

@@ -29,6 +29,8 @@ class Lease(NamedTuple):
     """An unsigned 64-bit number."""
     ttl_ms: int
     remaining_ms: int
+    of_key: bool = False
+    """Whether the lease was created as the TTL of a key. Such a lease ends with its last key."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -6,7 +6,8 @@ import os
 import shutil
 import sqlite3
 import tempfile
-from collections.abc import Iterator, Sequence
+import threading
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO, Final, Self
@@ -57,6 +58,7 @@ class BackupReader:
         """Open the backup at `path`. Raises NotABackup, NewerFormat or BackupDamaged if it cannot be used."""
         self.name = name or os.fspath(path)
         self._path = Path(os.path.realpath(path))
+        self._lock = threading.RLock()  # Closing a connection that another thread is using would crash the process.
         with explained(self.name, "read"), ExitStack() as self._resources:
             self._identity = self._path.stat()
             check_format(self._path, self.name)
@@ -95,7 +97,8 @@ class BackupReader:
 
     def close(self) -> None:
         """Close the file."""
-        self._resources.close()
+        with self._lock:
+            self._resources.close()
 
     def cuts(self) -> Iterator[Cut]:
         """Yield all cuts, starting with the oldest."""
@@ -148,8 +151,22 @@ class BackupReader:
 
         Raises BackupDamaged after the last one if they do not match the cut's hash.
         """
-        for _, _, ttl_ms, expires_ms, _, lease in self._versions(cut, "lease", schema.LEASE_AS_ROW, cut.lease_hash):
-            yield Lease(lease, ttl_ms, expires_ms - cut.time_ms if expires_ms else ttl_ms)
+        return (_lease(row, cut) for row in self._versions(cut, "lease", schema.LEASE_AS_ROW, cut.lease_hash))
+
+    def find_leases(self, cut: Cut, ids: Iterable[int]) -> dict[int, Lease]:
+        """Return the leases of `cut` that have the given ids, which are those of a page of rows. The id 0 is ignored.
+
+        Raises BackupDamaged if the cut lacks one of them.
+        """
+        select = f"SELECT {schema.LEASE_AS_ROW} FROM lease_versions WHERE lease = :id AND {_AT_CUT} ORDER BY cut DESC"
+        found = {}
+        with self.transaction() as connection, decoding(self.name):
+            for lease in set(ids) - {0}:
+                rows = schema.row_fields(connection.execute(f"{select} LIMIT 1", {"id": str(lease), "cut": cut.number}))
+                if not rows:
+                    raise BackupDamaged.because(self.name, f"lease {lease} of cut {cut.number} is missing")
+                found[lease] = _lease(rows[0], cut)
+        return found
 
     def settings(self, cut: Cut) -> dict[bytes, bytes]:
         """Return the cluster settings of `cut`. Raises BackupDamaged if they do not match the cut's hash."""
@@ -174,7 +191,7 @@ class BackupReader:
     @contextmanager
     def transaction(self) -> Iterator[sqlite3.Connection]:
         """Provide a read-only connection in a transaction. No cut can be appended until the `with` block ends."""
-        with explained(self.name, "read"):
+        with self._lock, explained(self.name, "read"):
             self._begin()
             try:
                 yield self._connection
@@ -272,6 +289,11 @@ def page_of(connection: sqlite3.Connection, select: str, parameters: dict[str, A
             if size >= PAGE_BYTES:
                 break
     return page
+
+
+def _lease(row: RowFields, cut: Cut) -> Lease:
+    _, _, ttl_ms, expires_ms, of_key, lease = row
+    return Lease(lease, ttl_ms, expires_ms - cut.time_ms if expires_ms else ttl_ms, bool(of_key))
 
 
 def _temporary_directory(resources: ExitStack) -> Path:

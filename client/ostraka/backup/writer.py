@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import sqlite3
 import sys
+import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
@@ -20,7 +21,7 @@ from ostraka._atomic_file import replacing
 from ostraka.backup import lease_versions, schema
 from ostraka.backup.database import check_format, code_of, connect, decoding, explained, is_same_file, sidecar, uri_of
 from ostraka.backup.errors import BackupChanged, BackupDamaged, BackupFileError, NewerFormat, NotABackup
-from ostraka.backup.model import Cut, Lease, Shard, timestamp
+from ostraka.backup.model import Cut, Shard, timestamp
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.schema import ROW_COLUMNS, STORED_COLUMNS, is_text
 from ostraka.row_hash import RowFields
@@ -61,6 +62,7 @@ class _Writer:
         self._name = os.fspath(path)
         self._path = Path(os.path.realpath(path))
         self._is_incomplete = False
+        self._lock = threading.RLock()  # Closing a connection that another thread is using would crash the process.
 
     def __enter__(self) -> Self:
         return self
@@ -70,11 +72,12 @@ class _Writer:
 
     def close(self) -> None:
         """Release all resources, and discard the cut if it has not been committed."""
-        with suppress(_Abandoned), self._resources:
+        with self._lock, suppress(_Abandoned), self._resources:
+            self._is_incomplete = True
             raise _Abandoned
 
-    def add_leases(self, leases: Iterable[Lease]) -> None:
-        """Add some of the cut's leases. If an id is added several times, the longest remaining time is kept."""
+    def add_leases(self, leases: Iterable[tuple[int, int, int, bool]]) -> None:
+        """Add some of the cut's leases, as `Lease` tuples. If an id repeats, the longest remaining time is kept."""
         with self._adding():
             lease_versions.stage(self._connection, leases)
 
@@ -83,7 +86,7 @@ class _Writer:
         """Run a block that adds input. If it fails, a part of the input is lost, so no commit is possible."""
         self._check_complete()
         self._is_incomplete = True
-        with explained(self._name, "write"):
+        with self._lock, explained(self._name, "write"):
             self._connection.execute("BEGIN")
             yield
             self._connection.execute("COMMIT")
@@ -91,7 +94,7 @@ class _Writer:
 
     def _check_complete(self) -> None:
         if self._is_incomplete:
-            raise BackupFileError(f"cannot write {self._name}, because an earlier step failed; start again")
+            raise BackupFileError(f"cannot write {self._name}, because the writer is closed or has failed")
 
     def _record(
         self,
@@ -233,8 +236,8 @@ class BackupWriter(_Writer):
                 os.fsync(self._partial.fileno())  # The data must be durable before the header calls it complete.
                 self._connection.execute(f"PRAGMA application_id = {schema.APPLICATION_ID}")
             self._cut = cut
-        self._check_complete()
-        with explained(self._name, "write"):
+        with self._lock, explained(self._name, "write"):
+            self._check_complete()
             self._check_replaceable()
             with _excluding_appends(self._path):
                 self._is_incomplete = True
@@ -328,7 +331,7 @@ class CutWriter(_Writer):
             BackupChanged: Another process has extended or replaced the file since this writer was created.
         """
         self._check_complete()
-        with explained(self._name, "write"), self._exclusive_transaction():
+        with self._lock, explained(self._name, "write"), self._exclusive_transaction():
             rows, changes = self._apply_staged(self.previous.number + 1)
             return self._record(
                 self.previous,

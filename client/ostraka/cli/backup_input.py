@@ -9,9 +9,13 @@ from typing import TYPE_CHECKING
 
 import click
 
+from ostraka.cli.exits import Exit
+from ostraka.cli.extras import unable_to_write_backups
+from ostraka.cli.output.console import printable
 from ostraka.cli.output.files import is_stream
 from ostraka.cli.output.progress import progress
 from ostraka.cli.parameters import PathType, moment, stacked
+from ostraka.cli.session import Failure
 
 if TYPE_CHECKING:
     from ostraka.backup.model import Cut
@@ -35,6 +39,12 @@ cut_options = stacked(
     ),
 )
 """Passes `at` and `cut` to a command, which hands them to `selected_cut`."""
+
+
+def require_sqlite_utils() -> None:
+    """End the command with an explanation if sqlite-utils is not installed."""
+    if problem := unable_to_write_backups():
+        raise Failure(problem, Exit.NOT_INSTALLED)
 
 
 def opened_backup(file: Path) -> BackupReader:
@@ -66,3 +76,21 @@ def verify_with_progress(backup: BackupReader) -> None:
 
     with progress("verify", stored_rows(backup) if sys.stderr.isatty() else None, "rows", 1) as advance:
         verify(backup, advance)
+
+
+def warn_if_stale(cut: Cut) -> None:
+    """Print a warning if a cut is not consistent, and one for each key range that it lacks."""
+    if not cut.consistent:
+        click.echo(
+            f"warning: cut {cut.number} was read from one node without a quorum, so it may lack recent writes and "
+            "contain partial transactions",
+            err=True,
+        )
+    for start, end in cut.missing:
+        click.echo(f"warning: cut {cut.number} lacks {described_range(start, end)}", err=True)
+
+
+def described_range(start: bytes, end: bytes) -> str:
+    """Describe a key range, whose exclusive `end` is empty if it is unbounded."""
+    first = f" from '{printable(start)}'" if start > b"\0" else ""
+    return "all keys" + first + (f" up to '{printable(end)}' (exclusive)" if end else "")

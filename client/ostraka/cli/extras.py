@@ -35,7 +35,19 @@ def unable_to_run_nodes() -> str | None:
 
 def missing(extras: Sequence[str]) -> str | None:
     """Return None if the pip `extras` are installed, or else an error message with the command that installs them."""
-    absent = [module for extra in extras for module in MODULES[extra] if find_spec(module) is None]
+    return _missing([module for extra in extras for module in MODULES[extra]], extras)
+
+
+def unable_to_write_backups() -> str | None:
+    """Return None if this installation can create and query backups, or else an error message with the remedy.
+
+    The other commands do not require sqlite-utils, so that they still work after an upgrade that did not install it.
+    """
+    return _missing(["sqlite_utils"], FOR_CLIENTS)
+
+
+def _missing(modules: Sequence[str], extras: Sequence[str]) -> str | None:
+    absent = [module for module in modules if find_spec(module) is None]
     if not absent:
         return None
     return (

@@ -1,0 +1,265 @@
+"""The `backup` commands that only read a file, and need no cluster: `verify`, `info` and `query`."""
+
+from __future__ import annotations
+
+import csv
+import io
+import math
+import sys
+from collections.abc import Iterable, Iterator
+from contextlib import closing
+from datetime import datetime
+from itertools import count
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from ostraka.cli.backup_input import (
+    backup_argument,
+    cut_options,
+    described_range,
+    opened_backup,
+    require_sqlite_utils,
+    selected_cut,
+    verify_with_progress,
+    warn_if_stale,
+)
+from ostraka.cli.formats.records import text_field
+from ostraka.cli.output import phrases
+from ostraka.cli.output.console import printable, write, write_json, write_table, write_text
+from ostraka.cli.output.phrases import counted
+from ostraka.cli.session import Session, pass_session
+
+if TYPE_CHECKING:
+    from ostraka.backup.model import Cut
+    from ostraka.backup.query import Page, Value
+    from ostraka.backup.reader import BackupReader
+
+LISTED_CUTS = 10
+
+
+@click.command()
+@backup_argument
+@pass_session
+def verify(session: Session, file: Path) -> None:
+    """Check that a backup is complete and undamaged.
+
+    The command reads all of FILE, or standard input for `-`, and compares the keys, leases, settings and description of
+    every cut with the hashes that were recorded for it. It exits with code 2 if the file cannot be restored.
+
+    \b
+    Examples:
+      ostraka backup verify shop.db
+      zcat shop.db.gz | ostraka backup verify -
+    """
+    from ostraka.backup.errors import BackupFileError
+    from ostraka.backup.model import timestamp
+
+    try:
+        with opened_backup(file) as backup:
+            verify_with_progress(backup)
+    except BackupFileError as error:
+        if session.json:
+            write_json({"ok": False, "error": _shown(str(error))})
+        raise
+    cut = backup.latest
+    warn_if_stale(cut)
+    session.print(
+        {"ok": True, "cuts": cut.number, "latest": _cut_document(cut)},
+        f"{_shown(backup.name)} is intact: {counted(cut.number, 'cut')}; the latest was taken at "
+        f"{timestamp(cut.time_ms)} and has {counted(cut.keys, 'key')} and {counted(cut.leases, 'lease')}",
+    )
+
+
+@click.command()
+@backup_argument
+@cut_options
+@click.option("--all", "lists_all", is_flag=True, help=f"List all cuts. [default: the last {LISTED_CUTS}]")
+@pass_session
+def info(session: Session, file: Path, at: datetime | None, cut: int | None, lists_all: bool) -> None:
+    """Describe a backup and list its cuts.
+
+    A cut is a state of the cluster that can be restored. Creating a backup records the first cut, and each update adds
+    one. With --at or --cut, the command describes the cut that `ostraka restore` would use, and lists the cuts up to
+    it. The keys are not read; `ostraka backup verify` checks them.
+
+    \b
+    Examples:
+      ostraka backup info shop.db
+      ostraka backup info shop.db --at 2h
+      ostraka backup info shop.db --json | jq -r .selected.time
+    """
+    with opened_backup(file) as backup:
+        selected = selected_cut(backup, at, cut)
+        first = 1 if lists_all else max(1, selected.number - LISTED_CUTS + 1)
+        listed = map(backup.cut, range(first, (backup.latest if lists_all else selected).number + 1))
+        if session.json:
+            write_json(_info_document(backup, selected, listed))
+        else:
+            _write_info(backup, selected, listed)
+            if first > 1:
+                write_text(f"Use --all to list {counted(first - 1, 'earlier cut')} too.\n")
+
+
+def _info_document(backup: BackupReader, selected: Cut, listed: Iterable[Cut]) -> dict[str, object]:
+    shards = [
+        dict([text_field("start", shard.start)])
+        | {"revision": shard.revision, "generation": shard.generation, "token_base": str(shard.token_base)}
+        for shard in selected.shards
+    ]
+    missing = [dict([text_field("start", start), text_field("end", end)]) for start, end in selected.missing]
+    details = {"position": str(selected.position), "shards": shards, "missing": missing}
+    return {
+        "format": backup.format,
+        "file_bytes": backup.size_bytes,
+        "source": backup.meta,
+        "cuts": backup.latest.number,
+        "selected": _cut_document(selected) | details | {"settings": len(backup.settings(selected))},
+        "listed": [_cut_document(cut) for cut in listed],
+    }
+
+
+def _cut_document(cut: Cut) -> dict[str, object]:
+    from ostraka.backup.model import timestamp
+    from ostraka.backup.schema import hash_text
+
+    return {
+        "cut": cut.number,
+        "time": timestamp(cut.time_ms),
+        "time_ms": cut.time_ms,
+        "consistent": cut.consistent,
+        "keys": cut.keys,
+        "size_bytes": cut.size_bytes,
+        "leases": cut.leases,
+        "changes": cut.changes,
+        "row_hash": hash_text(cut.row_hash),
+    }
+
+
+def _write_info(backup: BackupReader, selected: Cut, listed: Iterable[Cut]) -> None:
+    from ostraka.backup.model import timestamp
+    from ostraka.clock import SystemWallClock
+
+    age_s = (SystemWallClock().unix_ms() - selected.time_ms) // 1000
+    age = f"{phrases.duration(age_s)} ago" if age_s >= 0 else "later than this machine's clock"
+    facts = [
+        ("file", f"{backup.name} ({phrases.size(backup.size_bytes)}, format {backup.format})"),
+        *((name.replace("_", " "), value) for name, value in backup.meta.items()),
+        ("cut", f"{selected.number} of {backup.latest.number}"),
+        ("time", f"{timestamp(selected.time_ms)} ({age})"),
+        ("consistent", "yes" if selected.consistent else "no: read from one node without a quorum"),
+        ("keys", f"{selected.keys:,} ({phrases.size(selected.size_bytes)})"),
+        ("leases", f"{selected.leases:,}"),
+        ("shards", f"{len(selected.shards):,}"),
+        ("settings", f"{len(backup.settings(selected)):,}"),
+        *(("missing", described_range(start, end)) for start, end in selected.missing),
+    ]
+    width = max(len(name) for name, _ in facts)
+    write_text("".join(_shown(f"{name:{width}}  {value}") + "\n" for name, value in facts) + "\n")
+    write_table(
+        ("CUT", "TIME", "KEYS", "CHANGES", "LEASES"),
+        [(cut.number, timestamp(cut.time_ms), cut.keys, cut.changes, cut.leases) for cut in listed],
+        breakable=(),
+    )
+
+
+def _shown(text: str) -> str:
+    """Escape the control characters of a text, and the bytes of a file name that are not UTF-8."""
+    return printable(text.encode(errors="surrogateescape"))
+
+
+@click.command()
+@backup_argument
+@click.argument("sql")
+@click.option("--csv", "as_csv", is_flag=True, help="Print the result as CSV with a header row.")
+@click.option(
+    "--param",
+    "-p",
+    "parameters",
+    type=(str, str),
+    multiple=True,
+    metavar="NAME VALUE",
+    help="Use the text VALUE for :NAME in the statement. The option can be repeated.",
+)
+@pass_session
+def query(session: Session, file: Path, sql: str, as_csv: bool, parameters: tuple[tuple[str, str], ...]) -> None:
+    """Run a read-only SQL statement on a backup.
+
+    A backup is a SQLite database. The statement can change neither FILE nor any other file.
+
+    \b
+    Tables and views:
+      kv_text   The keys of the latest cut, with keys and values as text.
+      kv        The same rows as BLOBs, which never equal a 'text' literal.
+      leases    The leases of the latest cut.
+      cuts      The recorded cuts and their times.
+      changes   The keys that each update put or deleted.
+      versions  The keys of all cuts. A row exists from cut until until_cut.
+
+    With --json, each row is one line, and data that is not valid UTF-8 is encoded in base64 under NAME_base64. With
+    --csv, data reaches a pipe or file unchanged.
+
+    \b
+    Examples:
+      ostraka backup query shop.db "select key, value from kv_text where key like 'orders/%'"
+      ostraka backup query shop.db "select * from changes where key = :key" -p key orders/17
+      ostraka backup query shop.db "select key, value ->> 'total' as total from kv_text" --csv
+    """
+    from ostraka.backup.query import InvalidQuery
+    from ostraka.backup.query import query as run_query
+
+    if as_csv and session.json:
+        raise click.UsageError("--csv and --json cannot be combined")
+    require_sqlite_utils()
+    write_pages = _write_csv if as_csv else _write_json_lines if session.json else _write_tables
+    try:
+        with opened_backup(file) as backup, closing(run_query(backup, sql, dict(parameters))) as pages:
+            write_pages(pages)
+    except InvalidQuery as error:
+        raise click.ClickException(_shown(str(error))) from error
+
+
+def _write_tables(pages: Iterator[Page]) -> None:
+    """Write each page as a table of its own, because aligning a large result would need all of it in memory."""
+    for columns, rows in pages:
+        write_table([_shown(name) for name in columns], [[_escaped(value) for value in row] for row in rows])
+
+
+def _escaped(value: Value) -> object:
+    return printable(value) if isinstance(value, bytes) else "" if value is None else value
+
+
+def _write_csv(pages: Iterator[Page]) -> None:
+    is_terminal = sys.stdout.isatty()
+
+    def cell(value: Value) -> object:
+        return value.decode(errors="surrogateescape") if isinstance(value, bytes) else value
+
+    for number, (columns, rows) in enumerate(pages):
+        text = io.StringIO()
+        heading = [] if number else [tuple(name.encode() for name in columns)]
+        csv.writer(text).writerows(map(_escaped if is_terminal else cell, row) for row in [*heading, *rows])
+        write(text.getvalue().encode(errors="surrogateescape"))
+
+
+def _write_json_lines(pages: Iterator[Page]) -> None:
+    for columns, rows in pages:
+        names = _distinct(columns)
+        for row in rows:
+            write_json(dict(map(_json_field, names, row)))
+
+
+def _json_field(name: str, value: Value) -> tuple[str, object]:
+    if isinstance(value, bytes):
+        return text_field(name, value)
+    return name, str(value) if isinstance(value, float) and math.isinf(value) else value  # JSON has no infinity.
+
+
+def _distinct(columns: list[str]) -> list[str]:
+    """Append a number to each repeated column name, as in `key` and `key_2`, so that no JSON field hides another."""
+    names: list[str] = []
+    for column in columns:
+        numbered = (name for number in count(2) if (name := f"{column}_{number}") not in (*names, *columns))
+        names.append(next(numbered) if column in names else column)
+    return names
