@@ -33,6 +33,9 @@ class Level(IntEnum):
     updates, which increment a key or change its expiry; compaction holds and the other requests of a backup; and
     restores from a backup."""
 
+    ROW_HASHES = 10
+    """Hashing and comparing the rows of replicas, which needs the leases that the history keeps."""
+
 
 SUPPORTED: Final = frozenset(Level)
 HIGHEST: Final = max(Level)

@@ -82,6 +82,8 @@ REQUESTS: dict[str, Answer] = {
     "ostraka.v1.Cluster.FinishUpgrade": {},
     "ostraka.v1.Cluster.Nodes": {},
     "ostraka.v1.Recovery.Inspect": {},
+    "ostraka.v1.Check.HashRange": {"shard": SHARD},
+    "ostraka.v1.Check.CompareRange": {"shard": SHARD},
     "ostraka.v1.Restore.WriteSettings": {"run": "1"},
     "ostraka.v1.Backup.Describe": {},
     "ostraka.v1.Backup.Record": {},

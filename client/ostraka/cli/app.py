@@ -55,6 +55,7 @@ TOPICS = {
         "ping": "status:ping",
         "status": "status:status",
         "health": "status:health",
+        "check": "check:check",
         "members": "cluster:members",
         "shards": "cluster:shards",
         "placement": "placement:placement",

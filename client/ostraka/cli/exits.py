@@ -17,6 +17,7 @@ class Exit(IntEnum):
     NOT_INSTALLED = 6
     DEGRADED = 7
     CONDITION_FALSE = 8
+    DIVERGED = 9
     FAULT = 70
     INTERRUPTED = 130
     BROKEN_PIPE = 141
@@ -32,6 +33,7 @@ MEANINGS = {
     Exit.NOT_INSTALLED: "an optional dependency is missing; the message shows how to install it",
     Exit.DEGRADED: "`ostraka health` found a problem, but every shard has a leader",
     Exit.CONDITION_FALSE: "not applied: the condition of `put` or `del`, such as --if-absent, was false",
+    Exit.DIVERGED: "`ostraka check` found replicas that differ",
     Exit.FAULT: "internal error in this command; please report the traceback",
     Exit.INTERRUPTED: "interrupted (Ctrl-C)",
     Exit.BROKEN_PIPE: "broken pipe: the program reading the output has exited",

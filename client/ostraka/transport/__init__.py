@@ -23,6 +23,7 @@ from google.protobuf.message import DecodeError, Message
 
 from ostraka.errors import Status, to_wire
 from ostraka.v1.backup_pb2 import DescribeClusterResponse, RecordBackupResponse
+from ostraka.v1.check_pb2 import CompareRangeResponse, HashRangeResponse
 from ostraka.v1.cluster_pb2 import (
     ChangeResponse,
     FinishUpgradeResponse,
@@ -126,6 +127,8 @@ REMOVE_NODES: Final = Method("/ostraka.v1.Cluster/RemoveNodes", ChangeResponse)
 DRAIN_NODE: Final = Method("/ostraka.v1.Cluster/DrainNode", ChangeResponse)
 MOVE_REPLICA: Final = Method("/ostraka.v1.Cluster/MoveReplica", ChangeResponse)
 CONFIGURE_PLACEMENT: Final = Method("/ostraka.v1.Cluster/ConfigurePlacement", ChangeResponse)
+HASH_RANGE: Final = Method("/ostraka.v1.Check/HashRange", HashRangeResponse)
+COMPARE_RANGE: Final = Method("/ostraka.v1.Check/CompareRange", CompareRangeResponse)
 DESCRIBE_CLUSTER: Final = Method("/ostraka.v1.Backup/Describe", DescribeClusterResponse)
 RECORD_BACKUP: Final = Method("/ostraka.v1.Backup/Record", RecordBackupResponse)
 WRITE_SETTINGS: Final = Method("/ostraka.v1.Restore/WriteSettings", RestoreSettingsResponse)

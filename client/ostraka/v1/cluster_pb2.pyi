@@ -346,7 +346,7 @@ class DigestMismatch(_message.Message):
     slot: _builtins.int
     """The slot at which the difference was detected. It may have arisen earlier."""
     outvoted: _builtins.bool
-    """True if a majority agrees on another digest. False if no digest has a majority."""
+    """True if a majority agrees on another digest or on other rows. False if no majority agrees."""
     def __init__(
         self,
         *,

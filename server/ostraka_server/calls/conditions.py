@@ -73,6 +73,7 @@ class Condition(Enum):
     SPLIT_INTERRUPTED = Status.UNAVAILABLE, Reason.NO_LEADER, 100
     CHANGE_REJECTED = Status.FAILED_PRECONDITION, Reason.CHANGE_REJECTED
     CHANGE_NOT_RECORDED = Status.UNAVAILABLE, Reason.NO_LEADER, 100
+    NOT_COMPARABLE = Status.UNAVAILABLE, Reason.NO_LEADER, 100
 
     def __new__(cls, *wire_values: int) -> Condition:
         member = object.__new__(cls)

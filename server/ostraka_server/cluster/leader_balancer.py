@@ -151,6 +151,9 @@ class LeaderBalancer:
             for leadership in led:
                 leadership.yield_leadership()
 
+    def _has_diverged(self, node: int, group: int) -> bool:
+        return (notice := self._board.of_replica(node, group)) is not None and notice.diverged
+
     def _choose(self, system: Group) -> tuple[Group, int] | None:
         """Return a group that this node leads and the replica that should lead it instead, or None."""
         led = Counter(self._table.leader_of(shard.group) for shard in self._table.layout.shards)
@@ -168,7 +171,8 @@ class LeaderBalancer:
             is_cooling_down = now < self._transferred_at.get(group.id, -inf) + COOLDOWN_S
             if lead is None or not lead.serving or ((is_cooling_down or group.id in moving) and not must_leave):
                 continue
-            eligible = {node.replica_in(group.id) for node in active if node.name not in declined}
+            sound = (node for node in active if not self._has_diverged(node.id, group.id))
+            eligible = {node.replica_in(group.id) for node in sound if node.name not in declined}
             willing = [other for other in group.replica.others if other in eligible]
             responsive = [other for other in willing if lead.is_responsive(other, now)]
             target = min(responsive, key=lambda other: led[group.voters[other]], default=None)

@@ -24,6 +24,7 @@ from ostraka_server.config.parsers import (
 )
 from ostraka_server.config.sections import (
     REPLICATION_FACTORS,
+    Check,
     History,
     KiB,
     Limits,
@@ -40,6 +41,7 @@ from ostraka_server.config.settings import About, ConfigError, Setting, build, r
 
 __all__ = [
     "Address",
+    "Check",
     "Config",
     "ConfigError",
     "History",
@@ -170,6 +172,7 @@ class Config:
     log: Log = Log()
     store: Store = Store()
     history: History = History()
+    check: Check = Check()
     split: Split = Split()
     placement: Placement = Placement()
     upgrade: Upgrade = Upgrade()

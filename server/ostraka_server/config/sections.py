@@ -113,6 +113,32 @@ class History:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Check:
+    """The periodic comparison of the rows of replicas, and the repair of a replica that has diverged."""
+
+    interval_ms: Annotated[
+        int,
+        About(
+            "Time between two comparisons of all rows of a shard's replicas. The leader's setting applies. With 0, "
+            "only `ostraka check` compares rows.",
+            low=0,
+            high=365 * 24 * 3600 * 1000,
+        ),
+    ] = 86_400_000
+    keys_per_s: Annotated[
+        int,
+        About(
+            "Maximum rate of the periodic comparison, for all shards that a node leads. A long value counts as "
+            "several keys."
+        ),
+    ] = 10_000
+    repair: Annotated[
+        bool,
+        About("Rebuild a replica on this node if a majority of the voters contradicts it, at most once in 24 hours."),
+    ] = True
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Upgrade:
     """Automatic completion of a rolling upgrade."""
 

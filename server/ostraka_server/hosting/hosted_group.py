@@ -37,6 +37,7 @@ from ostraka_server.shard.budgets import MemoryBudget
 from ostraka_server.shard.checkpoint.compaction import Compactor
 from ostraka_server.shard.checkpoint.flusher import Flusher, Retention
 from ostraka_server.shard.checkpoint.reclaimer import Reclaimer
+from ostraka_server.shard.divergence import DigestCheck
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.reads.read_index import ReadIndexMessage
 from ostraka_server.shard.snapshots.copy_queue import CopyQueue
@@ -128,9 +129,17 @@ class HostedGroup:
         self._owner = _owner(descriptor, node)
         self.store = self._open_store()
         self.group = self._open_group(self._machine_over(self.store))
+        self.check = DigestCheck(self.group)
         self.flusher = self._create_flusher()
         self.source = SnapshotSource(
-            self.group.applier, factory, node.snapshot_runner, clock, self.send, node.space, self.flusher.flush_through
+            self.group.applier,
+            factory,
+            node.snapshot_runner,
+            clock,
+            self.send,
+            node.space,
+            self.flusher.flush_through,
+            lambda: self.check.is_outvoted,
         )
         self._installer = Installer(
             self.group,
@@ -199,6 +208,12 @@ class HostedGroup:
                 "the store of a shard that has moved away could not be deleted: check this node's disk",
                 extra=fields(group=self.group.id, why=str(error)),
             )
+
+    def rebuild(self) -> None:
+        """Stop using the state, and replace it with a snapshot of another replica. The replica keeps voting."""
+        self.group.applier.report_divergence()
+        self.wake()
+        self._node.services.refresh()
 
     def measure(self) -> None:
         """Update `load`. Call this periodically. The averages restart after a snapshot, a split or a recovery."""
@@ -283,6 +298,8 @@ class HostedGroup:
         if self.group.replica.is_frozen and not was_frozen:  # A recovery may already have replaced these slots.
             return False
         installed = await self._installer.install(image, slot)
+        if installed:
+            self.check.forget_own()
         self._node.services.refresh()
         return installed
 

@@ -21,6 +21,7 @@ from ostraka_server.membership.directory import NodeId, State
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
 from ostraka_server.paxos.quorum import majority
+from ostraka_server.shard.divergence import DigestCheck
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.transfer import transfer
 from ostraka_server.values import ReplicaId
@@ -61,13 +62,21 @@ class DecidedSlots:
 class Mover:
     """Performs the requested moves of the groups that this node leads."""
 
-    def __init__(self, groups: Mapping[int, Group], roster: Roster, board: NoticeBoard, clock: Clock) -> None:
-        """Create the mover of one node. `groups` is a live mapping by group number."""
+    def __init__(
+        self,
+        groups: Mapping[int, Group],
+        checks: Mapping[int, DigestCheck],
+        roster: Roster,
+        board: NoticeBoard,
+        clock: Clock,
+    ) -> None:
+        """Create the mover of one node. `groups` and `checks` are live mappings by group number."""
         self.waits_for: dict[int, str] = {}
         """What each move in progress is waiting for, by group. The text completes the phrase "waiting for"."""
         self.learners: dict[int, list[ReplicaId]] = {}
         """The new voters of each move in progress, by group. Notices name them, so that their nodes copy the group."""
         self._groups = groups
+        self._checks = checks
         self._roster = roster
         self._board = board
         self._clock = clock
@@ -190,6 +199,8 @@ class Mover:
             return "respond"
         if not notice.has_store:
             return "receive a snapshot"
+        if notice.diverged or group.names.get(replica) in self._checks[group.id].outvoted:
+            return "repair its replica, which has diverged"
         if group.id != SYSTEM_GROUP and replica not in group.voters and replica not in notice.learners:
             return "confirm that it keeps its copy"
         needed = decided.at(heard_at - group.replica.config.election_timeout_s)

@@ -31,6 +31,8 @@ def notice_of(hosted: HostedGroup, split_revision: int, move_waits_for: str, lea
         snapshot_bytes=snapshot_bytes,
         move_waits_for=move_waits_for,
         learners=learners,
+        diverged=hosted.check.is_outvoted,
+        repair=hosted.check.repair,
     )
     if not group.lost:
         notice.start, notice.end = machine.key_range.range

@@ -97,7 +97,7 @@ class Replicas:
         self._children = ChildShards(self._host, clock)
         self._hosting = asyncio.Lock()
         self._tasks: asyncio.TaskGroup | None = None
-        self._mover = Mover(self.groups, roster, board, clock)
+        self._mover = Mover(self.groups, self.digest_checks, roster, board, clock)
         self._reports = GroupReports(roster, board)
         self._peers = PeerReplicas(roster, self._reports, self.groups)
         self._shard_replica = dict(members.identity.replicas)[FIRST_GROUP]
@@ -191,7 +191,7 @@ class Replicas:
         hosted = await HostedGroup.open(descriptor, self._storage.store(number), self._parts)
         self._peers.introduce(hosted.group)
         self.hosted[number] = hosted
-        self.digest_checks[number] = DigestCheck(hosted.group)
+        self.digest_checks[number] = hosted.check
         return hosted
 
     async def run(self) -> None:

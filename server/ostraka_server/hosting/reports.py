@@ -65,8 +65,9 @@ class GroupReports:
         return [each.sender.replica_in(group) for each in self._of(group)]
 
     def sources(self, group: int) -> Sources:
-        """Return the other replicas of a group that report a store, and the leader among them."""
-        with_store = {each.sender.replica_in(group): each.notice for each in self._of(group) if each.notice.has_store}
+        """Return the other replicas of a group that report a store and have not diverged, and their leader."""
+        sound = (each for each in self._of(group) if each.notice.has_store and not each.notice.diverged)
+        with_store = {each.sender.replica_in(group): each.notice for each in sound}
         leaders = (replica for replica, notice in with_store.items() if notice.serving)
         return Sources(max(leaders, key=lambda replica: with_store[replica].round, default=None), sorted(with_store))
 

@@ -100,7 +100,7 @@ def node_states(report: NodesResponse) -> Labelled:
 
 
 def diverged(check: DigestCheck) -> Labelled:
-    return {(node,): node in check.mismatches for node in check.nodes}
+    return {(node,): node in check.all_mismatches for node in check.nodes}
 
 
 def handled(rpcs: MethodStats) -> Labelled:
@@ -256,7 +256,7 @@ OF_DIGEST_CHECK: tuple[Metric[DigestCheck], ...] = (
     Metric(
         G,
         "ostraka_group_replica_diverged",
-        "1 if the state digest of the member's replica differs from that of other replicas.",
+        "1 if the state digest or the rows of the member's replica differ from those of other replicas.",
         diverged,
         ("member",),
     ),
@@ -265,6 +265,18 @@ OF_DIGEST_CHECK: tuple[Metric[DigestCheck], ...] = (
         "ostraka_group_verified_slot",
         "Last slot at which this replica's state digest matched that of a majority.",
         lambda c: c.verified_slot,
+    ),
+    Metric(
+        G,
+        "ostraka_group_rows_compared_timestamp_seconds",
+        "Unix time at which the periodic comparison last covered all rows on all voters, or 0.",
+        lambda c: c.rows.compared_at_ms / 1000,
+    ),
+    Metric(
+        C,
+        "ostraka_group_repairs_total",
+        "Times that this replica was rebuilt because a majority contradicted it.",
+        lambda c: c.repairs,
     ),
 )
 OF_DRIVER: tuple[Metric[Driver], ...] = (

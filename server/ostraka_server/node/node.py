@@ -19,6 +19,7 @@ from ostraka_server.calls.conditions import Condition
 from ostraka_server.cluster.backups import Backups
 from ostraka_server.cluster.control_plane import ControlPlane
 from ostraka_server.config import Config
+from ostraka_server.consistency.checker import Checker
 from ostraka_server.coordination.merges import MERGES
 from ostraka_server.coordination.scatter import ScatterGather
 from ostraka_server.coordination.txn.coordinator import Coordinator
@@ -158,6 +159,21 @@ class Node:
             wall=self.surroundings.wall,
         )
 
+    def _checker_for(self, serving: Serving) -> Checker:
+        checker = Checker(
+            self.config,
+            serving.replicas,
+            roster=self.roster,
+            board=self.board,
+            storage=self.surroundings.storage,
+            clients=self.surroundings.clients,
+            clock=self.surroundings.clock,
+            wall=self.surroundings.wall,
+        )
+        serving.reporter.contributors.append(checker.add_to)
+        self.peers.report_listeners.append(checker.receive)
+        return checker
+
     def stop(self) -> None:
         """Begin a graceful shutdown. `run` returns when it is complete."""
         self._stop.set()
@@ -226,7 +242,15 @@ class Node:
             self.surroundings.clock,
             self.surroundings.wall,
         )
-        runs = (replicas.run, serving.transactions.run, self.handshake.run, serving.reporter.run, recovery.run)
+        checker = self.services.check.checker = self._checker_for(serving)
+        runs = (
+            replicas.run,
+            serving.transactions.run,
+            self.handshake.run,
+            serving.reporter.run,
+            recovery.run,
+            checker.run,
+        )
         tasks: list[asyncio.Task[object]] = [asyncio.create_task(run()) for run in (*runs, *serving.control.tasks)]
         try:
             await self._until_stopped(asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED))
@@ -235,7 +259,7 @@ class Node:
                 tasks += asyncio.create_task(self._retire(replicas)), asyncio.create_task(self._failed.wait())
                 await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            self.services.recovery.recovery = None
+            self.services.recovery.recovery = self.services.check.checker = None
             self.services.backup.backups = None
             for task in tasks:
                 task.cancel()

@@ -108,6 +108,8 @@ class Applier:
         self.borrows_store = False
         """Whether the machine reads from its parent shard's store. It must not be flushed then, because its own store
         would receive only the changes and would appear to be complete."""
+        self.distrusted_through = 0
+        """The slot through which this replica's log must not be applied again, because its state had diverged."""
         self.sampled_digests: dict[int, bytes | None] = {}
         """The state digests that `divergence.py` has requested, by slot. None until the slot has been applied."""
         self._unflushed_max = unflushed_max
@@ -181,6 +183,12 @@ class Applier:
             log.error("store is damaged and will be rebuilt", extra=fields(group=self.group, why=str(damage)))
             self.lose()
             self._on_lost()
+
+    def report_divergence(self) -> None:
+        """Stop using the state machine, because a majority contradicts it. It is rebuilt like a damaged store."""
+        self.distrusted_through = self.machine.applied_slot
+        self.lose()
+        self._on_lost()
 
     def replace_machine(self, machine: Machine) -> None:
         """Continue with a machine that was created from a snapshot."""

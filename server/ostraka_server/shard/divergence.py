@@ -9,6 +9,8 @@ Rule 3: if a majority of the voters has the same digest, exactly the replicas wi
 learner is judged but not counted, because it may have copied the state of a replica that has diverged.
 Rule 4: if digests differ and none has a majority, the mismatch is reported for all of them, except if the replicas that
 differ are already known to have diverged.
+
+Digests cover the effects of entries. The stored rows are compared by `consistency/`, which also repairs replicas.
 """
 
 from __future__ import annotations
@@ -19,8 +21,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from ostraka.v1.check_pb2 import ComparedReplica
 from ostraka_server.logging_setup import fields
 from ostraka_server.shard.group import Group
+from ostraka_server.shard.row_check import RowCheck
 
 ROUNDS_MAX = 8
 """The number of state digest comparisons that are kept open for replicas that lag."""
@@ -48,11 +52,15 @@ class _Round:
 
 
 class DigestCheck:
-    """Compares the replicas of one group. It never wakes the group and never reads its store."""
+    """Compares the state digests of one group's replicas, and combines the results with those of their rows.
+
+    It never wakes the group and never reads its store.
+    """
 
     def __init__(self, group: Group) -> None:
         self._group = group
-        self._node = group.names[group.replica.id]
+        self.node = group.names[group.replica.id]
+        """The name of this node."""
         self._rounds: dict[int, _Round] = {}
         self._unjudged: dict[str, int] = {}
         """The slot of each node's most recent digest, until that digest has been compared with a majority."""
@@ -60,6 +68,48 @@ class DigestCheck:
         """The replicas whose state digests differ from those of the others, by node."""
         self.verified_slot = 0
         """The last slot at which this replica's state digest matched that of a majority."""
+        self.was_outvoted = False
+        """Whether this replica's digest was outvoted before the node restarted, and has not matched since."""
+        self.rows = RowCheck(group.id)
+        self.repair = ComparedReplica.AUTOMATIC
+        """What this node does if its replica has diverged."""
+        self.repairs = 0
+        """How often this replica was rebuilt because it had diverged, since the process started."""
+        self.repaired_at_ms = 0
+        """The Unix time of the last such repair, or 0."""
+
+    @property
+    def all_mismatches(self) -> dict[str, Mismatch]:
+        """The replicas whose state digests or rows differ from those of the others, by node."""
+        merged = dict(self.mismatches)
+        for node, each in self.rows.mismatches.items():
+            if node not in merged or each.is_outvoted > merged[node].is_outvoted:
+                merged[node] = Mismatch(each.slot, each.is_outvoted)
+        return merged
+
+    @property
+    def outvoted(self) -> set[str]:
+        """The nodes whose replicas a majority of the voters contradicts."""
+        return {node for node, mismatch in self.all_mismatches.items() if mismatch.is_outvoted}
+
+    @property
+    def is_outvoted_by_digest(self) -> bool:
+        """Whether a majority contradicted this replica's state digest the last time that there was one."""
+        return self.was_outvoted or (self.node in self.mismatches and self.mismatches[self.node].is_outvoted)
+
+    @property
+    def is_outvoted(self) -> bool:
+        """Whether this replica is known to have diverged."""
+        return self.was_outvoted or self.node in self.outvoted
+
+    def forget_own(self) -> None:
+        """Forget everything that is known about this replica's state, because a snapshot has replaced it."""
+        self.was_outvoted = False
+        for by_node in (self.mismatches, self._unjudged, self.rows.mismatches):
+            by_node.pop(self.node, None)
+        sampled = self._group.applier.sampled_digests
+        for slot in [slot for slot, digest in sampled.items() if digest is not None]:
+            del sampled[slot]
 
     @property
     def nodes(self) -> list[str]:
@@ -92,7 +142,7 @@ class DigestCheck:
         for slot, digest in sorted(sampled.items()):
             if digest is not None:
                 del sampled[slot]
-                self.add(self._node, slot, digest, now)
+                self.add(self.node, slot, digest, now)
                 yield slot, digest
 
     def add(self, node: str, slot: int, digest: bytes, now: float) -> None:
@@ -141,10 +191,7 @@ class DigestCheck:
         known = self.mismatches.get(node)
         if known is None or known.is_outvoted != mismatch.is_outvoted:
             self.mismatches[node] = mismatch
-            why = (
-                "its state digest differs from that of the majority: "
-                "rebuild the replica as described under OstrakaReplicaDiverged in docs/runbook.md"
-            )
+            why = "its state digest differs from that of the majority: see OstrakaReplicaDiverged in docs/runbook.md"
             if not mismatch.is_outvoted:
                 why = (
                     "the state digests differ and no majority agrees, so it is unknown which replica is correct: "
@@ -153,8 +200,8 @@ class DigestCheck:
             log.error("replica diverged", extra=fields(group=self._group.id, node=node, slot=mismatch.slot, why=why))
 
     def _clear(self, node: str, slot: int) -> None:
-        if node == self._node:
-            self.verified_slot = slot
+        if node == self.node:
+            self.verified_slot, self.was_outvoted = slot, False
         if self.mismatches.pop(node, None) is not None:
             log.info(
                 "replica's state digest matches the majority again",

@@ -364,7 +364,9 @@ class Group:
     @property
     def needs_through(self) -> int:
         """The lowest slot at which a snapshot is useful to this replica."""
-        return self.applier.base if self.lost else self.replica.decided_through + 1
+        if self.lost:
+            return max(self.applier.base, self.applier.distrusted_through)
+        return self.replica.decided_through + 1
 
     def install(self, machine: Machine, now: float) -> None:
         """Continue with a machine that was created from a snapshot."""

@@ -310,6 +310,6 @@ def _replica_status(serving: Serving, group: Group, votes: bool) -> pb.ReplicaSt
         restoring=machine.restore.unfinished,
         verified_slot=check.verified_slot,
     )
-    for node, mismatch in sorted(check.mismatches.items()):
+    for node, mismatch in sorted(check.all_mismatches.items()):
         status.mismatches.add(node=node, slot=mismatch.slot, outvoted=mismatch.is_outvoted)
     return status

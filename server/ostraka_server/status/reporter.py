@@ -72,6 +72,8 @@ class Reporter:
         self._checked_at = clock.now()
         self.listeners: list[Callable[[], None]] = []
         """Called before each periodic report, and when this node's connectivity problems have changed."""
+        self.contributors: list[Callable[[Report], None]] = []
+        """Called with each periodic report before it is sent, to add to it."""
 
     async def run(self) -> None:
         """Send and receive reports until cancelled."""
@@ -96,6 +98,8 @@ class Reporter:
                 for slot, digest in check.take_own(now):
                     report.digests.add(group=number, slot=slot, digest=digest)
                 check.compare(now)
+            for add_to in self.contributors:
+                add_to(report)
             self._peers.send_report(report)
             is_busy = not report.has_joined or any(self._is_moving_here(each) for _, each in self._board.current())
             await within(self._clock, now + (BUSY_INTERVAL_S if is_busy else REPORT_INTERVAL_S), self._news.wait())

@@ -376,6 +376,8 @@ class Notice(_message.Message):
     MOVE_WAITS_FOR_FIELD_NUMBER: _builtins.int
     LEARNERS_FIELD_NUMBER: _builtins.int
     CHILDREN_FIELD_NUMBER: _builtins.int
+    DIVERGED_FIELD_NUMBER: _builtins.int
+    REPAIR_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     start: _builtins.bytes
     """The group's key range, and the slot and revision of the split that created it. They are valid if `has_store` is set."""
@@ -400,6 +402,10 @@ class Notice(_message.Message):
     snapshot_bytes: _builtins.int
     move_waits_for: _builtins.str
     """Set by a leader that has been asked for a move: what the move is waiting for, in words for an operator."""
+    diverged: _builtins.bool
+    """True if the node has found that a majority of the voters contradicts this replica. It then sends no snapshots."""
+    repair: _builtins.int
+    """A value of `ostraka.v1.ComparedReplica.Repair`: what the node does if this replica has diverged."""
     @_builtins.property
     def voters(self) -> _containers.RepeatedCompositeFieldContainer[_entry_pb2.Voter]: ...
     @_builtins.property
@@ -435,10 +441,12 @@ class Notice(_message.Message):
         move_waits_for: _builtins.str = ...,
         learners: _abc.Iterable[_builtins.int] | None = ...,
         children: _abc.Iterable[Global___Child] | None = ...,
+        diverged: _builtins.bool = ...,
+        repair: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_slot", b"applied_slot", "children", b"children", "decided_through", b"decided_through", "end", b"end", "epoch", b"epoch", "epoch_began", b"epoch_began", "feature_level", b"feature_level", "group", b"group", "has_store", b"has_store", "learners", b"learners", "move_waits_for", b"move_waits_for", "received_bytes", b"received_bytes", "round", b"round", "serving", b"serving", "snapshot_bytes", b"snapshot_bytes", "split_revision", b"split_revision", "split_slot", b"split_slot", "start", b"start", "store_bytes", b"store_bytes", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_slot", b"applied_slot", "children", b"children", "decided_through", b"decided_through", "diverged", b"diverged", "end", b"end", "epoch", b"epoch", "epoch_began", b"epoch_began", "feature_level", b"feature_level", "group", b"group", "has_store", b"has_store", "learners", b"learners", "move_waits_for", b"move_waits_for", "received_bytes", b"received_bytes", "repair", b"repair", "round", b"round", "serving", b"serving", "snapshot_bytes", b"snapshot_bytes", "split_revision", b"split_revision", "split_slot", b"split_slot", "start", b"start", "store_bytes", b"store_bytes", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

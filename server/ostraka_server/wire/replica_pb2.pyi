@@ -965,6 +965,7 @@ class Report(_message.Message):
     DIGEST_REQUESTS_FIELD_NUMBER: _builtins.int
     DIGESTS_FIELD_NUMBER: _builtins.int
     NOTICES_FIELD_NUMBER: _builtins.int
+    CHECKS_FIELD_NUMBER: _builtins.int
     incarnation: _builtins.int
     """Identifies the sender's process."""
     has_joined: _builtins.bool
@@ -985,6 +986,10 @@ class Report(_message.Message):
     def notices(self) -> _membership_pb2.Notices:
         """The state of the sender's replicas. A report that only confirms a link omits it."""
 
+    @_builtins.property
+    def checks(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupCheck]:
+        """The groups in which the sender has found rows that differ, or whose periodic comparison it leads."""
+
     def __init__(
         self,
         *,
@@ -994,14 +999,137 @@ class Report(_message.Message):
         digest_requests: _abc.Iterable[Global___SlotDigest] | None = ...,
         digests: _abc.Iterable[Global___SlotDigest] | None = ...,
         notices: _membership_pb2.Notices | None = ...,
+        checks: _abc.Iterable[Global___GroupCheck] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["notices", b"notices"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest_requests", b"digest_requests", "digests", b"digests", "has_joined", b"has_joined", "incarnation", b"incarnation", "notices", b"notices", "peers", b"peers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "digest_requests", b"digest_requests", "digests", b"digests", "has_joined", b"has_joined", "incarnation", b"incarnation", "notices", b"notices", "peers", b"peers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Report: _TypeAlias = Report  # noqa: Y015
+
+@_typing.final
+class GroupCheck(_message.Message):
+    """The state of the comparison of one group's replicas. See consistency/DESIGN.md."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    MISMATCHES_FIELD_NUMBER: _builtins.int
+    PROGRESS_FIELD_NUMBER: _builtins.int
+    REPAIRED_AT_MS_FIELD_NUMBER: _builtins.int
+    OUTVOTED_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    repaired_at_ms: _builtins.int
+    """The remaining fields describe the node's own replica. They are saved, but not sent.
+
+    The Unix time at which the replica was last rebuilt because it had diverged.
+    """
+    outvoted: _builtins.bool
+    """True if a majority of the voters had another state digest."""
+    @_builtins.property
+    def mismatches(self) -> _containers.RepeatedCompositeFieldContainer[Global___RowMismatch]: ...
+    @_builtins.property
+    def progress(self) -> Global___CheckProgress: ...
+    def __init__(
+        self,
+        *,
+        group: _builtins.int = ...,
+        mismatches: _abc.Iterable[Global___RowMismatch] | None = ...,
+        progress: Global___CheckProgress | None = ...,
+        repaired_at_ms: _builtins.int = ...,
+        outvoted: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["progress", b"progress"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "mismatches", b"mismatches", "outvoted", b"outvoted", "progress", b"progress", "repaired_at_ms", b"repaired_at_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GroupCheck: _TypeAlias = GroupCheck  # noqa: Y015
+
+@_typing.final
+class RowMismatch(_message.Message):
+    """A key range in which the rows of one replica differ from those of others."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: _builtins.int
+    START_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
+    SLOT_FIELD_NUMBER: _builtins.int
+    OUTVOTED_FIELD_NUMBER: _builtins.int
+    node: _builtins.str
+    start: _builtins.bytes
+    end: _builtins.bytes
+    slot: _builtins.int
+    outvoted: _builtins.bool
+    """True if a majority of the voters agrees on other rows."""
+    def __init__(
+        self,
+        *,
+        node: _builtins.str = ...,
+        start: _builtins.bytes = ...,
+        end: _builtins.bytes = ...,
+        slot: _builtins.int = ...,
+        outvoted: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "node", b"node", "outvoted", b"outvoted", "slot", b"slot", "start", b"start"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RowMismatch: _TypeAlias = RowMismatch  # noqa: Y015
+
+@_typing.final
+class CheckProgress(_message.Message):
+    """The progress of the periodic comparison of a group's rows."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COMPARED_AT_MS_FIELD_NUMBER: _builtins.int
+    NEXT_KEY_FIELD_NUMBER: _builtins.int
+    compared_at_ms: _builtins.int
+    """The Unix time at which the last comparison was completed."""
+    next_key: _builtins.bytes
+    """The key at which the next or the current comparison continues."""
+    def __init__(
+        self,
+        *,
+        compared_at_ms: _builtins.int = ...,
+        next_key: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compared_at_ms", b"compared_at_ms", "next_key", b"next_key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckProgress: _TypeAlias = CheckProgress  # noqa: Y015
+
+@_typing.final
+class SavedChecks(_message.Message):
+    """The content of checks.json in the data directory."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUPS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupCheck]: ...
+    def __init__(
+        self,
+        *,
+        groups: _abc.Iterable[Global___GroupCheck] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["groups", b"groups"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SavedChecks: _TypeAlias = SavedChecks  # noqa: Y015
 
 @_typing.final
 class PeerState(_message.Message):

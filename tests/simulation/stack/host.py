@@ -29,7 +29,7 @@ from tests.simulation.clock import Clock, WallClock
 from tests.simulation.coverage import DEATH
 from tests.simulation.faults import Fault
 from tests.simulation.recorder import State
-from tests.simulation.stack import older_release
+from tests.simulation.stack import older_release, repairs
 from tests.simulation.stack.disk import Disk
 from tests.simulation.stack.doom import Doom
 from tests.simulation.stack.loop import Loop
@@ -304,6 +304,7 @@ class Life:
         self.older_release = host.older_release
         if self.older_release:
             older_release.silence(self.node)
+        repairs.forbid(self.node, host.watch, host._trace)
         hold_to_deadlines(process, self.node.gateway)
         self.running = process.start(self.node.run(self))
         self.running.add_done_callback(self._ended)

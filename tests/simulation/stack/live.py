@@ -31,6 +31,7 @@ from tests.simulation.stack.outages import OutagePlan, Outages
 from tests.simulation.stack.placing import short_timings
 from tests.simulation.stack.plan import StackPlan
 from tests.simulation.stack.process import adopt
+from tests.simulation.stack.repairs import with_comparisons
 from tests.simulation.timeline import Timeline
 from tests.simulation.trace import Trace
 from tests.simulation.violation import Violation
@@ -86,6 +87,7 @@ class Run:
             stable_after_ms=plan.random("stable").choice(STABLE_AFTER_MS),
         )
         of = configs(plan.members, plan.store, plan.limits, plan.log, plan.paxos, placement=placement, zones=plan.zones)
+        of = with_comparisons(of, plan.random("checks"))
         cluster = self._cluster = Cluster(
             self.timeline, self.trace, plan.seed, of, older_releases=Fault.OLDER_RELEASE in plan.faults
         )

@@ -114,6 +114,13 @@ class ProcessStorage:
         if self.process.alive and self.disk.free_bytes > 0:
             self.disk.known_peers = text
 
+    def checks(self) -> str:
+        return self.disk.checks
+
+    def save_checks(self, text: str) -> None:
+        if self.process.alive and self.disk.free_bytes > 0:
+            self.disk.checks = text
+
     def free_bytes(self) -> int:
         return self.disk.free_bytes
 

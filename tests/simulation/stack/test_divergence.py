@@ -7,7 +7,9 @@ import logging
 
 import pytest
 
+from ostraka.v1.check_pb2 import ComparedReplica
 from ostraka_server.config import Log
+from ostraka_server.consistency.repair import Repairer
 from ostraka_server.shard import divergence
 from ostraka_server.status import reporter
 from ostraka_server.status.overview import Overview
@@ -26,9 +28,16 @@ def frequent_comparisons(monkeypatch):
     monkeypatch.setattr(divergence, "MAJORITY_WAIT_S", 1.5)
 
 
+@pytest.fixture(autouse=True)
+def without_repairs(monkeypatch):
+    """`test_checks.py` tests the repairs."""
+    monkeypatch.setattr(Repairer, "policy", lambda repairer, hosted: ComparedReplica.TURNED_OFF)
+
+
 def diverge(cluster: Cluster, node: Host, digest: bytes = b"!" * 16) -> None:
     """Give a replica the digest that it would have after executing an entry differently."""
     cluster.watch._check_state = lambda group, machine: None  # The simulator's own checker would end the run.
+    cluster.watch.expects_divergence = True
     node.up.group.machine._digest = digest
 
 

@@ -61,6 +61,8 @@ class Watch:
         self.membership = Membership(self.groups, self.births)
         self.distrusted: dict[str, None] = {}
         """Nodes that run, or will, on a disk that has forgotten something. What they say counts for nothing."""
+        self.expects_divergence = False
+        """Whether the scenario makes replicas differ on purpose, so that they may be repaired (`repairs.py`)."""
         self._trace = trace
         self._writing: dict[str, deque[Written]] = {}
         self._unsynced: dict[str, list[Written]] = {}

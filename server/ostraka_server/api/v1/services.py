@@ -9,6 +9,7 @@ import grpc
 from ostraka.clock import Clock
 from ostraka.v1 import (
     backup_pb2,
+    check_pb2,
     cluster_pb2,
     exchange_pb2,
     kv_pb2,
@@ -20,6 +21,7 @@ from ostraka.v1 import (
     watch_pb2,
 )
 from ostraka.v1.backup_pb2_grpc import add_BackupServicer_to_server
+from ostraka.v1.check_pb2_grpc import add_CheckServicer_to_server
 from ostraka.v1.cluster_pb2_grpc import add_ClusterServicer_to_server
 from ostraka.v1.kv_pb2_grpc import add_KVServicer_to_server
 from ostraka.v1.lease_pb2_grpc import add_LeaseServicer_to_server
@@ -29,6 +31,7 @@ from ostraka.v1.restore_pb2_grpc import add_RestoreServicer_to_server
 from ostraka.v1.session_pb2_grpc import add_SessionServicer_to_server
 from ostraka.v1.watch_pb2_grpc import add_WatchServicer_to_server
 from ostraka_server.api.v1.backup_service import BackupService
+from ostraka_server.api.v1.check_service import CheckService
 from ostraka_server.api.v1.cluster_service import ClusterService
 from ostraka_server.api.v1.command_services import KvService, LeaseService, LockService, SessionService
 from ostraka_server.api.v1.exchange_service import ExchangeService
@@ -55,6 +58,7 @@ class Services:
             exchange_pb2,
             cluster_pb2,
             recovery_pb2,
+            check_pb2,
             backup_pb2,
             restore_pb2,
         )
@@ -71,6 +75,7 @@ class Services:
         self.exchange = ExchangeService(gateway, limits, clock, random, load)
         self.cluster = ClusterService(status, gateway)
         self.recovery = RecoveryService(status, gateway)
+        self.check = CheckService(status, gateway)
         self.backup = BackupService(status, gateway)
         self.restore = RestoreService(status, gateway, clock)
 
@@ -84,5 +89,6 @@ class Services:
         server.add_generic_rpc_handlers((self.exchange.handler(),))
         add_ClusterServicer_to_server(self.cluster, server)
         add_RecoveryServicer_to_server(self.recovery, server)
+        add_CheckServicer_to_server(self.check, server)
         add_BackupServicer_to_server(self.backup, server)
         add_RestoreServicer_to_server(self.restore, server)

@@ -19,6 +19,7 @@ from ostraka_server.paxos.formation import Announcement
 from ostraka_server.runner import Runner, ThreadRunner
 
 PEERS_FILE = "peers.json"
+CHECKS_FILE = "checks.json"
 
 
 class Record(Protocol):
@@ -66,6 +67,12 @@ class Storage(Protocol):
     def save_known_peers(self, text: str) -> None:
         """Save the directory and the addresses atomically. If that fails, the old text remains. This method blocks."""
 
+    def checks(self) -> str:
+        """Load the state of the replica checks (see `consistency/saved.py`), or return "". This method blocks."""
+
+    def save_checks(self, text: str) -> None:
+        """Save the state of the replica checks atomically. If that fails, the old text remains. This method blocks."""
+
     def free_bytes(self) -> int:
         """Return the free disk space in bytes. This method blocks, and may raise OSError."""
 
@@ -95,14 +102,26 @@ class FileStorage:
         rollback_guard.save(self.path, seen)
 
     def known_peers(self) -> str:
+        return self._load(PEERS_FILE)
+
+    def save_known_peers(self, text: str) -> None:
+        self._save(PEERS_FILE, text)
+
+    def checks(self) -> str:
+        return self._load(CHECKS_FILE)
+
+    def save_checks(self, text: str) -> None:
+        self._save(CHECKS_FILE, text)
+
+    def _load(self, name: str) -> str:
         try:
-            return (self.path / PEERS_FILE).read_text(encoding="utf-8", errors="replace")
+            return (self.path / name).read_text(encoding="utf-8", errors="replace")
         except OSError:
             return ""
 
-    def save_known_peers(self, text: str) -> None:
+    def _save(self, name: str, text: str) -> None:
         with suppress(OSError):
-            write_atomically(self.path / PEERS_FILE, text)
+            write_atomically(self.path / name, text)
 
     def free_bytes(self) -> int:
         return free_bytes(self.path)

@@ -47,8 +47,13 @@ class SnapshotSource:
         send: Callable[[ReplicaId, SnapshotMessage], None],
         space: Space,
         flush_through: Callable[[int], Awaitable[bool]],
+        has_diverged: Callable[[], bool] = lambda: False,
     ) -> None:
-        """Create the source. `flush_through` brings the store up to a slot, and returns whether that succeeded."""
+        """Create the source. `flush_through` brings the store up to a slot, and returns whether that succeeded.
+
+        While `has_diverged` returns true, requests are ignored, so that the state is not copied to other replicas.
+        """
+        self._has_diverged = has_diverged
         self._flush_through = flush_through
         self._applier = applier
         self._store = store
@@ -90,6 +95,8 @@ class SnapshotSource:
             received = await self._requests.get()
             if received is None:
                 await self._remove_unused()
+            elif self._has_diverged():
+                await self._remove()
             else:
                 sender, request = received
                 if isinstance(request, WantSnapshot):

@@ -1,0 +1,184 @@
+"""Runs a node's comparisons and repairs, and exchanges their state with the other nodes."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from math import inf
+
+from ostraka.clock import Clock, WallClock
+from ostraka.transport import Transport
+from ostraka.transport.identity import OneCluster
+from ostraka.v1.check_pb2 import CompareRangeRequest, CompareRangeResponse
+from ostraka.v1.exchange_pb2 import Reply
+from ostraka_server.config import Config
+from ostraka_server.consistency import saved
+from ostraka_server.consistency.comparison import Comparer
+from ostraka_server.consistency.findings import describe_comparison
+from ostraka_server.consistency.hashing import RangeHasher, shard_name, unavailable
+from ostraka_server.consistency.remote import Nodes
+from ostraka_server.consistency.repair import Repairer
+from ostraka_server.consistency.schedule import Schedule
+from ostraka_server.disk.directory.storage import Storage
+from ostraka_server.hosting.hosted_group import HostedGroup
+from ostraka_server.hosting.replicas import Replicas
+from ostraka_server.membership.directory import NodeRecord
+from ostraka_server.membership.notices import NoticeBoard
+from ostraka_server.membership.roster import Roster
+from ostraka_server.wire.replica_pb2 import Report, SavedChecks
+
+LOOK_INTERVAL_S = 0.5
+"""The shortest time between two looks for work. The node's reports trigger them, so an idle checker has no timer."""
+
+RECHECK_INTERVAL_S = 10.0
+"""How often a range with a mismatch is compared again, and a repair that had to wait is tried again."""
+
+PROGRESS_INTERVAL_S = 10.0
+"""How often the progress of the periodic comparison is sent to the other nodes and saved."""
+
+REST_FACTOR = 10
+"""After a failed attempt to repair, a group rests for this many times the duration of that attempt."""
+
+
+class Checker:
+    """The consistency checks of one node. Connect `add_to` and `receive` to the node's reports, and call `run`."""
+
+    def __init__(
+        self,
+        config: Config,
+        replicas: Replicas,
+        *,
+        roster: Roster,
+        board: NoticeBoard,
+        storage: Storage,
+        clients: Transport,
+        clock: Clock,
+        wall: WallClock,
+    ) -> None:
+        """Create the checker, and load its saved state. `clients` connects to the client ports of the other nodes."""
+        self._hosted = replicas.hosted
+        self._roster = roster
+        self._board = board
+        self._storage = storage
+        self._runner = storage.runner("checks")
+        self._clock = clock
+        hasher = RangeHasher(replicas.hosted, config.limits.bite_rows, clock)
+        self.nodes = Nodes(hasher, replicas.groups, replicas.local.table, roster, OneCluster(clients, replicas.cluster))
+        self._comparer = Comparer(self.nodes)
+        self._schedule = Schedule(config.check, self._comparer, clock, wall)
+        self._repairer = Repairer(config.check, self._comparer, clock, wall)
+        self._wake_up = asyncio.Event()
+        self._looked_at = self._progress_sent_at = self._saved_at = -inf
+        self._saved = saved.decode(storage.checks())
+        for message in self._saved.groups:
+            if message.group in self._hosted:
+                saved.restore(self._hosted[message.group].check, message)
+
+    async def compare(self, request: CompareRangeRequest, timeout_s: float) -> CompareRangeResponse | Reply:
+        """Serve `CompareRange`. A response of this node has no header."""
+        node = self._roster.own.name if request.forwarded else self.nodes.voter_of(request.shard)
+        if isinstance(node, Reply):
+            return node
+        if node != self._roster.own.name:
+            return await self.nodes.compare(node, request, timeout_s)
+        if (hosted := self._hosted.get(request.shard)) is None:
+            return unavailable(f"the node has no replica of {shard_name(request.shard)}")
+        result = await self._comparer.compare(hosted, request.start)
+        return result if isinstance(result, Reply) else describe_comparison(result, hosted, self._roster, self._board)
+
+    def add_to(self, report: Report) -> None:
+        """Add this node's mismatches to a report, and the progress of the groups that it leads."""
+        now = self._clock.now()
+        if now < self._looked_at + LOOK_INTERVAL_S:
+            return
+        self._looked_at = now
+        self._wake_up.set()
+        if sends_progress := now >= self._progress_sent_at + PROGRESS_INTERVAL_S:
+            self._progress_sent_at = now
+        for hosted in self._hosted.values():
+            rows = hosted.check.rows
+            has_progress = sends_progress and hosted.group.replica.serving and (rows.compared_at_ms or rows.next_key)
+            if has_progress or rows.mismatches:
+                report.checks.append(saved.describe_mismatches(hosted.check))
+            if has_progress:
+                progress = report.checks[-1].progress
+                progress.compared_at_ms, progress.next_key = rows.compared_at_ms, rows.next_key
+
+    def receive(self, peer: NodeRecord, report: Report) -> None:
+        """Take the progress from a leader's report, and the mismatches from any report as hints."""
+        for message in report.checks:
+            if (hosted := self._hosted.get(message.group)) is None:
+                continue
+            rows = hosted.check.rows
+            if message.HasField("progress") and peer.name == hosted.group.leader_node:
+                rows.compared_at_ms, rows.next_key = message.progress.compared_at_ms, message.progress.next_key
+            for each in message.mismatches:
+                known = rows.mismatches.get(each.node)
+                if each.node in hosted.check.nodes and (known is None or each.outvoted > known.is_outvoted):
+                    rows.hints[each.node] = each.start, each.end
+
+    async def run(self) -> None:
+        """Start the work that is due after each report, until cancelled."""
+        following: dict[HostedGroup, asyncio.Task[None]] = {}
+        periodic: asyncio.Task[None] | None = None
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                while True:
+                    await self._wake_up.wait()
+                    self._wake_up.clear()
+                    following = {hosted: task for hosted, task in following.items() if not task.done()}
+                    for hosted in self._hosted.values():
+                        check = hosted.check
+                        check.repair = self._repairer.policy(hosted)
+                        if hosted not in following and (check.is_outvoted or check.rows.mismatches or check.rows.hints):
+                            following[hosted] = tasks.create_task(self._follow_up(hosted))
+                    if (periodic is None or periodic.done()) and (
+                        due := self._schedule.most_overdue(self._hosted.values())
+                    ):
+                        periodic = tasks.create_task(self._schedule.compare(due))
+                    await self._save()
+        finally:
+            self._runner.close()
+
+    async def _follow_up(self, hosted: HostedGroup) -> None:
+        """Compare the suspect ranges of a group again, and repair this node's replica if it has diverged."""
+        await self._recheck(hosted)
+        await self._repairer.hand_over(hosted)
+        began = self._clock.now()
+        if await self._repairer.repair(hosted):
+            hosted.check.repair = self._repairer.policy(hosted)
+            return await self._save()
+        rest_until = self._clock.now() + max(RECHECK_INTERVAL_S, REST_FACTOR * (self._clock.now() - began))
+        while self._clock.now() < rest_until:
+            await self._clock.sleep(min(RECHECK_INTERVAL_S, rest_until - self._clock.now()))
+            await self._repairer.hand_over(hosted)
+
+    async def _recheck(self, hosted: HostedGroup) -> None:
+        group, rows = hosted.group, hosted.check.rows
+        shard_end = b"" if group.lost else group.machine.key_range.end
+        for node, mismatch in tuple(rows.mismatches.items()):
+            if node not in hosted.check.nodes or (shard_end and mismatch.start >= shard_end):
+                del rows.mismatches[node]  # The replica was deleted, or a split has taken the range.
+        ranges = {*rows.hints.values(), *((each.start, each.end) for each in rows.mismatches.values())}
+        rows.hints.clear()
+        for start, end in sorted(ranges):
+            while not isinstance(result := await self._comparer.compare(hosted, start, end), Reply):
+                if not result.more or result.verdicts.differing:
+                    break
+                start = result.end
+
+    async def _save(self) -> None:
+        """Save the state if it has changed. The position within a periodic comparison is saved less often."""
+        state, now = saved.describe(hosted.check for hosted in self._hosted.values()), self._clock.now()
+        if state != self._saved and (
+            now >= self._saved_at + PROGRESS_INTERVAL_S or _essence(state) != _essence(self._saved)
+        ):
+            self._saved, self._saved_at = state, now
+            await self._runner.run(partial(self._storage.save_checks, saved.encode(state)))
+
+
+def _essence(state: SavedChecks) -> object:
+    return [
+        (each.group, each.progress.compared_at_ms, each.repaired_at_ms, each.outvoted, [*each.mismatches])
+        for each in state.groups
+    ]

@@ -1,0 +1,136 @@
+"""Compares one key range of a group on all its replicas, at one revision."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+
+from ostraka import row_hash
+from ostraka.v1.check_pb2 import HashRangeRequest, HashRangeResponse
+from ostraka.v1.common_pb2 import Reason
+from ostraka.v1.exchange_pb2 import Reply
+from ostraka_server.consistency.hashing import unavailable
+from ostraka_server.consistency.remote import Nodes
+from ostraka_server.hosting.hosted_group import HostedGroup
+from ostraka_server.shard.row_check import Verdicts
+from ostraka_server.values import ReplicaId
+
+RANGE_KEYS = 4000
+"""The approximate number of keys in one comparison."""
+
+SHRINK = 8
+"""If compaction overtakes a comparison, it is repeated with a range that is this many times shorter."""
+
+HASH_TIMEOUT_S = 3.0
+"""The time in which a replica must catch up and return a hash."""
+
+
+@dataclass(frozen=True, slots=True)
+class Comparison:
+    """The result of comparing the range [start, end). An `end` of b"" means unbounded."""
+
+    start: bytes
+    end: bytes
+    more: bool
+    """Whether the requested range continues after `end`."""
+    keys: int
+    cost: int
+    """The work of each replica, as a number of keys with short values."""
+    voters: Collection[str]
+    verdicts: Verdicts
+    failures: Mapping[str, Reply]
+    """The error of each replica that has returned no hash."""
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether every voter has returned a hash."""
+        return self.failures.keys().isdisjoint(self.voters)
+
+
+def judge(hashes: Mapping[str, object], voters: Collection[str], outvoted: Collection[str]) -> Verdicts:
+    """Compare the hashes of one range by node. `outvoted` names the replicas that are known to have diverged."""
+    counts = Counter(value for node, value in hashes.items() if node in voters)
+    for value, votes in counts.most_common(1):
+        if 2 * votes > len(voters):
+            agreeing = {node for node in hashes if hashes[node] == value}
+            return Verdicts(agreeing, {node: True for node in hashes if node not in agreeing})
+    unexplained = {node: value for node, value in hashes.items() if node not in outvoted}
+    return Verdicts(set(), dict.fromkeys(unexplained if len(set(unexplained.values())) > 1 else (), False))
+
+
+class Comparer:
+    """Runs comparisons for the groups of this node, and records their results in each group's `RowCheck`."""
+
+    def __init__(self, nodes: Nodes) -> None:
+        self._nodes = nodes
+
+    async def compare(self, hosted: HostedGroup, start: bytes, end: bytes = b"") -> Comparison | Reply:
+        """Compare a prefix of a range. Return an error if no voter has hashed it."""
+        limit = RANGE_KEYS
+        while True:
+            request = HashRangeRequest(shard=hosted.group.id, start=start, end=end, limit=limit)
+            result = await self._compare(hosted, request)
+            failures = [result] if isinstance(result, Reply) else result.failures.values()
+            if limit == 1 or all(each.error.detail.reason != Reason.COMPACTED for each in failures):
+                return result
+            limit = max(1, limit // SHRINK)
+
+    async def _compare(self, hosted: HostedGroup, request: HashRangeRequest) -> Comparison | Reply:
+        group, check, machine = hosted.group, hosted.check, hosted.group.machine
+        epoch, voters = group.replica.configuration.epoch, dict(group.voters)
+        learners = {each: group.names[each] for each in (group.replica.id, *group.replica.peers) if each in group.names}
+        replicas = {name: replica for replica, name in (learners | voters).items()}
+        failures: dict[str, Reply] = {}
+        # The first voter that responds chooses the revision and the end of the range. The leader is the most recent.
+        for node in sorted(voters.values(), key=lambda node: (node in check.outvoted, node != group.leader_node, node)):
+            first = await self._hash(node, replicas[node], epoch, request)
+            if not isinstance(first, Reply):
+                break
+            failures[node] = first
+        else:
+            return next(iter(failures.values()))
+        hashes = {node: (row_hash.decode(first.hash), first.keys)}
+        others = sorted(replicas.keys() - failures.keys() - {node})
+        results = await asyncio.gather(*(self._repeat(request.shard, each, replicas[each], first) for each in others))
+        for node, result in zip(others, results, strict=True):
+            if isinstance(result, Reply):
+                failures[node] = result
+            else:
+                hashes[node] = result
+        if group.machine is not machine and hashes.pop(check.node, None) is not None:
+            failures[check.node] = unavailable("the replica was rebuilt during the comparison")
+        verdicts = judge(hashes, voters.values(), check.outvoted)
+        check.rows.record(first.start, first.end, first.slot, verdicts)
+        cost = request.limit if first.more else first.keys
+        return Comparison(first.start, first.end, first.more, first.keys, cost, {*voters.values()}, verdicts, failures)
+
+    async def _repeat(
+        self, shard: int, node: str, replica: ReplicaId, first: HashRangeResponse
+    ) -> tuple[int, int] | Reply:
+        """Return another replica's hash and number of keys for exactly the range and the revision of `first`."""
+        request = HashRangeRequest(shard=shard, start=first.start, end=first.end)
+        request.revision, request.min_slot = first.revision, first.slot
+        total = keys = 0
+        while True:
+            page = await self._hash(node, replica, first.epoch, request)
+            if isinstance(page, Reply):
+                return page
+            if page.start != request.start or not (page.more or page.end == first.end):
+                return unavailable("the shard was split during the comparison")
+            total, keys = row_hash.combine(total, row_hash.decode(page.hash)), keys + page.keys
+            if not page.more:
+                return total, keys
+            request.start = page.end
+
+    async def _hash(
+        self, node: str, replica: ReplicaId, epoch: int, request: HashRangeRequest
+    ) -> HashRangeResponse | Reply:
+        request.node = node
+        page = await self._nodes.hash(request, HASH_TIMEOUT_S)
+        if isinstance(page, Reply):
+            return page
+        if page.replica != replica:
+            return unavailable(f"another node is running under the name {node}")
+        return page if page.epoch == epoch else unavailable("the voters changed during the comparison")

@@ -1,0 +1,136 @@
+"""Computes the row hash of a key range on a replica of this node, in bounded steps."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+
+from ostraka import row_hash
+from ostraka.clock import Clock
+from ostraka.v1.check_pb2 import HashRangeRequest, HashRangeResponse
+from ostraka.v1.exchange_pb2 import Reply
+from ostraka_server.calls import errors
+from ostraka_server.calls.conditions import Condition
+from ostraka_server.commands.results import Rejected
+from ostraka_server.disk.store import DamagedStore
+from ostraka_server.epochs import FIRST_EPOCH
+from ostraka_server.hosting.hosted_group import HostedGroup
+from ostraka_server.levels import Level
+from ostraka_server.machine.mvcc.range_scan import ScanBudget
+from ostraka_server.machine.mvcc.rows import Rows
+from ostraka_server.values import Row
+
+KEYS_MAX = 20_000
+"""The approximate number of keys that one request hashes at most."""
+
+STEP_PAUSE_S = 0.001
+"""The pause after each step, in which the event loop runs no other step."""
+
+POLL_S = 0.02
+"""How often a request checks whether the replica has caught up."""
+
+
+class RangeHasher:
+    """Serves `HashRange` for the replicas of one node. Concurrent requests take turns, one step at a time."""
+
+    def __init__(self, hosted: Mapping[int, HostedGroup], step_rows: int, clock: Clock) -> None:
+        """Create the hasher. `hosted` is a live mapping by group number."""
+        self._hosted = hosted
+        self._step_rows = step_rows
+        self._clock = clock
+        self._turn = asyncio.Lock()
+
+    async def hash(self, request: HashRangeRequest, timeout_s: float) -> HashRangeResponse | Reply:
+        """Hash a prefix of the requested range, or return an error. The response has no header."""
+        deadline = self._clock.now() + timeout_s
+        hosted = self._hosted.get(request.shard)
+        if hosted is None:
+            return unavailable(f"the node has no replica of {shard_name(request.shard)}")
+        if (error := await self._catch_up(hosted, request, deadline)) is not None:
+            return error
+        if hosted.group.machine.level < Level.ROW_HASHES:
+            return errors.needs_upgrade("hashing the rows of a replica", Level.ROW_HASHES)
+        try:
+            return await self._hash(hosted, request, deadline)
+        except DamagedStore as damage:
+            hosted.group.applier.report_damage(damage)
+            return unavailable(_NO_STATE)
+
+    async def _catch_up(self, hosted: HostedGroup, request: HashRangeRequest, deadline: float) -> Reply | None:
+        """Wait until the replica's state is as recent as the request demands."""
+        group, began = hosted.group, self._clock.now()
+        reads = group.read_index.pending
+        while not group.lost:
+            slot = group.machine.applied_slot
+            needs_read_index = request.linearizable and reads.as_of(slot) < began
+            if slot >= request.min_slot and not needs_read_index:
+                return None
+            if needs_read_index and not group.serves_reads:
+                return unavailable("the replica is a learner, which serves no linearizable reads")
+            if self._clock.now() + POLL_S >= deadline:
+                return unavailable("the replica has not caught up with a leader")
+            if needs_read_index:
+                reads.add_watches()
+                hosted.wake()
+            await self._clock.sleep(POLL_S)
+        return unavailable(_NO_STATE)
+
+    async def _hash(self, hosted: HostedGroup, request: HashRangeRequest, deadline: float) -> HashRangeResponse | Reply:
+        group, machine = hosted.group, hosted.group.machine
+        first, last = key_range = machine.key_range.range
+        start, end = max(request.start, first), min(filter(None, (request.end, last)), default=b"")
+        if end and start >= end:
+            return Condition.INVALID.reply(f"the range has no keys of {shard_name(group.shard)}: see `ostraka shards`")
+        response = HashRangeResponse(
+            start=start,
+            end=start,
+            more=True,
+            revision=request.revision or machine.revision,
+            slot=machine.applied_slot,
+            replica=group.replica.id,
+            epoch=FIRST_EPOCH if machine.configuration is None else machine.configuration.epoch,
+        )
+        total, keys_left, began = 0, min(request.limit or KEYS_MAX, KEYS_MAX), self._clock.now()
+        while response.more and keys_left > 0:
+            async with self._turn:
+                if group.lost or group.machine is not machine or machine.key_range.range != key_range:
+                    return unavailable("the replica was split, moved or rebuilt during the request")
+                if isinstance(view := machine.rows_at(response.revision), Rejected):
+                    return errors.rejected(view)
+                rows, rest = _read_step(view, response.end, end or None, step_rows := min(self._step_rows, keys_left))
+                total, keys_left = row_hash.combine(total, row_hash.hash_rows(rows)), keys_left - step_rows
+                response.keys += len(rows)
+                response.end, response.more = rest or end, rest is not None
+                await self._clock.sleep(STEP_PAUSE_S)
+            if 2 * self._clock.now() >= deadline + began:  # The response must arrive in time.
+                break
+        response.hash = row_hash.encode(total)
+        return response
+
+
+def _read_step(view: Rows, start: bytes, end: bytes | None, step_rows: int) -> tuple[list[Row], bytes | None]:
+    """Read the first rows of a range. Also return the key at which to continue, or None if the range is complete.
+
+    A scan bypasses the row cache. The milestone bounds its search for old versions, which the budget does not count.
+    """
+    milestone, budget, rows = view.milestone(start, end, step_rows), ScanBudget(step_rows), []
+    with view.scan(start, milestone or end, values=True) as found:
+        for row in found:
+            if budget.is_spent:
+                return rows, row.key
+            rows.append(row)
+            budget.charge_row(row)
+    return rows, milestone
+
+
+def shard_name(shard: int) -> str:
+    """Return the name of a shard or of the system group, for use in messages."""
+    return f"shard {shard}" if shard else "the system group"
+
+
+def unavailable(why: str) -> Reply:
+    """Build the error for a replica that cannot be hashed or compared now. A later attempt may succeed."""
+    return Condition.NOT_COMPARABLE.reply(why)
+
+
+_NO_STATE = "the replica is waiting for a snapshot"

@@ -1,0 +1,70 @@
+"""Sends the RPCs of the Check service to the node that has a replica, which may be this one."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from google.protobuf.message import Message
+
+from ostraka.errors import Status
+from ostraka.transport import COMPARE_RANGE, HASH_RANGE, Method, Response, Transport, TransportError
+from ostraka.v1.check_pb2 import CompareRangeRequest, CompareRangeResponse, HashRangeRequest, HashRangeResponse
+from ostraka.v1.exchange_pb2 import Reply
+from ostraka_server.calls import errors
+from ostraka_server.consistency.hashing import RangeHasher, shard_name, unavailable
+from ostraka_server.gateway.routing import RoutingTable
+from ostraka_server.levels import Level
+from ostraka_server.membership.roster import Roster
+from ostraka_server.shard.group import Group
+
+TIMEOUT_SHARE = 0.8
+"""The share of a request's time that a node may use, so that its response arrives before the deadline."""
+
+
+class Nodes:
+    """Reaches the replicas of all nodes. Other nodes are called on their client ports."""
+
+    def __init__(
+        self, own: RangeHasher, groups: Mapping[int, Group], table: RoutingTable, roster: Roster, clients: Transport
+    ) -> None:
+        self._own = own
+        self._groups = groups
+        self._table = table
+        self._roster = roster
+        self._clients = clients
+
+    async def hash(self, request: HashRangeRequest, timeout_s: float) -> HashRangeResponse | Reply:
+        """Execute a request on the node that it names, or else on a voter. A response of this node has no header."""
+        node = self._roster.own.name if request.forwarded else request.node or self.voter_of(request.shard)
+        if isinstance(node, Reply):
+            return node
+        if node == self._roster.own.name:
+            return await self._own.hash(request, timeout_s * TIMEOUT_SHARE)
+        forwarded = HashRangeRequest(forwarded=True)
+        forwarded.MergeFrom(request)
+        return await self._call(node, HASH_RANGE, forwarded, timeout_s)
+
+    async def compare(self, node: str, request: CompareRangeRequest, timeout_s: float) -> CompareRangeResponse | Reply:
+        """Forward a request to another node."""
+        forwarded = CompareRangeRequest(shard=request.shard, start=request.start, forwarded=True)
+        return await self._call(node, COMPARE_RANGE, forwarded, timeout_s)
+
+    def voter_of(self, shard: int) -> str | Reply:
+        """Return this node if it serves the shard's reads, or else the shard's leader, or an error."""
+        if (group := self._groups.get(shard)) is not None and group.serves_reads:
+            return self._roster.own.name
+        if (descriptor := self._table.descriptor(shard)) is None:
+            return errors.no_such_shard(shard)
+        return descriptor.leader or unavailable(f"no leader of {shard_name(shard)} is known")
+
+    async def _call(self, node: str, method: Method[Response], request: Message, timeout_s: float) -> Response | Reply:
+        if not (address := self._roster.client_addresses.get(node)):
+            return errors.no_such_node(node)
+        try:
+            return await method.call(self._clients, address, request, timeout_s * TIMEOUT_SHARE)
+        except TransportError as failed:
+            if failed.error.code == Status.UNIMPLEMENTED:
+                return errors.needs_upgrade(f"checking the replicas of node {node}", Level.ROW_HASHES)
+            if failed.error.detail.reason and failed.error.code != Status.DEADLINE_EXCEEDED:
+                return Reply(error=failed.error)
+            return unavailable(f"node {node} did not respond at {address}: {failed}")

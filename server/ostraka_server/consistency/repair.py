@@ -1,0 +1,94 @@
+"""Takes the leadership from a local replica that has diverged, and rebuilds it once that is safe."""
+
+from __future__ import annotations
+
+import logging
+
+from ostraka.clock import Clock, WallClock
+from ostraka.v1.check_pb2 import ComparedReplica
+from ostraka.v1.exchange_pb2 import Reply
+from ostraka_server.config.sections import Check
+from ostraka_server.consistency.comparison import Comparer
+from ostraka_server.hosting.hosted_group import HostedGroup
+from ostraka_server.logging_setup import fields
+from ostraka_server.shard.transfer import transfer
+
+REPAIR_INTERVAL_MS = 24 * 3600 * 1000
+"""The shortest time between two repairs of one replica."""
+
+POLL_S = 0.05
+"""How often a repair checks whether its snapshot has been installed."""
+
+log = logging.getLogger("ostraka.group")
+
+
+class Repairer:
+    """Repairs the replicas of this node. It acts only on comparisons that this node has made itself."""
+
+    def __init__(self, settings: Check, comparer: Comparer, clock: Clock, wall: WallClock) -> None:
+        self._settings = settings
+        self._comparer = comparer
+        self._clock = clock
+        self._wall = wall
+
+    def policy(self, hosted: HostedGroup) -> ComparedReplica.Repair.ValueType:
+        """Return what this node does if the replica has diverged."""
+        check = hosted.check
+        if not self._settings.repair:
+            return ComparedReplica.TURNED_OFF
+        if check.is_outvoted and hosted.group.lost:
+            return ComparedReplica.RUNNING
+        if check.repaired_at_ms and abs(self._wall.unix_ms() - check.repaired_at_ms) < REPAIR_INTERVAL_MS:
+            return ComparedReplica.TOO_SOON
+        return ComparedReplica.AUTOMATIC
+
+    async def hand_over(self, hosted: HostedGroup) -> None:
+        """If the replica leads although it is outvoted, try each other voter that is not as the next leader."""
+        group, check = hosted.group, hosted.check
+        for target in group.replica.others:
+            leadership, now = group.replica.leadership, self._clock.now()
+            if leadership is None or not check.is_outvoted:
+                return
+            is_sound = target in group.voters and group.voters[target] not in check.outvoted
+            if is_sound and leadership.is_responsive(target, now):
+                await transfer(group, target, self._clock, now + 2 * group.replica.config.election_timeout_s)
+
+    async def repair(self, hosted: HostedGroup) -> bool:
+        """Rebuild the replica if it has diverged and the rules permit it. Return whether it was rebuilt."""
+        group, check, machine = hosted.group, hosted.check, hosted.group.machine
+        epoch = group.replica.configuration.epoch
+        if not self._may_rebuild(hosted):
+            return False
+        witnesses = await self._verify_others(hosted)
+        is_unchanged = group.machine is machine and group.replica.configuration.epoch == epoch
+        if not (is_unchanged and group.leader_node in witnesses and self._may_rebuild(hosted)):
+            return False
+        why = f"a majority contradicts it, and {', '.join(sorted(witnesses))} agree on all rows"
+        log.warning("rebuilding a replica that has diverged", extra=fields(group=group.id, why=why))
+        hosted.rebuild()
+        while group.lost and not group.is_closed:
+            await self._clock.sleep(POLL_S)
+        if group.is_closed:
+            return False
+        check.repairs, check.repaired_at_ms = check.repairs + 1, self._wall.unix_ms()
+        log.info("rebuilt a replica that had diverged", extra=fields(group=group.id))
+        return True
+
+    def _may_rebuild(self, hosted: HostedGroup) -> bool:
+        group, check, applier = hosted.group, hosted.check, hosted.group.applier
+        is_splitting = applier.is_paused_at_split or applier.is_store_frozen
+        is_busy = group.leads or group.replica.is_frozen or is_splitting or not group.has_own_store
+        return check.node in check.outvoted and self.policy(hosted) == ComparedReplica.AUTOMATIC and not is_busy
+
+    async def _verify_others(self, hosted: HostedGroup) -> set[str]:
+        """Compare the whole group. Return the voters that agree on everything if they are a majority, or else none."""
+        group, check = hosted.group, hosted.check
+        witnesses, start, more = set(group.voters.values()), b"", True
+        while len(witnesses := witnesses - check.all_mismatches.keys() - {check.node}) >= group.replica.quorum:
+            if not more:
+                return witnesses
+            if isinstance(result := await self._comparer.compare(hosted, start), Reply):
+                break
+            witnesses.intersection_update(result.verdicts.agreeing)
+            start, more = result.end, result.more
+        return set()

@@ -1,0 +1,64 @@
+"""What this node knows about the comparison of one group's rows. `consistency/` performs the comparisons."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from ostraka_server.logging_setup import fields
+
+log = logging.getLogger("ostraka.group")
+
+
+class Verdicts(NamedTuple):
+    """The result of comparing one key range. A replica that is in neither field could not be judged."""
+
+    agreeing: Collection[str]
+    """The nodes whose replicas agree with a majority of the voters."""
+    differing: Mapping[str, bool]
+    """The nodes whose replicas differ from others, and whether a majority contradicts each."""
+
+
+class RowMismatch(NamedTuple):
+    """A replica's rows in [start, end) differed from those of other replicas. An `end` of b"" means unbounded."""
+
+    start: bytes
+    end: bytes
+    slot: int
+    is_outvoted: bool
+
+
+@dataclass(slots=True)
+class RowCheck:
+    """The mismatches that this node has found in a group's rows, and the progress of the periodic comparison."""
+
+    group: int
+    mismatches: dict[str, RowMismatch] = field(default_factory=dict)
+    """One range in which each replica differs, by node. It stands until that range is compared again."""
+    hints: dict[str, tuple[bytes, bytes]] = field(default_factory=dict)
+    """The ranges in which other nodes have found mismatches that this node has not confirmed yet."""
+    compared_at_ms: int = 0
+    """The Unix time at which the last periodic comparison was completed, or 0."""
+    next_key: bytes = b""
+    """The key at which the periodic comparison continues."""
+
+    def record(self, start: bytes, end: bytes, slot: int, verdicts: Verdicts) -> None:
+        """Update `mismatches` with the comparison of [start, end)."""
+        for node in verdicts.agreeing:
+            known = self.mismatches.get(node)
+            if known is None or known.start < start:
+                continue
+            if not end or (known.end and known.end <= end):
+                del self.mismatches[node]
+                log.info("replica's rows match the majority again", extra=fields(group=self.group, node=node))
+            else:
+                self.mismatches[node] = known._replace(start=max(known.start, end))
+        for node, is_outvoted in verdicts.differing.items():
+            known = self.mismatches.get(node)
+            if known is None or is_outvoted > known.is_outvoted:
+                self.mismatches[node] = RowMismatch(start, end, slot, is_outvoted)
+                others = "those of the majority" if is_outvoted else "those of others, and no majority agrees"
+                why = f"its rows differ from {others}: see OstrakaReplicaDiverged in docs/runbook.md"
+                log.error("replica diverged", extra=fields(group=self.group, node=node, slot=slot, why=why))
