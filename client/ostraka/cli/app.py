@@ -50,6 +50,7 @@ TOPICS = {
     },
     "Back up and restore": {
         "backup": "backup:backup",
+        "restore": "restore:restore",
     },
     "Inspect a cluster": {
         "ping": "status:ping",

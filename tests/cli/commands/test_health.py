@@ -88,6 +88,13 @@ def test_a_leader_that_only_the_client_cannot_reach_still_counts(ostraka: Runner
     assert ostraka("health").out.startswith(b"degraded: 1 of 3 nodes ready, 2 of 2 shards with a leader\n")
 
 
+def test_a_cluster_that_is_being_restored_is_unavailable(ostraka: Runner, client: FakeClient) -> None:
+    client.statuses["n2:1"].replicas[2].restoring = "cut 3 of cluster 9"
+    outcome = ostraka("health")
+    assert outcome.code == 3 and b"A restore of cut 3 of cluster 9 has not finished" in outcome.out
+    assert ostraka("status").out.startswith(b"unavailable: 3 of 3 nodes ready, 2 of 2 shards with a leader, being rest")
+
+
 def test_a_leader_in_another_cluster_does_not_count(ostraka: Runner, client: FakeClient) -> None:
     forget_leader(client, 1)
     client.statuses["n3:1"].header.cluster = 8

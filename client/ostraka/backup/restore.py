@@ -1,0 +1,232 @@
+"""Restores a backup into an empty cluster. RESTORE.md explains the steps and their invariants."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from ostraka import row_hash
+from ostraka._check import hash_shards
+from ostraka.backup.model import Cut, timestamp
+from ostraka.backup.reader import BackupReader
+from ostraka.backup.restore_import import import_cut
+from ostraka.backup.restore_start import Start, start_after
+from ostraka.backup.restore_steps import Steps
+from ostraka.backup.verification import stored_rows, verify
+from ostraka.clock import SystemWallClock, WallClock
+from ostraka.errors import (
+    InvalidRequest,
+    OstrakaError,
+    OutcomeUnknown,
+    RestoreIncomplete,
+    RestoreRejected,
+    Retryable,
+    TooLarge,
+)
+from ostraka.v1.restore_pb2 import RestoreResponse
+
+if TYPE_CHECKING:
+    from ostraka.aio import Client
+
+MIN_REVISION_LIMIT: Final = 1 << 61
+"""The exclusive limit on `min_revision`."""
+
+_TOKEN_LIMIT: Final = 1 << 63
+
+Progress = Callable[[str, int | None, str], AbstractContextManager[Callable[[int], None]]]
+"""Is entered for each long step with its name, its total amount and the unit. It provides a function to advance it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Restored:
+    """The result of a restore."""
+
+    cut: Cut
+    shards: int
+    """The number of shards of the restored cluster."""
+    revision: int
+    """The highest revision of a shard at the end."""
+    resumed: bool
+    """Whether an earlier call had begun this restore, or had completed it."""
+
+
+async def restore(
+    client: Client,
+    backup: BackupReader,
+    cut: Cut | None = None,
+    *,
+    min_revision: int = 0,
+    allow_stale: bool = False,
+    split: bool = True,
+    progress: Progress = lambda *_: nullcontext(lambda _: None),
+    wall: WallClock | None = None,
+) -> Restored:
+    """Fill an empty cluster with the keys, leases and settings of a backup.
+
+    The cluster rejects all other requests until the restore has finished. If the call fails or is cancelled, repeat it
+    with the same cut. It reads the file on the event loop, so give it a loop and a client of its own.
+
+    Args:
+        client: A client of the empty cluster.
+        backup: The open backup. It is verified before anything is changed.
+        cut: The point in time to restore. The default is the latest one.
+        min_revision: A lower bound on the first revision of the restored cluster.
+        allow_stale: Accept a backup that was taken from one node and is not a consistent cut.
+        split: Split the cluster at the shard boundaries of the source.
+        progress: Reports the progress of the long steps.
+        wall: The source of the current time.
+
+    Raises:
+        BackupDamaged: The file is damaged. Nothing was changed.
+        RestoreRejected: The cluster is not empty, is being restored from another backup, or has lower limits than the
+            backup needs; the backup is stale; or the clock is earlier than the backup.
+        RestoreIncomplete: The restore was interrupted after it had begun.
+        OstrakaError: The cluster could not be reached, or is below feature level 10. Nothing was changed.
+
+    Example:
+        with BackupReader("shop.db") as backup:
+            await restore(client, backup)
+    """
+    if not 0 <= min_revision < MIN_REVISION_LIMIT:
+        raise ValueError(f"min_revision must be between 0 and 2**61 - 1; got {min_revision}")
+    cut, clock = cut or backup.latest, wall or SystemWallClock()
+    if not (cut.consistent or allow_stale):
+        raise RestoreRejected(
+            "the backup was taken from one node, so it may lack key ranges, recent writes and parts of transactions: "
+            "see `ostraka backup info`, and pass --allow-stale (allow_stale=True) to restore it anyway"
+        )
+
+    def start() -> Start:
+        return _checked_start(backup, clock.unix_ms(), min_revision)
+
+    start()
+    with progress("verify", stored_rows(backup), "rows") as advance:
+        verify(backup, advance)
+    return await _Restore(client, backup, cut, progress).run(start, split=split)
+
+
+class _Restore:
+    """One attempt to restore a cut."""
+
+    def __init__(self, client: Client, backup: BackupReader, cut: Cut, progress: Progress) -> None:
+        self._client = client
+        self._backup = backup
+        self._cut = cut
+        self._progress = progress
+        self._steps = Steps(client)
+        source = backup.meta.get("cluster_id", "unknown")[:32]
+        self._name = f"cut {cut.number} ({timestamp(cut.time_ms)}, hash {cut.row_hash >> 96:08x}) of cluster {source}"
+
+    async def run(self, start: Callable[[], Start], *, split: bool) -> Restored:
+        steps = self._steps
+        with _as_rejection():
+            shards = await steps.survey(*self._longest_key_and_value())
+        closed = [shard for shard in shards if shard.closed]
+        if not closed and not all(shard.empty for shard in shards):
+            return await self._confirm_finished(shards)
+        if other := next((shard.backup for shard in closed if shard.backup != self._name), None):
+            raise RestoreRejected(
+                f"the cluster is being restored from {other}, and not from {self._name}: resume that restore with its "
+                "file and --cut, or restore into a new cluster"
+            )
+        run = closed[0].run if closed else self._client._ids.getrandbits(64) or 1
+        # The first shard is opened only after the whole cluster has been verified.
+        is_verified = any(shard.run == run and not shard.closed for shard in shards)
+        if not is_verified:
+            await self._begin(run)
+        with _as_incomplete(OstrakaError):
+            if not is_verified:
+                await self._fill(run, split=split)
+            shards = await steps.write_everywhere("restore_finish", run=run, **start()._asdict())
+            await steps.write_settings(run, self._backup.settings(self._cut))
+        return self._result(shards, resumed=bool(closed))
+
+    async def _begin(self, run: int) -> None:
+        """Close every shard, or none. Concurrent restores meet in the first shard, which admits only one."""
+        with _as_rejection(), _as_incomplete(Retryable, OutcomeUnknown):
+            try:
+                await self._steps.write_everywhere("restore_begin", run=run, backup=self._name)
+            except InvalidRequest:
+                with suppress(InvalidRequest):  # Another client has closed all shards for this run, and continues it.
+                    await self._steps.write_everywhere("restore_cancel", run=run)
+                raise
+
+    async def _fill(self, run: int, *, split: bool) -> None:
+        cut = self._cut
+        if split and (starts := [shard.start for shard in cut.shards if shard.start]):
+            with self._progress("split", len(starts), "shards") as advance:
+                for key in starts:
+                    await self._client.split(key, timeout=self._steps.timeout_s)
+                    advance(1)
+        with self._progress("restore", cut.keys, "keys") as advance:
+            await import_cut(self._steps, run, self._backup, cut, advance)
+        with self._progress("compare", cut.keys, "keys") as advance:
+            if not await self._has_rows_of_cut(advance):
+                raise RestoreIncomplete(
+                    "the restored keys differ from those of the backup. Use a new cluster if this happens again"
+                )
+
+    async def _confirm_finished(self, shards: Sequence[RestoreResponse]) -> Restored:
+        """Succeed if the cluster has exactly the result of this restore, whose last response may have been lost."""
+        if any(shard.backup != self._name for shard in shards):
+            first = next(shard.header.shard for shard in shards if not shard.empty)
+            raise RestoreRejected(
+                f"the cluster is not empty, because shard {first} has keys, leases or locks: restore into a new "
+                "cluster, or copy keys into this one with `ostraka load`"
+            )
+        await self._steps.write_settings(shards[0].run, self._backup.settings(self._cut))
+        if not await self._has_rows_of_cut(lambda _: None):
+            raise RestoreRejected(
+                "the cluster is not empty. This backup was restored into it completely, and its keys have changed "
+                "since: to return to the backup, restore into a new cluster"
+            )
+        return self._result(shards, resumed=True)
+
+    async def _has_rows_of_cut(self, advance: Callable[[int], None]) -> bool:
+        hashes = await hash_shards(self._client, advance)
+        return row_hash.combine(*(shard.row_hash for shard in hashes)) == self._cut.row_hash
+
+    def _longest_key_and_value(self) -> tuple[int, int]:
+        key_bytes = value_bytes = 0
+        for row in self._backup.rows(self._cut):
+            key_bytes, value_bytes = max(key_bytes, len(row[0])), max(value_bytes, len(row[1]))
+        return key_bytes, value_bytes
+
+    def _result(self, shards: Sequence[RestoreResponse], *, resumed: bool) -> Restored:
+        return Restored(self._cut, len(shards), max(shard.header.revision for shard in shards), resumed)
+
+
+def _checked_start(backup: BackupReader, now_ms: int, min_revision: int) -> Start:
+    if now_ms < (latest_ms := backup.latest.time_ms):
+        raise RestoreRejected(
+            f"this machine's clock shows {timestamp(now_ms)}, which is before the backup's latest cut at "
+            f"{timestamp(latest_ms)}: correct the clock, because new revisions and fencing tokens are derived from it"
+        )
+    start = start_after(backup.cuts(), now_ms, min_revision)
+    if start.token_floor >= _TOKEN_LIMIT:
+        raise RestoreRejected(
+            "the fencing tokens of the restored cluster would exceed 2^63: copy the keys with `ostraka load` instead"
+        )
+    return start
+
+
+@contextmanager
+def _as_rejection() -> Iterator[None]:
+    """Convert the errors with which shards reject a step. Their messages contain the remedy."""
+    try:
+        yield
+    except (InvalidRequest, TooLarge) as error:
+        raise RestoreRejected(error.why, detail=error.detail) from None
+
+
+@contextmanager
+def _as_incomplete(*kinds: type[OstrakaError]) -> Iterator[None]:
+    """Convert errors whose own remedies would say that nothing was changed."""
+    try:
+        yield
+    except RestoreIncomplete:
+        raise
+    except kinds as error:
+        raise RestoreIncomplete(f"{error.what}: {error.why}", detail=error.detail) from error

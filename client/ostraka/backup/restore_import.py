@@ -1,0 +1,135 @@
+"""Imports the rows and leases of a cut into closed shards, with memory that does not depend on their number."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing
+from itertools import groupby, islice
+from operator import itemgetter
+from typing import Final
+
+from ostraka._leases.protocol import FIRST_KEY
+from ostraka.backup.model import Cut, Lease
+from ostraka.backup.reader import BackupReader
+from ostraka.backup.restore_steps import Steps
+from ostraka.row_hash import RowFields
+from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.restore_pb2 import RestoredLease, RestoreImportRequest
+
+IN_FLIGHT_MAX: Final = 4
+"""The number of concurrent imports. With several, the client, the disks and the replicas all work at the same time."""
+
+_ROW_BYTES: Final = 100
+"""An upper bound on the encoded size of a row and its lease, apart from the key and the value."""
+
+
+async def import_cut(steps: Steps, run: int, backup: BackupReader, cut: Cut, advance: Callable[[int], None]) -> None:
+    """Import everything that the cluster lacks of a cut. `advance` receives the number of rows of each batch."""
+    batch_bytes = await steps.batch_bytes()
+    with closing(_LeaseTable(backup.leases(cut))) as leases:
+        importer = _Importer(steps, run, leases)
+        batches = _batches(backup.rows(cut), batch_bytes)
+
+        async def work() -> None:
+            for rows in batches:
+                await importer.add_rows(rows)
+                advance(len(rows))
+
+        workers = [asyncio.ensure_future(work()) for _ in range(IN_FLIGHT_MAX)]
+        try:
+            await asyncio.gather(*workers)
+        finally:
+            for worker in workers:
+                worker.cancel()
+            await asyncio.gather(*workers, return_exceptions=True)
+        await importer.add_leases(FIRST_KEY, leases.without_keys(), batch_bytes)
+        for shard, start in importer.starts.items():
+            await importer.add_leases(start, leases.links_of(shard), batch_bytes)
+
+
+class _Importer:
+    """Sends imports, and records which shards have received a copy of each lease."""
+
+    def __init__(self, steps: Steps, run: int, leases: _LeaseTable) -> None:
+        self.starts: dict[int, bytes] = {}
+        """The first key of each shard that has received rows, by its number. A split changes neither."""
+        self._steps = steps
+        self._run = run
+        self._leases = leases
+
+    async def add_rows(self, rows: Sequence[RowFields]) -> None:
+        """Import rows that are in key order. Each shard takes its own, and its response says where the rest starts."""
+        while rows:
+            command = Command(restore_import=RestoreImportRequest(key=rows[0][0], run=self._run))
+            add = command.restore_import.rows.add
+            for key, value, created, modified, version, lease in rows:
+                add(key=key, value=value, create_revision=created, mod_revision=modified, version=version, lease=lease)
+            command.restore_import.leases.extend(map(self._leases.get, sorted({row[5] for row in rows} - {0})))
+            response = await self._steps.write(command, rows[0][0])
+            shard, end = response.header.shard, response.end
+            self.starts[shard] = response.start or FIRST_KEY
+            self._leases.add_copies(shard, {row[5] for row in rows if row[5] and (not end or row[0] < end)})
+            rows = [row for row in rows if row[0] >= end] if end else ()
+
+    async def add_leases(self, key: bytes, leases: Iterable[RestoredLease], batch_bytes: int) -> None:
+        """Import leases, or links between their copies, into the shard of `key`."""
+        remaining, count = iter(leases), max(1, batch_bytes // (_ROW_BYTES + 2 * len(self.starts)))
+        while batch := list(islice(remaining, count)):
+            request = RestoreImportRequest(key=key, run=self._run, leases=batch)
+            await self._steps.write(Command(restore_import=request), key)
+
+
+class _LeaseTable:
+    """The leases of a cut and the shards that have their copies, in a temporary database on disk."""
+
+    def __init__(self, leases: Iterable[Lease]) -> None:
+        self._db = db = sqlite3.connect("")
+        db.execute("create table leases (id blob primary key, ttl_ms, remaining_ms, of_key) without rowid")
+        db.execute("create table copies (lease, shard, primary key (lease, shard)) without rowid")
+        db.execute("create index copies_by_shard on copies (shard, lease)")
+        fields = ((each.id.to_bytes(8), each.ttl_ms, each.remaining_ms, each.of_key) for each in leases)
+        db.executemany("insert into leases values (?, ?, ?, ?)", fields)
+
+    def close(self) -> None:
+        self._db.close()
+
+    def get(self, lease: int) -> RestoredLease:
+        return _restored(*self._db.execute("select * from leases where id = ?", (lease.to_bytes(8),)).fetchone())
+
+    def add_copies(self, shard: int, leases: Iterable[int]) -> None:
+        self._db.executemany("insert or ignore into copies values (?, ?)", ((id.to_bytes(8), shard) for id in leases))
+
+    def without_keys(self) -> Iterator[RestoredLease]:
+        """Yield the granted leases that no imported row has."""
+        query = "select * from leases where not of_key and id not in (select lease from copies)"
+        return (_restored(*fields) for fields in self._db.execute(query))
+
+    def links_of(self, shard: int) -> Iterator[RestoredLease]:
+        """Yield each lease that has a copy in this shard and in others, with the numbers of the others."""
+        query = """select own.lease, other.shard from copies own join copies other using (lease)
+            where own.shard = ? and other.shard != own.shard order by own.lease"""
+        for lease, copies in groupby(self._db.execute(query, (shard,)), itemgetter(0)):
+            link = self.get(int.from_bytes(lease))
+            link.shards.extend(other for _, other in copies)
+            yield link
+
+
+def _restored(lease: bytes, ttl_ms: int, remaining_ms: int, of_key: int) -> RestoredLease:
+    """Build a lease's message. One that was about to expire is restored, and then expires with its keys."""
+    remaining_ms = max(1, remaining_ms)
+    return RestoredLease(lease=int.from_bytes(lease), ttl_ms=ttl_ms, remaining_ms=remaining_ms, of_key=bool(of_key))
+
+
+def _batches(rows: Iterable[RowFields], bytes_max: int) -> Iterator[list[RowFields]]:
+    batch, size = list[RowFields](), 0
+    for row in rows:
+        row_bytes = _ROW_BYTES + len(row[0]) + len(row[1])
+        if batch and size + row_bytes > bytes_max:
+            yield batch
+            batch, size = [], 0
+        batch.append(row)
+        size += row_bytes
+    if batch:
+        yield batch

@@ -1,0 +1,82 @@
+"""Sends the steps of a restore to the shards of a cluster. `proto/ostraka/v1/restore.proto` defines them."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from ostraka._leases.protocol import FIRST_KEY
+from ostraka.errors import TooLarge
+from ostraka.transport import WRITE_SETTINGS
+from ostraka.v1.common_pb2 import KeyValue
+from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.restore_pb2 import RestoreResponse, RestoreSettingsRequest, RestoreStateRequest
+
+if TYPE_CHECKING:
+    from ostraka.aio import Client
+
+STEP_TIMEOUT_S: Final = 30.0
+"""The shortest timeout of a step that changes the cluster. It outlasts an election, or a wait for a slow disk."""
+
+BATCH_BYTES_MAX: Final = 256 << 10
+"""The size of an import. A larger one would delay the heartbeats of the nodes, and would not be faster."""
+_BATCH_BYTES_MIN: Final = 1 << 10
+
+
+class Steps:
+    """Executes steps in one shard or in all. Each method raises `OstrakaError` if a step fails."""
+
+    def __init__(self, client: Client) -> None:
+        self.timeout_s = max(STEP_TIMEOUT_S, client._seconds(None))
+        self._client = client
+
+    async def survey(self, key_bytes: int, value_bytes: int) -> list[RestoreResponse]:
+        """Return the state of every shard. Raises TooLarge if keys or values of these sizes exceed the limits."""
+        return await _in_each_shard(partial(self._state, key_bytes=key_bytes, value_bytes=value_bytes))
+
+    async def batch_bytes(self) -> int:
+        """Return a size of imports that the cluster accepts. A request may always be as large as the largest value."""
+        size = BATCH_BYTES_MAX
+        while size > _BATCH_BYTES_MIN:
+            try:
+                await self._state(FIRST_KEY, value_bytes=size)
+            except TooLarge:
+                size //= 2
+            else:
+                break
+        return size
+
+    async def write(self, command: Command, key: bytes) -> RestoreResponse:
+        """Execute a step in the shard of `key`."""
+        return (await self._client._writer.write(command, key, self.timeout_s)).restore
+
+    async def write_everywhere(self, step: str, **fields: Any) -> list[RestoreResponse]:
+        """Execute a step in every shard, in key order. `step` is its field in `Command`."""
+
+        def write(key: bytes) -> Awaitable[RestoreResponse]:
+            request: dict[str, Any] = {step: {"key": key, **fields}}
+            return self.write(Command(**request), key)
+
+        return await _in_each_shard(write)
+
+    async def write_settings(self, run: int, settings: Mapping[bytes, bytes]) -> None:
+        """Store the cluster settings, unless this run has already stored them."""
+        if settings:
+            pairs = [KeyValue(key=key, value=value) for key, value in settings.items()]
+            request = RestoreSettingsRequest(run=run, settings=pairs)
+            # Like a read, the request can be repeated after any failure.
+            await self._client._caller.call_any(WRITE_SETTINGS, request, write=False, timeout=self.timeout_s)
+
+    async def _state(self, key: bytes, key_bytes: int = 0, value_bytes: int = 0) -> RestoreResponse:
+        request = RestoreStateRequest(key=key, key_bytes=key_bytes, value_bytes=value_bytes)
+        data, timeout_s = Command(restore_state=request).SerializeToString(), self._client._seconds(None)
+        return (await self._client._caller.call(data, key, write=False, timeout=timeout_s)).restore
+
+
+async def _in_each_shard(step: Callable[[bytes], Awaitable[RestoreResponse]]) -> list[RestoreResponse]:
+    """Follow the key ranges in the responses. A shard that splits after its step passes the effect on to its child."""
+    responses = [await step(FIRST_KEY)]
+    while end := responses[-1].end:
+        responses.append(await step(end))
+    return responses

@@ -1,0 +1,34 @@
+"""The first revision and the token floor of a restored cluster."""
+
+from __future__ import annotations
+
+from ostraka.backup.model import Cut, Shard
+from ostraka.backup.restore_start import start_after
+from ostraka_server.machine.lease.locks import token_base_at
+
+NOW_MS = 1_800_000_000_000
+MARGIN = 1 << 36
+
+
+def cut(age_s: int, *shards: Shard) -> Cut:
+    counts = dict.fromkeys(("keys", "size_bytes", "leases", "changes", "row_hash", "lease_hash", "settings_hash"), 0)
+    return Cut(number=1, time_ms=NOW_MS - 1000 * age_s, shards=shards, consistent=True, missing=(), **counts)
+
+
+def test_the_revision_jumps_with_the_age_of_the_latest_cut_up_to_a_limit() -> None:
+    cuts = [cut(100, Shard(b"", 5)), cut(10, Shard(b"", 7), Shard(b"m", 900))]
+    assert start_after(cuts, NOW_MS).revision == 900 + 2_000_000 + 2
+    assert start_after(cuts, NOW_MS + 10**11).revision == 900 + (1 << 38) + 2
+    assert start_after(cuts, NOW_MS, 1 << 40).revision == 1 << 40
+
+
+def test_the_floor_is_at_least_that_of_a_cluster_that_is_formed_now() -> None:
+    assert start_after([cut(10, Shard(b"", 5))], NOW_MS).token_floor == token_base_at(NOW_MS)
+    assert start_after([cut(10, Shard(b"", 5, 9000))], NOW_MS).token_floor == (9000 << 44) + token_base_at(NOW_MS)
+
+
+def test_the_floor_follows_the_cut_and_the_shard_that_can_have_come_furthest() -> None:
+    base = 1 << 52
+    cuts = [cut(100, Shard(b"", 50), Shard(b"m", 5, 0, base)), cut(10, Shard(b"", 70), Shard(b"m", 5, 0, base))]
+    assert start_after(cuts, NOW_MS).token_floor == base + 50 + 100_000_000 + MARGIN
+    assert start_after(cuts, NOW_MS, 1 << 40).token_floor == base + (1 << 40) + MARGIN

@@ -1,0 +1,73 @@
+"""The options, output and exit codes of `restore`. The simulator tests the restore itself."""
+
+from __future__ import annotations
+
+import io
+import json
+import sys
+from pathlib import Path
+from unittest.mock import AsyncMock
+
+import pytest
+
+from ostraka.backup import restore as library
+from ostraka.backup.model import Shard
+from ostraka.backup.writer import BackupWriter, CutWriter
+from ostraka.errors import RestoreIncomplete, RestoreRejected
+from tests.cli.fakes import Runner
+
+NOON_MS = 1_772_366_400_000  # 2026-03-01T12:00Z
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> str:
+    path = tmp_path / "backup.db"
+    with BackupWriter(path) as writer:
+        writer.add_rows([(b"key", b"value", 2, 2, 1, 0)])
+        writer.commit(time_ms=NOON_MS, shards=[Shard(b"", 2)])
+    with CutWriter(path) as update:
+        update.commit(time_ms=NOON_MS + 3_600_000, shards=[Shard(b"", 3)])
+    return str(path)
+
+
+@pytest.fixture
+def restore(monkeypatch: pytest.MonkeyPatch) -> AsyncMock:
+    mock = AsyncMock(side_effect=lambda client, backup, cut, **options: library.Restored(cut, 2, 900, resumed=False))
+    monkeypatch.setattr(library, "restore", mock)
+    return mock
+
+
+def test_the_latest_cut_is_restored_by_default(ostraka: Runner, restore: AsyncMock, file: str) -> None:
+    assert ostraka("restore", file) == (0, b"Restored 1 key and 0 leases from cut 2 into 2 shards.\n", b"")
+    assert restore.call_args.kwargs.items() >= {"min_revision": 0, "allow_stale": False, "split": True}.items()
+
+
+def test_options_and_standard_input(
+    ostraka: Runner, restore: AsyncMock, file: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(Path(file).read_bytes())))
+    options = "--at", "2026-03-01T12:30Z", "--min-revision", "77", "--allow-stale", "--no-split", "--json"
+    document = json.loads(ostraka("restore", "-", *options).out)
+    assert document == {
+        "cut": 1,
+        "time_ms": NOON_MS,
+        "keys": 1,
+        "leases": 0,
+        "shards": 2,
+        "revision": 900,
+        "resumed": False,
+    }
+    assert restore.call_args.kwargs.items() >= {"min_revision": 77, "allow_stale": True, "split": False}.items()
+
+
+@pytest.mark.parametrize(("error", "code"), [(RestoreRejected, 4), (RestoreIncomplete, 5)])
+def test_exit_codes(ostraka: Runner, restore: AsyncMock, file: str, error: type[Exception], code: int) -> None:
+    restore.side_effect = error("the cause")
+    outcome = ostraka("restore", file)
+    assert (outcome.code, outcome.out) == (code, b"") and b"the cause" in outcome.err
+
+
+def test_a_truncated_file_is_rejected(ostraka: Runner, restore: AsyncMock, file: str) -> None:
+    Path(file).write_bytes(Path(file).read_bytes()[:-5000])
+    assert ostraka("restore", file).code == 2
+    restore.assert_not_called()
