@@ -1,0 +1,145 @@
+"""Creates a backup file: a consistent one from a cluster, or a stale one from a single node.
+
+Example:
+    async with ostraka.aio.Client("db1:7401") as client:
+        result = await create_backup(client, "shop.db")
+        print(result.cut.keys, "keys")
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+from ostraka.backup.cuts import Cuts, copy_lease_pages, copy_leases, describe, meta_of, name_of
+from ostraka.backup.errors import BackupFileError
+from ostraka.backup.job import BackupRejected, Job, Observer, Result, RunBlocking, in_thread, record
+from ostraka.backup.model import Shard
+from ostraka.backup.pages import copy_rows
+from ostraka.backup.reader import BackupReader
+from ostraka.backup.source import Source, describe_node, node_leases, node_rows
+from ostraka.backup.writer import BackupWriter
+from ostraka.errors import Compacted, OstrakaError
+
+if TYPE_CHECKING:
+    from ostraka.aio import Client
+
+
+async def create_backup(
+    client: Client,
+    path: str | os.PathLike[str],
+    *,
+    overwrite: bool = False,
+    should_record: bool = True,
+    observer: Observer | None = None,
+    run_blocking: RunBlocking = in_thread,
+) -> Result:
+    """Write a consistent backup of a cluster. The file is either replaced by a complete backup or left unchanged.
+
+    Args:
+        overwrite: Replace the file even if it is not a backup of this cluster.
+        should_record: If false, do not update the last-backup metric. Call `record` once the file is stored safely.
+        observer: Receives the progress.
+
+    Raises:
+        NotUpgraded: The cluster is below feature level 10.
+        Retryable: The cluster was unavailable at the start, or for 60 seconds afterwards.
+        Compacted: The cut was compacted manually, or after its hold could not be renewed.
+        BackupRejected: The file is a backup of another cluster, or the cluster was replaced or recovered meanwhile.
+        BackupFileError: The file cannot be written, or it exists and is not a backup.
+    """
+    job = Job(client, observer or Observer(), run_blocking)
+    with BackupWriter(path, overwrite=overwrite) as writer:
+        meta = meta_of(source := await describe(client))
+        if not overwrite:
+            await run_blocking(partial(_check_replaceable, path, source, is_stale=False))
+        async with Cuts(job) as cuts:
+            taken = await cuts.take(meta)
+            await copy_leases(job, taken, writer.add_leases)
+            try:
+                await copy_rows(job, taken, writer.add_rows)
+            except Compacted as error:
+                error.add_note("the backup's cut was compacted before it was read completely; create the backup again")
+                raise
+        source = taken.source
+        cut = await job.access_file(
+            lambda: writer.commit(time_ms=source.time_ms, shards=taken.shards, meta=meta, settings=source.settings)
+        )
+    return await record(client, Result(cut, source)) if should_record else Result(cut, source)
+
+
+async def create_stale_backup(
+    client: Client,
+    endpoints: Sequence[str],
+    path: str | os.PathLike[str],
+    *,
+    overwrite: bool = False,
+    observer: Observer | None = None,
+    run_blocking: RunBlocking = in_thread,
+) -> Result:
+    """Write what one node has, without a quorum. The node is the first of `endpoints` that responds.
+
+    The backup may lack acknowledged writes, parts of transactions, and the shards in the cut's `missing`. It cannot be
+    updated, and does not count for the last-backup metric.
+
+    Args:
+        overwrite: Replace the file even if it is not a stale backup of this cluster.
+        observer: Receives the progress.
+
+    Raises:
+        OstrakaError: No node responded, or the node failed while it was being read.
+        BackupRejected: The node has no replicas, or the file is a consistent backup or belongs to another cluster.
+        BackupFileError: The file cannot be written, or it exists and is not a backup.
+    """
+    job = Job(client, observer or Observer(), run_blocking)
+    with BackupWriter(path, overwrite=overwrite) as writer:
+        endpoint, source = await _first_responding(client, endpoints)
+        taken_at = client._clock.now()
+        if not source.shards:
+            raise BackupRejected(f"node {source.node} has no replica of any shard; pass the endpoint of another node")
+        if not overwrite:
+            await run_blocking(partial(_check_replaceable, path, source, is_stale=True))
+        await copy_lease_pages(client, node_leases(client, endpoint, source), taken_at, writer.add_leases)
+        async for page in node_rows(client, endpoint, source):
+            writer.add_rows(page)
+            job.observer.advance(len(page))
+        commit = partial(
+            writer.commit,
+            time_ms=source.time_ms,
+            shards=[Shard(each.start, each.revision, each.generation, each.token_base) for each in source.shards],
+            meta={**meta_of(source), "node": source.node},
+            settings=source.settings,
+            consistent=False,
+            missing=source.missing,
+        )
+        return Result(await job.access_file(commit), source)
+
+
+async def _first_responding(client: Client, endpoints: Sequence[str]) -> tuple[str, Source]:
+    errors = list[OstrakaError]()
+    for endpoint in endpoints:
+        try:
+            return endpoint, await describe_node(client, endpoint)
+        except OstrakaError as error:
+            errors.append(error)
+    raise errors[0] if errors else ValueError("endpoints is empty: pass the address of a node")
+
+
+def _check_replaceable(path: str | os.PathLike[str], source: Source, *, is_stale: bool) -> None:
+    """Raise BackupRejected if the file is a backup that the new one would not supersede.
+
+    After a disaster, that file may be the only copy of the data, and a scheduled backup of the new, empty cluster must
+    not destroy it.
+    """
+    try:
+        with BackupReader(path) as existing:
+            meta, is_consistent = existing.meta, existing.latest.consistent
+    except BackupFileError:  # The writer decides about a file that is not a readable backup.
+        return
+    remedy = "choose another file name, or pass --overwrite to replace it"
+    if meta.get("cluster_id") != source.cluster_id:
+        raise BackupRejected(f"{path} is a backup of {name_of(meta)}, not of {name_of(meta_of(source))}; {remedy}")
+    if is_stale and is_consistent:
+        raise BackupRejected(f"{path} is a consistent backup, which may have data that a stale one lacks; {remedy}")

@@ -1,0 +1,136 @@
+"""Takes cuts of one cluster under a compaction hold, each with its time, token parameters and leases."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Self
+
+from ostraka.backup import source as sources
+from ostraka.backup.job import BackupRejected, Job
+from ostraka.backup.model import Lease, Shard
+from ostraka.backup.source import Hold, LeaseFields, Source
+from ostraka.errors import NotUpgraded
+from ostraka.position import Position
+
+if TYPE_CHECKING:
+    from ostraka.aio import Client
+
+
+class NewBackupNeeded(BackupRejected):
+    """The cluster's history does not continue the backup, or the cut that was being read."""
+
+    def __str__(self) -> str:
+        return f"{self.args[0]}. A new backup is needed: run `ostraka backup create` with a new file name."
+
+
+@dataclass(frozen=True, slots=True)
+class TakenCut:
+    """A cut that has been taken, but not read yet."""
+
+    position: Position
+    source: Source
+    """The cluster just after the cut. Its time is that of the cut."""
+    taken_at: float
+    """The time of the cut on the client's monotonic clock."""
+
+    @property
+    def shards(self) -> list[Shard]:
+        """The shards. If one has split since the cut, both halves have the revision of the parent."""
+        return [
+            Shard(each.start, self.position.revision_of(each.start), each.generation, each.token_base)
+            for each in self.source.shards
+        ]
+
+
+class Cuts:
+    """An asynchronous context manager that takes cuts. From the first cut on, it holds the history after `since`.
+
+    If `since` is None, it holds the first cut.
+    """
+
+    def __init__(self, job: Job, since: Position | None = None) -> None:
+        self._job = job
+        self._since = since
+        self._hold: Hold | None = None
+        self._resources = AsyncExitStack()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self._resources.aclose()
+
+    async def take(self, meta: Mapping[str, str]) -> TakenCut:
+        """Take a cut. Raises NewBackupNeeded unless the cluster still has the identity that `meta` describes."""
+        cut = await self._job.retry(self._take)
+        check_identity(meta, cut.source)
+        return cut
+
+    def release_before(self, cut: TakenCut) -> None:
+        """Move the hold forward to a cut that is durable."""
+        assert self._hold is not None, "the cut must come from `take`"
+        self._hold.advance(cut.position)
+
+    async def _take(self) -> TakenCut:
+        """Make one attempt. A retry takes a new cut, because the description provides the time of the cut."""
+        client = self._job.client
+        if self._hold is None:
+            self._hold = await self._resources.enter_async_context(sources.held_cut(client, self._since))
+            position = self._hold.cut
+        else:
+            position = await self._hold.next_cut()
+        taken_at = client._clock.now()
+        return TakenCut(position, await describe(client), taken_at)
+
+
+async def describe(client: Client) -> Source:
+    """Describe the cluster. Raises NotUpgraded, with the alternative to a backup, if it is below feature level 10."""
+    try:
+        return await sources.describe(client)
+    except NotUpgraded as error:
+        why = f"backups need feature level 10, so use `ostraka dump` until the cluster is upgraded ({error.why})"
+        raise NotUpgraded(why, detail=error.detail) from None
+
+
+def meta_of(source: Source) -> dict[str, str]:
+    """Return the identity of a cluster, as a backup stores it."""
+    return {"cluster_id": source.cluster_id, "cluster_name": source.cluster_name, "recoveries": str(source.recoveries)}
+
+
+def check_identity(meta: Mapping[str, str], source: Source) -> None:
+    """Raise NewBackupNeeded unless `source` is the cluster that `meta` describes, and was not recovered since."""
+    if meta.get("cluster_id") != source.cluster_id:
+        raise NewBackupNeeded(
+            f"the backup belongs to {name_of(meta)}, but the endpoints lead to {name_of(meta_of(source))}. Check the "
+            "endpoints. A cluster that was restored or formed again is another cluster, even if it has the same name"
+        )
+    if meta.get("recoveries") != str(source.recoveries):
+        raise NewBackupNeeded("`ostraka recover` has changed the cluster's history since the backup was started")
+
+
+def name_of(meta: Mapping[str, str]) -> str:
+    """Return the words for a cluster in a message."""
+    return f"cluster {meta.get('cluster_name', '')!r} (id {meta.get('cluster_id', 'unknown')})"
+
+
+async def copy_leases(job: Job, cut: TakenCut, add: Callable[[list[Lease]], None]) -> None:
+    """Pass all leases to `add` in pages. After a failure the listing starts again, so leases may be repeated."""
+    await job.retry(lambda: copy_lease_pages(job.client, sources.leases(job.client), cut.taken_at, add))
+
+
+async def copy_lease_pages(
+    client: Client, pages: AsyncIterator[list[LeaseFields]], taken_at: float, add: Callable[[list[Lease]], None]
+) -> None:
+    """Pass pages of leases to `add`, with the remaining times that they had at the time `taken_at`."""
+    async for page in pages:
+        elapsed_ms = int(1000 * (client._clock.now() - taken_at))
+        add(
+            [Lease(id_, ttl_ms, _earlier(left_ms, ttl_ms, elapsed_ms), of_key) for id_, ttl_ms, left_ms, of_key in page]
+        )
+
+
+def _earlier(remaining_ms: int, ttl_ms: int, elapsed_ms: int) -> int:
+    """Return the remaining time of a lease `elapsed_ms` ago. One that was renewed since then gets its full TTL."""
+    return remaining_ms + elapsed_ms if remaining_ms > ttl_ms else min(remaining_ms + elapsed_ms, ttl_ms)

@@ -1,0 +1,117 @@
+"""What creating and updating a backup share: retries, blocking file operations, progress reports and the result."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from math import inf
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+
+from ostraka.backup.errors import BackupBusy
+from ostraka.backup.model import Cut
+from ostraka.backup.source import Source, record_backup
+from ostraka.errors import OstrakaError, Retryable
+
+if TYPE_CHECKING:
+    from ostraka.aio import Client
+
+T = TypeVar("T")
+
+RETRY_LIMIT_S: Final = 60.0
+"""The time for which a backup that has started retries a step, while the cluster is unavailable or the file is busy."""
+RETRY_PAUSE_S: Final = 0.5
+
+
+class BackupRejected(Exception):
+    """The backup file does not fit the cluster. The file is unchanged, and retrying will not help."""
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """A cut that is durable in the backup file."""
+
+    cut: Cut
+    source: Source
+    is_recorded: bool = False
+    """Whether the cluster has recorded the cut's time for its last-backup metric."""
+
+
+def _ignore(*report: object) -> None:
+    pass
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Observer:
+    """The functions that receive the progress of a backup. By default they do nothing."""
+
+    advance: Callable[[int], object] = _ignore
+    """Called with the number of keys or changes in each page that has been read."""
+    retrying: Callable[[Exception], object] = _ignore
+    """Called with the error of each step that has failed and will be repeated."""
+    resumed: Callable[[], object] = _ignore
+    """Called when a step has succeeded after a failure."""
+
+
+class RunBlocking(Protocol):
+    """Runs a file operation that may take seconds. Simulations, which have no threads, call it directly."""
+
+    async def __call__(self, operation: Callable[[], T]) -> T:
+        """Return the result of `operation`. Even if the call is cancelled, it must not end before the operation."""
+
+
+async def in_thread(operation: Callable[[], T]) -> T:
+    """Run `operation` in a thread. A cancellation waits for it, so that the caller can then close the file safely."""
+    running = asyncio.get_running_loop().run_in_executor(None, operation)
+    try:
+        return await asyncio.shield(running)
+    except asyncio.CancelledError:
+        while not running.done():
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait([running])
+        running.exception()  # This keeps asyncio from logging an error that the cancellation supersedes.
+        raise
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """The client and the policies of one backup command."""
+
+    client: Client
+    observer: Observer
+    run_blocking: RunBlocking
+    retry_limit_s: float = RETRY_LIMIT_S
+
+    async def retry(self, step: Callable[[], Awaitable[T]]) -> T:
+        """Repeat `step` while the cluster is unavailable or the file is busy, for at most `retry_limit_s` seconds."""
+        clock, first_failure = self.client._clock, inf
+        while True:
+            try:
+                result = await step()
+            except (Retryable, BackupBusy) as error:
+                first_failure = min(first_failure, clock.now())
+                if clock.now() - first_failure >= self.retry_limit_s:
+                    raise
+                self.observer.retrying(error)
+                await clock.sleep(RETRY_PAUSE_S)
+            else:
+                if first_failure < inf:
+                    self.observer.resumed()
+                return result
+
+    async def access_file(self, operation: Callable[[], T]) -> T:
+        """Run a slow file operation without stalling the hold's renewals, and repeat it while the file is busy."""
+        return await self.retry(lambda: self.run_blocking(operation))
+
+
+async def record(client: Client, result: Result) -> Result:
+    """Record a durable cut for the cluster's last-backup metric, unless the cut is stale.
+
+    A failure is not raised, because the backup itself is complete. The result's `is_recorded` reports it.
+    """
+    if result.cut.consistent:
+        with suppress(OstrakaError):
+            await record_backup(client, result.cut.time_ms)
+            return Result(result.cut, result.source, is_recorded=True)
+    return result

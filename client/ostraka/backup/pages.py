@@ -1,0 +1,118 @@
+"""Reads the rows at a cut, and the changes between two cuts, one shard after another and in pages of bounded size.
+
+Every request names its own revision and key, so it can be repeated at any node after a failure. The SDK's scans and
+watches do not fit: a scan omits the leases of its keys, and a watch keeps a whole revision of every shard in memory.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from operator import attrgetter
+from typing import Final
+
+from ostraka._calls.scan import TURNS_TO_SEND
+from ostraka._codec import END_OF_KEYS, SMALLEST_KEY, next_key
+from ostraka._feed.cursor import Cursor
+from ostraka.background import Background
+from ostraka.backup.cuts import NewBackupNeeded, TakenCut
+from ostraka.backup.job import Job
+from ostraka.clock import next_turn
+from ostraka.errors import ServerFault
+from ostraka.position import Position
+from ostraka.row_hash import RowFields
+from ostraka.v1 import watch_pb2
+from ostraka.v1.common_pb2 import SERIALIZABLE, ResponseHeader
+from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.kv_pb2 import RangeRequest, RangeResponse
+from ostraka.v1.watch_pb2 import ChangesRequest, ChangesResponse
+from ostraka.values import Event
+
+PAGE_KEYS: Final = 500
+"""The number of rows in a page. Other requests wait while a node reads it, for about 2 ms with 128-byte values."""
+
+_row_fields: Final = attrgetter("key", "value", "create_revision", "mod_revision", "version", "lease")
+
+
+async def copy_rows(job: Job, cut: TakenCut, add: Callable[[list[RowFields]], None]) -> None:
+    """Pass all rows at a cut to `add`, in key order. Raises Compacted if the hold was lost."""
+    background = Background()
+
+    def request(start: bytes, end: bytes, revision: int) -> asyncio.Task[RangeResponse]:
+        return background.start(job.retry(partial(_read_rows, job, start, end, revision)))
+
+    try:
+        for start, end, revision in _cursor(cut.position).parts():
+            pending: asyncio.Task[RangeResponse] | None = request(start, end, revision)
+            while pending is not None:
+                page, pending = await pending, None
+                _check_cluster(page.header, cut)
+                if page.more:
+                    pending = request(next_key(page.kvs[-1].key), end, revision)
+                    for _ in range(TURNS_TO_SEND):  # The node reads the next page while this one is written.
+                        await next_turn()
+                add(list(map(_row_fields, page.kvs)))
+                job.observer.advance(len(page.kvs))
+    finally:
+        await background.cancel()
+
+
+async def copy_changes(job: Job, previous: Position, cut: TakenCut, add: Callable[[list[Event]], None]) -> None:
+    """Pass the changes after `previous` and up to a cut to `add`. The changes of each key are in order.
+
+    Raises:
+        Compacted: The cluster no longer has all of these changes.
+        NewBackupNeeded: The cluster has not reached `previous`.
+    """
+    after, until = _cursor(previous), _cursor(cut.position)
+    if not until.has_reached(after):
+        raise NewBackupNeeded("the cluster's state is older than the backup's latest cut, so it has lost some writes")
+    requests = [
+        ChangesRequest(key=start, range_end=end or END_OF_KEYS, after=revision, until=until.revision_of(start))
+        for start, end, revision in after.divided(until.starts).parts()
+    ]
+    for request in requests:  # The list grows if a shard splits.
+        while True:
+            page = await job.retry(partial(_read_changes, job, request))
+            _check_cluster(page.header, cut)
+            if page.end:
+                requests.append(upper := ChangesRequest())
+                upper.CopyFrom(request)
+                upper.key = request.range_end = page.end
+            add(list(map(_event, page.events)))
+            job.observer.advance(len(page.events))
+            if page.through >= request.until:
+                break
+            request.after, request.from_key = page.through, page.next_key
+
+
+async def _read_rows(job: Job, start: bytes, end: bytes, revision: int) -> RangeResponse:
+    request = RangeRequest(key=start, range_end=end or END_OF_KEYS, position=Position.at(revision, start, end).wire)
+    request.limit, request.strength, request.without_count = PAGE_KEYS, SERIALIZABLE, True
+    page = await job.client._range(request, job.client._timeout)
+    if page.more and not page.kvs:
+        raise ServerFault("the node returned an empty page of a range scan but reported that more keys follow")
+    return page
+
+
+async def _read_changes(job: Job, request: ChangesRequest) -> ChangesResponse:
+    command = Command(changes=request).SerializeToString()
+    reply, _ = await job.client._caller.find_replica(command, request.key, timeout=job.client._timeout)
+    return reply.changes
+
+
+def _cursor(position: Position) -> Cursor:
+    return Cursor.within(position.wire, SMALLEST_KEY, b"")
+
+
+def _event(wire: watch_pb2.Event) -> Event:
+    kv = wire.kv
+    if wire.kind == watch_pb2.Event.DELETE:
+        return Event("delete", kv.key, b"", kv.mod_revision)
+    return Event("put", kv.key, kv.value, kv.mod_revision, kv.create_revision, kv.version, kv.lease)
+
+
+def _check_cluster(header: ResponseHeader, cut: TakenCut) -> None:
+    if f"{header.cluster:016x}" != cut.source.cluster_id:
+        raise NewBackupNeeded("another cluster has replaced the one that was being backed up")

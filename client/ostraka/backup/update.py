@@ -1,0 +1,131 @@
+"""Extends a backup file with the changes since its latest cut, once or continuously.
+
+Example:
+    async with ostraka.aio.Client("db1:7401") as client:
+        await follow_backup(client, "shop.db", lambda result: print("cut", result.cut.number))
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import ExitStack
+from math import inf
+from typing import TYPE_CHECKING, Final, NoReturn
+
+from ostraka.backup.cuts import Cuts, NewBackupNeeded, check_identity, copy_leases, describe
+from ostraka.backup.errors import BackupChanged
+from ostraka.backup.job import Job, Observer, Result, RunBlocking, in_thread, record
+from ostraka.backup.model import Cut, timestamp
+from ostraka.backup.pages import copy_changes
+from ostraka.backup.reader import BackupReader
+from ostraka.backup.writer import CutWriter
+from ostraka.errors import Compacted
+
+if TYPE_CHECKING:
+    from ostraka.aio import Client
+
+DEFAULT_INTERVAL_S: Final = 60.0
+INTERVAL_S_MAX: Final = 5 * 3600.0
+"""The longest interval between two cuts. A hold that stays at one cut ends after 6 hours."""
+
+
+async def update_backup(
+    client: Client,
+    path: str | os.PathLike[str],
+    *,
+    observer: Observer | None = None,
+    run_blocking: RunBlocking = in_thread,
+) -> Result:
+    """Append a new cut to a backup. The file either gets the complete cut or is left unchanged.
+
+    Args:
+        observer: Receives the progress.
+
+    Raises:
+        NewBackupNeeded: Some changes were compacted, the backup is stale or belongs to another cluster, or the cluster
+            was recovered from the loss of a quorum.
+        NotUpgraded: The cluster is below feature level 10.
+        Retryable: The cluster was unavailable at the start, or for 60 seconds afterwards.
+        BackupFileError: The file is not a backup, cannot be written, or was changed by another process meanwhile.
+    """
+    job = Job(client, observer or Observer(), run_blocking)
+    meta, latest = await job.access_file(lambda: _inspect(path))
+    check_identity(meta, await describe(client))
+    async with Cuts(job, since=latest.position) as cuts:
+        return await _append_cut(job, cuts, path)
+
+
+async def follow_backup(
+    client: Client,
+    path: str | os.PathLike[str],
+    on_cut: Callable[[Result], object],
+    *,
+    interval: float = DEFAULT_INTERVAL_S,
+    observer: Observer | None = None,
+    run_blocking: RunBlocking = in_thread,
+) -> NoReturn:
+    """Append a cut to a backup now and at regular intervals, until the call is cancelled.
+
+    The history after the latest cut is held, so the interval may be longer than the history that the nodes keep. The
+    call waits for as long as the cluster is unavailable. If another process replaces or extends the file, it continues
+    from that file's latest cut.
+
+    Args:
+        on_cut: Called with each cut once it is durable.
+        interval: The number of seconds from the start of one update to the start of the next.
+        observer: Receives the progress, and the start and end of each outage.
+
+    Raises:
+        NewBackupNeeded, NotUpgraded, BackupFileError: As in `update_backup`.
+        ValueError: `interval` is not positive, or is longer than 5 hours.
+    """
+    if not 0 < interval <= INTERVAL_S_MAX:
+        raise ValueError(f"interval must be positive and at most 5 hours; got {interval:g} seconds")
+    job, clock = Job(client, observer or Observer(), run_blocking, retry_limit_s=inf), client._clock
+    meta, latest = await job.access_file(lambda: _inspect(path))
+    check_identity(meta, await job.retry(lambda: describe(client)))
+    async with Cuts(job, since=latest.position) as cuts:
+        while True:
+            due = clock.now() + interval
+            try:
+                result = await _append_cut(job, cuts, path)
+            except BackupChanged:
+                continue
+            on_cut(result)
+            await clock.sleep(due - clock.now())
+
+
+def _inspect(path: str | os.PathLike[str]) -> tuple[dict[str, str], Cut]:
+    """Return the identity of a backup's cluster, and the cut from which the backup can be continued."""
+    with BackupReader(path) as backup:
+        return backup.meta, _continuable(backup.latest)
+
+
+def _continuable(cut: Cut) -> Cut:
+    if not cut.consistent:
+        raise NewBackupNeeded("the backup was created with --stale, so it cannot be updated")
+    return cut
+
+
+async def _append_cut(job: Job, cuts: Cuts, path: str | os.PathLike[str]) -> Result:
+    with ExitStack() as resources:
+        writer = await job.access_file(lambda: resources.enter_context(CutWriter(path)))
+        previous = _continuable(writer.previous)
+        taken = await cuts.take(writer.meta)
+        await copy_leases(job, taken, writer.add_leases)
+        try:
+            await copy_changes(job, previous.position, taken, writer.add_events)
+        except Compacted as error:
+            raise NewBackupNeeded(
+                f"the history has a gap: the cluster no longer has all changes since the backup's latest cut at "
+                f"{timestamp(previous.time_ms)} ({error.why}). The existing cuts remain usable. To prevent "
+                "gaps, use `ostraka backup update --follow`, or raise history.age_ms and history.revisions"
+            ) from error
+        # Cuts are selected by their time, which must therefore increase even if the nodes' clocks disagree.
+        time_ms = max(taken.source.time_ms, previous.time_ms + 1)
+        cut = await job.access_file(
+            lambda: writer.commit(time_ms=time_ms, shards=taken.shards, settings=taken.source.settings)
+        )
+    cuts.release_before(taken)
+    return await record(job.client, Result(cut, taken.source))
