@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field
+from random import Random
 from typing import Any, NamedTuple, Self, cast
 
 import pytest
@@ -30,6 +31,13 @@ def given(how: dict[str, object]) -> dict[str, object]:
     return {name: value for name, value in how.items() if value is not None and value is not False and value != "key"}
 
 
+class CallerWithoutHolds:
+    """Rejects the compaction holds that `dump` requests, as a cluster below feature level 10 does."""
+
+    async def call(self, *_: object, **__: object) -> None:
+        raise NotUpgraded("a backup needs feature level 10")
+
+
 @dataclass
 class FakeClient:
     """Keys in memory. `failures` are raised by the calls to come, one each, before they do anything."""
@@ -46,6 +54,9 @@ class FakeClient:
     """What transactions work on; nothing else does."""
     statuses: dict[str, cluster_pb2.StatusResponse] = field(default_factory=dict)
     """By address; nodes that are not in it do not answer."""
+    _caller = CallerWithoutHolds()
+    _ids = Random(0)
+    _timeout = 1.0
 
     async def __aenter__(self) -> Self:
         return self

@@ -8,6 +8,7 @@ from ostraka.errors import Compacted
 from ostraka_server.config import History
 from ostraka_server.gateway.routing import FIRST_GROUP
 from ostraka_server.shard.checkpoint.compaction import CHECK_INTERVAL_S
+from ostraka_server.shard.checkpoint.holds import NEW_LEADER_GRACE_S
 from tests.simulation.stack.cluster import Cluster, run
 
 pytestmark = pytest.mark.simulation
@@ -23,11 +24,11 @@ def compacted(cluster: Cluster) -> set[int]:
 def test_leaders_compact_one_after_the_other() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
-        for _ in range(2):
+        for within_s in (3 * CHECK_INTERVAL_S, 3 * CHECK_INTERVAL_S + NEW_LEADER_GRACE_S):
             for number in range(SHORT.revisions + 50):
                 await client.put("key", str(number))
             before = max(compacted(cluster))
-            await cluster.until(lambda before=before: min(compacted(cluster)) > before, 3 * CHECK_INTERVAL_S)  # type: ignore[misc]
+            await cluster.until(lambda before=before: min(compacted(cluster)) > before, within_s)  # type: ignore[misc]
             await cluster.until_level()
             with pytest.raises(Compacted):
                 await client.get("key", revision=before or 1)

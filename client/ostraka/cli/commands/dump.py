@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import stat
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
@@ -21,6 +22,9 @@ from ostraka.cli.session import Session, pass_session
 if TYPE_CHECKING:
     from ostraka.aio import Client
 
+CHUNK_BYTES = 256 << 10
+"""The amount of output that is collected before it is written."""
+
 
 @click.command()
 @click.argument("file", type=PathType(dir_okay=False, path_type=Path, allow_dash=True), default="-")
@@ -33,8 +37,9 @@ def dump(session: Session, file: Path, prefix: str | None) -> None:
     {"key":"k","value":"v"}. Data that is not valid UTF-8 is written as key_base64 or value_base64 instead. Use `ostraka
     load` to import the file. Dumping the same keys and values again produces an identical file.
 
-    The dump is a consistent snapshot of one point in time, even if other clients write while it runs. If it takes
-    longer than the nodes retain history, it fails with exit code 4.
+    The dump is a consistent snapshot of one point in time, even if other clients write while it runs. The nodes keep
+    that snapshot for up to 6 hours. The dump fails with exit code 4 if the snapshot is compacted, for example by
+    `ostraka compact`. Below feature level 10, that also happens if it takes longer than the nodes retain history.
 
     A regular file is replaced only when the dump is complete, and keeps its permissions. Symbolic links are followed. A
     pipe or device is written to directly.
@@ -51,18 +56,25 @@ def dump(session: Session, file: Path, prefix: str | None) -> None:
       ostraka dump | gzip > backup.jsonl.gz
       ostraka dump --prefix user/ users.jsonl
     """
+    from ostraka.backup.hold import held_cut
+
     key_prefix = os.fsencode(prefix) if prefix is not None else None
 
     async def dumping(client: Client, out: BinaryIO) -> tuple[int, int]:
         # Counting the keys takes time and is needed only for the progress bar.
         total = await client.count(prefix=key_prefix) if sys.stderr.isatty() else None
         encode = _terminal_record if out.isatty() else encode_record
-        records = 0
+        records, chunk = 0, bytearray()
         with progress("dump", total, "records") as advance:
-            async for kv in client.range(prefix=key_prefix, revision=await client.position()):
-                out.write(encode(kv.key, kv.value))
-                records += 1
-                advance(1)
+            async with held_cut(client, required=False) as hold:
+                async for kv in client.range(prefix=key_prefix, revision=hold.cut):
+                    chunk += encode(kv.key, kv.value)
+                    records += 1
+                    advance(1)
+                    if len(chunk) >= CHUNK_BYTES:
+                        await _write(out, chunk)
+                        chunk = bytearray()
+            await _write(out, chunk)
         return records, await token_floor.of_cluster(client)
 
     with opened(file) as out:
@@ -72,6 +84,29 @@ def dump(session: Session, file: Path, prefix: str | None) -> None:
     if floor and not is_stored:
         click.echo(f"To keep fencing tokens increasing, load this dump with --token-floor {floor}", err=True)
     click.echo(counted(records, "record"), err=True)
+
+
+async def _write(out: BinaryIO, data: bytearray) -> None:
+    """Write `data`. A pipe is written to in a thread, so that the hold is still renewed while its reader is slow."""
+    from ostraka.cli.interrupts import in_daemon_thread
+
+    def write_unbuffered() -> None:  # A blocked thread must not have the buffer's lock when the interpreter exits.
+        left = memoryview(data)
+        while left:
+            left = left[os.write(out.fileno(), left) :]
+
+    if _is_pipe(out):
+        await in_daemon_thread(write_unbuffered)
+    else:
+        out.write(data)
+
+
+def _is_pipe(out: BinaryIO) -> bool:
+    try:
+        mode = os.fstat(out.fileno()).st_mode
+    except OSError:  # The stream has no file descriptor.
+        return False
+    return stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)
 
 
 def _store_floor(floor: int, file: Path) -> bool:

@@ -65,14 +65,22 @@ class Compactor:
             await self._clock.sleep(CHECK_INTERVAL_S)
             self._compact_if_due()
 
+    def _may_lack_holds(self) -> bool:
+        """Return whether an earlier leader may have had holds that their clients have not renewed with this one yet."""
+        leadership = self._group.replica.leadership
+        is_first_leader = leadership is not None and leadership.barrier == 1
+        if is_first_leader or self._group.machine.level < Level.BACKUPS:
+            return False
+        return self._clock.now() < self._leads_since + NEW_LEADER_GRACE_S
+
     def _compact_if_due(self) -> None:
         group = self._group
         if not group.replica.serving or group.lost:
             return
         if self._ballot != group.replica.ballot:
             self._ballot, self._leads_since = group.replica.ballot, self._clock.now()
-        if group.machine.level >= Level.BACKUPS and self._clock.now() < self._leads_since + NEW_LEADER_GRACE_S:
-            return  # The previous leader may have had holds.
+        if self._may_lack_holds():
+            return
         revision = due(group.machine, self._wall.unix_ms(), self._limits, group.holds.oldest())
         if revision is None:
             return
