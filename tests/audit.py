@@ -12,6 +12,8 @@ from collections.abc import Callable, Iterator, Mapping, Set
 from types import SimpleNamespace
 from typing import Any, cast
 
+from sortedcontainers import SortedList
+
 from ostraka_server.disk.log import AcceptorLog
 from ostraka_server.disk.log.index import SlotIndex
 from ostraka_server.machine import Machine
@@ -36,6 +38,7 @@ places in a queue that may be out of date, and open files."""
 
 MEANT: Mapping[type, Callable[[Any], object]] = {
     SlotIndex: lambda index: (list(index.above(0)), index.held, dict(index.segments)),
+    SortedList: list,
 }
 """What is compared of things that may say the same in several ways."""
 

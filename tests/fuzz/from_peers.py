@@ -47,7 +47,7 @@ def decoders(traffic: Traffic) -> list[Decoder]:
     frames = traffic.samples("frame")
     entries = [*traffic.samples("entry"), entry(put(b"a", b"v", prev_kv=True), delete(b"a", b"c", prev_kv=True))]
     transfers = [cluster_pb2.TransferLeaderResponse().SerializeToString(), *traffic.samples("response")]
-    pass_on = ("cluster.admin:Admin._forward",)
+    pass_on = ("cluster.admin:Admin.forward",)
     return [
         Decoder(
             "frames", ("peers.frames:FrameReader.feed", "peers.frames:_described"), _frames,

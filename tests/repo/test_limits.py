@@ -21,6 +21,7 @@ from ostraka_server.machine.txn import evaluation as transaction
 from ostraka_server.peers import applicants
 from ostraka_server.placement import moves
 from ostraka_server.shard import proposals
+from ostraka_server.shard.checkpoint import holds
 from tests.repo import sources
 
 FIXED_LIMITS = {
@@ -38,6 +39,7 @@ FIXED_LIMITS = {
     "WAITERS_MAX": locks.WAITERS_MAX,
     "FENCES_MAX": validation.FENCES_MAX,
     "LOCK_VALUE_BYTES_MAX": validation.LOCK_VALUE_BYTES_MAX,
+    "HOLDS_MAX": holds.HOLDS_MAX,
     "SESSIONS_MAX": sessions.SESSIONS_MAX,
     "SESSIONS_BYTES_MAX": sessions.SESSIONS_BYTES_MAX,
     "SESSION_ANSWER_BYTES_MAX": sessions.SESSION_ANSWER_BYTES_MAX,

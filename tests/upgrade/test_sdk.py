@@ -15,6 +15,7 @@ import pytest
 
 from ostraka import NotUpgraded, OstrakaError, txn
 from ostraka.aio import Client, Scan
+from ostraka.backup import source
 from ostraka.position import Position
 from ostraka.v1.common_pb2 import Position as WirePosition
 from ostraka_server.levels import Level
@@ -157,6 +158,11 @@ async def holding(permit):
         return permit.token
 
 
+async def take_held_cut(client):
+    async with source.held_cut(client) as hold:
+        return hold.cut
+
+
 async def with_job(client):
     queue = client.queue("jobs")
     await queue.put("job")
@@ -241,6 +247,14 @@ LEVEL_10_CALLS = {
 }
 """Calls that every release rejects. They come last, because they make the revisions of the two clusters differ."""
 
+BACKUP_CALLS = {
+    "held_cut": take_held_cut,
+    "describe": source.describe,
+    "leases": lambda client: anext(source.leases(client), None),
+    "record_backup": source.record_backup,
+}
+"""The requests of a backup, which every release rejects."""
+
 WATCHES = ["watch", "on_change", "cache"]
 
 NOT_COMPARED = {"status", "close", "balancer", "from_url", "from_env"}
@@ -292,6 +306,9 @@ def test_a_call_has_todays_result_or_raises_not_upgraded(release, tmp_path):
             if release.level >= Level.SHARDS:
                 rejected_reads += await compare(reads(), *clients)
             assert await compare(LEVEL_10_CALLS.items(), *clients) == list(LEVEL_10_CALLS)
+            assert await compare(BACKUP_CALLS.items(), *clients) == list(BACKUP_CALLS)
+            async with source.held_cut(clients[0], required=False) as hold:  # This is how `dump` takes its cut.
+                assert hold.cut == await clients[0].position()
             return rejected_reads, rejected_others
 
     rejected_reads, rejected_others = asyncio.run(run())

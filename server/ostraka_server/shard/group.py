@@ -102,8 +102,7 @@ class Group:
         self.replica = replica
         self.names = names
         """The node of every replica that can be reached, including this one. The mapping is live."""
-        self.stats = GroupStats()
-        self.holds = Holds(clock)
+        self.stats, self.holds = GroupStats(), Holds(clock)
         self.listeners: list[Callable[[], None]] = []
         """Called when the known leader or the voters change, or this replica starts or stops serving as the leader."""
         self._host, self._replies, self._clock = host, replies, clock

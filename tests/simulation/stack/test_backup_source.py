@@ -15,12 +15,12 @@ from ostraka.backup.source import SourceShard
 from ostraka.errors import Compacted, InvalidRequest, NoSuchShard, TooLarge
 from ostraka.position import Position
 from ostraka.v1.backup_pb2 import ReadReplicaRequest
-from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import PutRequest
 from ostraka_server.calls import backup_responses
 from ostraka_server.calls.call import Call
 from ostraka_server.cluster import backups
-from ostraka_server.config import History
+from ostraka_server.config import History, Placement
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.node.metric_definitions import held_revisions, last_backup
 from ostraka_server.shard.checkpoint import holds
@@ -28,11 +28,12 @@ from ostraka_server.shard.checkpoint.compaction import CHECK_INTERVAL_S
 from ostraka_server.shard.checkpoint.holds import HOLD_TTL_S, NEW_LEADER_GRACE_S
 from ostraka_server.shard.group import Group
 from tests.simulation.stack.cluster import Cluster, run
-from tests.simulation.stack.placing import move
+from tests.simulation.stack.placing import move, sharded
 
 pytestmark = pytest.mark.simulation
 
 SHORT = History(revisions=1000)
+THREE_REPLICAS = Placement(replicas=3)
 KEYS = [f"{letter}{number:02}".encode() for letter in "az" for number in range(50)]
 COMPACTS_WITHIN_S = NEW_LEADER_GRACE_S + 2 * CHECK_INTERVAL_S
 """The time after which even a new leader has compacted what it may."""
@@ -69,7 +70,7 @@ async def taken_cut(client: Client, *, is_held: bool) -> AsyncIterator[Position]
 
 
 async def put_in_system_group(cluster: Cluster, key: bytes, value: bytes) -> None:
-    command, replies = Command(put=PutRequest(key=key, value=value)), []
+    command, replies = Command(put=PutRequest(key=key, value=value)), list[Reply]()
     host = cluster.leader_of(SYSTEM_GROUP)
     assert host is not None and host.process is not None
     call = Call(command.SerializeToString(), command, host.process.clock.now() + 5, replies.append, forwarded=True)
@@ -102,9 +103,8 @@ def test_only_a_held_cut_stays_readable_under_load_through_a_leader_kill_and_a_s
 
 def test_a_hold_follows_its_shard_to_another_node() -> None:
     async def scenario(cluster: Cluster) -> None:
-        client = cluster.client()
+        client = await sharded(cluster, paused=True)
         await fill(client, "before")
-        await cluster.until(lambda: len(cluster.voters(1)) == 3, 60.0)
         async with held_cut(client) as hold:
             await load(cluster, client, 1.0)
             target = next(node for node in cluster.nodes if node not in cluster.voters(1))
@@ -115,7 +115,7 @@ def test_a_hold_follows_its_shard_to_another_node() -> None:
             assert await values_at(client, hold.cut) == [b"before"] * len(KEYS)
             assert len(leader(cluster, 1).holds) == 1
 
-    run(scenario, size=4, history=SHORT)
+    run(scenario, size=4, placement=THREE_REPLICAS, history=SHORT)
 
 
 def test_a_new_leader_waits_for_a_client_that_is_briefly_unreachable() -> None:
@@ -295,9 +295,8 @@ def test_a_restarted_node_without_a_quorum_returns_what_it_has(monkeypatch: pyte
 
 def test_a_node_reports_the_ranges_of_which_it_has_no_replica() -> None:
     async def scenario(cluster: Cluster) -> None:
-        client = cluster.client()
+        client = await sharded(cluster, paused=True)
         await fill(client, "value")
-        await cluster.until(lambda: len(cluster.voters(1)) == 3, 60.0)
         await client.split("m")
         target = next(node for node in cluster.nodes if node not in cluster.voters(2))
         await move(cluster, client, 2, cluster.voters(2)[0], target)
@@ -306,7 +305,7 @@ def test_a_node_reports_the_ranges_of_which_it_has_no_replica() -> None:
         assert found.missing == ((b"\0", b"m"),)
         assert [row[0] async for page in source.node_rows(client, target.address, found) for row in page] == KEYS[50:]
 
-    run(scenario, size=4)
+    run(scenario, size=4, placement=THREE_REPLICAS)
 
 
 def test_a_child_shard_is_preferred_to_a_parent_that_has_not_applied_the_split() -> None:
