@@ -6,6 +6,7 @@ import pytest
 
 from ostraka.v1.common_pb2 import COMPACTED, INVALID, NOT_READY, TOO_LARGE
 from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.restore_pb2 import RestoredRows
 from ostraka_server.commands import table
 from ostraka_server.commands.results import Rejected
 from ostraka_server.config import Limits
@@ -44,7 +45,8 @@ def finish(run=RUN, revision=5000, token_floor=0):
 
 def import_of(*rows, run=RUN, leases=None):
     leases = [each for each in LEASES if any(row.lease == each["lease"] for row in rows)] if leases is None else leases
-    return Command(restore_import={"key": b"a", "run": run, "rows": [row._asdict() for row in rows], "leases": leases})
+    columns = dict(zip(RestoredRows.DESCRIPTOR.fields_by_name, zip(*rows, strict=True), strict=False))
+    return Command(restore_import={"key": b"a", "run": run, "rows": columns, "leases": leases})
 
 
 def acquire(owner=90):
@@ -139,6 +141,10 @@ def test_every_step_is_idempotent():
     assert rows_of(twice) == rows_of(once) and twice.digest == once.digest
 
 
+def test_an_import_that_overlaps_an_earlier_one_adds_only_the_missing_rows():
+    assert rows_of(after(begin(), import_of(B), import_of(A, B._replace(value=b"other"), Z))) == [A, B, Z]
+
+
 def test_delayed_steps_have_no_effect_after_the_finish():
     machine = after(begin(), import_of(A), finish(), delete(b"a"))
     revision = machine.revision
@@ -211,6 +217,8 @@ def test_tokens_continue_at_the_floor_or_at_the_shards_own_tokens(floor):
     "command",
     [
         begin(run=0),
+        import_of(A, A),
+        Command(restore_import={"key": b"a", "run": RUN, "rows": {"keys": [b"a"]}}),
         import_of(A._replace(key=b"")),
         import_of(A._replace(create_revision=901)),
         import_of(A._replace(mod_revision=1 << 63)),
@@ -221,7 +229,7 @@ def test_tokens_continue_at_the_floor_or_at_the_shards_own_tokens(floor):
         finish(revision=1 << 62),
         finish(token_floor=1 << 63),
     ],
-    ids=range(10),
+    ids=range(12),
 )
 def test_a_malformed_step_is_rejected(command):
     machine = after(begin())

@@ -225,11 +225,13 @@ def test_a_range_compare_in_a_log_of_level_4_is_executed():
 def names_in_a_restore():
     """Execute a restore, and return the names in its commands. It needs an empty shard, which generated logs lack."""
     machine, step = empty_machine(), {"key": b"a", "run": 1}
-    row = {"key": b"a", "value": b"b", "create_revision": 2, "mod_revision": 3, "version": 2, "lease": 1}
+    rows = {"keys": [b"a"], "values": [b"b"], "create_revisions": [2], "mod_revisions": [3], "versions": [2]}
     lease = {"lease": 1, "ttl_ms": 100, "remaining_ms": 100, "of_key": True}
     steps = [
         Command(restore_begin={**step, "backup": "text"}),
-        Command(restore_import={**step, "rows": [row], "leases": [lease, {**lease, "shards": [2]}]}),
+        Command(
+            restore_import={**step, "rows": {**rows, "lease_ids": [1]}, "leases": [lease, {**lease, "shards": [2]}]}
+        ),
         Command(restore_finish={**step, "revision": 10, "token_floor": 10}),
     ]
     entry = Entry(format=HIGHEST, commands=[each.SerializeToString() for each in steps])

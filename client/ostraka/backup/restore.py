@@ -191,7 +191,8 @@ class _Restore:
     def _longest_key_and_value(self) -> tuple[int, int]:
         key_bytes = value_bytes = 0
         for row in self._backup.rows(self._cut):
-            key_bytes, value_bytes = max(key_bytes, len(row[0])), max(value_bytes, len(row[1]))
+            if len(row[0]) > key_bytes or len(row[1]) > value_bytes:
+                key_bytes, value_bytes = max(key_bytes, len(row[0])), max(value_bytes, len(row[1]))
         return key_bytes, value_bytes
 
     def _result(self, shards: Sequence[RestoreResponse], *, resumed: bool) -> Restored:

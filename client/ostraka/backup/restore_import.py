@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
 from itertools import groupby, islice
@@ -16,7 +17,7 @@ from ostraka.backup.reader import BackupReader
 from ostraka.backup.restore_steps import Steps
 from ostraka.row_hash import RowFields
 from ostraka.v1.exchange_pb2 import Command
-from ostraka.v1.restore_pb2 import RestoredLease, RestoreImportRequest
+from ostraka.v1.restore_pb2 import RestoredLease, RestoredRows, RestoreImportRequest
 
 IN_FLIGHT_MAX: Final = 4
 """The number of concurrent imports. With several, the client, the disks and the replicas all work at the same time."""
@@ -62,16 +63,22 @@ class _Importer:
     async def add_rows(self, rows: Sequence[RowFields]) -> None:
         """Import rows that are in key order. Each shard takes its own, and its response says where the rest starts."""
         while rows:
-            command = Command(restore_import=RestoreImportRequest(key=rows[0][0], run=self._run))
-            add = command.restore_import.rows.add
-            for key, value, created, modified, version, lease in rows:
-                add(key=key, value=value, create_revision=created, mod_revision=modified, version=version, lease=lease)
-            command.restore_import.leases.extend(map(self._leases.get, sorted({row[5] for row in rows} - {0})))
-            response = await self._steps.write(command, rows[0][0])
-            shard, end = response.header.shard, response.end
+            keys, values, created, modified, versions, lease_ids = zip(*rows, strict=True)
+            columns = RestoredRows(
+                keys=keys,
+                values=values,
+                create_revisions=created,
+                mod_revisions=modified,
+                versions=versions,
+                lease_ids=lease_ids,
+            )
+            leases = map(self._leases.get, sorted(set(lease_ids) - {0}))
+            request = RestoreImportRequest(key=keys[0], run=self._run, rows=columns, leases=leases)
+            response = await self._steps.write(Command(restore_import=request), keys[0])
+            shard, taken = response.header.shard, bisect_left(keys, response.end) if response.end else len(keys)
             self.starts[shard] = response.start or FIRST_KEY
-            self._leases.add_copies(shard, {row[5] for row in rows if row[5] and (not end or row[0] < end)})
-            rows = [row for row in rows if row[0] >= end] if end else ()
+            self._leases.add_copies(shard, set(lease_ids[:taken]) - {0})
+            rows = rows[taken:]
 
     async def add_leases(self, key: bytes, leases: Iterable[RestoredLease], batch_bytes: int) -> None:
         """Import leases, or links between their copies, into the shard of `key`."""

@@ -148,8 +148,8 @@ class RestoreImportRequest(_message.Message):
     key: _builtins.bytes
     run: _builtins.int
     @_builtins.property
-    def rows(self) -> _containers.RepeatedCompositeFieldContainer[_common_pb2.KeyValue]:
-        """Up to 4096 rows. Those that are outside the shard's key range are skipped."""
+    def rows(self) -> Global___RestoredRows:
+        """Those that are outside the shard's key range are skipped."""
 
     @_builtins.property
     def leases(self) -> _containers.RepeatedCompositeFieldContainer[Global___RestoredLease]:
@@ -160,16 +160,58 @@ class RestoreImportRequest(_message.Message):
         *,
         key: _builtins.bytes = ...,
         run: _builtins.int = ...,
-        rows: _abc.Iterable[_common_pb2.KeyValue] | None = ...,
+        rows: Global___RestoredRows | None = ...,
         leases: _abc.Iterable[Global___RestoredLease] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["rows", b"rows"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
     _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "leases", b"leases", "rows", b"rows", "run", b"run"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RestoreImportRequest: _TypeAlias = RestoreImportRequest  # noqa: Y015
+
+@_typing.final
+class RestoredRows(_message.Message):
+    """Up to 4096 rows in ascending order of their keys. All lists have the same length. See KeyValue for their meaning."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEYS_FIELD_NUMBER: _builtins.int
+    VALUES_FIELD_NUMBER: _builtins.int
+    CREATE_REVISIONS_FIELD_NUMBER: _builtins.int
+    MOD_REVISIONS_FIELD_NUMBER: _builtins.int
+    VERSIONS_FIELD_NUMBER: _builtins.int
+    LEASE_IDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    @_builtins.property
+    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    @_builtins.property
+    def create_revisions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def mod_revisions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def versions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def lease_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        values: _abc.Iterable[_builtins.bytes] | None = ...,
+        create_revisions: _abc.Iterable[_builtins.int] | None = ...,
+        mod_revisions: _abc.Iterable[_builtins.int] | None = ...,
+        versions: _abc.Iterable[_builtins.int] | None = ...,
+        lease_ids: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_revisions", b"create_revisions", "keys", b"keys", "lease_ids", b"lease_ids", "mod_revisions", b"mod_revisions", "values", b"values", "versions", b"versions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestoredRows: _TypeAlias = RestoredRows  # noqa: Y015
 
 @_typing.final
 class RestoredLease(_message.Message):

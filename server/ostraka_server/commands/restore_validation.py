@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Protocol
+from operator import le, lt
+from typing import Any, Protocol
 
 from ostraka.v1 import common_pb2
 from ostraka.v1 import restore_pb2 as pb
@@ -22,6 +23,18 @@ class _Step(Protocol):
     run: int
 
 
+def columns_of(rows: pb.RestoredRows) -> tuple[list[Any], ...]:
+    """Return the lists of an import's rows, in the order of the fields of `Row`."""
+    return (
+        rows.keys[:],
+        rows.values[:],
+        rows.create_revisions[:],
+        rows.mod_revisions[:],
+        rows.versions[:],
+        rows.lease_ids[:],
+    )
+
+
 def check_step(request: _Step) -> Rejected | None:
     return check_key(request) if request.run else invalid("run is 0: pass the random id of the restore")
 
@@ -33,7 +46,8 @@ def check_begin(request: pb.RestoreBeginRequest) -> Rejected | None:
 
 
 def check_import(request: pb.RestoreImportRequest) -> Rejected | None:
-    if max(len(request.rows), len(request.leases)) > KEYS_TOGETHER_MAX:
+    columns = keys, _, created, modified, versions, lease_ids = columns_of(request.rows)
+    if max(len(keys), len(request.leases)) > KEYS_TOGETHER_MAX:
         return invalid(f"an import can have at most {KEYS_TOGETHER_MAX} rows and as many leases: divide it")
     known = {0}
     for lease in request.leases:
@@ -44,17 +58,20 @@ def check_import(request: pb.RestoreImportRequest) -> Rejected | None:
             )
         if not lease.shards:
             known.add(lease.lease)
-    for row in request.rows:
-        if not (
-            row.key
-            and 0 < row.create_revision <= row.mod_revision < RESTORED_REVISION_LIMIT
-            and 0 < row.version < RESTORED_REVISION_LIMIT
-            and row.lease in known
-        ):
-            return invalid(
-                f"the row of key {row.key[:100]!r} is malformed: it needs a key, revisions in ascending order and a "
-                "version from 1 to 2^62 - 1, and its lease must be in the request"
-            )
+    if len(set(map(len, columns))) > 1:
+        return invalid("the lists of the rows differ in length: pass one item of each list for every row")
+    if keys and not (keys[0] and all(map(lt, keys, keys[1:]))):
+        return invalid("the keys of the rows must not be empty, and must be in strictly ascending order")
+    if keys and not (
+        min(*created, *versions) > 0
+        and max(*modified, *versions) < RESTORED_REVISION_LIMIT
+        and all(map(le, created, modified))
+    ):
+        return invalid(
+            "revisions and versions must be from 1 to 2^62 - 1, and no row may be modified before its creation"
+        )
+    if not known.issuperset(lease_ids):
+        return invalid(f"a row has lease {min(set(lease_ids) - known)}, which is not in the request: add it to leases")
     return check_step(request)
 
 
@@ -71,9 +88,8 @@ def limit_state(request: pb.RestoreStateRequest, limits: Limits) -> Rejected | N
 
 
 def limit_import(request: pb.RestoreImportRequest, limits: Limits) -> Rejected | None:
-    rows = request.rows[:]
-    longest_key = max([len(request.key), *(len(row.key) for row in rows)])
-    return _limit_sizes(longest_key, max((len(row.value) for row in rows), default=0), limits)
+    longest_key = max(map(len, (request.key, *request.rows.keys)))
+    return _limit_sizes(longest_key, max(map(len, request.rows.values), default=0), limits)
 
 
 def _limit_sizes(key: int, value: int, limits: Limits) -> Rejected | None:

@@ -5,10 +5,12 @@ Each handler takes the shard's revision and returns the new one.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
 
 from ostraka.v1 import common_pb2
 from ostraka.v1 import restore_pb2 as pb
+from ostraka_server.commands.restore_validation import columns_of
 from ostraka_server.commands.results import NumbersResult, Rejected
 from ostraka_server.commands.validation import invalid
 from ostraka_server.machine.key_range import KeyRange
@@ -73,8 +75,7 @@ class Restore:
         """Return whether the shard has no keys, no leases or held locks, and no staged transactions."""
         if len(self._lessor.leases) or self._staging.stages:
             return False
-        with self._layers.scan(self._key_range.start, self._key_range.end or None, values=False) as rows:
-            return next(rows, None) is None
+        return not self._has_keys(self._key_range.start, self._key_range.end or None)
 
     def begin(self, request: pb.RestoreBeginRequest, revision: int, digest: StateDigest) -> Applied:
         if request.run != self._record.run:
@@ -133,20 +134,23 @@ class Restore:
 
     def _new_rows(self, request: pb.RestoreImportRequest) -> Sequence[Row]:
         """Return the request's rows that belong to this shard and that it does not have yet."""
-        has, get = self._key_range.has, self._layers.get
-        rows = {
-            key: row_of((key, row.value, row.create_revision, row.mod_revision, row.version, row.lease))
-            for row in request.rows
-            if has(key := row.key) and get(key) is None
-        }
-        return list(rows.values())
+        columns, (start, end) = columns_of(request.rows), self._key_range.range
+        first, last = bisect_left(columns[0], start), bisect_left(columns[0], end) if end else None
+        rows = list(map(row_of, zip(*columns, strict=True)))[first:last]
+        if rows and self._has_keys(rows[0].key, rows[-1].key + b"\0"):  # Only a repeated import needs a lookup per row.
+            return [row for row in rows if self._layers.get(row.key) is None]
+        return rows
+
+    def _has_keys(self, start: bytes, end: bytes | None) -> bool:
+        with self._layers.scan(start, end, values=False) as rows:
+            return next(rows, None) is not None
 
     def _new_leases(self, request: pb.RestoreImportRequest, rows: Sequence[Row]) -> Sequence[Lease]:
         """Return the request's leases that the shard lacks, except those of skipped rows only."""
         if not request.leases:
             return ()
         leases, used = self._lessor.leases, {row.lease for row in rows}
-        skipped = {row.lease for row in request.rows} - used
+        skipped = set(request.rows.lease_ids) - used
         new = {
             each.lease: Lease(each.lease, each.ttl_ms, leases.time_ms + each.remaining_ms, of_key=each.of_key)
             for each in request.leases
