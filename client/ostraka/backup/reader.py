@@ -9,6 +9,7 @@ import tempfile
 import threading
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
+from itertools import chain
 from pathlib import Path
 from typing import Any, BinaryIO, Final, Self
 
@@ -133,6 +134,10 @@ class BackupReader:
 
         The rows are not compared with the cut's hash. Call `verify` before you rely on them.
         """
+        return chain.from_iterable(self.pages(cut, start, end))
+
+    def pages(self, cut: Cut, start: bytes = b"", end: bytes = b"") -> Iterator[list[RowFields]]:
+        """Yield the same rows as `rows`, in pages of about 1 MiB at most."""
         in_range = "key >= :start AND cut <= :cut" + " AND key < :end" * bool(end)
         select = (
             f"SELECT {schema.ROW_COLUMNS} FROM kv WHERE {in_range} UNION ALL "
@@ -144,7 +149,7 @@ class BackupReader:
                 if not page:
                     return
                 start = page[-1][0] + b"\0"
-            yield from page
+            yield page
 
     def leases(self, cut: Cut) -> Iterator[Lease]:
         """Yield the leases of `cut` in a stable order. They include the lease of every row.

@@ -28,6 +28,7 @@ from ostraka.row_hash import RowFields
 from ostraka.values import Event
 
 MODE: Final = 0o600
+ROWS_PER_STATEMENT: Final = 100  # Old versions of SQLite allow 999 parameters.
 
 
 @dataclass(slots=True)
@@ -197,7 +198,7 @@ class BackupWriter(_Writer):
             page = list(rows)
             self._rows.add(page)
             try:
-                self._connection.executemany("INSERT INTO kv VALUES (?, ?, ?, ?, ?, ?, ?, ?, 1)", _stored(page))
+                _insert(self._connection, "INSERT OR FAIL INTO kv", page)
             except sqlite3.IntegrityError as error:
                 raise ValueError("a key was added to the backup twice") from error
 
@@ -306,14 +307,20 @@ class CutWriter(_Writer):
             (self._checksum,) = connection.execute(select, (self.previous.number,)).fetchone()
         with explained(self._name, "write"), ExitStack() as resources:
             self._connection = resources.enter_context(closing(connect("")))
-            self._connection.execute(f"CREATE TABLE staged ({ROW_COLUMNS}, key_is_text, value_is_text, UNIQUE (key))")
+            self._connection.execute(f"CREATE TABLE staged ({STORED_COLUMNS}, UNIQUE (key))")
             lease_versions.prepare(self._connection)
             self._resources = resources.pop_all()
 
     def add_events(self, events: Iterable[Event]) -> None:
-        """Add changes since the previous cut. The changes of one key must be in order; only the last one is kept."""
+        """Add a page of changes since the previous cut. Those of one key must be in order; only the last is kept."""
         with self._adding():
-            self._connection.executemany("REPLACE INTO staged VALUES (?, ?, ?, ?, ?, ?, ?, ?)", _staged(events))
+            last = {event.key: event for event in events}.values()
+            puts = [
+                (e.key, e.value, e.create_revision, e.revision, e.version, e.lease) for e in last if e.kind == "put"
+            ]
+            _insert(self._connection, "REPLACE INTO staged", puts)
+            deletes = [(event.key,) for event in last if event.kind == "delete"]
+            self._connection.executemany("REPLACE INTO staged (key) VALUES (?)", deletes)
 
     def commit(
         self,
@@ -391,24 +398,20 @@ class CutWriter(_Writer):
         rows.add_stored(execute(f"SELECT {ROW_COLUMNS} FROM {puts}"))
         execute(f"INSERT INTO history SELECT {STORED_COLUMNS}, ? FROM {replaced}", (number,))
         execute(f"DELETE FROM {replaced}")
-        execute(f"INSERT INTO kv ({STORED_COLUMNS}) SELECT *, ? FROM {puts}", (number,))
+        execute(f"INSERT INTO kv SELECT {ROW_COLUMNS}, key_is_text, value_is_text, ? FROM {puts}", (number,))
         lease_versions.stage_unlisted(self._connection, "staged")
         return rows, execute("SELECT count(*) FROM staged").fetchone()[0]
 
 
-def _stored(rows: Iterable[RowFields]) -> Iterator[tuple[Any, ...]]:
-    # Python's sqlite3 module binds bytes and bool slowly, because it first looks for an adapter.
-    for key, value, created, modified, version, lease in rows:
-        text_flags = +is_text(key), +is_text(value)
-        yield bytearray(key), bytearray(value), created, modified, version, str(lease) if lease else None, *text_flags
+def _insert(connection: sqlite3.Connection, statement: str, rows: Sequence[RowFields]) -> None:
+    """Insert rows with their text flags and the cut number 1. Each statement inserts many rows, for speed.
 
-
-def _staged(events: Iterable[Event]) -> Iterator[tuple[Any, ...]]:
-    """Yield a row for each event. A delete has no value."""
-    for event in events:
-        if event.kind == "delete":
-            yield event.key, *[None] * 7
-        else:
-            yield from _stored(
-                [(event.key, event.value, event.create_revision, event.revision, event.version, event.lease)]
-            )
+    Python's sqlite3 module searches for an adapter whenever it binds bytes, a bool or None, so those are avoided.
+    """
+    for start in range(0, len(rows), ROWS_PER_STATEMENT):
+        chunk, fields = rows[start : start + ROWS_PER_STATEMENT], list[Any]()
+        for key, value, created, modified, version, lease in chunk:
+            fields += bytearray(key), bytearray(value), created, modified, version
+            fields += lease and str(lease), +is_text(key), +is_text(value)
+        values = ", ".join(["(?, ?, ?, ?, ?, nullif(?, 0), ?, ?, 1)"] * len(chunk))
+        connection.execute(f"{statement} VALUES {values}", fields)

@@ -7,26 +7,36 @@ import os
 import zlib
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import dataclass
+from datetime import datetime
 from pathlib import Path
 from threading import Thread
 from typing import TYPE_CHECKING, BinaryIO, TypeVar, get_args
 
 import click
 
+from ostraka.backup.database import MAGIC
+from ostraka.backup.reader import BackupReader
+from ostraka.cli.backup_input import cut_options, selected_cut, verify_with_progress, warn_if_stale
 from ostraka.cli.formats import token_floor
+from ostraka.cli.formats.backup_records import backup_records
+from ostraka.cli.formats.encoding import starts_with
 from ostraka.cli.formats.reader import Format, Record, read_records
 from ostraka.cli.formats.records import BadFile
+from ostraka.cli.output.console import printable
+from ostraka.cli.output.files import is_stream
 from ostraka.cli.output.phrases import counted
 from ostraka.cli.output.progress import progress
 from ostraka.cli.parameters import Fences, FileType, fence_option
 from ostraka.cli.session import Session, pass_session
 from ostraka.cli.unreachable import OutageReport
 from ostraka.clock import BootClock, Clock
-from ostraka.errors import OstrakaError, OutcomeUnknown, Retryable
+from ostraka.errors import NoSuchLease, OstrakaError, OutcomeUnknown, Retryable
 
 if TYPE_CHECKING:
     from ostraka.aio import Client
+    from ostraka.backup.model import Cut
 
 T = TypeVar("T")
 
@@ -38,6 +48,7 @@ PENDING_BYTES_MAX = 4 << 20
 A node rejects a larger burst, and processes less than this in one iteration of its event loop.
 """
 ATTEMPTS = 10  # Attempts per put. Each attempt can take up to the timeout.
+TTL_MS_MIN, TTL_MS_MAX = 100, 366 * 86_400_000  # The range of TTLs that a node accepts.
 BACKOFF_S = 0.2  # The delay before retry n is n times this value.
 
 
@@ -52,6 +63,8 @@ class LoadResult:
     """The location and description of the first malformed record, if any. The records before it were loaded."""
     is_native: bool = False
     """Whether the input had records in the format of `ostraka dump`."""
+    expiring: int = 0
+    """The number of keys that were stored with a lease or a TTL."""
 
 
 @click.command()
@@ -76,15 +89,25 @@ class LoadResult:
     help="Make future fencing tokens greater than this number. Use `legacy` for a dump written by a release of feature "
     "level 9, or 0 to leave tokens unchanged. [default: the contents of FILE.token-floor]",
 )
+@click.option("--prefix", help="Import only the keys with this prefix.")
+@cut_options
 @fence_option
 @pass_session
 def load(
-    session: Session, file: BinaryIO, callers: int, format: Format | None, floor: int | None, fence: Fences
+    session: Session,
+    file: BinaryIO,
+    callers: int,
+    format: Format | None,
+    floor: int | None,
+    prefix: str | None,
+    at: datetime | None,
+    cut: int | None,
+    fence: Fences,
 ) -> None:
     """Import keys and values from FILE.
 
-    FILE is the output of `ostraka dump`, or has one of the other formats below. If FILE is omitted, standard input is
-    read. If a key occurs more than once, its last value is kept.
+    FILE is a backup or the output of `ostraka dump`, or has one of the other formats below. If FILE is omitted,
+    standard input is read. If a key occurs more than once, its last value is kept.
 
     \b
     Formats:
@@ -96,6 +119,11 @@ def load(
       etcd    The output of `etcdctl get --prefix "" -w json`. Leases are ignored.
       consul  The output of `consul kv export`. Flags are ignored.
 
+    A backup is always detected automatically, and is verified before anything is written. Its keys get new revisions,
+    and keys that it lacks are not deleted. A key that had a lease is attached to that lease if it still exists, and
+    otherwise expires after the time that the lease had left. Loading a whole backup of another cluster raises the token
+    floor. To recreate a cluster with its revisions, use `ostraka restore` instead.
+
     A put is retried after a temporary error, even if its outcome is unknown. A retried put may therefore increase the
     key's version twice, and may overwrite a concurrent write to the same key. A load is not atomic: if it stops early,
     some records are already stored. Run it again from the beginning. With --fence, the load stops when the lock is
@@ -105,24 +133,48 @@ def load(
     Examples:
       ostraka load backup.jsonl
       zcat backup.jsonl.gz | ostraka load --callers 1000
+      ostraka load shop.db --prefix orders/ --at 2h
       ostraka load prices.csv
       etcdctl get --prefix "" -w json | ostraka load
       consul kv export | ostraka load --format consul
     """
-
+    key_prefix = os.fsencode(prefix or "")
+    path = Path(file.name) if isinstance(file.name, str) and os.path.isfile(file.name) else None
+    is_backup, stream = starts_with(file, MAGIC)
     is_explicit = floor is not None
-    if floor is None and isinstance(file.name, str) and os.path.isfile(file.name):
-        floor = token_floor.read(Path(file.name))
 
-    async def loading(client: Client) -> LoadResult:
+    async def loading_file(client: Client) -> LoadResult:
         if floor:
             await token_floor.apply(client, floor, required=is_explicit)
         with progress("load", os.fstat(file.fileno()).st_size if file.seekable() else None, "bytes") as advance:
-            return await load_records(client, file, callers, BootClock(), advance, format, fence)
+            return await load_records(client, stream, callers, BootClock(), advance, format, fence, key_prefix)
 
-    done = session.run(loading)
+    async def loading_backup(client: Client, backup: BackupReader, selected: Cut) -> LoadResult:
+        if floor:
+            await token_floor.apply(client, floor, required=True)
+        elif floor is None and not key_prefix and not await _is_source(client, backup):
+            await token_floor.apply(client, token_floor.of_cut(backup.latest), required=False)
+        with progress("load", None if key_prefix else selected.size_bytes, "bytes") as advance:
+            records = backup_records(backup, selected, key_prefix)
+            return await _put_records(client, records, callers, BootClock(), advance, fence)
+
+    if is_backup:
+        name = str(path or "standard input")
+        with BackupReader(path) if path and not is_stream(path) else BackupReader.from_stream(stream, name) as backup:
+            selected = selected_cut(backup, at, cut)
+            verify_with_progress(backup)
+            warn_if_stale(selected)
+            done = session.run(lambda client: loading_backup(client, backup, selected))
+    elif at is not None or cut is not None:
+        raise click.UsageError("--at and --cut select a cut of a backup, but the input is not a backup")
+    else:
+        if floor is None and path:
+            floor = token_floor.read(path)
+        done = session.run(loading_file)
     if floor is None and done.is_native:
         _warn(token_floor.UNKNOWN)
+    if done.expiring:
+        _warn(f"{counted(done.expiring, 'key')} had a lease in the backup, and will expire.")
     rate = round(done.records / done.seconds) if done.seconds else 0
     summary = {"records": done.records, "repeated": done.retries, "seconds": round(done.seconds, 3)}
     retries = f", {done.retries} repeated" if done.retries else ""
@@ -130,6 +182,11 @@ def load(
     session.print(summary | {"records_per_second": rate}, text)
     if done.problem is not None:
         raise click.ClickException(f"{done.problem}; the preceding records were loaded")
+
+
+async def _is_source(client: Client, backup: BackupReader) -> bool:
+    """Return whether the backup was made of this cluster, whose fencing tokens then need no floor."""
+    return f"{(await client.members()).header.cluster:016x}" == backup.meta.get("cluster_id")
 
 
 def _warn(message: str) -> None:
@@ -156,6 +213,7 @@ class _Writer:
         self._reported_bytes = 0  # Bytes of the file already reported as progress.
         self.records = 0
         self.retries = 0
+        self.expiring = 0
         self._retrying: set[bytes] = set()  # The keys whose puts have failed and are being repeated.
         self._outage = OutageReport()
 
@@ -176,6 +234,7 @@ class _Writer:
         while (record := await queue.get()) is not None:
             await self._put(record)
             self.records += 1
+            self.expiring += record.lease is not None
             self._pending_bytes -= record.size
             self._put_finished.set()
             if record.end > self._reported_bytes:
@@ -185,10 +244,10 @@ class _Writer:
     async def _put(self, record: Record) -> None:
         for attempt in range(1, ATTEMPTS + 1):
             try:
-                await self._client.put(record.key, record.value, fence=self._fence)
+                await self._put_once(record)
             except OstrakaError as error:
                 if attempt == ATTEMPTS or not isinstance(error, Retryable | OutcomeUnknown):
-                    error.add_note(f"line {record.line}")
+                    error.add_note(f"line {record.line}" if record.line else f"key {printable(record.key[:100])}")
                     raise
                 self._retrying.add(record.key)
                 self._outage.failed(error)
@@ -199,6 +258,19 @@ class _Writer:
                 return
             self.retries += 1
             await self._clock.sleep(BACKOFF_S * attempt)
+
+    async def _put_once(self, record: Record) -> None:
+        """Store a record. If its lease has not ended, the key joins it, so that the lease's owner keeps it alive."""
+        lease, put = record.lease, self._client.put
+        if lease is None:
+            await put(record.key, record.value, fence=self._fence)
+            return
+        if not lease.of_key:
+            with suppress(NoSuchLease):
+                await put(record.key, record.value, lease=lease.id, fence=self._fence)
+                return
+        ttl_ms = min(max(lease.remaining_ms, TTL_MS_MIN), TTL_MS_MAX)
+        await put(record.key, record.value, ttl=ttl_ms / 1000, fence=self._fence)
 
 
 class _Reader:
@@ -253,15 +325,24 @@ async def load_records(
     advance: Callable[[int], None],
     format: Format | None = None,
     fence: Fences = None,
+    prefix: bytes = b"",
 ) -> LoadResult:
-    """Store each key and value of the input `file` in the cluster, and return the statistics.
+    """Store each key of the input `file` that starts with `prefix` in the cluster, and return the statistics.
 
     Raises the first error that retries did not resolve, with its line number.
     """
+    records = (record for record in read_records(file, format, _warn) if record.key.startswith(prefix))
+    return await _put_records(client, records, callers, clock, advance, fence)
+
+
+async def _put_records(
+    client: Client, records: Iterator[Record], callers: int, clock: Clock, advance: Callable[[int], None], fence: Fences
+) -> LoadResult:
     began = clock.now()
-    reader, writer = _Reader(read_records(file, format, _warn)), _Writer(client, callers, clock, advance, fence)
+    reader, writer = _Reader(records), _Writer(client, callers, clock, advance, fence)
     try:
         await writer.put_all(reader.records())
     except ExceptionGroup as group:
         raise group.exceptions[0] from None
-    return LoadResult(writer.records, writer.retries, clock.now() - began, reader.problem, reader.is_native)
+    seconds = clock.now() - began
+    return LoadResult(writer.records, writer.retries, seconds, reader.problem, reader.is_native, writer.expiring)

@@ -64,6 +64,14 @@ class Input:
         return self._bytes.count
 
 
+def starts_with(file: BinaryIO, magic: bytes) -> tuple[bool, BinaryIO]:
+    """Return whether a file or pipe starts with `magic`, and a stream that reads it from the start."""
+    read, head = _reader(file), b""
+    while len(head) < len(magic) and magic.startswith(head) and (more := read(READ_BYTES)):
+        head += more
+    return head.startswith(magic), io.BufferedReader(_CountingStream(head, read))
+
+
 def _encoding(head: bytes) -> tuple[bytes, str]:
     """Return the byte-order mark and the text encoding of a file that starts with the bytes `head`.
 

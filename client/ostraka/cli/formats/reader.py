@@ -5,12 +5,15 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
-from typing import BinaryIO, Literal
+from typing import TYPE_CHECKING, BinaryIO, Literal
 
 from ostraka.cli.formats.csv_reader import csv_documents
 from ostraka.cli.formats.encoding import Input
 from ostraka.cli.formats.json_reader import JsonReader
 from ostraka.cli.formats.records import BadFile, BadRecord, bytes_of, record_of
+
+if TYPE_CHECKING:
+    from ostraka.backup.model import Lease
 
 Format = Literal["json", "csv", "etcd", "consul"]
 
@@ -29,13 +32,16 @@ _CONSUL_FIELDS = {"key", "value", "flags", "namespace", "partition"} | {  # The 
 class Record:
     """A key and its value, with their location in the input."""
 
-    line: int
+    line: int | None
+    """The line number, or None if the record comes from a backup."""
     key: bytes
     value: bytes
     end: int
     """The number of bytes of the file that had been read when this record was parsed."""
     is_native: bool = False
     """Whether the record is in the format of `ostraka dump`."""
+    lease: Lease | None = None
+    """The lease that the key had. Only a backup records leases."""
 
     @property
     def size(self) -> int:

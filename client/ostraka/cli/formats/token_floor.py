@@ -18,6 +18,7 @@ from ostraka.parsing.numbers import TOKEN_FLOOR_LIMIT
 
 if TYPE_CHECKING:
     from ostraka.aio import Client
+    from ostraka.backup.model import Cut
 
 SUFFIX: Final = ".token-floor"
 
@@ -65,6 +66,12 @@ async def of_cluster(client: Client) -> int:
         return 0
     highest = max((owner.token for lock in locks for owner in (lock.holder, *lock.past)), default=0)
     return highest and highest + MARGIN
+
+
+def of_cut(cut: Cut) -> int:
+    """Return a number above all fencing tokens that the source of a backup had issued at `cut`."""
+    tokens = ((each.generation << _LEGACY_REVISION_BITS) + each.token_base + each.revision for each in cut.shards)
+    return min(max(tokens, default=0) + MARGIN, TOKEN_FLOOR_LIMIT - 1)
 
 
 def file_of(dump: Path) -> Path:
