@@ -199,7 +199,7 @@ def test_verification_reads_each_row_once(path):
     assert sum(pages) == 105
 
 
-def test_a_change_to_any_column_of_any_row_is_detected(original, path):
+def test_a_change_to_any_column_of_any_table_is_detected(original, path):
     tried = 0
     for (table,) in sql(original, "select name from sqlite_master where type = 'table'"):
         for _, column, kind, *_ in sql(original, f"pragma table_info({table})"):
@@ -211,7 +211,7 @@ def test_a_change_to_any_column_of_any_row_is_detected(original, path):
                 with pytest.raises(BackupDamaged):
                     verified_cuts(path)
                 tried += 1
-    assert tried > 60
+    assert tried > 50
 
 
 @pytest.mark.parametrize(

@@ -178,18 +178,14 @@ def test_a_loaded_key_expires_after_the_time_that_its_lease_had_left(shell, path
     leases = [Lease(7, 60_000, 5000), Lease(8, 60_000, 5000, of_key=True), Lease(9, 60_000, 0)]
     create(path, [row(b"o1"), row(b"o2", lease=7), row(b"o3", lease=8), row(b"o4", lease=9)], leases)
     assert b"3 keys had a lease" in shell("load shop.db --prefix o").err
-    shell.advance(3)
-    assert list(stored(shell)) == ["o1", "o2", "o3"]
-    shell.advance(4)
-    assert list(stored(shell)) == ["o1"]
+    assert [shell.runner.run(shell.client.ttl(key)) for key in stored(shell)] == [None, 5, 5, 0.1]
 
 
 def test_a_loaded_key_joins_its_lease_if_that_still_exists(shell, path):
     lease = int(shell("lease grant 60").out)
     create(path, [row(b"owner", lease=lease)], [Lease(lease, 60_000, 1000)])
     shell("load shop.db --prefix o")
-    shell.advance(3)
-    assert list(stored(shell)) == ["owner"]
+    assert shell.runner.run(shell.client.ttl("owner")) == 60
     shell(f"lease revoke {lease}")
     assert stored(shell) == {}
 
