@@ -315,9 +315,7 @@ class CutWriter(_Writer):
         """Add a page of changes since the previous cut. Those of one key must be in order; only the last is kept."""
         with self._adding():
             last = {event.key: event for event in events}.values()
-            puts = [
-                (e.key, e.value, e.create_revision, e.revision, e.version, e.lease) for e in last if e.kind == "put"
-            ]
+            puts = [_row_of(event) for event in last if event.kind == "put"]
             _insert(self._connection, "REPLACE INTO staged", puts)
             deletes = [(event.key,) for event in last if event.kind == "delete"]
             self._connection.executemany("REPLACE INTO staged (key) VALUES (?)", deletes)
@@ -401,6 +399,10 @@ class CutWriter(_Writer):
         execute(f"INSERT INTO kv SELECT {ROW_COLUMNS}, key_is_text, value_is_text, ? FROM {puts}", (number,))
         lease_versions.stage_unlisted(self._connection, "staged")
         return rows, execute("SELECT count(*) FROM staged").fetchone()[0]
+
+
+def _row_of(put: Event) -> RowFields:
+    return put.key, put.value, put.create_revision, put.revision, put.version, put.lease
 
 
 def _insert(connection: sqlite3.Connection, statement: str, rows: Sequence[RowFields]) -> None:

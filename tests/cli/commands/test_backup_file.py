@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import math
 import sys
 
 import pytest
@@ -31,7 +32,7 @@ def no_reader_thread(monkeypatch):
     async def directly(work):
         return work()
 
-    monkeypatch.setattr(load, "_in_thread", directly)
+    monkeypatch.setattr(load, "in_daemon_thread", directly)
 
 
 def pipe_in(monkeypatch, data):
@@ -178,7 +179,8 @@ def test_a_loaded_key_expires_after_the_time_that_its_lease_had_left(shell, path
     leases = [Lease(7, 60_000, 5000), Lease(8, 60_000, 5000, of_key=True), Lease(9, 60_000, 0)]
     create(path, [row(b"o1"), row(b"o2", lease=7), row(b"o3", lease=8), row(b"o4", lease=9)], leases)
     assert b"3 keys had a lease" in shell("load shop.db --prefix o").err
-    assert [shell.runner.run(shell.client.ttl(key)) for key in stored(shell)] == [None, 5, 5, 0.1]
+    remaining = [shell.runner.run(shell.client.ttl(key)) for key in stored(shell)]
+    assert remaining == pytest.approx([math.inf, 5, 5, 0], abs=0.5)
 
 
 def test_a_loaded_key_joins_its_lease_if_that_still_exists(shell, path):

@@ -6,13 +6,11 @@ import asyncio
 import os
 import zlib
 from collections.abc import AsyncIterator, Callable, Iterator
-from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
-from threading import Thread
-from typing import TYPE_CHECKING, BinaryIO, TypeVar, get_args
+from typing import TYPE_CHECKING, BinaryIO, get_args
 
 import click
 
@@ -24,6 +22,7 @@ from ostraka.cli.formats.backup_records import backup_records
 from ostraka.cli.formats.encoding import starts_with
 from ostraka.cli.formats.reader import Format, Record, read_records
 from ostraka.cli.formats.records import BadFile
+from ostraka.cli.interrupts import in_daemon_thread
 from ostraka.cli.output.console import printable
 from ostraka.cli.output.files import is_stream
 from ostraka.cli.output.phrases import counted
@@ -37,8 +36,6 @@ from ostraka.errors import NoSuchLease, OstrakaError, OutcomeUnknown, Retryable
 if TYPE_CHECKING:
     from ostraka.aio import Client
     from ostraka.backup.model import Cut
-
-T = TypeVar("T")
 
 BATCH_RECORDS, BATCH_BYTES = 1000, 1 << 20  # Limits on one batch of the reader thread.
 QUEUED_RECORDS = 16  # The queue length of each worker.
@@ -214,6 +211,7 @@ class _Writer:
         self.records = 0
         self.retries = 0
         self.expiring = 0
+        self._ended_leases: set[int] = set()
         self._retrying: set[bytes] = set()  # The keys whose puts have failed and are being repeated.
         self._outage = OutageReport()
 
@@ -265,10 +263,11 @@ class _Writer:
         if lease is None:
             await put(record.key, record.value, fence=self._fence)
             return
-        if not lease.of_key:
+        if not lease.of_key and lease.id not in self._ended_leases:
             with suppress(NoSuchLease):
                 await put(record.key, record.value, lease=lease.id, fence=self._fence)
                 return
+            self._ended_leases.add(lease.id)
         ttl_ms = min(max(lease.remaining_ms, TTL_MS_MIN), TTL_MS_MAX)
         await put(record.key, record.value, ttl=ttl_ms / 1000, fence=self._fence)
 
@@ -283,7 +282,7 @@ class _Reader:
 
     async def records(self) -> AsyncIterator[Record]:
         """Yield records until the end of the file or the first malformed record, which sets `problem`."""
-        while batch := await _in_thread(self._batch):
+        while batch := await in_daemon_thread(self._batch):
             for record in batch:
                 yield record
 
@@ -300,21 +299,6 @@ class _Reader:
         except BadFile as error:
             self.problem = str(error)
         return batch
-
-
-async def _in_thread(work: Callable[[], T]) -> T:
-    """Run `work` in a daemon thread, so that the process can exit even if `work` is blocked on an open pipe."""
-    done: Future[T] = Future()
-    done.set_running_or_notify_cancel()
-
-    def run() -> None:
-        try:
-            done.set_result(work())
-        except BaseException as error:
-            done.set_exception(error)
-
-    Thread(target=run, daemon=True).start()
-    return await asyncio.wrap_future(done)
 
 
 async def load_records(
