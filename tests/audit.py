@@ -20,6 +20,7 @@ from ostraka_server.machine import Machine
 from ostraka_server.machine.mvcc.rows import Base
 from ostraka_server.paxos.acceptor import Acceptor, Durable
 from ostraka_server.values import Faulty, MachineState
+from ostraka_server.wire.record_pb2 import Restore as RestoreRecord
 
 PASSING: Mapping[str, Set[str]] = {
     "History": {"_changed"},
@@ -30,6 +31,7 @@ PASSING: Mapping[str, Set[str]] = {
     "Leases": {"_touched", "_touched_keys", "_ticked", "_order", "_is_claimed"},
     "Lease": {"due_ms"},
     "Locks": {"_touched", "changes"},
+    "Restore": {"_is_changed", "_layers", "_key_range", "_lessor", "_staging", "_compact"},
     "Reader": {"_directory", "_opened"},
     "Acceptor": {"promised_durably", "_marked_through"},
 }
@@ -39,6 +41,7 @@ places in a queue that may be out of date, and open files."""
 MEANT: Mapping[type, Callable[[Any], object]] = {
     SlotIndex: lambda index: (list(index.above(0)), index.held, dict(index.segments)),
     SortedList: list,
+    RestoreRecord: RestoreRecord.SerializeToString,
 }
 """What is compared of things that may say the same in several ways."""
 

@@ -13,6 +13,7 @@ from ostraka_server.config import Limits
 from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.machine import Machine, restore
 from ostraka_server.values import Row
+from tests import audit
 from tests.machine.bases import DictBase, apply, empty, flush, ranged
 from tests.machine.commands import batch, delete, entry, numbered, put, puts, register, txn, validate
 from tests.machine.splitting import split_shard
@@ -239,6 +240,11 @@ def test_a_malformed_step_is_rejected(command):
 def test_the_limits_of_the_node_apply_to_imports():
     rejected = validate(import_of(A._replace(value=bytes(2000))), Limits(value_bytes_max=1999))
     assert rejected.reason == TOO_LARGE and "raise that setting" in rejected.message
+
+
+@pytest.mark.parametrize("steps", [1, 2, 3])
+def test_everything_that_a_step_changes_is_saved(steps):
+    assert audit.of_machine(after(*[begin(), import_of(A, B), finish(token_floor=1 << 52)][:steps])) == []
 
 
 def test_a_shard_below_level_10_does_not_know_the_steps():
