@@ -76,9 +76,9 @@ class Survey:
         )
         node_summary = f"{len(self.nodes) - len(node_problems)} of {counted(len(self.nodes), 'node')} ready"
         summary = f"{node_summary}{self._voter_summary()}, {shard_summary}"
-        if restoring := sorted({replica.restoring for replica in self._replicas()} - {""}):
+        if restoring := self._unfinished_restore():
             problems.append(
-                f"A restore of {restoring[0]} has not finished, so requests are rejected. If it was interrupted, run "
+                f"A restore of {restoring} has not finished, so requests are rejected. If it was interrupted, run "
                 "the same `ostraka restore` command again."
             )
             summary += ", being restored"
@@ -104,6 +104,11 @@ class Survey:
     def states(self) -> dict[str, str]:
         """Return the state of each node: "down", "wrong node", "not ready", "unreachable" or "ready"."""
         return {node: state for node, state, _ in self._findings()}
+
+    def _unfinished_restore(self) -> str:
+        """Return the backup for which a shard is closed, or "". A replica that lags may not have seen the finish."""
+        by_progress = sorted(self._replicas(), key=lambda replica: (replica.applied_slot, replica.restoring))
+        return max({replica.group: replica.restoring for replica in by_progress}.values(), default="")
 
     def _node_problems(self) -> Iterator[str]:
         empty = {name for name, node in by_name(self.report).items() if not node.votes}

@@ -93,6 +93,8 @@ def test_a_cluster_that_is_being_restored_is_unavailable(ostraka: Runner, client
     outcome = ostraka("health")
     assert outcome.code == 3 and b"A restore of cut 3 of cluster 9 has not finished" in outcome.out
     assert ostraka("status").out.startswith(b"unavailable: 3 of 3 nodes ready, 2 of 2 shards with a leader, being rest")
+    client.statuses["n1:1"].replicas[2].applied_slot = 1
+    assert ostraka("health").code == 0, "a replica that is further ahead has seen the restore finish"
 
 
 def test_a_leader_in_another_cluster_does_not_count(ostraka: Runner, client: FakeClient) -> None:

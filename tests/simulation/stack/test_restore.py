@@ -21,7 +21,7 @@ from ostraka.backup.reader import BackupReader
 from ostraka.backup.restore import Restored, restore
 from ostraka.backup.restore_steps import Steps
 from ostraka.backup.writer import BackupWriter
-from ostraka.errors import Compacted, ConnectionLost, NodeNotReady, RestoreIncomplete, RestoreRejected
+from ostraka.errors import Compacted, ConnectionLost, InvalidRequest, NodeNotReady, RestoreIncomplete, RestoreRejected
 from ostraka.row_hash import RowFields
 from ostraka.txn import Put
 from ostraka.v1.exchange_pb2 import Command
@@ -301,6 +301,17 @@ def test_an_unsuitable_backup_changes_nothing(file: Path, tmp_path: Path) -> Non
         await check_restored(cluster)
 
     run(scenario, size=1)
+
+
+def test_a_restore_writes_only_settings_and_only_once() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        for host in cluster.nodes:
+            await Steps(cluster.client_through(host)).write_settings(7, {b"settings/node": host.name.encode()})
+        with pytest.raises(InvalidRequest, match="must start with settings/"):
+            await Steps(cluster.client()).write_settings(8, {b"settings/node": b"", b"layout": b""})
+        assert dict((await source.describe(cluster.client())).settings) == {b"settings/node": b"n1"}
+
+    run(scenario)
 
 
 async def token(client: SimulatedClient, name: str) -> int:
