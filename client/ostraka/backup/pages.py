@@ -32,6 +32,9 @@ from ostraka.values import Event
 PAGE_KEYS: Final = 500
 """The number of rows in a page. Other requests wait while a node reads it, for about 2 ms with 128-byte values."""
 
+CHANGES_TIMEOUT_S: Final = 30.0
+"""The shortest timeout of a request for changes, for which a node may have to scan a whole shard."""
+
 _row_fields: Final = attrgetter("key", "value", "create_revision", "mod_revision", "version", "lease")
 
 
@@ -72,19 +75,28 @@ async def copy_changes(job: Job, previous: Position, cut: TakenCut, add: Callabl
         ChangesRequest(key=start, range_end=end or END_OF_KEYS, after=revision, until=until.revision_of(start))
         for start, end, revision in after.divided(until.starts).parts()
     ]
-    for request in requests:  # The list grows if a shard splits.
-        while True:
-            page = await job.retry(partial(_read_changes, job, request))
-            _check_cluster(page.header, cut)
-            if page.end:
-                requests.append(upper := ChangesRequest())
-                upper.CopyFrom(request)
-                upper.key = request.range_end = page.end
-            add(list(map(_event, page.events)))
-            job.observer.advance(len(page.events))
-            if page.through >= request.until:
-                break
+    while requests:
+        request = requests.pop()
+        page = await job.retry(partial(_read_changes, job, request))
+        _check_cluster(page.header, cut)
+        if page.end:  # The shard has split, and the page covers only its lower half.
+            requests.append(_split_off(request, page.end))
+        add(events := list(map(_event, page.events)))
+        job.observer.advance(len(events))
+        if page.through < request.until:
             request.after, request.from_key = page.through, page.next_key
+            # A node scans the whole key range for each page. Halving the range avoids quadratic time.
+            if events and (middle := sorted(event.key for event in events)[len(events) // 2]) > request.key:
+                requests.append(_split_off(request, middle))
+            requests.append(request)
+
+
+def _split_off(request: ChangesRequest, key: bytes) -> ChangesRequest:
+    """Limit a request to the keys below `key`, and return the same request for its other keys."""
+    upper = ChangesRequest()
+    upper.CopyFrom(request)
+    upper.key = request.range_end = key
+    return upper
 
 
 async def _read_rows(job: Job, start: bytes, end: bytes, revision: int) -> RangeResponse:
@@ -97,8 +109,8 @@ async def _read_rows(job: Job, start: bytes, end: bytes, revision: int) -> Range
 
 
 async def _read_changes(job: Job, request: ChangesRequest) -> ChangesResponse:
-    command = Command(changes=request).SerializeToString()
-    reply, _ = await job.client._caller.find_replica(command, request.key, timeout=job.client._timeout)
+    command, timeout = Command(changes=request).SerializeToString(), max(job.client._timeout, CHANGES_TIMEOUT_S)
+    reply, _ = await job.client._caller.find_replica(command, request.key, timeout=timeout)
     return reply.changes
 
 
