@@ -18,7 +18,7 @@ RUN /build/bin/hatchling build --target wheel --directory /packages \
 
 FROM python:${PYTHON}-slim
 COPY --from=build /opt/ostraka /opt/ostraka
-COPY deploy/container/healthcheck.py /opt/ostraka/
+COPY deploy/container/healthcheck.py deploy/backup.sh /opt/ostraka/
 COPY deploy/container/node.toml /etc/ostraka/
 # A new volume inherits the owner of its mount point.
 RUN install --directory --owner=65532 --group=65532 --mode=0700 /var/lib/ostraka \

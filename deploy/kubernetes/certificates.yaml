@@ -74,3 +74,16 @@ spec:
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
   usages: [digital signature, client auth]
   issuerRef: {name: ostraka-client-ca, kind: Issuer}
+---
+# The certificate of the pods in backup.yaml.
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata: {name: ostraka-backup}
+spec:
+  secretName: ostraka-backup
+  commonName: backup
+  duration: 720h
+  renewBefore: 240h
+  privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
+  usages: [digital signature, client auth]
+  issuerRef: {name: ostraka-client-ca, kind: Issuer}

@@ -7,6 +7,7 @@ images:
     newName: registry.example.com/ostraka
     newTag: 0.1.0
 resources:
+  - backup.yaml
   - certificates.yaml
   - network.yaml
   - statefulset.yaml

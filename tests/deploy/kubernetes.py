@@ -100,20 +100,28 @@ class Pods:
 
     def container(self, pod: str, host: Host) -> Container:
         """With the pod's volumes; new ones where it has had none before."""
-        security = self.spec["template"]["spec"]["securityContext"]
-        assert self.main["securityContext"]["readOnlyRootFilesystem"]
-        mounts = [self._mount(each, pod, security["fsGroup"]) for each in self.main["volumeMounts"]]
+        return self._container(self.spec["template"]["spec"], pod, host)
+
+    def backup_container(self, template: Manifest, host: Host) -> Container:
+        """Return the container of a pod in backup.yaml. All such pods share one volume for the backups."""
+        return self._container(template["spec"], "backup", host)
+
+    def _container(self, spec: Manifest, pod: str, host: Host) -> Container:
+        security, (main,) = spec["securityContext"], spec["containers"]
+        assert main["securityContext"]["readOnlyRootFilesystem"]
+        mounts = [self._mount(spec, each, pod) for each in main["volumeMounts"]]
         user = f"{security['runAsUser']}:{security['runAsGroup']}"
-        return Container(self._image.layer, {**self._image.environment, **self._variables(pod)}, user, mounts, host)
+        variables = {**self._image.environment, **self._variables(main, pod)}
+        return Container(self._image.layer, variables, user, mounts, host)
 
     def command(self) -> list[str]:
         return [*self._image.entrypoint, *self.main["args"]]
 
-    def _variables(self, pod: str) -> Mapping[str, str]:
+    def _variables(self, container: Manifest, pod: str) -> Mapping[str, str]:
         fields = {"metadata.name": pod, "metadata.namespace": kustomization()["namespace"]}
         fields["metadata.labels['topology.kubernetes.io/zone']"] = self.zones.get(pod, "")
         found: dict[str, str] = {}
-        for each in self.main["env"]:
+        for each in container["env"]:
             if (key := each.get("valueFrom", {}).get("configMapKeyRef")) is not None:
                 if key["name"] in self.config_maps or not key.get("optional"):
                     found[each["name"]] = self.config_maps[key["name"]][key["key"]]
@@ -122,13 +130,15 @@ class Pods:
             found[each["name"]] = re.sub(r"\$\((\w+)\)", lambda match: found[match[1]], text)
         return found
 
-    def _mount(self, mount: Manifest, pod: str, group: int) -> Mount:
-        claims = {each["metadata"]["name"] for each in self.spec["volumeClaimTemplates"]}
-        directory = self._directory / pod / mount["name"]
-        if mount["name"] not in claims:
-            (volume,) = (each for each in self.spec["template"]["spec"]["volumes"] if each["name"] == mount["name"])
-            if "emptyDir" in volume:
-                return Mount(mount["mountPath"])
+    def _mount(self, spec: Manifest, mount: Manifest, pod: str) -> Mount:
+        volumes = {each["metadata"]["name"]: each for each in self.spec["volumeClaimTemplates"]}
+        volume = (volumes | {each["name"]: each for each in spec["volumes"]})[mount["name"]]
+        directory, group = self._directory / pod / mount["name"], spec["securityContext"]["fsGroup"]
+        if "emptyDir" in volume:
+            return Mount(mount["mountPath"])
+        if "persistentVolumeClaim" in volume:
+            assert named("PersistentVolumeClaim", volume["persistentVolumeClaim"]["claimName"])
+        if "projected" in volume:
             self._project(volume["projected"], directory, group)
         elif not directory.exists():
             (directory / "lost+found").mkdir(mode=0o700, parents=True)  # of a new file system, for root alone

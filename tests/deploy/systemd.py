@@ -9,12 +9,15 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from functools import cache
+from pathlib import Path
 
 from tests.e2e.commands import output
 from tests.e2e.harness import tool
 from tests.repo.sources import ROOT
 
 FILE = ROOT / "deploy" / "systemd" / "ostraka.service"
+
+BACKUP = FILE.with_name("ostraka-backup.service")
 
 TRACE = "/trace"
 """Where the traced process finds the file for its trace."""
@@ -23,9 +26,9 @@ JUDGED = {"mmap", "mprotect", "pkey_mprotect", "socket"}
 """Calls that are allowed with some arguments."""
 
 
-def setting(name: str) -> str:
+def setting(name: str, unit: Path = FILE) -> str:
     """What the unit has for it, on one or more lines."""
-    values = re.findall(rf"^{name}=(.*)$", FILE.read_text(), re.MULTILINE)
+    values = re.findall(rf"^{name}=(.*)$", unit.read_text(), re.MULTILINE)
     assert values, f"the unit has no {name}="
     return " ".join(values)
 

@@ -25,6 +25,8 @@ from tests.e2e.prometheus import OFFERED
 
 OF_CERT_MANAGER = "cert-manager.io/v1"
 """Whose resources Kubernetes knows only where it is installed."""
+BACKUP_JOB = kubernetes.named("CronJob", "ostraka-backup")["spec"]["jobTemplate"]["spec"]["template"]
+BACKUP_SHELL = kubernetes.named("Deployment", "ostraka-backup-shell")["spec"]["template"]
 
 
 @pytest.mark.parametrize(
@@ -42,7 +44,7 @@ def test_every_file_is_applied() -> None:
 
 
 @pytest.mark.e2e
-def test_its_pods_become_a_cluster_that_prometheus_scrapes(image: Image, tmp_path: Path) -> None:
+def test_its_pods_become_a_cluster_that_is_scraped_and_backed_up(image: Image, tmp_path: Path) -> None:
     pods = kubernetes.Pods(image, tmp_path)
     names = pods.names()
     with network(tmp_path, *([name, pods.domain(name)] for name in names)) as hosts:
@@ -57,6 +59,24 @@ def test_its_pods_become_a_cluster_that_prometheus_scrapes(image: Image, tmp_pat
             members = json.loads(containers[0].output(*LIST_MEMBERS))["members"]
             assert sorted(member["node"] for member in members) == names
             _scrape(pods, hosts[0], tmp_path)
+            job, shell = (pods.backup_container(template, hosts[0]) for template in (BACKUP_JOB, BACKUP_SHELL))
+            job.output(*BACKUP_JOB["spec"]["containers"][0]["command"])
+            assert "hello" in shell.output("sh", "-c", "ostraka backup query /backups/*.db 'select * from kv_text'")
+            assert shell.output("ostraka", "get", "greeting") == "hello\n"
+
+
+@pytest.mark.parametrize("template", [BACKUP_JOB, BACKUP_SHELL], ids=["job", "shell"])
+def test_a_backup_pod_is_isolated_and_is_not_counted_as_a_node(template: kubernetes.Manifest) -> None:
+    def selects(manifest: kubernetes.Manifest) -> bool:
+        selector = manifest["spec"].get("selector") or manifest["spec"].get("podSelector")
+        return (
+            bool(selector) and selector.get("matchLabels", selector).items() <= template["metadata"]["labels"].items()
+        )
+
+    selecting = [each for each in kubernetes.manifests() if selects(each) and each["spec"].get("template") != template]
+    assert selecting == [policy := kubernetes.named("NetworkPolicy", "ostraka-backup")]
+    nodes = kubernetes.named("StatefulSet", "ostraka")["spec"]["selector"]
+    assert {"ports": [{"port": 7401}], "to": [{"podSelector": nodes}]} in policy["spec"]["egress"]
 
 
 @pytest.mark.e2e

@@ -8,6 +8,7 @@ import re
 import shlex
 from dataclasses import dataclass, replace
 from pathlib import Path
+from string import Template
 
 import pytest
 
@@ -23,7 +24,7 @@ from tests.repo.sources import ROOT
 
 pytestmark = pytest.mark.e2e
 
-UNIT = "/etc/systemd/system/ostraka.service"
+UNITS = [f"/etc/systemd/system/{path.name}" for path in sorted(systemd.FILE.parent.iterdir())]
 EXPOSURE_MAX = 1.1
 """Of 10, as `systemd-analyze security` counts."""
 SERVERS = {"n1": "db1", "n2": "db2", "n3": "db3"}
@@ -47,8 +48,9 @@ class Server:
     """The step that differs: the one for n1."""
 
 
-def test_a_node_is_exposed_to_little() -> None:
-    told = output(tool("systemd-analyze"), "security", "--offline=true", "--no-pager", str(systemd.FILE))
+@pytest.mark.parametrize("unit", [systemd.FILE, systemd.BACKUP], ids=lambda unit: unit.name)
+def test_a_service_is_exposed_to_little(unit: Path) -> None:
+    told = output(tool("systemd-analyze"), "security", "--offline=true", "--no-pager", str(unit))
     exposure = re.search(r"Overall exposure level for \S+: ([\d.]+)", told)
     assert exposure
     assert float(exposure[1]) <= EXPOSURE_MAX
@@ -72,7 +74,7 @@ def test_servers_become_a_cluster_that_does_nothing_which_the_unit_forbids(tmp_p
         ]
         nodes[0] = replace(nodes[0], start=[*systemd.tracing(), *start])
         with serving(nodes, client):
-            pass
+            _back_up(server, tmp_path / "backup", hosts[1])
     assert systemd.refused(trace.read_text()) == []
 
 
@@ -92,24 +94,55 @@ def test_what_the_unit_forbids_is_found(call: str) -> None:
 
 def _set_up(directory: Path) -> Server:
     """By the commands of deploy/README.md."""
-    section = (ROOT / "deploy" / "README.md").read_text().partition("## Servers")[2].partition("\n## ")[0]
-    install, certs, configure, start = re.findall(r"^```sh\n(.*?)^```$", section, re.DOTALL | re.MULTILINE)
+    install, certs, configure, start = _documented_commands("Servers")
+    install_backup, _ = _documented_commands("Backups with systemd")
     assert start.startswith("systemctl "), "which only a running systemd obeys"
     layer = directory / "layer"
     layer.mkdir()
     layer.chmod(0o755)
     checkout = Mount("/checkout", export(directory / "checkout"))
     machine = Container(layer, {**pip_settings(), "PATH": PATH}, mounts=[checkout], builds=True)
-    machine.output("sh", "-euc", f"cd /checkout; {install}{certs}")
-    found = re.search(rf"^{systemd.setting('User')}:x:(\d+:\d+):", (layer / "etc" / "passwd").read_text(), re.MULTILINE)
+    machine.output("sh", "-euc", f"cd /checkout; {install}{certs}{install_backup}")
+    return Server(layer, checkout, _user(layer, systemd.FILE), configure)
+
+
+def _documented_commands(heading: str) -> list[str]:
+    section = (ROOT / "deploy" / "README.md").read_text().partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    return re.findall(r"^```sh\n(.*?)^```$", section, re.DOTALL | re.MULTILINE)
+
+
+def _user(layer: Path, unit: Path) -> str:
+    """Return the user and group IDs with which a unit runs."""
+    users = (layer / "etc" / "passwd").read_text()
+    found = re.search(rf"^{systemd.setting('User', unit)}:x:(\d+:\d+):", users, re.MULTILINE)
     assert found
-    return Server(layer, checkout, found[1], configure)
+    return found[1]
+
+
+def _back_up(server: Server, directory: Path, host: Host) -> None:
+    """Run the backup unit's command, and check its result and its system calls."""
+    for name in ("SystemCallFilter", "RestrictAddressFamilies"):  # The trace is judged by the node's unit.
+        assert systemd.setting(name, systemd.BACKUP) == systemd.setting(name)
+    user, state, trace = _user(server.layer, systemd.BACKUP), directory / "state", directory / "trace"
+    state.mkdir(mode=0o700, parents=True)
+    trace.touch()
+    for path in (state, trace):
+        os.chown(path, *map(int, user.split(":")))
+    variables = dict(each.split("=") for each in systemd.setting("Environment", systemd.BACKUP).split())
+    command = Template(systemd.setting("ExecStart", systemd.BACKUP)).substitute(variables).split()
+    target = f"/var/lib/{systemd.setting('StateDirectory', systemd.BACKUP)}"
+    mounts = [Mount(target, state), Mount("/tmp"), Mount(systemd.TRACE, trace)]
+    machine = Container(server.layer, variables, user, mounts, host)
+    machine.output(*systemd.tracing(), *command)
+    (backup,) = state.glob("*.db")
+    assert "hello" in machine.output("ostraka", "backup", "query", f"{target}/{backup.name}", "select * from kv_text")
+    assert systemd.refused(trace.read_text()) == []
 
 
 def _verify(server: Server) -> None:
     """AssertionError where systemd does not take the unit as it was installed."""
     machine = Container(server.layer, {"PATH": PATH}, mounts=[Mount("/tmp")])
-    answer = machine.run(tool("systemd-analyze"), "verify", UNIT)
+    answer = machine.run(tool("systemd-analyze"), "verify", *UNITS)
     assert (answer.returncode, answer.stdout, answer.stderr) == (0, "", "")
 
 

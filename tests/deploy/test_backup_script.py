@@ -1,0 +1,83 @@
+"""deploy/backup.sh keeps only verified backups, and deletes old ones only after it has saved a new one.
+
+A stand-in replaces `ostraka` here. test_systemd.py and test_kubernetes.py run the script against real clusters.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.repo.sources import ROOT
+
+STAND_IN = '#!/bin/sh\necho "$2" >> "$3"\n[ "$2" != "$FAILING" ] || exit 4\n'
+"""Appends the name of its subcommand to the backup, and fails if the variable FAILING has that name."""
+OLD = {f"ostraka-2020010{day}T030000Z.db" for day in (1, 2, 3)}
+UNRELATED = {"ostraka-before-upgrade.db", "notes.txt"}
+
+
+@pytest.fixture
+def backups(tmp_path: Path) -> Path:
+    (tmp_path / "ostraka").write_text(STAND_IN)
+    (tmp_path / "ostraka").chmod(0o755)
+    directory = tmp_path / "daily backups"
+    directory.mkdir()
+    for name in OLD | UNRELATED:
+        (directory / name).touch()
+    return directory
+
+
+def back_up(directory: Path, keep: str, failing: str = "") -> int:
+    """Run the script, and return its exit code."""
+    variables = {"PATH": f"{directory.parent}:{os.defpath}", "FAILING": failing}
+    return subprocess.run([ROOT / "deploy" / "backup.sh", directory, keep], env=variables).returncode
+
+
+def files(directory: Path) -> set[str]:
+    return {path.name for path in directory.iterdir()} - {".lock"}
+
+
+@pytest.mark.parametrize("keep", [1, 2, 4, 10])
+def test_the_newest_backups_are_kept(backups: Path, keep: int) -> None:
+    assert back_up(backups, str(keep)) == 0
+    (new,) = files(backups) - OLD - UNRELATED
+    assert (backups / new).read_text() == "create\nverify\n"
+    assert files(backups) == {new, *sorted(OLD, reverse=True)[: keep - 1], *UNRELATED}
+
+
+def test_the_new_backup_is_kept_although_another_has_a_later_date(backups: Path) -> None:
+    (backups / "ostraka-99990101T030000Z.db").touch()
+    assert back_up(backups, "1") == 0
+    (kept,) = files(backups) - UNRELATED
+    assert (backups / kept).read_text() == "create\nverify\n"
+
+
+@pytest.mark.parametrize("failing", ["create", "verify"])
+def test_a_failed_run_leaves_no_file_and_deletes_none(backups: Path, failing: str) -> None:
+    assert back_up(backups, "1", failing) == 4
+    assert files(backups) == OLD | UNRELATED
+
+
+def test_the_files_of_a_killed_run_are_removed(backups: Path) -> None:
+    (backups / ".incomplete").mkdir()
+    (backups / ".incomplete" / "partial.db").touch()
+    assert back_up(backups, "1") == 0
+    assert len(files(backups) - UNRELATED) == 1
+
+
+def test_a_second_run_does_not_disturb_the_first(backups: Path) -> None:
+    (backups / ".incomplete").mkdir()
+    with (backups / ".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        assert back_up(backups, "1") == 3
+    assert files(backups) == OLD | UNRELATED | {".incomplete"}
+
+
+@pytest.mark.parametrize("keep", ["0", "-1", "", "all"])
+def test_an_invalid_number_changes_nothing(backups: Path, keep: str) -> None:
+    assert back_up(backups, keep) == 2
+    assert files(backups) == OLD | UNRELATED
