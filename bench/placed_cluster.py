@@ -1,4 +1,4 @@
-"""Starts a cluster of any size with three replicas of each shard, and waits until placement has balanced it."""
+"""Starts a cluster of any size, and waits until placement has balanced it."""
 
 from __future__ import annotations
 
@@ -65,7 +65,9 @@ def wait_until(condition: Callable[[], bool], description: str) -> None:
 
 
 @contextmanager
-def placed(size: int, shards: int, settings: str = "", disk_bytes: int = 0) -> Iterator[list[RunningNode]]:
+def placed(
+    size: int, shards: int, settings: str = "", disk_bytes: int = 0, replicas: int = REPLICAS
+) -> Iterator[list[RunningNode]]:
     """Yield the nodes of a balanced cluster in which placement is paused, and delete the cluster afterwards.
 
     `settings` is appended to each node's configuration. With `disk_bytes`, each node has a private file system of that
@@ -77,12 +79,14 @@ def placed(size: int, shards: int, settings: str = "", disk_bytes: int = 0) -> I
         nodes = []
         for each in plans:
             each.data.mkdir(parents=True)
-            placement = f"[placement]\nreplicas = {REPLICAS}\nstable_after_ms = 0\n"
+            placement = f"[placement]\nreplicas = {replicas}\nstable_after_ms = 0\n"
             each.config_file.write_text(node_toml(each, plans, CLUSTER, split_at) + placement + settings)
             nodes.append(RunningNode(each, stack.enter_context(_process(each, disk_bytes))))
         wait_until(lambda: all(map(_is_listening, nodes)), "all nodes have started")
         with Client(endpoints(nodes), timeout=30) as client:
-            wait_until(lambda: _is_balanced(client, nodes, shards), f"{shards} shards are balanced on {size} nodes")
+            wait_until(
+                lambda: _is_balanced(client, nodes, shards, replicas), f"{shards} shards are balanced on {size} nodes"
+            )
             client.configure_placement(paused=True)
         yield nodes
 
@@ -94,14 +98,14 @@ def _is_listening(node: RunningNode) -> bool:
     return "listening" in log
 
 
-def _is_balanced(client: Client, nodes: Sequence[RunningNode], shards: int) -> bool:
+def _is_balanced(client: Client, nodes: Sequence[RunningNode], shards: int, replicas: int) -> bool:
     """Return whether placement has nothing left to do, and the nodes have deleted their surplus replicas."""
     report = client.nodes()
     leaders = [node.leaders for node in report.nodes]
     if not report.settled or sum(leaders) != shards or max(leaders) - min(leaders) > 1:
         return False
     stores = sum(len(list(node.data.glob("group-*.db"))) for node in nodes)
-    return stores == REPLICAS * shards + len(nodes)
+    return stores == replicas * shards + len(nodes)
 
 
 @contextmanager

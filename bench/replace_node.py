@@ -16,7 +16,7 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from itertools import islice
 from pathlib import Path
@@ -24,8 +24,7 @@ from time import perf_counter
 
 from bench import clusters, comparison, machine, processes
 from bench.clusters import Cluster
-from bench.figures import Figures
-from bench.interval import Interval
+from bench.interval import summarize
 from bench.workload import Workload
 from ostraka.aio import Client
 from ostraka.cli.dev.plan import CLUSTER, REPLICA_PORTS
@@ -52,7 +51,7 @@ def measure(cluster: Cluster, case: str, workload: Workload) -> dict[str, float]
             stack.enter_context(_frozen(pids.pop(old)))
         new = stack.enter_context(_joining_node(cluster, others[0]))
         seconds = stack.enter_context(closing(processes.run(others, workload, filling=False)))
-        before = _summarize(islice(seconds, BEFORE_S))
+        before = summarize(islice(seconds, BEFORE_S))
         command = [OSTRAKA, f"--endpoints={','.join(others)}", "node", "replace", f"n{old + 1}", NEW_NODE]
         began = perf_counter()
         replacing = stack.enter_context(_process([*command, f"--wait-timeout={REPLACEMENT_S_MAX}"]))
@@ -62,7 +61,7 @@ def measure(cluster: Cluster, case: str, workload: Workload) -> dict[str, float]
         took_s = perf_counter() - began
         if replacing.returncode:
             raise processes.LoadFailed(f"`ostraka node replace` exited with {replacing.returncode}")
-        during = _summarize(intervals)
+        during = summarize(intervals)
         return {
             "took s": round(took_s),
             "p99 before ms": round(before.p99_ms, 1),
@@ -79,15 +78,6 @@ def measure(cluster: Cluster, case: str, workload: Workload) -> dict[str, float]
 async def _leader_address(endpoints: list[str]) -> str:
     async with Client(endpoints) as client:
         return (await client.shards()).shards[0].leader_address
-
-
-def _summarize(intervals: Iterable[Interval]) -> Figures:
-    """Merge consecutive seconds of load."""
-    merged, seconds = Interval(), 0
-    for interval in intervals:
-        merged.add(interval)
-        seconds += 1
-    return Figures.of(merged.all_latencies(), merged.errors.total(), seconds)
 
 
 def _peak_mib(pid: int) -> int:

@@ -25,6 +25,12 @@ def _replacement(label: str, figure: str, unit: str = "") -> Row:
     return ("replace-node", label, *cells)
 
 
+def _backup_cost(label: str, command: str, size: int) -> Row:
+    """Return the row of one command. `size` is the index of the number of keys."""
+    names = (f"{name}[{size}]" for name in ("took s", "keys/s", "client CPU s", "nodes CPU s", "peak MiB"))
+    return ("backup", label, f"{{keys[{size}]}}", *_cells(f"{command}, ", *names))
+
+
 def _watch_rows(cases: dict[str, str], *names: str) -> list[Row]:
     """Return a row for each style of client and each case. `cases` maps the names in the figures to their labels."""
     return [
@@ -275,6 +281,41 @@ TABLES = {
             _replacement("Failed requests", "errors"),
             _replacement("Peak memory of the existing nodes", "peak MiB, existing nodes", " MiB"),
             _replacement("Peak memory of the new node", "peak MiB, new node", " MiB"),
+        ],
+    ),
+    "backup": Measurements(
+        (
+            "Command",
+            "Keys:",
+            "Time (s):",
+            "Keys/s:",
+            "Client CPU (s):",
+            "CPU of all nodes (s):",
+            "Client memory (MiB):",
+        ),
+        [
+            _backup_cost(label, name, size)
+            for name, label in (
+                ("backup", "`backup create`"),
+                ("verify", "`backup verify`"),
+                ("restore 1", "`restore` into 1 node"),
+                ("restore 3", "`restore` into 3 nodes"),
+                ("restore 5", "`restore` into 5 nodes"),
+            )
+            for size in (0, 1)
+        ],
+        "The files have {file MiB[0]} and {file MiB[1]} MiB. Memory is the peak of the command's process.",
+    ),
+    "backup-latency": Measurements(
+        ("Keys:", "Requests/s:", "p99 alone (ms):", "p99 during backups (ms):", "Ratio:", "Failed requests:"),
+        [
+            (
+                "backup",
+                f"{{keys[{size}]}}",
+                "{requests/s}",
+                *(f"{{{name}[{size}]}}" for name in ("p99 before ms", "p99 during ms", "p99 ratio", "errors")),
+            )
+            for size in (0, 1)
         ],
     ),
     "overload": Measurements(

@@ -39,6 +39,7 @@ PARTS = (
     Part("scale-out", "bench.scale_out --plot=docs/scale-out.svg", "Measures the work per node on 3, 6 and 9 nodes."),
     Part("split-pause", "bench.split_pause", "Measures how long a split pauses writes."),
     Part("replace-node", "bench.replace_node", "Measures the replacement of a node that holds 1,000,000 keys."),
+    Part("backup", "bench.backup", "Measures backups and restores of 100,000 and 1,000,000 keys, and checks them."),
     Part("txns-speed", "bench.txns_compare", "Compares cross-shard with single-shard transactions."),
     Part("locks", "bench.locks_compare --json", "Compares locks with those of redis-py."),
     Part("leases", "bench.leases --json", "Measures the cost of 100,000 leases."),
