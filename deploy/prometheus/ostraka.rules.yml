@@ -333,3 +333,27 @@ groups:
           summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           description: "After that, neither clients nor other nodes can connect to the node. Renew the certificate; no restart is needed."
           runbook: "docs/runbook.md#ostrakacertificateexpiring"
+
+      # The threshold allows for one backup a day, as in deploy/systemd and deploy/kubernetes, that takes up to two hours.
+      - alert: OstrakaBackupOld
+        expr: time() - (max by (job) (ostraka_last_backup_timestamp_seconds) > 0) > 26 * 3600
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The last backup of {{ $labels.job }} is {{ $value | humanizeDuration }} old"
+          description: "A restore would lose all writes since then. Read the log of the backup job."
+          runbook: "docs/runbook.md#ostrakabackupold"
+
+      # The second part gives a new cluster 26 hours. Unlike `for`, it does not start again when Prometheus or the cluster was down.
+      - alert: OstrakaNeverBackedUp
+        expr: >-
+          max by (job) (ostraka_last_backup_timestamp_seconds) == 0
+          and max by (job) (last_over_time(ostraka_last_backup_timestamp_seconds[1d] offset 26h))
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.job }} has never been backed up"
+          description: "Replication does not protect against an accidental delete or the loss of all nodes. Schedule `ostraka backup create`."
+          runbook: "docs/runbook.md#ostrakaneverbackedup"

@@ -27,7 +27,8 @@ NODES = 3
 # A forwarded call is answered by two nodes.
 DONE = 'sum(ostraka_operations_total{operation=~"put|register", code="OK"})'
 ANSWERED = f"{DONE} - sum(ostraka_calls_forwarded_total)"
-CHECKS = {"prometheus.yml": "check config", "ostraka.rules.yml": "check rules", "ostraka.rules.test.yml": "test rules"}
+RULE_TESTS = ("ostraka.rules.test.yml", "ostraka.rules.daily.test.yml")
+CHECKS = {"prometheus.yml": "check config", "ostraka.rules.yml": "check rules", **dict.fromkeys(RULE_TESTS, "test rules")}
 
 
 def test_prometheus_scrapes_a_cluster_and_counts_its_puts(tmp_path: Path) -> None:
@@ -61,7 +62,8 @@ def test_promtool_takes_what_is_offered(file: str, check: str) -> None:
 
 def test_each_alert_has_been_seen_to_fire() -> None:
     alerts = re.findall(r"alert: (\w+)", (OFFERED / "ostraka.rules.yml").read_text())
-    assert set(re.findall(r'alertname="(\w+)"', (OFFERED / "ostraka.rules.test.yml").read_text())) == set(alerts)
+    tests = "".join((OFFERED / name).read_text() for name in RULE_TESTS)
+    assert set(re.findall(r'alertname="(\w+)"', tests)) == set(alerts)
 
 
 def test_the_rules_name_metrics_that_there_are() -> None:
