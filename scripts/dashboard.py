@@ -183,6 +183,34 @@ STORAGE: Line = (
         unit="s",
     ),
     Graph(
+        "Snapshots received",
+        "Bytes per second. A replica fetches a snapshot for a move, after a long outage, or after losing its store.",
+        {
+            "{{instance}}": "sum by (instance) "
+            '(rate(ostraka_snapshot_received_bytes_total{job="$job", group=~"$group"}[$__rate_interval]))'
+        },
+        unit="Bps",
+    ),
+)
+
+BACKUPS: Line = (
+    Graph(
+        "Age of the last backup",
+        "A restore would lose the writes of this period. The graph is empty if the cluster has never been backed up.",
+        {"age": 'time() - (max(ostraka_last_backup_timestamp_seconds{job="$job"}) > 0)'},
+        unit="s",
+        alert=26 * 3600,
+    ),
+    Graph(
+        "History held by backups",
+        "The revisions that a shard keeps for a running backup or dump. Its store grows until the hold ends.",
+        {"group {{group}}": 'max by (group) (ostraka_group_held_revisions{job="$job", group=~"$group"})'},
+        unit="short",
+    ),
+)
+
+CHECKS: Line = (
+    Graph(
         "Diverged replicas",
         "The number of groups in which a node's replica has a different state from other replicas. It should be 0.",
         {
@@ -192,13 +220,20 @@ STORAGE: Line = (
         unit="short",
     ),
     Graph(
-        "Snapshots received",
-        "Bytes per second. A replica fetches a snapshot for a move, after a long outage, or after losing its store.",
+        "Repaired replicas in 24 hours",
+        "Replicas that were rebuilt because a majority contradicted them. Any repair means faulty hardware or a bug.",
+        {"{{instance}}": 'sum by (instance) (increase(ostraka_group_repairs_total{job="$job", group=~"$group"}[1d]))'},
+        unit="short",
+    ),
+    Graph(
+        "Age of the last row comparison",
+        "The leader compares the rows of all replicas once a day. A group appears after its first comparison.",
         {
-            "{{instance}}": "sum by (instance) "
-            '(rate(ostraka_snapshot_received_bytes_total{job="$job", group=~"$group"}[$__rate_interval]))'
+            "group {{group}}": "time() - "
+            '(max by (group) (ostraka_group_rows_compared_timestamp_seconds{job="$job", group=~"$group"}) > 0)'
         },
-        unit="Bps",
+        unit="s",
+        alert=3 * 24 * 3600,
     ),
 )
 
@@ -373,6 +408,7 @@ def build() -> str:
             "Requests": [CALLS],
             "Consensus": [CONSENSUS],
             "Storage": [STORAGE],
+            "Backups and replica checks": [BACKUPS, CHECKS],
             "Locks, leases and transactions": [HELD],
             "Watches": [WATCHES],
             "Nodes": [NODES],

@@ -26,3 +26,27 @@ tests:
           - {labels: '{alertname="OstrakaBackupOld", job="late"}', value: 1}
           - {labels: '{alertname="OstrakaNeverBackedUp", job="new"}', value: 1}
       - {eval_time: 31h, expr: 'count by (alertname, job) (ALERTS)'}
+
+  # Group 1 is compared daily, by n1 and then by n2. Group 2 is compared only once, group 3 never, and group 4 appears on the third day.
+  - name: comparisons of rows that stop or never start, and a repair
+    interval: 5m
+    input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x920"}
+      - {series: 'ostraka_group_rows_compared_timestamp_seconds{job="ostraka", instance="n1", group="1"}', values: "0 300x919"}
+      - {series: 'ostraka_group_rows_compared_timestamp_seconds{job="ostraka", instance="n2", group="1"}', values: "0x288 86700x287 173100x343"}
+      - {series: 'ostraka_group_rows_compared_timestamp_seconds{job="ostraka", instance="n1", group="2"}', values: "0 300x919"}
+      - {series: 'ostraka_group_rows_compared_timestamp_seconds{job="ostraka", instance="n1", group="3"}', values: "0x920"}
+      - {series: 'ostraka_group_rows_compared_timestamp_seconds{job="ostraka", instance="n1", group="4"}', values: "_x600 0x320"}
+      - {series: 'ostraka_group_repairs_total{job="ostraka", instance="n1", group="1"}', values: "0x920"}
+      - {series: 'ostraka_group_repairs_total{job="ostraka", instance="n2", group="1"}', values: "0x11 1x908"}
+    promql_expr_test:
+      - expr: 'count by (alertname, instance) (ALERTS{alertstate="firing"})'
+        eval_time: 24h
+        exp_samples:
+          - {labels: '{alertname="OstrakaReplicaRepaired", instance="n2"}', value: 1}
+      - {eval_time: 71h, expr: 'count by (alertname) (ALERTS)'}
+      - expr: 'count by (alertname, group) (ALERTS{alertstate="firing"})'
+        eval_time: 74h
+        exp_samples:
+          - {labels: '{alertname="OstrakaReplicasNotCompared", group="2"}', value: 1}
+          - {labels: '{alertname="OstrakaReplicasNotCompared", group="3"}', value: 1}

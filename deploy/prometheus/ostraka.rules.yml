@@ -231,8 +231,30 @@ groups:
           severity: critical
         annotations:
           summary: "The replica of group {{ $labels.group }} on {{ $labels.member }} has diverged"
-          description: "Its state differs from that of other replicas, so it may return wrong data. Run `ostraka status`, then rebuild the replica."
+          description: "Its state differs from that of other replicas, so it may return wrong data. Run `ostraka check` to see whether it is being repaired."
           runbook: "docs/runbook.md#ostrakareplicadiverged"
+
+      - alert: OstrakaReplicaRepaired
+        expr: increase(ostraka_group_repairs_total[1d]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "The replica of group {{ $labels.group }} on {{ $labels.instance }} had diverged and was rebuilt"
+          description: "The data is repaired, but the cause remains. Test the host's memory and disk."
+          runbook: "docs/runbook.md#ostrakareplicarepaired"
+
+      # The threshold is three times the default of check.interval_ms. The second part gives a new group the same time.
+      - alert: OstrakaReplicasNotCompared
+        expr: >-
+          time() - max by (job, group) (ostraka_group_rows_compared_timestamp_seconds) > 3 * 24 * 3600
+          and max by (job, group) (last_over_time(ostraka_group_rows_compared_timestamp_seconds[1d] offset 3d))
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The replicas of group {{ $labels.group }} of {{ $labels.job }} have not been compared for three days"
+          description: "A wrong row on one replica would go unnoticed. Run `ostraka check`, which reports why a replica cannot be checked."
+          runbook: "docs/runbook.md#ostrakareplicasnotcompared"
 
       - alert: OstrakaDamageFound
         expr: >-

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from ostraka.aio import Client
+from ostraka.backup.create import create_backup
 from ostraka.cli.dev.ports import HOST
 from ostraka.errors import FutureRevision
 from ostraka.txn import Put
@@ -24,7 +25,7 @@ KEYS = 20
 SPLIT_AT = "m"
 NOT_YET = 10**9
 """A revision that no shard comes to."""
-FLUSHED_OFTEN = "\n[store]\nflush_interval_ms = 1000\n"
+SETTINGS = "\n[store]\nflush_interval_ms = 1000\n[check]\ninterval_ms = 2000\n"
 SECONDS_MAX = 90.0
 NO_DATA = {"panel 'Alert history'": "none fires while all is well"}
 """What rightly has none here, and why."""
@@ -62,6 +63,7 @@ def test_every_query_finds_data(tmp_path: Path) -> None:
             await cluster.until_ready(client)
             await client.split(SPLIT_AT, timeout=20.0)
             await until_whole(cluster, client, shards=2)
+            await create_backup(client, tmp_path / "backup.db")
             await server.until_ready()
             async with asyncio.TaskGroup() as group:
                 callers = [group.create_task(call(client)) for _ in range(CALLERS)]
@@ -73,7 +75,7 @@ def test_every_query_finds_data(tmp_path: Path) -> None:
                 for caller in callers:
                     caller.cancel()
 
-    with configured(tmp_path / "cluster", settings=FLUSHED_OFTEN, certs=certs) as cluster:
+    with configured(tmp_path / "cluster", settings=SETTINGS, certs=certs) as cluster:
         cluster.start()
         targets = [f"{HOST}:{member.node.http_port}" for member in cluster]
         with prometheus(tmp_path / "prometheus", targets, cluster.ca) as server:

@@ -28,7 +28,11 @@ NODES = 3
 DONE = 'sum(ostraka_operations_total{operation=~"put|register", code="OK"})'
 ANSWERED = f"{DONE} - sum(ostraka_calls_forwarded_total)"
 RULE_TESTS = ("ostraka.rules.test.yml", "ostraka.rules.daily.test.yml")
-CHECKS = {"prometheus.yml": "check config", "ostraka.rules.yml": "check rules", **dict.fromkeys(RULE_TESTS, "test rules")}
+CHECKS = {
+    "prometheus.yml": "check config",
+    "ostraka.rules.yml": "check rules",
+    **dict.fromkeys(RULE_TESTS, "test rules"),
+}
 
 
 def test_prometheus_scrapes_a_cluster_and_counts_its_puts(tmp_path: Path) -> None:
