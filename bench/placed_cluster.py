@@ -102,7 +102,7 @@ def _is_balanced(client: Client, nodes: Sequence[RunningNode], shards: int, repl
     """Return whether placement has nothing left to do, and the nodes have deleted their surplus replicas."""
     report = client.nodes()
     leaders = [node.leaders for node in report.nodes]
-    if not report.settled or sum(leaders) != shards or max(leaders) - min(leaders) > 1:
+    if not report.version or not report.settled or sum(leaders) != shards or max(leaders) - min(leaders) > 1:
         return False
     stores = sum(len(list(node.data.glob("group-*.db"))) for node in nodes)
     return stores == replicas * shards + len(nodes)
