@@ -28,6 +28,7 @@ _UNITS = (
     "bytes",
     "entries",
     "rows",
+    "keys",
     "calls",
     "streams",
     "rpcs",

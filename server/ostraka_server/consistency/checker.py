@@ -11,6 +11,7 @@ from ostraka.transport import Transport
 from ostraka.transport.identity import OneCluster
 from ostraka.v1.check_pb2 import CompareRangeRequest, CompareRangeResponse
 from ostraka.v1.exchange_pb2 import Reply
+from ostraka_server.calls import errors
 from ostraka_server.config import Config
 from ostraka_server.consistency import saved
 from ostraka_server.consistency.comparison import Comparer
@@ -22,6 +23,7 @@ from ostraka_server.consistency.schedule import Schedule
 from ostraka_server.disk.directory.storage import Storage
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.hosting.replicas import Replicas
+from ostraka_server.levels import Level
 from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
@@ -63,7 +65,9 @@ class Checker:
         self._runner = storage.runner("checks")
         self._clock = clock
         hasher = RangeHasher(replicas.hosted, config.limits.bite_rows, clock)
-        self.nodes = Nodes(hasher, replicas.groups, replicas.local.table, roster, OneCluster(clients, replicas.cluster))
+        self.nodes = Nodes(
+            hasher, replicas.groups, replicas.local.table, roster, board, OneCluster(clients, replicas.cluster)
+        )
         self._comparer = Comparer(self.nodes)
         self._schedule = Schedule(config.check, self._comparer, clock, wall)
         self._repairer = Repairer(config.check, self._comparer, clock, wall)
@@ -83,6 +87,8 @@ class Checker:
             return await self.nodes.compare(node, request, timeout_s)
         if (hosted := self._hosted.get(request.shard)) is None:
             return unavailable(f"the node has no replica of {shard_name(request.shard)}")
+        if not hosted.group.lost and hosted.group.machine.level < Level.ROW_HASHES:
+            return errors.needs_upgrade("comparing the rows of replicas", Level.ROW_HASHES)
         result = await self._comparer.compare(hosted, request.start)
         return result if isinstance(result, Reply) else describe_comparison(result, hosted, self._roster, self._board)
 

@@ -14,6 +14,7 @@ from ostraka_server.calls import errors
 from ostraka_server.consistency.hashing import RangeHasher, shard_name, unavailable
 from ostraka_server.gateway.routing import RoutingTable
 from ostraka_server.levels import Level
+from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
 from ostraka_server.shard.group import Group
 
@@ -25,12 +26,19 @@ class Nodes:
     """Reaches the replicas of all nodes. Other nodes are called on their client ports."""
 
     def __init__(
-        self, own: RangeHasher, groups: Mapping[int, Group], table: RoutingTable, roster: Roster, clients: Transport
+        self,
+        own: RangeHasher,
+        groups: Mapping[int, Group],
+        table: RoutingTable,
+        roster: Roster,
+        board: NoticeBoard,
+        clients: Transport,
     ) -> None:
         self._own = own
         self._groups = groups
         self._table = table
         self._roster = roster
+        self._board = board
         self._clients = clients
 
     async def hash(self, request: HashRangeRequest, timeout_s: float) -> HashRangeResponse | Reply:
@@ -58,8 +66,11 @@ class Nodes:
         return descriptor.leader or unavailable(f"no leader of {shard_name(shard)} is known")
 
     async def _call(self, node: str, method: Method[Response], request: Message, timeout_s: float) -> Response | Reply:
-        if not (address := self._roster.client_addresses.get(node)):
+        record, address = self._roster.directory.named(node), self._roster.client_addresses.get(node)
+        if record is None or not address:
             return errors.no_such_node(node)
+        if self._board.of_node(record.id) is None:  # Otherwise every range would wait for the timeout.
+            return unavailable(f"node {node} is down or unreachable")
         try:
             return await method.call(self._clients, address, request, timeout_s * TIMEOUT_SHARE)
         except TransportError as failed:

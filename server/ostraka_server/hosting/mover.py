@@ -199,8 +199,11 @@ class Mover:
             return "respond"
         if not notice.has_store:
             return "receive a snapshot"
-        if notice.diverged or group.names.get(replica) in self._checks[group.id].outvoted:
+        check, name = self._checks[group.id], group.names.get(replica, "")
+        if notice.diverged or name in check.outvoted:
             return "repair its replica, which has diverged"
+        if replica not in group.voters and check.may_have_copied_divergence(name):
+            return "be compared with the majority, because another replica has diverged"
         if group.id != SYSTEM_GROUP and replica not in group.voters and replica not in notice.learners:
             return "confirm that it keeps its copy"
         needed = decided.at(heard_at - group.replica.config.election_timeout_s)

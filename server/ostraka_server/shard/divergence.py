@@ -66,6 +66,8 @@ class DigestCheck:
         """The slot of each node's most recent digest, until that digest has been compared with a majority."""
         self.mismatches: dict[str, Mismatch] = {}
         """The replicas whose state digests differ from those of the others, by node."""
+        self._witnesses: set[str] = set()
+        """The nodes whose digests have matched the majority since a mismatch was last found."""
         self.verified_slot = 0
         """The last slot at which this replica's state digest matched that of a majority."""
         self.was_outvoted = False
@@ -101,6 +103,12 @@ class DigestCheck:
     def is_outvoted(self) -> bool:
         """Whether this replica is known to have diverged."""
         return self.was_outvoted or self.node in self.outvoted
+
+    def may_have_copied_divergence(self, node: str) -> bool:
+        """Return whether a replica is outvoted, and `node` has not been compared where that replica differs."""
+        by_digest = any(each.is_outvoted for each in self.mismatches.values()) and node not in self._witnesses
+        by_rows = any(each.is_outvoted for each in self.rows.mismatches.values()) and node not in self.rows.witnesses
+        return by_digest or by_rows
 
     def forget_own(self) -> None:
         """Forget everything that is known about this replica's state, because a snapshot has replaced it."""
@@ -191,6 +199,7 @@ class DigestCheck:
         known = self.mismatches.get(node)
         if known is None or known.is_outvoted != mismatch.is_outvoted:
             self.mismatches[node] = mismatch
+            self._witnesses.clear()
             why = "its state digest differs from that of the majority: see OstrakaReplicaDiverged in docs/runbook.md"
             if not mismatch.is_outvoted:
                 why = (
@@ -200,6 +209,7 @@ class DigestCheck:
             log.error("replica diverged", extra=fields(group=self._group.id, node=node, slot=mismatch.slot, why=why))
 
     def _clear(self, node: str, slot: int) -> None:
+        self._witnesses.add(node)
         if node == self.node:
             self.verified_slot, self.was_outvoted = slot, False
         if self.mismatches.pop(node, None) is not None:

@@ -37,6 +37,8 @@ class RowCheck:
     group: int
     mismatches: dict[str, RowMismatch] = field(default_factory=dict)
     """One range in which each replica differs, by node. It stands until that range is compared again."""
+    witnesses: Collection[str] = ()
+    """The nodes whose replicas agreed with the majority when a range with a mismatch was last compared."""
     hints: dict[str, tuple[bytes, bytes]] = field(default_factory=dict)
     """The ranges in which other nodes have found mismatches that this node has not confirmed yet."""
     compared_at_ms: int = 0
@@ -46,6 +48,8 @@ class RowCheck:
 
     def record(self, start: bytes, end: bytes, slot: int, verdicts: Verdicts) -> None:
         """Update `mismatches` with the comparison of [start, end)."""
+        if verdicts.differing or any(start == each.start for each in self.mismatches.values()):
+            self.witnesses = verdicts.agreeing
         for node in verdicts.agreeing:
             known = self.mismatches.get(node)
             if known is None or known.start < start:

@@ -22,7 +22,7 @@ from typing import Any
 
 from ostraka.aio import Client
 from ostraka.v1.lock_pb2 import LockClient
-from ostraka_server.config import Address, Config, History, Limits, Log, Member, Paxos, Placement, Store
+from ostraka_server.config import Address, Check, Config, History, Limits, Log, Member, Paxos, Placement, Store
 from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
 from ostraka_server.membership.directory import State
 from ostraka_server.shard.group import Group
@@ -52,6 +52,7 @@ LOG = Log(segment_bytes=512 * KiB)
 """Small enough for memory."""
 PAXOS = Paxos(window_bytes=256 * KiB)
 HISTORY = History()
+CHECK = Check()
 LIMITS = Limits(value_bytes_max=16 * KiB, request_bytes_max=64 * KiB, range_response_bytes_max=32 * KiB)
 
 logging.getLogger("ostraka").addHandler(logging.NullHandler())  # The nodes warn about faults that are intended.
@@ -71,6 +72,8 @@ def run(
     history: History = HISTORY,
     placement: Placement | None = None,
     zones: int = 0,
+    check: Check = CHECK,
+    older_releases: bool = False,
 ) -> Trace:
     """Start a cluster, wait until it serves, live through the scenario; what happened."""
     timeline = Timeline()
@@ -78,7 +81,9 @@ def run(
 
     async def live() -> None:
         of = configs(size, store, limits, log, paxos, history, placement=placement, zones=zones)
-        cluster = Cluster(timeline, trace, seed, of)
+        cluster = Cluster(
+            timeline, trace, seed, [replace(each, check=check) for each in of], older_releases=older_releases
+        )
         try:
             await cluster.until(lambda: cluster.leader is not None and all(cluster.serving), FORMED_WITHIN_S)
             await scenario(cluster)

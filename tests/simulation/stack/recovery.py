@@ -24,7 +24,7 @@ from ostraka.cli.commands.recover import RECOVER
 from ostraka.errors import ChangeRejected, OstrakaError, OutcomeUnknown, Retryable
 from ostraka.txn import Put
 from ostraka.v1.recovery_pb2 import RecoverRequest, RecoverResponse, RecoveryPlan
-from ostraka_server.config import Placement
+from ostraka_server.config import Check, Placement
 from ostraka_server.epochs import Configuration
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.hosting.replicas import Replicas
@@ -50,6 +50,7 @@ class RecoveryWatch:
     def __init__(self, trace: Trace) -> None:
         self.membership = self
         self.distrusted: dict[str, None] = {}
+        self.expects_divergence = False
         self.directory = UNKNOWN
         self._directories: dict[int, Directory] = {}
         self._configurations: dict[int, Configuration] = {}
@@ -111,7 +112,9 @@ def run(scenario: Scenario, **options: Any) -> Trace:
         await scenario(cluster)
 
     with patch.object(simulated, "Watch", RecoveryWatch):
-        return simulated.run(started, **{"placement": Placement(replicas=3), **options})
+        return simulated.run(
+            started, **{"placement": Placement(replicas=3), "check": Check(interval_ms=2000), **options}
+        )
 
 
 async def request(client: SimulatedClient, lost: Iterable[Host], **fields: Any) -> RecoverResponse:

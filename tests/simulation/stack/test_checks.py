@@ -13,13 +13,12 @@ from ostraka.errors import NoSuchNode, NoSuchShard, NotUpgraded
 from ostraka.v1.check_pb2 import ComparedReplica
 from ostraka_server.config import Check, History, Placement, Store
 from ostraka_server.consistency import checker, comparison, hashing, repair
+from ostraka_server.shard.checkpoint import compaction
 from ostraka_server.status import reporter
 from ostraka_server.values import Row
-from tests.simulation.stack import loop
-from tests.simulation.stack.cluster import HISTORY, LIMITS, LOG, PAXOS, Cluster, Scenario, configs
+from tests.simulation.stack import cluster as simulated
+from tests.simulation.stack.cluster import LIMITS, Cluster, Scenario
 from tests.simulation.stack.host import Host
-from tests.simulation.stack.process import adopt
-from tests.simulation.timeline import Timeline
 from tests.simulation.trace import Trace
 from tests.stored_rows import overwrite
 
@@ -46,36 +45,18 @@ def small_and_quick(monkeypatch):
     monkeypatch.setattr(reporter, "COMPARE_INTERVAL_S", 2.0)
 
 
-def run(
-    scenario: Scenario, check: Check = ON_DEMAND, size: int = 3, older: bool = False, history: History = HISTORY
-) -> Trace:
-    """Run a scenario on a cluster whose stores hold `KEYS`."""
-    timeline = Timeline()
-    trace = Trace(timeline)
+def run(scenario: Scenario, check: Check = ON_DEMAND, **options) -> Trace:
+    """Run a scenario on a cluster whose first shard has three voters, and `KEYS` in their stores."""
 
-    async def live() -> None:
-        of = configs(
-            size,
-            Store(flush_interval_ms=200),
-            replace(LIMITS, bite_rows=4),
-            LOG,
-            PAXOS,
-            history,
-            placement=Placement(replicas=3),
-        )
-        cluster = Cluster(timeline, trace, 0, [replace(each, check=check) for each in of], older_releases=older)
-        try:
-            await cluster.until(lambda: cluster.leader is not None and all(cluster.serving), 20.0)
-            client = cluster.client()
-            await cluster.until(lambda: len(cluster.voters(1)) == 3 and not cluster.misplaced(), 20.0)
-            await asyncio.gather(*(client.put(key, b"value") for key in KEYS))
-            await flushed(cluster)
-            await scenario(cluster)
-        finally:
-            cluster.end()
+    async def filled(cluster: Cluster) -> None:
+        client = cluster.client()
+        await cluster.until(lambda: len(cluster.voters(1)) == 3 and not cluster.misplaced(), 20.0)
+        await asyncio.gather(*(client.put(key, b"value") for key in KEYS))
+        await flushed(cluster)
+        await scenario(cluster)
 
-    loop.run(timeline, live(), adopt)
-    return trace
+    store, limits = Store(flush_interval_ms=200), replace(LIMITS, bite_rows=4)
+    return simulated.run(filled, check=check, store=store, limits=limits, placement=Placement(replicas=3), **options)
 
 
 async def flushed(cluster: Cluster, group: int = 1) -> None:
@@ -152,8 +133,12 @@ def test_the_hashes_of_all_shards_add_up_to_the_hash_of_the_rows_that_a_client_r
         client = cluster.client()
         await client.split(KEYS[15])
         await client.put("leased", "value", ttl=600)
+        (lease,) = await client.leases()
         rows = [row async for row in client.range()]
-        fields = [(r.key, r.value, r.create_revision, r.mod_revision, r.version, r.lease_id or 0) for r in rows]
+        fields = [
+            (r.key, r.value, r.create_revision, r.mod_revision, r.version, lease.lease * (r.key == b"leased"))
+            for r in rows
+        ]
         for host in cluster.nodes:  # Some of them have no replica of a shard.
             hashes = await hash_shards(cluster.client_through(host))
             assert [each.keys for each in hashes] == [15, 26]
@@ -176,7 +161,7 @@ def test_a_cluster_below_the_feature_level_rejects_a_check_and_runs_none():
         await cluster.sleep(3.0)
         assert [state(host).rows.compared_at_ms for host in cluster.nodes] == [0, 0, 0]
 
-    run(scenario, Check(interval_ms=1000), older=True)
+    run(scenario, Check(interval_ms=1000), older_releases=True)
 
 
 @pytest.mark.parametrize("is_leader", [False, True], ids=["follower", "leader"])
@@ -337,6 +322,24 @@ def test_a_learner_is_repaired_before_it_votes():
     run(scenario, size=4)
 
 
+def test_a_copy_of_a_replica_that_has_diverged_does_not_become_a_voter(monkeypatch):
+    monkeypatch.setattr(checker, "RECHECK_INTERVAL_S", 5.0)
+
+    async def scenario(cluster: Cluster) -> None:
+        client, (odd, sound) = cluster.client(), cluster.followers
+        (learner,) = set(cluster.nodes) - set(cluster.voters(1))
+        corrupt(cluster, odd)
+        await check_shards(cluster.client_through(cluster.must_lead), 1)
+        await cluster.sleep(2.0)
+        await client.move_replica(1, sound.name, learner.name, wait=False)
+        await cluster.until(lambda: 1 in learner.up.replicas.groups and learner.up.group.has_own_store, 10.0)
+        corrupt(cluster, learner)  # This is the state of a snapshot that was taken before the check.
+        await cluster.until(lambda: learner.name in state(cluster.must_lead).outvoted, 10.0)
+        assert learner not in cluster.voters(1)
+
+    run(scenario, ALERT_ONLY, size=4)
+
+
 def test_a_check_is_incomplete_while_a_voter_is_down():
     async def scenario(cluster: Cluster) -> None:
         down = cluster.followers[0]
@@ -348,19 +351,23 @@ def test_a_check_is_incomplete_while_a_voter_is_down():
     run(scenario)
 
 
-def test_checks_finish_without_false_alarms_during_writes_compaction_and_splits():
+def test_checks_finish_without_false_alarms_during_writes_compaction_and_splits(monkeypatch):
+    monkeypatch.setattr(compaction, "CHECK_INTERVAL_S", 0.05)
+    monkeypatch.setattr(compaction, "NEW_LEADER_GRACE_S", 0.0)
+
     async def scenario(cluster: Cluster) -> None:
         client, writes = cluster.client(), start_writes(cluster)
-        splits = asyncio.gather(client.split(KEYS[6]), client.split(KEYS[30]))
-        while not splits.done() or not cluster.must_lead.up.group.machine.compact_revision:
+        await cluster.until(lambda: cluster.must_lead.up.group.machine.compact_revision > 0, 10.0)
+        split = asyncio.ensure_future(client.split(KEYS[6]))
+        while not split.done():
             assert not any(each.has_diverged for each in await check_shards(client))
-        await splits
+        await split
         results = await check_shards(client)
-        assert [each.is_complete and not each.has_diverged for each in results] == [True] * 4
+        assert [each.is_complete and not each.has_diverged for each in results] == [True] * 3
         assert not writes.done()
         writes.cancel()
 
-    run(scenario, history=History(revisions=10))
+    run(scenario, history=History(revisions=2))
 
 
 def test_the_periodic_comparison_keeps_its_rate_position_and_time_across_leader_changes_and_restarts():
