@@ -15,8 +15,8 @@ from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import GetRequest, PutRequest, RangeRequest
 from ostraka_server.calls import errors
 from ostraka_server.calls.backup_responses import description_of, fill_exported_leases
-from ostraka_server.calls.call import Call, await_reply
 from ostraka_server.calls.conditions import Condition
+from ostraka_server.cluster import system_group
 from ostraka_server.cluster.admin import TIMEOUT_FRACTION, Admin
 from ostraka_server.commands.bounds import FROM_KEY_ON, after_prefix
 from ostraka_server.commands.result_codec import fill_rows
@@ -158,14 +158,7 @@ class Backups:
         system, deadline = self._groups[SYSTEM_GROUP], self._clock.now() + TIMEOUT_FRACTION * timeout_s
         if system.machine.level < Level.BACKUPS:
             return errors.needs_upgrade("a backup", Level.BACKUPS)
-
-        def start(on_reply: Callable[[Reply], None]) -> Call:
-            # The call is marked as forwarded so that it never leaves this node. Another node would route it to a shard.
-            call = Call(command.SerializeToString(), command, deadline, on_reply, forwarded=True)
-            system.submit(call)
-            return call
-
-        reply = await await_reply(start)
+        reply = await system_group.execute(system, command, deadline)
         return reply if reply.HasField("error") else None
 
 

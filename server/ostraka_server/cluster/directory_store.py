@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import Compare
-from ostraka_server.calls.call import Call, await_reply
+from ostraka_server.cluster import system_group
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.membership.directory import DIRECTORY_KEY, LINEAGE_SHIFT, Directory
 from ostraka_server.membership.roster import Roster
@@ -37,7 +35,7 @@ class DirectoryStore:
         """Update the roster with a linearizable read, and return the reply to that read, which may hold an error."""
         command = Command()
         command.get.key = DIRECTORY_KEY
-        reply = await self._submit(command, deadline)
+        reply = await system_group.execute(self._system, command, deadline)
         self._adopt_applied()
         return reply
 
@@ -55,7 +53,7 @@ class DirectoryStore:
             command.txn.compares.add(key=DIRECTORY_KEY, operator=Compare.LESS, version=0)  # This never holds.
         put = command.txn.then.add().put
         put.key, put.value = DIRECTORY_KEY, directory.encode()
-        reply = await self._submit(command, deadline)
+        reply = await system_group.execute(self._system, command, deadline)
         self._adopt_applied()
         return reply
 
@@ -69,12 +67,3 @@ class DirectoryStore:
             self._key_version, self._stored_version, self._revision = row.version, directory.version, row.mod_revision
             if directory.node(self._roster.own.id) is not None:  # A copied store may predate this node's admission.
                 self._roster.adopt(directory)
-
-    async def _submit(self, command: Command, deadline: float) -> Reply:
-        def start(on_reply: Callable[[Reply], None]) -> Call:
-            # The call is marked as forwarded so that it never leaves this node. Another node would route it to a shard.
-            call = Call(command.SerializeToString(), command, deadline, on_reply, forwarded=True)
-            self._system.submit(call)
-            return call
-
-        return await await_reply(start)

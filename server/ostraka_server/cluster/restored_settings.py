@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Final
 
 from ostraka.clock import Clock
@@ -11,7 +10,7 @@ from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import Compare
 from ostraka.v1.restore_pb2 import RestoreSettingsRequest, RestoreSettingsResponse
 from ostraka_server.calls import errors
-from ostraka_server.calls.call import Call, await_reply
+from ostraka_server.cluster import system_group
 from ostraka_server.cluster.admin import TIMEOUT_FRACTION, Admin
 from ostraka_server.cluster.backups import SETTINGS_PREFIX
 from ostraka_server.gateway.routing import SYSTEM_GROUP
@@ -39,12 +38,5 @@ async def write_settings(
     command.txn.compares.add(key=marker, operator=Compare.EQUAL, version=0)
     for key, value in {marker: b"", **{each.key: each.value for each in request.settings}}.items():
         command.txn.then.add(put={"key": key, "value": value})
-
-    def start(on_reply: Callable[[Reply], None]) -> Call:
-        # The call is marked as forwarded so that it never leaves this node. Another node would route it to a shard.
-        deadline = clock.now() + TIMEOUT_FRACTION * timeout_s
-        system.submit(call := Call(command.SerializeToString(), command, deadline, on_reply, forwarded=True))
-        return call
-
-    reply = await await_reply(start)
+    reply = await system_group.execute(system, command, clock.now() + TIMEOUT_FRACTION * timeout_s)
     return reply if reply.HasField("error") else RestoreSettingsResponse()
