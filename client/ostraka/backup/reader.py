@@ -114,10 +114,10 @@ class BackupReader:
         if at_ms is not None:
             if number is not None:
                 raise ValueError("select a cut either by its number or by a time, but not both")
-            # Comparing checked cuts, instead of querying the table, prevents a damaged time from selecting another cut.
-            for cut in map(self.cut, range(latest, 0, -1)):
-                if cut.time_ms <= at_ms:
-                    return cut
+            with self.transaction() as connection, decoding(self.name):
+                select = "SELECT max(cut) FROM cuts WHERE cut <= ? AND time_ms <= ?"
+                if found := connection.execute(select, (latest, at_ms)).fetchone()[0]:
+                    return self._read_cut(connection, found)
             raise NoSuchCut(
                 f"{self.name} has no cut at or before {timestamp(at_ms)}: its first cut was taken at "
                 f"{timestamp(self.cut(1).time_ms)}; choose a later time or an older backup"
