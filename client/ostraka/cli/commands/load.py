@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, get_args
+from typing import TYPE_CHECKING, Any, BinaryIO, get_args
 
 import click
 
@@ -86,21 +86,15 @@ class LoadResult:
     help="Make future fencing tokens greater than this number. Use `legacy` for a dump written by a release of feature "
     "level 9, or 0 to leave tokens unchanged. [default: the contents of FILE.token-floor]",
 )
-@click.option("--prefix", help="Import only the keys with this prefix.")
+@click.option(
+    "--prefix",
+    callback=lambda context, parameter, text: os.fsencode(text or ""),
+    help="Import only the keys with this prefix.",
+)
 @cut_options
 @fence_option
 @pass_session
-def load(
-    session: Session,
-    file: BinaryIO,
-    callers: int,
-    format: Format | None,
-    floor: int | None,
-    prefix: str | None,
-    at: datetime | None,
-    cut: int | None,
-    fence: Fences,
-) -> None:
+def load(session: Session, file: BinaryIO, at: datetime | None, cut: int | None, **options: Any) -> None:
     """Import keys and values from FILE.
 
     FILE is a backup or the output of `ostraka dump`, or has one of the other formats below. If FILE is omitted,
@@ -135,43 +129,14 @@ def load(
       etcdctl get --prefix "" -w json | ostraka load
       consul kv export | ostraka load --format consul
     """
-    key_prefix = os.fsencode(prefix or "")
-    path = Path(file.name) if isinstance(file.name, str) and os.path.isfile(file.name) else None
     is_backup, stream = starts_with(file, MAGIC)
-    is_explicit = floor is not None
-
-    async def loading_file(client: Client) -> LoadResult:
-        if floor:
-            await token_floor.apply(client, floor, required=is_explicit)
-        with progress("load", os.fstat(file.fileno()).st_size if file.seekable() else None, "bytes") as advance:
-            return await load_records(client, stream, callers, BootClock(), advance, format, fence, key_prefix)
-
-    async def loading_backup(client: Client, backup: BackupReader, selected: Cut) -> LoadResult:
-        if floor:
-            await token_floor.apply(client, floor, required=True)
-        elif floor is None and not key_prefix and not await _is_source(client, backup):
-            await token_floor.apply(client, token_floor.of_cut(backup.latest), required=False)
-        with progress("load", None if key_prefix else selected.size_bytes, "bytes") as advance:
-            records = backup_records(backup, selected, key_prefix)
-            return await _put_records(client, records, callers, BootClock(), advance, fence)
-
+    job = _Job(session, file, stream, **options)
     if is_backup:
-        name = str(path or "standard input")
-        with BackupReader(path) if path and not is_stream(path) else BackupReader.from_stream(stream, name) as backup:
-            selected = selected_cut(backup, at, cut)
-            verify_with_progress(backup)
-            warn_if_stale(selected)
-            done = session.run(lambda client: loading_backup(client, backup, selected))
-    elif at is not None or cut is not None:
-        raise click.UsageError("--at and --cut select a cut of a backup, but the input is not a backup")
+        done = job.load_backup(at, cut)
+    elif at is None and cut is None:
+        done = job.load_text()
     else:
-        if floor is None and path:
-            floor = token_floor.read(path)
-        done = session.run(loading_file)
-    if floor is None and done.is_native:
-        _warn(token_floor.UNKNOWN)
-    if done.expiring:
-        _warn(f"{counted(done.expiring, 'key')} had a lease in the backup, and will expire.")
+        raise click.UsageError("--at and --cut select a cut of a backup, but the input is not a backup")
     rate = round(done.records / done.seconds) if done.seconds else 0
     summary = {"records": done.records, "repeated": done.retries, "seconds": round(done.seconds, 3)}
     retries = f", {done.retries} repeated" if done.retries else ""
@@ -179,6 +144,65 @@ def load(
     session.print(summary | {"records_per_second": rate}, text)
     if done.problem is not None:
         raise click.ClickException(f"{done.problem}; the preceding records were loaded")
+
+
+@dataclass(frozen=True, slots=True)
+class _Job:
+    """The input and the options of one run of `ostraka load`."""
+
+    session: Session
+    file: BinaryIO
+    stream: BinaryIO
+    """The contents of `file`, including the first bytes, which have already been read from it."""
+    callers: int
+    format: Format | None
+    floor: int | None
+    prefix: bytes
+    fence: Fences
+
+    def load_text(self) -> LoadResult:
+        """Load a dump, a CSV file or an export of another system."""
+        file, path = self.file, self._path()
+        floor = token_floor.read(path) if self.floor is None and path else self.floor
+
+        async def loading(client: Client) -> LoadResult:
+            if floor:
+                await token_floor.apply(client, floor, required=self.floor is not None)
+            with progress("load", os.fstat(file.fileno()).st_size if file.seekable() else None, "bytes") as advance:
+                return await load_records(
+                    client, self.stream, self.callers, BootClock(), advance, self.format, self.fence, self.prefix
+                )
+
+        done = self.session.run(loading)
+        if floor is None and done.is_native:
+            _warn(token_floor.UNKNOWN)
+        return done
+
+    def load_backup(self, at: datetime | None, number: int | None) -> LoadResult:
+        """Verify a backup, and load the cut that --at or --cut selects."""
+        path = self._path()
+        is_file, name = path is not None and not is_stream(path), str(path or "the input")
+        with BackupReader(name) if is_file else BackupReader.from_stream(self.stream, name) as backup:
+            cut = selected_cut(backup, at, number)
+            verify_with_progress(backup)
+            warn_if_stale(cut)
+            done = self.session.run(lambda client: self._load_cut(client, backup, cut))
+        if done.expiring:
+            _warn(f"{counted(done.expiring, 'key')} had a lease in the backup, and will expire.")
+        return done
+
+    async def _load_cut(self, client: Client, backup: BackupReader, cut: Cut) -> LoadResult:
+        if self.floor:
+            await token_floor.apply(client, self.floor, required=True)
+        elif self.floor is None and not self.prefix and not await _is_source(client, backup):
+            await token_floor.apply(client, token_floor.of_cut(backup.latest), required=False)
+        with progress("load", None if self.prefix else cut.size_bytes, "bytes") as advance:
+            records = backup_records(backup, cut, self.prefix)
+            return await _put_records(client, records, self.callers, BootClock(), advance, self.fence)
+
+    def _path(self) -> Path | None:
+        name = self.file.name
+        return Path(name) if isinstance(name, str) and os.path.isfile(name) else None
 
 
 async def _is_source(client: Client, backup: BackupReader) -> bool:
