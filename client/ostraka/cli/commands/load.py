@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import zlib
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Container, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, get_args
 
 import click
 
+from ostraka.backup import source
 from ostraka.backup.database import MAGIC
 from ostraka.backup.reader import BackupReader
 from ostraka.cli.backup_input import cut_options, selected_cut, verify_with_progress, warn_if_stale
@@ -31,7 +32,7 @@ from ostraka.cli.parameters import Fences, FileType, fence_option
 from ostraka.cli.session import Session, pass_session
 from ostraka.cli.unreachable import OutageReport
 from ostraka.clock import BootClock, Clock
-from ostraka.errors import NoSuchLease, OstrakaError, OutcomeUnknown, Retryable
+from ostraka.errors import NoSuchLease, NotUpgraded, OstrakaError, OutcomeUnknown, Retryable
 
 if TYPE_CHECKING:
     from ostraka.aio import Client
@@ -196,9 +197,10 @@ class _Job:
             await token_floor.apply(client, self.floor, required=True)
         elif self.floor is None and not self.prefix and not await _is_source(client, backup):
             await token_floor.apply(client, token_floor.of_cut(backup.latest), required=False)
+        live_leases = await _granted_leases(client) if cut.leases else set()
         with progress("load", None if self.prefix else cut.size_bytes, "bytes") as advance:
             records = backup_records(backup, cut, self.prefix)
-            return await _put_records(client, records, self.callers, BootClock(), advance, self.fence)
+            return await _put_records(client, records, self.callers, BootClock(), advance, self.fence, live_leases)
 
     def _path(self) -> Path | None:
         name = self.file.name
@@ -208,6 +210,14 @@ class _Job:
 async def _is_source(client: Client, backup: BackupReader) -> bool:
     """Return whether the backup was made of this cluster, whose fencing tokens then need no floor."""
     return f"{(await client.members()).header.cluster:016x}" == backup.meta.get("cluster_id")
+
+
+async def _granted_leases(client: Client) -> set[int]:
+    """Return the ids of the cluster's leases, except the TTLs of keys. A put with a lease that has ended is slow."""
+    try:
+        return {lease async for page in source.leases(client) for lease, _, _, of_key in page if not of_key}
+    except NotUpgraded:
+        return {each.lease for each in await client.leases()}
 
 
 def _warn(message: str) -> None:
@@ -222,7 +232,13 @@ class _Writer:
     """
 
     def __init__(
-        self, client: Client, callers: int, clock: Clock, advance: Callable[[int], None], fence: Fences
+        self,
+        client: Client,
+        callers: int,
+        clock: Clock,
+        advance: Callable[[int], None],
+        fence: Fences,
+        live_leases: Container[int],
     ) -> None:
         self._client = client
         self._fence = fence
@@ -235,7 +251,7 @@ class _Writer:
         self.records = 0
         self.retries = 0
         self.expiring = 0
-        self._ended_leases: set[int] = set()
+        self._live_leases = live_leases
         self._retrying: set[bytes] = set()  # The keys whose puts have failed and are being repeated.
         self._outage = OutageReport()
 
@@ -287,11 +303,10 @@ class _Writer:
         if lease is None:
             await put(record.key, record.value, fence=self._fence)
             return
-        if not lease.of_key and lease.id not in self._ended_leases:
+        if lease.id in self._live_leases:
             with suppress(NoSuchLease):
                 await put(record.key, record.value, lease=lease.id, fence=self._fence)
                 return
-            self._ended_leases.add(lease.id)
         ttl_ms = min(max(lease.remaining_ms, TTL_MS_MIN), TTL_MS_MAX)
         await put(record.key, record.value, ttl=ttl_ms / 1000, fence=self._fence)
 
@@ -344,10 +359,16 @@ async def load_records(
 
 
 async def _put_records(
-    client: Client, records: Iterator[Record], callers: int, clock: Clock, advance: Callable[[int], None], fence: Fences
+    client: Client,
+    records: Iterator[Record],
+    callers: int,
+    clock: Clock,
+    advance: Callable[[int], None],
+    fence: Fences,
+    live_leases: Container[int] = (),
 ) -> LoadResult:
     began = clock.now()
-    reader, writer = _Reader(records), _Writer(client, callers, clock, advance, fence)
+    reader, writer = _Reader(records), _Writer(client, callers, clock, advance, fence, live_leases)
     try:
         await writer.put_all(reader.records())
     except ExceptionGroup as group:
