@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import shlex
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -13,11 +16,13 @@ from bench.backup import TTL_S, contents, fill
 from ostraka.errors import Compacted
 from tests.e2e.commands import OSTRAKA, output
 from tests.e2e.harness import Cluster, running
+from tests.repo.sources import ROOT
 
 pytestmark = pytest.mark.e2e
 
 KEYS = 3000
 TIMEOUT_S = 60
+DOCUMENTED_QUERIES = re.findall(r"```sql\n(.*?)```", (ROOT / "docs" / "backup-format.md").read_text(), re.DOTALL)
 
 
 def ostraka(cluster: Cluster) -> str:
@@ -42,6 +47,10 @@ def test_restored_clusters_have_the_same_keys_and_leases(tmp_path: Path, monkeyp
             await client.put_many({b"\x00\xff": b"\x00", "000/00000000": "changed", "zebra": ""})
             latest, position = await contents(client), await client.position()
             await shell(f"{ostraka(source)} backup update shop.db")
+            assert DOCUMENTED_QUERIES
+            with closing(sqlite3.connect("file:shop.db?mode=ro", uri=True)) as backup:
+                for queries in DOCUMENTED_QUERIES:
+                    backup.executescript(queries)
 
             async with running(tmp_path / "five", size=5) as target, target.client(timeout=TIMEOUT_S) as restored:
                 await shell(f"{ostraka(source)} backup create - | {ostraka(target)} restore -")

@@ -41,9 +41,9 @@ INTERPRETER = {
     "toml": [".venv/bin/python", "-c", _READ_SETTINGS],
     "json": [".venv/bin/python", "-m", "json.tool"],
 }
-NOT_EXECUTED = ("text", "mermaid", "promql", "nginx")
-"""Languages whose blocks are not programs. test_monitoring.py runs the PromQL queries, and
-tests/upgrade/test_transport.py runs nginx with a similar configuration."""
+NOT_EXECUTED = ("text", "mermaid", "promql", "sql", "nginx")
+"""Languages whose blocks are not programs. test_monitoring.py runs the PromQL queries, test_backup.py runs the
+SQL queries, and tests/upgrade/test_transport.py runs nginx with a similar configuration."""
 SECONDS_MAX = 120
 INSTALLS = "pip install"
 """A block that contains this text runs outside the private network, because it downloads packages."""
