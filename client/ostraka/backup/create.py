@@ -63,10 +63,11 @@ async def create_backup(
             except Compacted as error:
                 error.add_note("the backup's cut was compacted before it was read completely; create the backup again")
                 raise
-        source = taken.source
-        cut = await job.access_file(
-            lambda: writer.commit(time_ms=source.time_ms, shards=taken.shards, meta=meta, settings=source.settings)
-        )
+            source = taken.source
+            cut = await job.access_file(
+                lambda: writer.commit(time_ms=source.time_ms, shards=taken.shards, meta=meta, settings=source.settings)
+            )
+            cuts.release_before(taken)
     return await record(client, Result(cut, source)) if should_record else Result(cut, source)
 
 

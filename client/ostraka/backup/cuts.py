@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Final, Self
 
 from ostraka.backup import source as sources
+from ostraka.backup.hold import RELEASE_TIMEOUT_S
 from ostraka.backup.job import BackupRejected, Job
 from ostraka.backup.model import Lease, Shard
 from ostraka.backup.source import Hold, LeaseFields, Source
 from ostraka.errors import NotUpgraded
 from ostraka.position import Position
+from ostraka.v1.backup_pb2 import HoldRequest
+from ostraka.v1.exchange_pb2 import Command
 
 if TYPE_CHECKING:
     from ostraka.aio import Client
+
+HANDOVER_HOLD: Final = 1
+"""The id of the hold that a command leaves behind. All commands share it, so that such holds cannot accumulate."""
 
 
 class NewBackupNeeded(BackupRejected):
@@ -47,12 +54,13 @@ class TakenCut:
 class Cuts:
     """An asynchronous context manager that takes cuts. From the first cut on, it holds the history after `since`.
 
-    If `since` is None, it holds the first cut.
+    If `since` is None, it holds the first cut. At the end it leaves a hold on the latest durable cut, which expires
+    after 60 s. An update that starts by then finds no gap, however short the history is.
     """
 
     def __init__(self, job: Job, since: Position | None = None) -> None:
         self._job = job
-        self._since = since
+        self._durable = since
         self._hold: Hold | None = None
         self._resources = AsyncExitStack()
 
@@ -60,7 +68,10 @@ class Cuts:
         return self
 
     async def __aexit__(self, *exception: object) -> None:
-        await self._resources.aclose()
+        async with self._resources:
+            if self._hold is not None and self._durable is not None:
+                requests = (self._hand_over(part.start, part.revision) for part in self._durable.wire.parts)
+                await asyncio.gather(*requests, return_exceptions=True)
 
     async def take(self, meta: Mapping[str, str]) -> TakenCut:
         """Take a cut. Raises NewBackupNeeded unless the cluster still has the identity that `meta` describes."""
@@ -72,12 +83,17 @@ class Cuts:
         """Move the hold forward to a cut that is durable."""
         assert self._hold is not None, "the cut must come from `take`"
         self._hold.advance(cut.position)
+        self._durable = cut.position
+
+    async def _hand_over(self, key: bytes, revision: int) -> None:
+        command = Command(hold=HoldRequest(key=key, hold=HANDOVER_HOLD, revision=revision))
+        await self._job.client._caller.call(command.SerializeToString(), key, write=False, timeout=RELEASE_TIMEOUT_S)
 
     async def _take(self) -> TakenCut:
         """Make one attempt. A retry takes a new cut, because the description provides the time of the cut."""
         client = self._job.client
         if self._hold is None:
-            self._hold = await self._resources.enter_async_context(sources.held_cut(client, self._since))
+            self._hold = await self._resources.enter_async_context(sources.held_cut(client, self._durable))
             position = self._hold.cut
         else:
             position = await self._hold.next_cut()

@@ -177,8 +177,8 @@ def update(session: Session, file: Path, follow: bool, interval: float) -> None:
     interrupted, FILE has either the complete new cut or none of it.
 
     The cluster must still have all changes since the latest cut; see the settings history.age_ms and history.revisions.
-    With --follow, the cluster keeps them for as long as the command runs and can reach it. The command then waits
-    during outages, which it reports on standard error, and prints one line for each cut.
+    It keeps them for 60 s after a backup command, and for as long as --follow runs and can reach it. With --follow, the
+    command waits during outages, which it reports on standard error, and prints one line for each cut.
 
     \b
     Exit codes:
