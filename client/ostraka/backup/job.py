@@ -1,4 +1,4 @@
-"""What creating and updating a backup share: retries, blocking file operations, progress reports and the result."""
+"""The parts that creating and updating a backup share: retries, file operations, progress reports and the result."""
 
 from __future__ import annotations
 

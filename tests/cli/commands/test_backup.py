@@ -125,6 +125,12 @@ def test_create_and_update_print_a_summary_and_record_their_cuts(backup, cluster
     assert cuts_of("shop.db") == 3
 
 
+def test_a_terminal_gets_a_progress_bar(backup, monkeypatch) -> None:
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    assert b"1,100 keys" in backup("create shop.db").err
+    assert b"0 changes" in backup("update shop.db").err
+
+
 def test_standard_output_gets_only_the_backup(backup, recorded) -> None:
     outcome = backup("create - --json")
     Path("piped.db").write_bytes(outcome.out)
