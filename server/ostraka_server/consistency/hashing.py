@@ -113,7 +113,7 @@ def _read_step(view: Rows, start: bytes, end: bytes | None, step_rows: int) -> t
 
     A scan bypasses the row cache. The milestone bounds its search for old versions, which the budget does not count.
     """
-    milestone, budget, rows = view.milestone(start, end, step_rows), ScanBudget(step_rows), []
+    milestone, budget, rows = view.milestone(start, end, step_rows), ScanBudget(step_rows), list[Row]()
     with view.scan(start, milestone or end, values=True) as found:
         for row in found:
             if budget.is_spent:

@@ -1,4 +1,4 @@
-"""What this node knows about the comparison of one group's rows. `consistency/` performs the comparisons."""
+"""The findings and the progress of comparing one group's rows. `consistency/` performs the comparisons."""
 
 from __future__ import annotations
 
