@@ -51,8 +51,11 @@ def test_the_guide_undoes_a_delete_and_restores_a_lost_cluster(tmp_path: Path, m
             await client.put("workers/7", "here", ttl=3600)
             await follow(blocks, 1, old.endpoints)  # Prepare: cut 1.
             await client.put("orders/17", "paid")
+            await client.put("orders/draft", "expiring", ttl=3600)  # The query counts neither this key nor the next.
+            await client.put("sessions/1", "open")
             await follow(blocks, 1, old.endpoints)  # Prepare: cut 2.
             await client.delete(prefix="orders/")
+            await client.delete(prefix="sessions/")
             await follow(iter(["$ ostraka backup update shop.db"]), 1, old.endpoints)  # Cut 3 records the damage.
             await follow(blocks, 2, old.endpoints)  # Undo a bad change.
             last_token = await token(client)

@@ -39,7 +39,7 @@ async def create_backup(
     """Write a consistent backup of a cluster. The file is either replaced by a complete backup or left unchanged.
 
     Args:
-        overwrite: Replace the file even if it is not a backup of this cluster.
+        overwrite: Replace the file even if it is not a backup of this cluster, or has more than one cut.
         should_record: If false, do not update the last-backup metric. Call `record` once the file is stored safely.
         observer: Receives the progress.
 
@@ -47,7 +47,8 @@ async def create_backup(
         NotUpgraded: The cluster is below feature level 10.
         Retryable: The cluster was unavailable at the start, or for 60 seconds afterwards.
         Compacted: The cut was compacted manually, or after its hold could not be renewed.
-        BackupRejected: The file is a backup of another cluster, or the cluster was replaced or recovered meanwhile.
+        BackupRejected: The file is a backup of another cluster or has more than one cut, or the cluster was replaced
+            or recovered meanwhile.
         BackupFileError: The file cannot be written, or it exists and is not a backup.
     """
     job = Job(client, observer or Observer(), run_blocking)
@@ -136,11 +137,13 @@ def _check_replaceable(path: str | os.PathLike[str], source: Source, *, is_stale
     """
     try:
         with BackupReader(path) as existing:
-            meta, is_consistent = existing.meta, existing.latest.consistent
+            meta, latest = existing.meta, existing.latest
     except BackupFileError:  # The writer decides about a file that is not a readable backup.
         return
     remedy = "choose another file name, or pass --overwrite to replace it"
     if meta.get("cluster_id") != source.cluster_id:
         raise BackupRejected(f"{path} is a backup of {name_of(meta)}, not of {name_of(meta_of(source))}; {remedy}")
-    if is_stale and is_consistent:
+    if is_stale and latest.consistent:
         raise BackupRejected(f"{path} is a consistent backup, which may have data that a stale one lacks; {remedy}")
+    if latest.number > 1:
+        raise BackupRejected(f"{path} has {latest.number:,} cuts, which a new backup would discard; {remedy}")

@@ -79,6 +79,11 @@ class Cuts:
         check_identity(meta, cut.source)
         return cut
 
+    async def hold(self) -> None:
+        """Start to hold the history now, before slow work that precedes the first cut."""
+        if self._hold is None:
+            await self._job.retry(self._take)
+
     def release_before(self, cut: TakenCut) -> None:
         """Move the hold forward to a cut that is durable."""
         assert self._hold is not None, "the cut must come from `take`"

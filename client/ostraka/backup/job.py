@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from math import inf
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar
@@ -52,6 +52,13 @@ class Observer:
     """Called with the error of each step that has failed and will be repeated."""
     resumed: Callable[[], object] = _ignore
     """Called when a step has succeeded after a failure."""
+    verifying: Callable[[int], AbstractContextManager[Callable[[int], None]]] = lambda rows: nullcontext(_ignore)
+    """Called with the number of rows to be verified. Its context provides the function that counts verified rows.
+
+    Both may be called in another thread.
+    """
+    replaced: Callable[[Cut], object] = _ignore
+    """Called with the latest cut of a file that has replaced the one that was being followed."""
 
 
 class RunBlocking(Protocol):

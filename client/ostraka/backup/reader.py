@@ -151,6 +151,17 @@ class BackupReader:
                 start = page[-1][0] + b"\0"
             yield page
 
+    def latest_cut_with_keys(self, start: bytes, end: bytes = b"") -> Cut | None:
+        """Return the latest cut that has a key in a range, which is given as for `rows`, or None if no cut has one."""
+        in_range = "key >= :start AND cut <= :cut" + " AND key < :end" * bool(end)
+        select = (
+            f"SELECT CASE WHEN EXISTS (SELECT 1 FROM kv WHERE {in_range}) THEN :cut "
+            f"ELSE (SELECT min(max(until_cut) - 1, :cut) FROM history WHERE {in_range}) END"
+        )
+        with self.transaction() as connection, decoding(self.name):
+            (number,) = connection.execute(select, {"start": start, "end": end, "cut": self.latest.number}).fetchone()
+            return self._read_cut(connection, number) if number else None
+
     def leases(self, cut: Cut) -> Iterator[Lease]:
         """Yield the leases of `cut` in a stable order. They include the lease of every row.
 

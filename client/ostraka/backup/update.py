@@ -7,6 +7,7 @@ Example:
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -19,6 +20,7 @@ from ostraka.backup.job import Job, Observer, Result, RunBlocking, in_thread, re
 from ostraka.backup.model import Cut, timestamp
 from ostraka.backup.pages import copy_changes
 from ostraka.backup.reader import BackupReader
+from ostraka.backup.verification import stored_rows, verify
 from ostraka.backup.writer import CutWriter
 from ostraka.errors import Compacted
 
@@ -34,12 +36,14 @@ async def update_backup(
     client: Client,
     path: str | os.PathLike[str],
     *,
+    should_verify: bool = True,
     observer: Observer | None = None,
     run_blocking: RunBlocking = in_thread,
 ) -> Result:
     """Append a new cut to a backup. The file either gets the complete cut or is left unchanged.
 
     Args:
+        should_verify: If false, do not read the whole file first. Damage to it may then go unnoticed.
         observer: Receives the progress.
 
     Raises:
@@ -47,12 +51,14 @@ async def update_backup(
             was recovered from the loss of a quorum.
         NotUpgraded: The cluster is below feature level 10.
         Retryable: The cluster was unavailable at the start, or for 60 seconds afterwards.
-        BackupFileError: The file is not a backup, cannot be written, or was changed by another process meanwhile.
+        BackupFileError: The file is not a backup, is damaged, cannot be written, or was changed by another process.
     """
     job = Job(client, observer or Observer(), run_blocking)
-    meta, latest = await job.access_file(lambda: _inspect(path))
+    meta, _, latest = await job.access_file(lambda: _inspect(path))
     check_identity(meta, await describe(client))
     async with Cuts(job, since=latest.position) as cuts:
+        if should_verify:
+            await _verify(job, cuts, path)
         return await _append_cut(job, cuts, path)
 
 
@@ -62,6 +68,7 @@ async def follow_backup(
     on_cut: Callable[[Result], object],
     *,
     interval: float = DEFAULT_INTERVAL_S,
+    should_verify: bool = True,
     observer: Observer | None = None,
     run_blocking: RunBlocking = in_thread,
 ) -> NoReturn:
@@ -74,7 +81,8 @@ async def follow_backup(
     Args:
         on_cut: Called with each cut once it is durable.
         interval: The number of seconds from the start of one update to the start of the next.
-        observer: Receives the progress, and the start and end of each outage.
+        should_verify: If false, verify neither the file at the start nor a file that replaces it.
+        observer: Receives the progress, the start and end of each outage, and each replacement of the file.
 
     Raises:
         NewBackupNeeded, NotUpgraded, BackupFileError: As in `update_backup`.
@@ -83,23 +91,52 @@ async def follow_backup(
     if not 0 < interval <= INTERVAL_S_MAX:
         raise ValueError(f"interval must be positive and at most 5 hours; got {interval:g} seconds")
     job, clock = Job(client, observer or Observer(), run_blocking, retry_limit_s=inf), client._clock
-    meta, latest = await job.access_file(lambda: _inspect(path))
+    meta, first, latest = await job.access_file(lambda: _inspect(path))
     check_identity(meta, await job.retry(lambda: describe(client)))
     async with Cuts(job, since=latest.position) as cuts:
+        if should_verify:
+            await _verify(job, cuts, path)
         while True:
             due = clock.now() + interval
+            known_first, known_latest = first, latest
+            _, first, latest = await job.access_file(lambda: _inspect(path))
+            if first != known_first or latest.number < known_latest.number:
+                job.observer.replaced(latest)
+                if should_verify:
+                    await _verify(job, cuts, path)
             try:
                 result = await _append_cut(job, cuts, path)
             except BackupChanged:
                 continue
+            latest = result.cut
             on_cut(result)
             await clock.sleep(due - clock.now())
 
 
-def _inspect(path: str | os.PathLike[str]) -> tuple[dict[str, str], Cut]:
-    """Return the identity of a backup's cluster, and the cut from which the backup can be continued."""
+async def _verify(job: Job, cuts: Cuts, path: str | os.PathLike[str]) -> None:
+    """Verify the file while the history is held. A cancellation stops the verification after the current page."""
+    await cuts.hold()
+    task = asyncio.current_task()
+    assert task is not None
+    cancellations = task.cancelling()
+
+    def verifying() -> None:
+        with BackupReader(path) as backup, job.observer.verifying(stored_rows(backup)) as report:
+
+            def advance(rows: int) -> None:
+                if task.cancelling() > cancellations:
+                    raise InterruptedError("the verification was cancelled")
+                report(rows)
+
+            verify(backup, advance)
+
+    await job.access_file(verifying)
+
+
+def _inspect(path: str | os.PathLike[str]) -> tuple[dict[str, str], Cut, Cut]:
+    """Return the identity of a backup's cluster, its first cut, and the cut from which the backup can be continued."""
     with BackupReader(path) as backup:
-        return backup.meta, _continuable(backup.latest)
+        return backup.meta, backup.cut(1), _continuable(backup.latest)
 
 
 def _continuable(cut: Cut) -> Cut:

@@ -76,7 +76,7 @@ class Survey:
         )
         node_summary = f"{len(self.nodes) - len(node_problems)} of {counted(len(self.nodes), 'node')} ready"
         summary = f"{node_summary}{self._voter_summary()}, {shard_summary}"
-        if restoring := self._unfinished_restore():
+        if restoring := self.unfinished_restore():
             problems.append(
                 f"A restore of {restoring} has not finished, so requests are rejected. If it was interrupted, run "
                 "the same `ostraka restore` command again."
@@ -105,7 +105,7 @@ class Survey:
         """Return the state of each node: "down", "wrong node", "not ready", "unreachable" or "ready"."""
         return {node: state for node, state, _ in self._findings()}
 
-    def _unfinished_restore(self) -> str:
+    def unfinished_restore(self) -> str:
         """Return the backup for which a shard is closed, or "". A replica that lags may not have seen the finish."""
         by_progress = sorted(self._replicas(), key=lambda replica: (replica.applied_slot, replica.restoring))
         return max({replica.group: replica.restoring for replica in by_progress}.values(), default="")

@@ -20,6 +20,7 @@ from ostraka.backup.verification import verify
 from ostraka.cli.app import run
 from ostraka.cli.exits import Exit
 from ostraka.testing import Cluster
+from tests.backup.files import sql
 from tests.cli.fakes import Outcome
 
 pytestmark = pytest.mark.e2e
@@ -227,3 +228,26 @@ def test_follow_prints_each_cut_and_stops_cleanly(backup, number: int, code: int
             process.send_signal(number)
         assert (process.communicate()[1], process.returncode) == (b"", code)
     assert cuts_of("shop.db") >= 3 and list(files()) == ["shop.db"]
+
+
+def test_update_does_not_extend_a_damaged_backup(backup):
+    backup("create shop.db")
+    sql(Path("shop.db"), "update kv set value = x'00' where key = cast('key/7' as blob)")
+    for line in ("update shop.db", "update shop.db --follow"):
+        result = backup(line)
+        assert (result.code, result.out) == (Exit.USAGE, b"")
+        assert b"is damaged" in result.err
+    assert b"added cut 2" in backup("update shop.db --no-verify").out
+
+
+def test_create_discards_added_cuts_only_with_overwrite(backup):
+    backup("create shop.db")
+    backup("update shop.db")
+    result = backup("create shop.db")
+    assert result.code == Exit.REFUSED and b"has 2 cuts" in result.err
+    assert backup("create shop.db --overwrite").code == Exit.OK
+
+
+def test_create_warns_if_the_name_suggests_compression(backup):
+    result = backup("create shop.db.gz")
+    assert result.code == Exit.OK and b"is not compressed" in result.err

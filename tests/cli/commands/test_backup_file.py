@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import io
 import json
 import math
@@ -16,7 +17,7 @@ from ostraka.cli import extras
 from ostraka.cli.commands import load
 from ostraka.cli.exits import Exit
 from ostraka.cli.formats import token_floor
-from tests.backup.files import HIGHEST_ID, append, contents, create, row, shop, sql
+from tests.backup.files import HIGHEST_ID, append, contents, create, put, row, shop, sql
 
 
 @pytest.fixture
@@ -67,7 +68,7 @@ def test_a_missing_file_is_not_created(ostraka, path):
 def test_verify_and_info_report_a_stale_cut(ostraka, path):
     create(path, consistent=False, missing=[(b"m\x1b", b"")])
     assert b"lacks all keys from 'm\\x1b'" in ostraka("backup", "verify", "shop.db").err
-    assert b"no: read from one node" in ostraka("backup", "info", "shop.db").out
+    assert b"stale: read from one node" in ostraka("backup", "info", "shop.db").out
 
 
 def test_the_time_that_info_shows_selects_that_cut(ostraka, path):
@@ -171,7 +172,7 @@ def test_load_copies_one_prefix_of_the_selected_cut(shell, path, monkeypatch):
     assert stored(shell) == {"orders/1": "paid", "orders/3": "kept"}
     pipe_in(monkeypatch, path.read_bytes())
     result = shell("load --prefix orders/ --at 2026-03-01T12:30:30Z")
-    assert (result.code, result.err) == (Exit.OK, b"")
+    assert (result.code, result.err) == (Exit.OK, b"Using cut 1 of 3, taken at 2026-03-01T12:30:00.250Z.\n")
     assert stored(shell) == {"orders/1": "new", "orders/2": "007", "orders/3": "kept"}
 
 
@@ -224,3 +225,48 @@ def test_other_formats_have_a_prefix_but_no_cuts(shell, path):
     assert b"the input is not a backup" in shell("load keys.csv --cut 1").err
     shell("load keys.csv --prefix ob")
     assert stored(shell) == {"ob": "2"}
+
+
+def test_info_does_not_suggest_that_the_data_is_intact(ostraka, path):
+    sql(path, "update kv set value = x'00' where version = 2")
+    text = ostraka("backup", "info", "shop.db").out
+    assert b"not verified" in text and b"consistent" not in text
+    assert json.loads(ostraka("backup", "info", "shop.db", "--json").out)["verified"] is False
+
+
+@pytest.mark.parametrize(
+    ("options", "remedy"),
+    [
+        ("--prefix orders/2", b"the latest cut with such keys is 2, taken at 2026-03-01T12:31:00.250Z; pass --cut 2"),
+        ("--prefix new --cut 1", b"pass --cut 4"),
+        ("--prefix orders/*", b"not a pattern"),
+        ("--prefix typo", b"no other cut"),
+    ],
+)
+def test_load_fails_if_the_cut_has_no_key_with_the_prefix(shell, path, options, remedy):
+    append(path, [put(b"new")])
+    result = shell(f"load shop.db {options}")
+    assert (result.code, result.out, stored(shell)) == (Exit.USAGE, b"", {})
+    assert remedy in result.err
+
+
+def test_load_reports_the_cut_in_json(shell, path):
+    assert json.loads(shell("load shop.db --prefix orders/ --cut 2 --json").out)["cut"] == 2
+
+
+@pytest.mark.parametrize(
+    ("data", "options", "code", "message"),
+    [
+        (b"", "", Exit.OK, b"warning: nothing was loaded, because the input has no records"),
+        (b"key,value\na,1\n", "--prefix b", Exit.OK, b"no records with the prefix 'b'"),
+        (b"", "--cut 1", Exit.USAGE, b"the input is empty"),
+        (b"", "--at 1h", Exit.USAGE, b"the input is empty"),
+        (gzip.compress(b"{}", mtime=0), "", Exit.USAGE, b"ostraka load; nothing was loaded"),
+        (gzip.compress(b"{}", mtime=0), "--cut 1", Exit.USAGE, b"is compressed"),
+    ],
+)
+def test_load_explains_why_it_has_loaded_nothing(shell, path, data, options, code, message):
+    path.write_bytes(data)
+    result = shell(f"load shop.db {options}")
+    assert result.code == code
+    assert message in result.err and b"preceding" not in result.err

@@ -8,6 +8,7 @@ import pytest
 
 from ostraka._check import ShardCheck
 from ostraka.cli.commands import check
+from ostraka.cli.health import Survey
 from ostraka.clock import BootClock
 from ostraka.v1.check_pb2 import ComparedReplica as Replica
 from ostraka.v1.check_pb2 import CompareRangeResponse
@@ -50,3 +51,16 @@ def test_findings_determine_the_output_and_exit_code(ostraka, client, monkeypatc
     document = json.loads(as_json.out)
     assert document["result"] == {0: "consistent", 3: "incomplete", 9: "diverged"}[code]
     assert (document["shards"][0]["keys"], document["shards"][0]["replicas"][2]["repair"]) == (1200, repair)
+
+
+def test_an_unfinished_restore_is_reported(ostraka, client, monkeypatch):
+    client._clock = BootClock()
+
+    async def check_shards(client, shard, progress):
+        return [ShardCheck(shard)]
+
+    monkeypatch.setattr(check, "check_shards", check_shards)
+    assert json.loads(ostraka("check", "--shard", "1", "--json").out)["restoring"] is None
+    monkeypatch.setattr(Survey, "unfinished_restore", lambda survey: "shop.db")
+    assert b"A restore of shop.db has not finished" in ostraka("check", "--shard", "1").out
+    assert json.loads(ostraka("check", "--shard", "1", "--json").out)["restoring"] == "shop.db"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 from collections.abc import Awaitable, Callable
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -18,6 +18,7 @@ from ostraka.backup.create import create_backup, create_stale_backup
 from ostraka.backup.cuts import NewBackupNeeded
 from ostraka.backup.errors import BackupBusy
 from ostraka.backup.job import BackupRejected, Observer, Result
+from ostraka.backup.model import Cut
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.restore import restore
 from ostraka.backup.update import follow_backup, update_backup
@@ -62,7 +63,8 @@ class Follower:
         self._cluster = cluster
         self.results: list[Result] = []
         self.errors: list[Exception] = []
-        observer = Observer(retrying=self.errors.append)
+        self.replacements: list[Cut] = []
+        observer = Observer(retrying=self.errors.append, replaced=self.replacements.append)
         following = follow_backup(
             client, path, self.results.append, interval=interval, observer=observer, run_blocking=directly
         )
@@ -331,7 +333,7 @@ def test_a_follower_waits_for_a_query_and_continues_in_a_replaced_file(path: Pat
         async def replace_file() -> None:
             if replacements:
                 await client.put("key", "value")
-                await create(client, replacements.pop())
+                await create(client, replacements.pop(), overwrite=True)
 
         before_each_page(monkeypatch, "_read_changes", replace_file)
         await create(client, path)
@@ -345,8 +347,33 @@ def test_a_follower_waits_for_a_query_and_continues_in_a_replaced_file(path: Pat
         await follower.add_cuts(2)
         await follower.stop()
         assert values_of_cuts(path) == [{b"key": b"value"}] * 3
+        assert [cut.number for cut in follower.replacements] == [1]
 
     run(scenario, size=1)
+
+
+def test_the_history_is_held_while_an_update_verifies_the_file(path: Path) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client, verified = cluster.client(), list[int]()
+        await client.put("key", "value")
+        await create(client, path)
+
+        async def slowly(operation: Callable[[], Any]) -> Any:
+            result = operation()
+            if verified:
+                verified.clear()
+                for _ in range(1200):
+                    await client.put("key", "changed")
+                await cluster.sleep(90.0)  # The hold that `create` has left behind expires.
+                await client.put("key", "last")
+                await cluster.sleep(10.0)
+            return result
+
+        observer = Observer(verifying=lambda rows: nullcontext(verified.append))
+        await update_backup(client, path, observer=observer, run_blocking=slowly)
+        assert values_of_cuts(path) == [{b"key": b"value"}, {b"key": b"last"}]
+
+    run(scenario, size=1, history=SHORT_HISTORY)
 
 
 def test_a_backup_is_complete_even_if_the_cluster_cannot_record_it(path: Path) -> None:
@@ -401,7 +428,7 @@ def test_a_recovery_ends_the_backup_even_if_it_has_kept_the_latest_cut(path: Pat
             await follower.add_cuts(1)
         with pytest.raises(NewBackupNeeded, match="ostraka recover"):
             await update(client, path)
-        await create(client, path)
+        await create(client, path, overwrite=True)
         assert (await update(client, path)).cut.keys == 1
 
     recovery.run(scenario)

@@ -10,6 +10,7 @@ import sys
 import tempfile
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Final, TypeVar
 
@@ -31,11 +32,13 @@ from ostraka.cli.session import Failure, Session, pass_session
 if TYPE_CHECKING:
     from ostraka.aio import Client
     from ostraka.backup.job import Observer, Result
+    from ostraka.backup.model import Cut
 
 T = TypeVar("T")
 
 CLOCK_TOLERANCE_MS: Final = 60_000
 """The amount by which a cut's time may be ahead of this machine's clock without a warning."""
+COMPRESSED_SUFFIXES: Final = (".gz", ".tgz", ".zst", ".xz", ".bz2", ".lz4", ".zip")
 
 
 @click.group(commands=[verify, info, query])
@@ -63,7 +66,8 @@ def backup() -> None:
 @click.option(
     "--overwrite",
     is_flag=True,
-    help="Replace FILE even if it is not a backup of this cluster, or if --stale would replace a consistent backup.",
+    help="Replace FILE even if it is not a backup of this cluster, if it has more than one cut, or if --stale would "
+    "replace a consistent backup.",
 )
 @pass_session
 def create(session: Session, file: Path, stale: bool, overwrite: bool) -> None:
@@ -99,6 +103,12 @@ def create(session: Session, file: Path, stale: bool, overwrite: bool) -> None:
         result = _create_in_stream(session, file, stale=stale)
     else:
         result = _create(session, file, stale=stale, overwrite=overwrite, should_record=True)
+        if file.suffix.lower() in COMPRESSED_SUFFIXES:
+            click.echo(
+                "warning: despite its name, the file is not compressed; to compress a backup, use a pipe such as "
+                "`ostraka backup create - | gzip > FILE`",
+                err=True,
+            )
     cut, name = result.cut, "standard output" if str(file) == "-" else printable(os.fsencode(file))
     origin = "" if cut.consistent else f" from node {result.source.node}"
     contents = f"{counted(cut.keys, 'key')} ({phrases.size(cut.size_bytes)}) and {counted(cut.leases, 'lease')}"
@@ -169,11 +179,12 @@ def _copy(complete: BinaryIO, descriptor: int) -> None:
     metavar="DURATION",
     help="The time between two cuts of --follow, such as 10s or 5m. The maximum is 5h. [default: 60s]",
 )
+@click.option("--no-verify", is_flag=True, help="Do not verify FILE first. This saves time if it is large.")
 @pass_session
-def update(session: Session, file: Path, follow: bool, interval: float) -> None:
+def update(session: Session, file: Path, follow: bool, interval: float, no_verify: bool) -> None:
     """Add the latest changes to a backup.
 
-    The command appends a new cut to FILE. The earlier cuts can still be restored. If the command fails or is
+    The command verifies FILE, and appends a new cut. The earlier cuts can still be restored. If the command fails or is
     interrupted, FILE has either the complete new cut or none of it.
 
     The cluster must still have all changes since the latest cut; see the settings history.age_ms and history.revisions.
@@ -209,11 +220,15 @@ def update(session: Session, file: Path, follow: bool, interval: float) -> None:
         _report(session, file, result, f"added cut {cut.number} with {contents}")
 
     async def updating(client: Client) -> Result:
-        with progress("update", None, "changes", 1) as advance:
-            return await update_backup(client, file, observer=_observer(advance))
+        with ExitStack() as bars:
+            # This bar starts with the first page, so that it does not overlap the bar of the verification.
+            bar = cache(lambda: bars.enter_context(progress("update", None, "changes", 1)))
+            observer = _observer(lambda count: bar()(count))
+            return await update_backup(client, file, should_verify=not no_verify, observer=observer)
 
     async def following(client: Client) -> None:
-        await follow_backup(client, file, report, interval=interval, observer=_observer(lambda count: None))
+        observer = _observer(lambda count: None)
+        await follow_backup(client, file, report, interval=interval, should_verify=not no_verify, observer=observer)
 
     if follow:
         _run(session, following, runs_until_stopped=True)
@@ -252,7 +267,7 @@ def _explaining_rejection() -> Iterator[None]:
 
 
 def _observer(advance: Callable[[int], None]) -> Observer:
-    """Return an observer that advances a progress bar, and reports each outage once on standard error."""
+    """Return an observer that shows progress, and reports each outage and replacement once on standard error."""
     from ostraka.backup.job import Observer
     from ostraka.cli.unreachable import OutageReport
     from ostraka.errors import OstrakaError
@@ -270,7 +285,16 @@ def _observer(advance: Callable[[int], None]) -> Observer:
         outages.recovered()
         reported.clear()
 
-    return Observer(advance=advance, retrying=retrying, resumed=resumed)
+    def replaced(latest: Cut) -> None:
+        click.echo(f"warning: the file was replaced; continuing after cut {latest.number} of the new file", err=True)
+
+    return Observer(
+        advance=advance,
+        retrying=retrying,
+        resumed=resumed,
+        verifying=lambda rows: progress("verify", rows, "rows", 1),
+        replaced=replaced,
+    )
 
 
 def _report(session: Session, file: Path, result: Result, text: str) -> None:

@@ -113,6 +113,7 @@ def _info_document(backup: BackupReader, selected: Cut, listed: Iterable[Cut]) -
     return {
         "format": backup.format,
         "file_bytes": backup.size_bytes,
+        "verified": False,
         "source": backup.meta,
         "cuts": backup.latest.number,
         "selected": _cut_document(selected) | details | {"settings": len(backup.settings(selected))},
@@ -148,7 +149,11 @@ def _write_info(backup: BackupReader, selected: Cut, listed: Iterable[Cut]) -> N
         *((name.replace("_", " "), value) for name, value in backup.meta.items()),
         ("cut", f"{selected.number} of {backup.latest.number}"),
         ("time", f"{timestamp(selected.time_ms)} ({age})"),
-        ("consistent", "yes" if selected.consistent else "no: read from one node without a quorum"),
+        (
+            "kind",
+            "all shards at one point in time" if selected.consistent else "stale: read from one node without a quorum",
+        ),
+        ("data", "not verified; run `ostraka backup verify` to check it"),
         ("keys", f"{selected.keys:,} ({phrases.size(selected.size_bytes)})"),
         ("leases", f"{selected.leases:,}"),
         ("shards", f"{len(selected.shards):,}"),

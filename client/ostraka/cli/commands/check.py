@@ -8,15 +8,19 @@ from typing import TYPE_CHECKING
 import click
 
 from ostraka._check import ShardCheck, check_shards
+from ostraka.cli.commands.status import survey
 from ostraka.cli.exits import Exit
 from ostraka.cli.formats.records import text_field
 from ostraka.cli.output.console import printable, write_json, write_table, write_text
 from ostraka.cli.output.progress import status_display
 from ostraka.cli.session import Session, pass_session
+from ostraka.errors import OstrakaError
 from ostraka.v1.check_pb2 import ComparedReplica
 
 if TYPE_CHECKING:
     from ostraka.aio import Client
+
+STATUS_TIMEOUT_S = 5.0
 
 EXITS = {"consistent": Exit.OK, "diverged": Exit.DIVERGED, "incomplete": Exit.UNAVAILABLE}
 
@@ -52,20 +56,26 @@ def check(session: Session, shard: int | None) -> int:
       ostraka check
       ostraka check --shard 3 --json
     """
-    checks = session.run(lambda client: _run(client, shard))
+    checks, restoring = session.run(lambda client: _run(client, shard))
     result = _result(checks)
     if session.json:
-        write_json({"result": result, "shards": [_document(each) for each in checks]})
+        write_json({"result": result, "restoring": restoring or None, "shards": [_document(each) for each in checks]})
     else:
         rows = [
             (each.shard or "system", f"{each.keys:,}", ", ".join(each.replicas), _result([each])) for each in checks
         ]
         write_table(("SHARD", "KEYS", "REPLICAS", "RESULT"), rows)
         write_text("".join(f"\n{line}" for line in _conclusions(checks)) + "\n")
+        if restoring:
+            write_text(
+                f"A restore of {printable(restoring.encode())} has not finished, so the data may be incomplete. If it "
+                "was interrupted, run the same `ostraka restore` command again.\n"
+            )
     return EXITS[result]
 
 
-async def _run(client: Client, shard: int | None) -> list[ShardCheck]:
+async def _run(client: Client, shard: int | None) -> tuple[list[ShardCheck], str]:
+    """Return the comparisons, and the name of the backup that is being restored, if any."""
     groups = 1 if shard is not None else 1 + len((await client.shards()).shards)
     fractions: dict[int, float] = {}
     with status_display(client._clock) as show:
@@ -74,7 +84,11 @@ async def _run(client: Client, shard: int | None) -> list[ShardCheck]:
             fractions[each.shard] = each.keys / each.estimated_keys if each.estimated_keys else 1.0
             show(sum(fractions.values()) / groups, f"{_name(each)}: {each.keys:,} keys compared")
 
-        return await check_shards(client, shard, progress)
+        checks = await check_shards(client, shard, progress)
+    try:
+        return checks, (await survey(client, lambda: STATUS_TIMEOUT_S)).unfinished_restore()
+    except OstrakaError:  # The comparisons are valid without the nodes' status.
+        return checks, ""
 
 
 def _result(checks: Sequence[ShardCheck]) -> str:

@@ -7,7 +7,7 @@ import os
 import zlib
 from collections.abc import AsyncIterator, Callable, Container, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, get_args
@@ -16,11 +16,12 @@ import click
 
 from ostraka.backup import source
 from ostraka.backup.database import MAGIC
+from ostraka.backup.model import Cut, timestamp
 from ostraka.backup.reader import BackupReader
 from ostraka.cli.backup_input import cut_options, selected_cut, verify_with_progress, warn_if_stale
 from ostraka.cli.formats import token_floor
-from ostraka.cli.formats.backup_records import backup_records
-from ostraka.cli.formats.encoding import starts_with
+from ostraka.cli.formats.backup_records import backup_records, require_prefix
+from ostraka.cli.formats.encoding import Input, starts_with
 from ostraka.cli.formats.reader import Format, Record, read_records
 from ostraka.cli.formats.records import BadFile
 from ostraka.cli.interrupts import in_daemon_thread
@@ -36,7 +37,6 @@ from ostraka.errors import NoSuchLease, NotUpgraded, OstrakaError, OutcomeUnknow
 
 if TYPE_CHECKING:
     from ostraka.aio import Client
-    from ostraka.backup.model import Cut
 
 BATCH_RECORDS, BATCH_BYTES = 1000, 1 << 20  # Limits on one batch of the reader thread.
 QUEUED_RECORDS = 16  # The queue length of each worker.
@@ -63,6 +63,8 @@ class LoadResult:
     """Whether the input had records in the format of `ostraka dump`."""
     expiring: int = 0
     """The number of keys that were stored with a lease or a TTL."""
+    cut: int | None = None
+    """The number of the cut that was loaded, if the input was a backup."""
 
 
 @click.command()
@@ -114,7 +116,8 @@ def load(session: Session, file: BinaryIO, at: datetime | None, cut: int | None,
     A backup is always detected automatically, and is verified before anything is written. Its keys get new revisions,
     and keys that it lacks are not deleted. A key that had a lease is attached to that lease if it still exists, and
     otherwise expires after the time that the lease had left. Loading a whole backup of another cluster raises the token
-    floor. To recreate a cluster with its revisions, use `ostraka restore` instead.
+    floor. To recreate a cluster with its revisions, use `ostraka restore` instead. The command fails if the cut has no
+    key with the --prefix.
 
     A put is retried after a temporary error, even if its outcome is unknown. A retried put may therefore increase the
     key's version twice, and may overwrite a concurrent write to the same key. A load is not atomic: if it stops early,
@@ -137,14 +140,27 @@ def load(session: Session, file: BinaryIO, at: datetime | None, cut: int | None,
     elif at is None and cut is None:
         done = job.load_text()
     else:
-        raise click.UsageError("--at and --cut select a cut of a backup, but the input is not a backup")
+        raise click.UsageError(f"--at and --cut select a cut of a backup, but {_instead_of_backup(stream)}")
     rate = round(done.records / done.seconds) if done.seconds else 0
     summary = {"records": done.records, "repeated": done.retries, "seconds": round(done.seconds, 3)}
     retries = f", {done.retries} repeated" if done.retries else ""
     text = f"{counted(done.records, 'record')} in {done.seconds:.1f} s ({rate:,} per second){retries}"
-    session.print(summary | {"records_per_second": rate}, text)
+    session.print(summary | {"records_per_second": rate} | ({"cut": done.cut} if done.cut else {}), text)
     if done.problem is not None:
-        raise click.ClickException(f"{done.problem}; the preceding records were loaded")
+        outcome = "the preceding records were loaded" if done.records else "nothing was loaded"
+        raise click.ClickException(f"{done.problem}; {outcome}")
+    if not done.records:
+        origin = f"cut {done.cut}" if done.cut else "the input"
+        selection = f" with the prefix '{printable(job.prefix)}'" if job.prefix else ""
+        _warn(f"warning: nothing was loaded, because {origin} has no records{selection}")
+
+
+def _instead_of_backup(stream: BinaryIO) -> str:
+    """Describe an input that is not a backup."""
+    try:
+        return "the input is not a backup" if Input(stream).first else "the input is empty"
+    except BadFile as error:
+        return f"the input cannot be read: {error}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,12 +201,15 @@ class _Job:
         is_file, name = path is not None and not is_stream(path), str(path or "the input")
         with BackupReader(name) if is_file else BackupReader.from_stream(self.stream, name) as backup:
             cut = selected_cut(backup, at, number)
+            _warn(f"Using cut {cut.number} of {backup.latest.number}, taken at {timestamp(cut.time_ms)}.")
             verify_with_progress(backup)
             warn_if_stale(cut)
+            if self.prefix:
+                require_prefix(backup, cut, self.prefix)
             done = self.session.run(lambda client: self._load_cut(client, backup, cut))
         if done.expiring:
             _warn(f"{counted(done.expiring, 'key')} had a lease in the backup, and will expire.")
-        return done
+        return replace(done, cut=cut.number)
 
     async def _load_cut(self, client: Client, backup: BackupReader, cut: Cut) -> LoadResult:
         if self.floor:

@@ -5,8 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+import click
+
 from ostraka._codec import END_OF_KEYS, prefix_end
+from ostraka.backup.model import timestamp
 from ostraka.cli.formats.reader import Record
+from ostraka.cli.output.console import printable
 
 if TYPE_CHECKING:
     from ostraka.backup.model import Cut
@@ -15,9 +19,32 @@ if TYPE_CHECKING:
 
 def backup_records(backup: BackupReader, cut: Cut, prefix: bytes) -> Iterator[Record]:
     """Yield the keys of `cut` that start with `prefix`, with their leases. Progress counts keys and values in bytes."""
-    end, done = prefix_end(prefix), 0
-    for page in backup.pages(cut, prefix, b"" if end == END_OF_KEYS else end):
+    done = 0
+    for page in backup.pages(cut, *_range_of(prefix)):
         leases = backup.find_leases(cut, (row[-1] for row in page))
         for key, value, *_, lease in page:
             done += len(key) + len(value)
             yield Record(None, key, value, done, lease=leases.get(lease))
+
+
+def require_prefix(backup: BackupReader, cut: Cut, prefix: bytes) -> None:
+    """End the command with a remedy unless `cut` has a key that starts with `prefix`."""
+    if next(backup.pages(cut, *_range_of(prefix)), None):
+        return
+    if other := backup.latest_cut_with_keys(*_range_of(prefix)):
+        remedy = (
+            f"the latest cut with such keys is {other.number}, taken at {timestamp(other.time_ms)}; "
+            f"pass --cut {other.number} to load them"
+        )
+    elif prefix.endswith((b"*", b"%")):
+        remedy = "a prefix is not a pattern, so remove the wildcard at its end"
+    else:
+        remedy = "no other cut has one either; list the keys with `ostraka backup query`, or use an older backup"
+    raise click.ClickException(
+        f"nothing was loaded, because cut {cut.number} has no key with the prefix '{printable(prefix)}': {remedy}"
+    )
+
+
+def _range_of(prefix: bytes) -> tuple[bytes, bytes]:
+    end = prefix_end(prefix)
+    return prefix, b"" if end == END_OF_KEYS else end

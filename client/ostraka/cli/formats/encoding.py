@@ -25,6 +25,7 @@ _BINARY_FORMATS = {
     b"\x1f\x8b": "compressed; use: zcat FILE | ostraka load",
     b"\x28\xb5\x2f\xfd": "compressed; use: zstdcat FILE | ostraka load",
     b"\xfd7zXZ": "compressed; use: xzcat FILE | ostraka load",
+    b"\x04\x22\x4d\x18": "compressed; use: lz4cat FILE | ostraka load",
     b"BZh": "compressed; use: bzcat FILE | ostraka load",
     b"PK\x03\x04": "a spreadsheet or an archive: export the spreadsheet as CSV in UTF-8, or unpack the archive",
 }
