@@ -1,0 +1,1 @@
+"""Access control: who a caller is, what the caller may do, and how fast. See DESIGN.md."""

@@ -1,0 +1,128 @@
+"""The permission table: what each RPC and each kind of command requires. Whatever it does not list is denied."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from enum import Enum, auto
+from typing import Any
+
+from ostraka.v1.access_pb2 import ADMIN, LOCK, MONITOR, READ, WRITE
+from ostraka.v1.exchange_pb2 import BatchRequest
+from ostraka.v1.kv_pb2 import RangeRequest
+from ostraka.v1.lock_pb2 import ReleaseRequest
+from ostraka_server.access.rights import Need
+from ostraka_server.commands.spans import KEYS, LOCKS
+from ostraka_server.commands.spec import CommandSpec
+from ostraka_server.commands.table import request_in
+
+
+class Audience(Enum):
+    """The callers who may start an RPC."""
+
+    ANYONE = auto()
+    """It needs no credentials, and reveals nothing about the data."""
+    USERS = auto()
+    """Any authenticated user may call it."""
+    PER_COMMAND = auto()
+    """Any authenticated user may call it, and each command that it submits is checked."""
+    MONITORS = auto()
+    ADMINS = auto()
+
+
+NEEDS: Mapping[Audience, Need] = {Audience.MONITORS: Need(MONITOR), Audience.ADMINS: Need(ADMIN)}
+"""The permissions on the cluster that the audiences stand for."""
+
+_SERVICES: Mapping[str, Mapping[Audience, str]] = {
+    "grpc.health.v1.Health": {Audience.ANYONE: "Check Watch"},
+    "grpc.reflection.v1.ServerReflection": {Audience.ANYONE: "ServerReflectionInfo"},
+    "grpc.reflection.v1alpha.ServerReflection": {Audience.ANYONE: "ServerReflectionInfo"},
+    "xds.service.orca.v3.OpenRcaService": {Audience.ANYONE: "StreamCoreMetrics"},
+    "ostraka.v1.Exchange": {Audience.PER_COMMAND: "Exchange"},
+    "ostraka.v1.KV": {Audience.PER_COMMAND: "Get Range Put Delete Update Ttl Txn Compact"},
+    "ostraka.v1.Watch": {Audience.PER_COMMAND: "Watch"},
+    "ostraka.v1.Lease": {Audience.PER_COMMAND: "Grant Renew KeepAlive Revoke Describe List Put"},
+    "ostraka.v1.Lock": {
+        Audience.PER_COMMAND: "Acquire Release Verify Describe List Observe Proclaim Write RaiseTokenFloor"
+    },
+    "ostraka.v1.Session": {Audience.PER_COMMAND: "Register Close"},
+    "ostraka.v1.Cluster": {
+        Audience.USERS: "Members Shards",
+        Audience.MONITORS: "Status Nodes",
+        Audience.ADMINS: "TransferLeader Split FinishUpgrade AddNode ReplaceNode RemoveNodes DrainNode MoveReplica "
+        "ConfigurePlacement",
+    },
+    "ostraka.v1.Recovery": {Audience.ADMINS: "Recover Inspect ReadLog"},
+    "ostraka.v1.Backup": {Audience.ADMINS: "Describe Record DescribeNode ReadReplica ReadReplicaLeases"},
+    "ostraka.v1.Restore": {Audience.ADMINS: "WriteSettings"},
+    "ostraka.v1.Check": {Audience.ADMINS: "HashRange CompareRange"},
+    "ostraka.v1.Access": {Audience.USERS: "WhoAmI Explain", Audience.ADMINS: "GetPolicy ChangePolicy"},
+}
+
+METHODS: Mapping[str, Audience] = {
+    f"/{service}/{method}": audience
+    for service, audiences in _SERVICES.items()
+    for audience, methods in audiences.items()
+    for method in methods.split()
+}
+"""The audience of every RPC, by its path."""
+
+Rule = Callable[[CommandSpec[Any], Any], Iterable[Need | None]]
+"""Yields what a request needs. None stands for something that no client may do."""
+
+
+def needs_of(spec: CommandSpec[Any], request: Any) -> Iterable[Need | None]:
+    """Return what a client needs for a request, including everything inside it. None means that nothing suffices."""
+    rule = COMMANDS.get(spec.name)
+    return (None,) if rule is None else rule(spec, request)
+
+
+def is_position(request: RangeRequest) -> bool:
+    """Return whether a range read is the form that returns only revisions, and no keys, values or counts."""
+    return request.count_only and request.without_count
+
+
+def _by_spans(spec: CommandSpec[Any], request: Any) -> Iterator[Need]:
+    """Derive the needs from the command table. The state machine checks the owners of leases."""
+    for span in spec.spans(request):
+        if span.namespace is LOCKS:
+            yield Need(LOCK, span.start, span.end)
+        elif span.namespace is KEYS:
+            if span.reads:
+                yield Need(READ, span.start, span.end)
+            if span.writes:
+                yield Need(WRITE, span.start, span.end)
+
+
+def _range(spec: CommandSpec[Any], request: RangeRequest) -> Iterable[Need]:
+    return () if is_position(request) else _by_spans(spec, request)
+
+
+def _release(spec: CommandSpec[Any], request: ReleaseRequest) -> Iterable[Need]:
+    return (Need(ADMIN),) if request.force else _by_spans(spec, request)
+
+
+def _batch(spec: CommandSpec[Any], request: BatchRequest) -> Iterator[Need | None]:
+    return (need for command in request.commands for need in needs_of(*request_in(command)))
+
+
+def _admin(spec: CommandSpec[Any], request: Any) -> Iterable[Need]:
+    return (Need(ADMIN),)
+
+
+def _nodes_only(spec: CommandSpec[Any], request: Any) -> Iterable[None]:
+    return (None,)
+
+
+_RULES: Mapping[Rule, str] = {
+    _by_spans: "get gets put puts update ttl delete txn txns changes leased_put fenced "
+    "register close grant renew revoke leases acquire proclaim wait locks",
+    _range: "range",
+    _release: "release",
+    _batch: "batch",
+    _admin: "compact token_floor hold describe_shard export_leases "
+    "restore_state restore_begin restore_import restore_finish restore_cancel",
+    _nodes_only: "stage commit resolve outcome forget",
+}
+
+COMMANDS: Mapping[str, Rule] = {name: rule for rule, names in _RULES.items() for name in names.split()}
+"""The rule for every kind of command, by the name of its field in `Command`."""

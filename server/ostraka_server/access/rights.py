@@ -1,0 +1,69 @@
+"""Permissions on key ranges: what a request needs, and what a user has."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from ostraka.v1.access_pb2 import ADMIN, AccessGrant, Permission
+
+
+class Need(NamedTuple):
+    """A permission that a request needs on the range [start, end). An `end` of None means unbounded.
+
+    The permissions on the cluster, `monitor` and `admin`, have the default range.
+    """
+
+    permission: Permission.ValueType
+    start: bytes = b""
+    end: bytes | None = None
+
+
+class Ranges:
+    """A set of keys, stored as sorted ranges that neither overlap nor touch."""
+
+    def __init__(self, ranges: Iterable[tuple[bytes, bytes | None]]) -> None:
+        self._starts: list[bytes] = []
+        self._ends: list[bytes | None] = []
+        for start, end in sorted(ranges, key=lambda each: each[0]):
+            if not self._ends or ((last := self._ends[-1]) is not None and last < start):
+                self._starts.append(start)
+                self._ends.append(end)
+            elif last is not None and (end is None or end > last):
+                self._ends[-1] = end
+
+    def __iter__(self) -> Iterator[tuple[bytes, bytes | None]]:
+        return zip(self._starts, self._ends, strict=True)
+
+    def covers(self, start: bytes, end: bytes | None) -> bool:
+        """Return whether the set contains `start` and all other keys of [start, end)."""
+        index = bisect_right(self._starts, start) - 1
+        if index < 0:
+            return False
+        last = self._ends[index]
+        return last is None or (start < last and end is not None and end <= last)
+
+
+class Rights:
+    """The union of a user's grants. A check takes logarithmic time in their number."""
+
+    def __init__(self, grants: Iterable[AccessGrant]) -> None:
+        ranges: dict[Permission.ValueType, list[tuple[bytes, bytes | None]]] = {}
+        for grant in grants:
+            ranges.setdefault(grant.permission, []).append((grant.start, grant.end or None))
+        self._ranges = {permission: Ranges(each) for permission, each in sorted(ranges.items())}
+        self.is_admin = ADMIN in ranges
+
+    def allows(self, need: Need) -> bool:
+        """Return whether the grants cover the whole range of `need`. `admin` includes every other permission."""
+        ranges = self._ranges.get(need.permission)
+        return self.is_admin or (ranges is not None and ranges.covers(need.start, need.end))
+
+    def grants(self) -> list[AccessGrant]:
+        """Return the shortest list of grants that is equivalent to these rights."""
+        return [
+            AccessGrant(permission=permission, start=start, end=end or b"")
+            for permission, ranges in self._ranges.items()
+            for start, end in ranges
+        ]
