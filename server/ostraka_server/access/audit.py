@@ -1,0 +1,150 @@
+"""The audit log, which records denials, failed authentications and admin operations in the logger `ostraka.audit`.
+
+Each source of records has its own quota per minute, so a flood from one source neither fills the disk nor displaces
+the records of another. When the minute ends, one record per source reports how many of its records were dropped.
+
+No method accepts a value or a token. Keys appear only as the bounds of a range, and all text is shortened.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from dataclasses import dataclass, field
+from enum import Enum
+from typing import Final
+
+from ostraka.clock import Clock
+from ostraka.v1.access_pb2 import LOCK, READ, WRITE, Permission
+from ostraka_server.access.rights import Need
+from ostraka_server.logging_setup import Field, fields
+
+WINDOW_S: Final = 60.0
+"""The period to which the quotas apply."""
+
+DENIALS_PER_OPERATION_MAX: Final = 20
+DENIALS_MAX: Final = 100
+"""The quotas of one user's denials, or one host's failed authentications: for each operation, and in total."""
+
+ADMIN_PER_OPERATION_MAX: Final = 600
+"""The quota of one user's admin operations of one kind."""
+
+HOSTS_MAX: Final = 16
+"""The number of hosts whose failed authentications have their own quota. All further hosts share one."""
+
+TEXT_MAX: Final = 256
+"""A longer name, key or description is cut off after this many characters."""
+
+_OTHER_HOSTS: Final = "other hosts"
+
+log = logging.getLogger("ostraka.audit")
+
+
+class Kind(Enum):
+    """The kinds of audit records. The value appears in the metrics, and in the report of dropped records."""
+
+    DENIAL = "denial"
+    AUTHENTICATION = "authentication"
+    ADMIN = "admin"
+
+
+@dataclass(slots=True)
+class _Usage:
+    """The records of one source in the current window."""
+
+    written: Counter[str] = field(default_factory=Counter)
+    """By operation."""
+    total: int = 0
+    dropped: int = 0
+
+
+class AuditLog:
+    """Writes the audit records of one node, and counts the events for its metrics.
+
+    In every method, `peer` is the caller's network address and `operation` names an RPC, a command or an HTTP path.
+    The operation must come from a fixed set. `enforced` is False if the request was allowed only because of mode
+    `audit`. A call whose record is dropped formats nothing.
+    """
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._usage: dict[Kind, dict[str, _Usage]] = {}
+        self.denials: Counter[bool] = Counter()
+        self.failed_authentications: Counter[bool] = Counter()
+        """These two counters are keyed by `enforced`."""
+        self.admin_operations = 0
+        self.rate_limited = 0
+        """The requests that were rejected by a user's limit. They are counted, but not logged."""
+        self.dropped: Counter[Kind] = Counter()
+
+    def denied(self, user: str, peer: str, operation: str, need: Need | None, *, enforced: bool) -> None:
+        """Record that a user lacks the permission `need`. None means that no client may make the request."""
+        self.denials[enforced] += 1
+        if self._admit(Kind.DENIAL, user, operation):
+            event = "denied a request" if enforced else "would deny a request"
+            _write(logging.WARNING, event, user=user, peer=peer, operation=operation, **_describe(need))
+
+    def unauthenticated(self, peer: str, operation: str, why: str, *, enforced: bool, user: str = "") -> None:
+        """Record that a caller has no valid credentials. `why` must not quote them. `user` owns an expired token."""
+        self.failed_authentications[enforced] += 1
+        host, hosts = peer.rpartition(":")[0] or peer, self._usage.get(Kind.AUTHENTICATION, ())
+        source = host if host in hosts or len(hosts) < HOSTS_MAX else _OTHER_HOSTS
+        if self._admit(Kind.AUTHENTICATION, source, operation):
+            event = "authentication failed" if enforced else "authentication would fail"
+            _write(logging.WARNING, event, user=user or None, peer=peer, operation=operation, why=why)
+
+    def admin(self, user: str, peer: str, operation: str, detail: str = "") -> None:
+        """Record that an admin operation was admitted. `detail` names what it affects, such as a user or a range."""
+        self.admin_operations += 1
+        if self._admit(Kind.ADMIN, user, operation):
+            _write(logging.INFO, "admin operation", user=user, peer=peer, operation=operation, detail=detail or None)
+
+    def report_dropped(self) -> None:
+        """Log how many records each source has lost, and start a new window. Also call this when the node stops."""
+        usage, self._usage = self._usage, {}
+        for kind, sources in usage.items():
+            for source, used in sources.items():
+                if used.dropped:
+                    event = "dropped audit records"
+                    _write(logging.WARNING, event, kind=kind.value, source=source, count=used.dropped)
+
+    def _admit(self, kind: Kind, source: str, operation: str) -> bool:
+        """Count a record toward the quotas of its source, and return whether it may be written."""
+        if not self._usage:
+            self._clock.call_at(self._clock.now() + WINDOW_S, self.report_dropped)
+        sources = self._usage.setdefault(kind, {})
+        if (used := sources.get(source)) is None:
+            used = sources[source] = _Usage()
+        if kind is Kind.ADMIN:
+            is_admitted = used.written[operation] < ADMIN_PER_OPERATION_MAX
+        else:
+            is_admitted = used.total < DENIALS_MAX and used.written[operation] < DENIALS_PER_OPERATION_MAX
+        if is_admitted:
+            used.written[operation] += 1
+            used.total += 1
+        else:
+            used.dropped += 1
+            self.dropped[kind] += 1
+        return is_admitted
+
+
+def _describe(need: Need | None) -> dict[str, Field]:
+    """Return the log fields of a permission and its range. An unbounded range has no `end`."""
+    if need is None:
+        return {"permission": None}
+    described: dict[str, Field] = {"permission": Permission.Name(need.permission).lower()}
+    if need.permission in (READ, WRITE, LOCK):
+        described |= {"start": _key(need.start), "end": None if need.end is None else _key(need.end)}
+    return described
+
+
+def _key(key: bytes) -> str:
+    return key[: 4 * TEXT_MAX + 1].decode(errors="backslashreplace")
+
+
+def _write(level: int, event: str, **values: Field) -> None:
+    """Write one record. Both log formats escape control characters in its fields."""
+    for name, value in values.items():
+        if isinstance(value, str) and len(value) > TEXT_MAX:
+            values[name] = value[:TEXT_MAX] + "..."
+    log.log(level, event, extra=fields(**values))
