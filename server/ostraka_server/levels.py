@@ -36,6 +36,9 @@ class Level(IntEnum):
     ROW_HASHES = 10
     """Hashing and comparing the rows of replicas, which needs the leases that the history keeps."""
 
+    LEASE_OWNERS = 10
+    """Commands that are stamped with their user, and leases that belong to a user."""
+
 
 SUPPORTED: Final = frozenset(Level)
 HIGHEST: Final = max(Level)

@@ -291,6 +291,7 @@ class LeaseInfo(_message.Message):
     KEYS_FIELD_NUMBER: _builtins.int
     KEY_COUNT_FIELD_NUMBER: _builtins.int
     LOCK_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
     lease: _builtins.int
     ttl_ms: _builtins.int
     remaining_ms: _builtins.int
@@ -299,6 +300,8 @@ class LeaseInfo(_message.Message):
     """The total number of attached keys."""
     lock: _builtins.bytes
     """The name of the lock that is held with this lease, or empty if there is none."""
+    owner: _builtins.str
+    """The user who owns the lease. It is empty if no authenticated user has granted or renewed the lease."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The first 1000 attached keys."""
@@ -312,10 +315,11 @@ class LeaseInfo(_message.Message):
         keys: _abc.Iterable[_builtins.bytes] | None = ...,
         key_count: _builtins.int = ...,
         lock: _builtins.bytes = ...,
+        owner: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["key_count", b"key_count", "keys", b"keys", "lease", b"lease", "lock", b"lock", "remaining_ms", b"remaining_ms", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key_count", b"key_count", "keys", b"keys", "lease", b"lease", "lock", b"lock", "owner", b"owner", "remaining_ms", b"remaining_ms", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

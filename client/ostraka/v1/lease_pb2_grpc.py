@@ -35,6 +35,10 @@ class LeaseStub(object):
     A lease can have keys in any shards, and each of those shards stores a copy of it. Leave `key` empty in all requests:
     the node then finds, renews and revokes every copy. A request with a `key` concerns only the copy in that key's
     shard. The commands of the Exchange service always concern one copy.
+
+    While access control is on, a lease belongs to the user who granted it. For other users, Renew, Revoke, Describe and
+    List behave as if it did not exist, and Grant and Put fail with PERMISSION_DENIED. An admin can list and revoke every
+    lease. A lease without an owner goes to the first user who renews it; until then, only an admin can revoke it.
     """
 
     def __init__(self, channel):
@@ -89,6 +93,10 @@ class LeaseServicer(object):
     A lease can have keys in any shards, and each of those shards stores a copy of it. Leave `key` empty in all requests:
     the node then finds, renews and revokes every copy. A request with a `key` concerns only the copy in that key's
     shard. The commands of the Exchange service always concern one copy.
+
+    While access control is on, a lease belongs to the user who granted it. For other users, Renew, Revoke, Describe and
+    List behave as if it did not exist, and Grant and Put fail with PERMISSION_DENIED. An admin can list and revoke every
+    lease. A lease without an owner goes to the first user who renews it; until then, only an admin can revoke it.
     """
 
     def Grant(self, request, context):
@@ -196,6 +204,10 @@ class Lease(object):
     A lease can have keys in any shards, and each of those shards stores a copy of it. Leave `key` empty in all requests:
     the node then finds, renews and revokes every copy. A request with a `key` concerns only the copy in that key's
     shard. The commands of the Exchange service always concern one copy.
+
+    While access control is on, a lease belongs to the user who granted it. For other users, Renew, Revoke, Describe and
+    List behave as if it did not exist, and Grant and Put fail with PERMISSION_DENIED. An admin can list and revoke every
+    lease. A lease without an owner goes to the first user who renews it; until then, only an admin can revoke it.
     """
 
     @staticmethod

@@ -90,6 +90,8 @@ class CommandSpec(Generic[R]):
     """Computes `written_keys` directly instead of from the ranges that the request accesses, for speed."""
     deletes_ranges: Callable[[R], bool] = never
     """Whether the request may delete an unbounded number of keys, and therefore needs a log entry of its own."""
+    uses_leases: Callable[[R], bool] = never
+    """Whether a client's request may create, change or list leases, and must therefore be stamped with its user."""
 
     check: Callable[[R], Rejected | None] = lambda request: None
     """Checks that the request is well-formed. This also runs when it is applied, so all releases must agree on it."""

@@ -110,6 +110,7 @@ UPDATE = CommandSpec(
     spans=spans.of_update,
     custom_bounds=spans.key_only_bounds,
     custom_written_keys=lambda request: (request.key,),
+    uses_leases=lambda request: bool(request.ttl_ms),
     check=validation.check_update,
     check_limits=validation.limit_put,
     level=Level.UPDATES,
@@ -144,6 +145,7 @@ TXN = CommandSpec(
     custom_bounds=lambda request: spans.transactions_bounds((request,)),
     custom_written_keys=lambda request: spans.transactions_written_keys((request,)),
     deletes_ranges=txn_validation.deletes_ranges,
+    uses_leases=txn_validation.uses_leases,
     check=validation.check_transaction,
     check_limits=validation.limit_transaction,
     limits_first=True,
@@ -156,6 +158,7 @@ TXNS = CommandSpec(
     spans=spans.of_transactions,
     custom_bounds=lambda request: spans.transactions_bounds(request.txns[:]),
     custom_written_keys=lambda request: spans.transactions_written_keys(request.txns[:]),
+    uses_leases=lambda request: any(map(txn_validation.uses_leases, request.txns[:])),
     check=validation.check_transactions,
     check_limits=validation.limit_transactions,
     level=Level.TXN_BATCHES,
@@ -194,13 +197,14 @@ LEASED_PUT = CommandSpec(
     spans=spans.of_leased_put,
     custom_bounds=lambda request: spans.key_only_bounds(request.put),
     custom_written_keys=lambda request: (request.put.key,),
+    uses_leases=always,
     check=validation.check_leased_put,
     check_limits=lambda request, limits: validation.limit_put(request.put, limits),
     level=Level.LEASES,
     feature="a key with a lease or a ttl",
     batchable=lambda request: not request.put.prev_kv,
 )
-_LEASE = _shared(check_limits=validation.limit_key, level=Level.LEASES, feature="a lease")
+_LEASE = _shared(uses_leases=always, check_limits=validation.limit_key, level=Level.LEASES, feature="a lease")
 _LEASE_WRITE = _shared(**_LEASE, routing=Routing.PLACEMENT_KEY, batchable=always)
 GRANT = CommandSpec("grant", lease.GrantRequest, spans=spans.of_grant, check=validation.check_grant, **_LEASE_WRITE)
 RENEW = CommandSpec("renew", lease.RenewRequest, spans=spans.of_renew, check=validation.check_renew, **_LEASE_WRITE)
@@ -214,10 +218,20 @@ LEASES = CommandSpec(
 _LOCK = _shared(check_limits=validation.limit_name, level=Level.LEASES, feature="a lock")
 _LOCK_WRITE = _shared(**_LOCK, batchable=always)
 ACQUIRE = CommandSpec(
-    "acquire", lock.AcquireRequest, spans=spans.of_lock, check=validation.check_acquire, **_LOCK_WRITE
+    "acquire",
+    lock.AcquireRequest,
+    spans=spans.of_lock,
+    uses_leases=always,
+    check=validation.check_acquire,
+    **_LOCK_WRITE,
 )
 RELEASE = CommandSpec(
-    "release", lock.ReleaseRequest, spans=spans.of_lock, check=validation.check_release, **_LOCK_WRITE
+    "release",
+    lock.ReleaseRequest,
+    spans=spans.of_lock,
+    uses_leases=always,
+    check=validation.check_release,
+    **_LOCK_WRITE,
 )
 PROCLAIM = CommandSpec(
     "proclaim", lock.ProclaimRequest, spans=spans.of_proclaim, check=validation.check_lock_value, **_LOCK_WRITE
@@ -272,6 +286,11 @@ def _deletes_ranges_inside(request: Command | lock.FencedRequest) -> bool:
     return spec.deletes_ranges(inner)
 
 
+def _uses_leases_inside(request: Command | lock.FencedRequest) -> bool:
+    spec, inner = request_in(request)
+    return spec.uses_leases(inner)
+
+
 def _is_batchable_inside(request: Command | lock.FencedRequest) -> bool:
     spec, inner = request_in(request)
     return spec.batchable(inner)
@@ -318,6 +337,7 @@ FENCED = CommandSpec(
     lock.FencedRequest,
     spans=spans.of_fenced,
     deletes_ranges=_deletes_ranges_inside,
+    uses_leases=_uses_leases_inside,
     check=validation.check_fenced,
     check_limits=_limit_fenced,
     level=Level.LEASES,
@@ -331,6 +351,7 @@ BATCH = CommandSpec(
     spans=_batch_spans,
     custom_bounds=_batch_bounds,
     custom_written_keys=_batch_written_keys,
+    uses_leases=lambda request: any(map(_uses_leases_inside, request.commands[:])),
     check=_check_batch,
     check_limits=lambda request, limits: _validate_each(request.commands[:], limits),
     level=Level.LEASES,

@@ -116,6 +116,17 @@ def is_read_only(request: TxnRequest) -> bool:
     return True
 
 
+def uses_leases(request: TxnRequest) -> bool:
+    """Return whether either branch of a transaction attaches a key to a lease or sets an expiry, at any depth."""
+    for operation in request.then[:] + request.otherwise[:]:
+        kind = operation.WhichOneof("request")
+        if kind == "leased_put" or (kind == "update" and operation.update.ttl_ms):
+            return True
+        if kind == "txn" and uses_leases(operation.txn):
+            return True
+    return False
+
+
 def deletes_ranges(request: TxnRequest) -> bool:
     """Return whether the transaction may delete an unbounded number of keys."""
     for operation in request.then[:] + request.otherwise[:]:

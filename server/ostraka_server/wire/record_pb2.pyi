@@ -888,6 +888,7 @@ class Lease(_message.Message):
     LOCK_FIELD_NUMBER: _builtins.int
     OF_KEY_FIELD_NUMBER: _builtins.int
     ALSO_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
     ttl_ms: _builtins.int
     deadline_ms: _builtins.int
     """The expiry time, in group time."""
@@ -895,6 +896,8 @@ class Lease(_message.Message):
     """The name of the lock that is held with this lease."""
     of_key: _builtins.bool
     """True if a put with a TTL created the lease. Such a lease ends when it has no keys left."""
+    owner: _builtins.str
+    """The user who owns the lease, from feature level 10 on."""
     @_builtins.property
     def also(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Other shards that have some of the lease's keys, or its lock, because of a split."""
@@ -907,10 +910,11 @@ class Lease(_message.Message):
         lock: _builtins.bytes = ...,
         of_key: _builtins.bool = ...,
         also: _abc.Iterable[_builtins.int] | None = ...,
+        owner: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["also", b"also", "deadline_ms", b"deadline_ms", "lock", b"lock", "of_key", b"of_key", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["also", b"also", "deadline_ms", b"deadline_ms", "lock", b"lock", "of_key", b"of_key", "owner", b"owner", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -987,6 +991,7 @@ class LockClaim(_message.Message):
     TOKEN_FIELD_NUMBER: _builtins.int
     ENDED_MS_FIELD_NUMBER: _builtins.int
     LOST_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
     owner: _builtins.int
     ttl_ms: _builtins.int
     by: _builtins.bytes
@@ -999,6 +1004,8 @@ class LockClaim(_message.Message):
     token: _builtins.int
     ended_ms: _builtins.int
     lost: _builtins.bool
+    user: _builtins.str
+    """The user who requested the lock, from feature level 10 on."""
     def __init__(
         self,
         *,
@@ -1011,10 +1018,11 @@ class LockClaim(_message.Message):
         token: _builtins.int = ...,
         ended_ms: _builtins.int = ...,
         lost: _builtins.bool = ...,
+        user: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["by", b"by", "ended_ms", b"ended_ms", "held_ms", b"held_ms", "lost", b"lost", "owner", b"owner", "since_ms", b"since_ms", "token", b"token", "ttl_ms", b"ttl_ms", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by", b"by", "ended_ms", b"ended_ms", "held_ms", b"held_ms", "lost", b"lost", "owner", b"owner", "since_ms", b"since_ms", "token", b"token", "ttl_ms", b"ttl_ms", "user", b"user", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
