@@ -98,6 +98,10 @@ class _ReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Reason.ValueTy
     """
     NOT_A_COUNTER: _Reason.ValueType  # 22
     """An increment found a value that is not a 64-bit integer, or would overflow. Nothing was changed."""
+    UNAUTHENTICATED: _Reason.ValueType  # 23
+    """Access control is on, and the credentials are missing, malformed, unknown or expired. Do not retry with them."""
+    PERMISSION_DENIED: _Reason.ValueType  # 24
+    """The user lacks a permission, which the message names together with the key range. Do not retry."""
 
 class Reason(_Reason, metaclass=_ReasonEnumTypeWrapper):
     """The cause of an error."""
@@ -147,6 +151,10 @@ the message gives the remedy.
 """
 NOT_A_COUNTER: Reason.ValueType  # 22
 """An increment found a value that is not a 64-bit integer, or would overflow. Nothing was changed."""
+UNAUTHENTICATED: Reason.ValueType  # 23
+"""Access control is on, and the credentials are missing, malformed, unknown or expired. Do not retry with them."""
+PERMISSION_DENIED: Reason.ValueType  # 24
+"""The user lacks a permission, which the message names together with the key range. Do not retry."""
 Global___Reason: _TypeAlias = Reason  # noqa: Y015
 
 @_typing.final
