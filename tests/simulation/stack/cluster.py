@@ -167,6 +167,8 @@ class Cluster:
         """Called with each new client."""
         self.has_old_sdks = False
         """Whether every second client ignores where the replicas are, as the SDKs of earlier releases do."""
+        self.token: str | None = None
+        """The token of the clients that are created without the option `token`."""
         self.host_listeners: list[Callable[[Host], object]] = []
         """Called with each host that is added after the founders, before it starts."""
         of = tuple(of)
@@ -303,7 +305,10 @@ class Cluster:
     # Doing
 
     def client(self, *endpoints: str, **options: Any) -> SimulatedClient:
-        """A client in a process of its own, that knows the given endpoints, by default all. `options`: as `Client`."""
+        """A client in a process of its own, that knows the given endpoints, by default all.
+
+        `options` are those of `Client`, and `certificate`, which lists the names in the client's certificate.
+        """
         is_old = self.has_old_sdks and len(self.clients) % 2 == 0
         return self._client(OldSdkWire if is_old else ClientWire, endpoints, options)
 
@@ -321,6 +326,9 @@ class Cluster:
         number = FIRST_CLIENT + len(self.clients) + 1
         process = self._process(f"client {number}")
         wire = connect(number, process, self.wires)
+        wire.certificate = tuple(options.pop("certificate", ()))
+        if self.token is not None:
+            options.setdefault("token", self.token)
         random = Random(f"{self._seed} client {number}")
         known = endpoints or [node.address for node in self.admitted]
         client = SimulatedClient(number, process, wire, known, random, **options)

@@ -16,8 +16,8 @@ if TYPE_CHECKING:
 class OldSdkWire(ClientWire):
     """Reports every node as a replica of every shard, so that reads go to any node, as with earlier releases."""
 
-    async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
-        data = await super().unary(address, method, request, timeout)
+    async def unary(self, address: str, method: str, request: bytes, timeout: float, token: str | None = None) -> bytes:
+        data = await super().unary(address, method, request, timeout, token)
         if method != SHARDS.path:
             return data
         response = ShardsResponse.FromString(data)
@@ -33,8 +33,8 @@ class ProxiedWire(ClientWire):
         super().__init__(me, process, wires)
         self._address = address
 
-    async def open(self, address: str) -> Connection:
-        return await super().open(self._address)
+    async def open(self, address: str, token: str | None = None) -> Connection:
+        return await super().open(self._address, token)
 
-    async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
-        return await super().unary(self._address, method, request, timeout)
+    async def unary(self, address: str, method: str, request: bytes, timeout: float, token: str | None = None) -> bytes:
+        return await super().unary(self._address, method, request, timeout, token)

@@ -8,11 +8,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from random import Random
+from types import SimpleNamespace
 from typing import Any, cast
 
-from google.protobuf import descriptor_pool
-from google.protobuf.message_factory import GetMessageClass
-
+from ostraka_server.api.grpc.interceptor import Interceptor, RpcStats
 from ostraka_server.config import Config
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
@@ -281,7 +280,7 @@ class Host:
                     self.up.gateway.serve(request, lambda reply: None)
 
     def start_exchange(self, context: ExchangeContext) -> asyncio.Task[None]:
-        return asyncio.create_task(self.up.node.services.exchange.exchange(None, cast(Any, context)))
+        return asyncio.create_task(self.up.handler("/ostraka.v1.Exchange/Exchange").stream_stream(None, context))
 
     def start_unary(self, method: str, request: bytes, context: UnaryContext) -> asyncio.Task[None]:
         return asyncio.create_task(self.up.unary(method, request, context))
@@ -301,6 +300,8 @@ class Life:
         self._host = host
         self._process = process
         self.node = process.call(Node, host.config, surroundings)
+        self._interceptor = Interceptor(host.config.limits.rpcs_max, process.clock, RpcStats())
+        self.node.services.add_to(cast(Any, self._interceptor))
         self.older_release = host.older_release
         if self.older_release:
             older_release.silence(self.node)
@@ -328,16 +329,20 @@ class Life:
     def gateway(self) -> Gateway:
         return self.node.gateway
 
+    def handler(self, method: str) -> Any:
+        """Return the handler that the node's gRPC server would call for the RPC with this path."""
+        handler = self._interceptor.service(cast(Any, SimpleNamespace(method=method, invocation_metadata=())))
+        assert handler is not None, f"the node does not serve {method}"
+        return handler
+
     async def unary(self, method: str, request: bytes, context: UnaryContext) -> None:
         """Carry out a unary call of `ostraka.v1`."""
-        _, service, name = method.replace("/ostraka.v1.", "/").split("/")
-        servicer = getattr(self.node.services, service.lower())
-        described = descriptor_pool.Default().FindMethodByName(f"ostraka.v1.{service}.{name}").input_type
+        handler = self.handler(method)
         try:
-            answer = await getattr(servicer, name)(GetMessageClass(described).FromString(request), context)
+            response = await handler.unary_unary(handler.request_deserializer(request), context)
         except Aborted:
             return
-        context.finish(answer.SerializeToString())
+        context.finish(handler.response_serializer(response))
 
     def let_go(self) -> None:
         """The process is dead: its memory goes."""

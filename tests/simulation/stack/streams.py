@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import grpc
 
@@ -36,6 +36,43 @@ def _unavailable(why: str) -> Error:
     return to_wire(Status.UNAVAILABLE, why)
 
 
+class Credentials(NamedTuple):
+    """What a client presents when it starts an RPC."""
+
+    token: str | None = None
+    certificate: tuple[str, ...] = ()
+    """The DNS names in the client's certificate. Without names, the client has no certificate."""
+
+
+class RpcContext:
+    """The part of a `grpc.aio.ServicerContext` that describes the caller and the status of an RPC."""
+
+    def __init__(self, credentials: Credentials) -> None:
+        self._credentials = credentials
+        self._code: grpc.StatusCode | None = None
+
+    def invocation_metadata(self) -> tuple[tuple[str, str], ...]:
+        token = self._credentials.token
+        return () if token is None else (("authorization", f"Bearer {token}"),)
+
+    def peer_identities(self) -> list[bytes] | None:
+        return [name.encode() for name in self._credentials.certificate] or None
+
+    def auth_context(self) -> dict[str, list[bytes]]:
+        names = self.peer_identities()
+        certificate = {"x509_subject_alternative_name": names, "peer_dns": names} if names else {}
+        return {"transport_security_type": [b"ssl"], **certificate}
+
+    def peer(self) -> str:
+        return "ipv4:127.0.0.1:1"
+
+    def code(self) -> grpc.StatusCode | None:
+        return self._code
+
+    def time_remaining(self) -> float | None:
+        return None
+
+
 class ClientWire:
     """See `ostraka.transport.Transport`: one process's way to the nodes."""
 
@@ -46,23 +83,25 @@ class ClientWire:
         self._open: dict[Connection, None] = {}
         self.tried = Counter[str]()
         """How often a stream was wanted, by address."""
+        self.certificate: tuple[str, ...] = ()
+        """The names in the client certificate that each RPC presents."""
 
-    async def open(self, address: str) -> Connection:
+    async def open(self, address: str, token: str | None = None) -> Connection:
         self.tried[address] += 1
         connection = Connection(self._me, self._process, self._wires.hosts[address], self._wires, self._open)
         try:
-            await connection.connect()
+            await connection.connect(Credentials(token, self.certificate))
         except asyncio.CancelledError:
             connection.close()
             raise
         return connection
 
-    async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
+    async def unary(self, address: str, method: str, request: bytes, timeout: float, token: str | None = None) -> bytes:
         host, clock, process = self._wires.hosts[address], self._process.clock, self._process
         answer: asyncio.Future[bytes | Error] = asyncio.get_running_loop().create_future()
         back = Line(self._wires.lines, (host.number, self._me), lambda: process, patience_s=PATIENCE_S)
         there = Line(self._wires.lines, (self._me, host.number), lambda: host.process, patience_s=PATIENCE_S)
-        context = UnaryContext(host, back, answer, timeout)
+        context = UnaryContext(host, back, answer, timeout, Credentials(token, self.certificate))
         there.send(method, request, lambda data: context.arrive(method, data))
         late = to_wire(Status.DEADLINE_EXCEEDED, f"no answer within {timeout} s")
         timer = clock.call_at(clock.now() + timeout, lambda: resolve(answer, late))
@@ -102,11 +141,11 @@ class Connection:
         self._to = Line(wires.lines, there, lambda: host.process, patience_s=PATIENCE_S, lost=self._lost)
         self._from = Line(wires.lines, back, lambda: process, patience_s=PATIENCE_S, lost=self._lost)
 
-    async def connect(self) -> None:
+    async def connect(self, credentials: Credentials) -> None:
         """Return once the node has the stream. Raises TransportError."""
         self._wires.connections[self] = None
         self._among[self] = None
-        self._to.send("open", b"", lambda _: self._arrive())
+        self._to.send("open", b"", lambda _: self._arrive(credentials))
         await self._opened.wait()
         self._check()
 
@@ -171,13 +210,13 @@ class Connection:
         """Bytes for the client."""
         self._from.send(what, data, self.reply)
 
-    def _arrive(self) -> None:
+    def _arrive(self, credentials: Credentials) -> None:
         if self._host.process is None:
             self._from.send("refuse", b"", lambda _: self._end(_unavailable("connection refused")))
             return
         process = self._host.process
         self._to.receiver = lambda: process
-        self._server = ExchangeContext(self, self._host)
+        self._server = ExchangeContext(self, self._host, credentials)
         self._from.send("opened", b"", lambda _: self._opened.set())
 
     def _lost(self) -> None:
@@ -203,7 +242,7 @@ class Connection:
         self._to.send(what, data, lambda got: act(self._server, got) if self._server is not None else None)
 
 
-class Aborted(Exception):
+class Aborted(grpc.aio.AbortError):
     """What `abort` raises in a handler."""
 
 
@@ -214,10 +253,11 @@ def _error(code: grpc.StatusCode, message: str, metadata: Iterable[tuple[str, by
     return error
 
 
-class ExchangeContext:
+class ExchangeContext(RpcContext):
     """The server's end of a stream: as much of a `grpc.aio.ServicerContext` as the Exchange service uses."""
 
-    def __init__(self, connection: Connection, host: Host) -> None:
+    def __init__(self, connection: Connection, host: Host, credentials: Credentials) -> None:
+        super().__init__(credentials)
         assert host.process is not None
         self.process = host.process
         self._connection = connection
@@ -261,7 +301,7 @@ class ExchangeContext:
         self._room.set()
 
     async def abort(self, code: grpc.StatusCode, message: str, metadata: Iterable[tuple[str, bytes]] = ()) -> None:
-        self._error = _error(code, message, metadata)
+        self._code, self._error = code, _error(code, message, metadata)
         raise Aborted
 
     def _ended(self, task: asyncio.Task[None]) -> None:
@@ -273,10 +313,13 @@ class ExchangeContext:
             self._connection.server_ended(self._error)
 
 
-class UnaryContext:
+class UnaryContext(RpcContext):
     """A unary call: the same, for the services that have unary methods."""
 
-    def __init__(self, host: Host, back: Line, answer: asyncio.Future[bytes | Error], timeout: float) -> None:
+    def __init__(
+        self, host: Host, back: Line, answer: asyncio.Future[bytes | Error], timeout: float, credentials: Credentials
+    ) -> None:
+        super().__init__(credentials)
         self._host = host
         self._back = back
         self._answer = answer
@@ -293,6 +336,7 @@ class UnaryContext:
         return self._timeout
 
     async def abort(self, code: grpc.StatusCode, message: str, metadata: Iterable[tuple[str, bytes]] = ()) -> None:
+        self._code = code
         self.finish(_error(code, message, metadata))
         raise Aborted
 
