@@ -24,6 +24,7 @@ from ostraka_server.config.parsers import (
 )
 from ostraka_server.config.sections import (
     REPLICATION_FACTORS,
+    Access,
     Check,
     History,
     KiB,
@@ -40,6 +41,7 @@ from ostraka_server.config.sections import (
 from ostraka_server.config.settings import About, ConfigError, Setting, build, read, settings_of
 
 __all__ = [
+    "Access",
     "Address",
     "Check",
     "Config",
@@ -177,6 +179,7 @@ class Config:
     placement: Placement = Placement()
     upgrade: Upgrade = Upgrade()
     tls: Tls = Tls()
+    access: Access = Access()
     limits: Limits = Limits()
     logging: Logging = Logging()
 

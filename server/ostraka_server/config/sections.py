@@ -384,3 +384,25 @@ class Logging:
         Literal["console", "json"],
         About("Log format: console for human-readable lines, or json for one JSON object per line."),
     ] = "console"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Access:
+    """This node's part of access control. The mode, the users and the roles are stored in the cluster."""
+
+    admin_token_file: Annotated[
+        Path | None,
+        _file(
+            "File with a token that always acts as an admin on this node, for an operator who is locked out. The "
+            "node rereads the file when it changes."
+        ),
+    ] = None
+    stale_ms_max: Annotated[
+        int,
+        About(
+            "With access control on, reject clients after this long without contact with a majority of the nodes, "
+            "because permissions may have been revoked.",
+            low=3000,
+            high=365 * 24 * 3600 * 1000,
+        ),
+    ] = 60_000

@@ -14,6 +14,7 @@ from typing import Protocol
 
 from ostraka.background import Background
 from ostraka.clock import Clock
+from ostraka_server.access.source import PolicySource
 from ostraka_server.api.v1.services import Services
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.cluster.backups import Backups
@@ -100,6 +101,7 @@ class Node:
             hears=lambda node: self.peers.hears(node),
         )
         self.roster = self.handshake.roster
+        self.access = PolicySource()
         self.board = NoticeBoard(clock)
         addresses = self.roster.client_addresses
         book, sockets = self.handshake.book, surroundings.sockets
