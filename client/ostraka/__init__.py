@@ -24,10 +24,12 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     import ostraka.aio as aio
     import ostraka.txn as txn
+    from ostraka.access import CreatedToken
     from ostraka.errors import (
         Aborted,
         AnswerLost,
         ChangeIncomplete,
+        ChangeNotEnforced,
         ChangeRejected,
         ClientClosed,
         Compacted,
@@ -50,6 +52,7 @@ if TYPE_CHECKING:
         OutcomeUnknown,
         Overloaded,
         Permanent,
+        PermissionDenied,
         QueueEmpty,
         RestoreIncomplete,
         RestoreRejected,
@@ -57,12 +60,14 @@ if TYPE_CHECKING:
         ServerFault,
         SessionExpired,
         TooLarge,
+        Unauthenticated,
         Unsupported,
         WaitCancelled,
         WrongShard,
     )
     from ostraka.position import Position
     from ostraka.sync import Client, Rows
+    from ostraka.sync_access import Access
     from ostraka.sync_locks import Election, Lease, Lock
     from ostraka.sync_queue import Job, Queue
     from ostraka.sync_recipes import Barrier, Permit, ReadWriteLock, Semaphore
@@ -74,15 +79,18 @@ if TYPE_CHECKING:
 
 __all__ = [
     "Aborted",
+    "Access",
     "AnswerLost",
     "Barrier",
     "Cache",
     "ChangeIncomplete",
+    "ChangeNotEnforced",
     "ChangeRejected",
     "Client",
     "ClientClosed",
     "Compacted",
     "ConnectionLost",
+    "CreatedToken",
     "DeadlineExceeded",
     "DeleteResult",
     "Election",
@@ -108,6 +116,7 @@ __all__ = [
     "OutcomeUnknown",
     "Overloaded",
     "Permanent",
+    "PermissionDenied",
     "Permit",
     "Position",
     "PutResult",
@@ -127,6 +136,7 @@ __all__ = [
     "TooLarge",
     "Transaction",
     "TxnResult",
+    "Unauthenticated",
     "Unsupported",
     "WaitCancelled",
     "Watch",
@@ -137,6 +147,8 @@ __all__ = [
 ]
 
 _HOMES = {
+    "Access": "ostraka.sync_access",
+    "CreatedToken": "ostraka.access",
     "Election": "ostraka.sync_locks",
     "Lease": "ostraka.sync_locks",
     "Lock": "ostraka.sync_locks",

@@ -36,6 +36,7 @@ from ostraka.transport import (
     STATUS,
     TRANSFER_LEADER,
     Method,
+    Response,
     process,
 )
 from ostraka.v1 import cluster_pb2, lease_pb2, lock_pb2
@@ -536,13 +537,19 @@ class AdminClient(process.Local):
         return change
 
     async def _record(
-        self, method: Method[cluster_pb2.ChangeResponse], request: Message, deadline: float, *, write: bool
-    ) -> cluster_pb2.ChangeResponse:
+        self,
+        method: Method[Response],
+        request: Message,
+        deadline: float,
+        *,
+        write: bool,
+        action: str = "changing nodes and their replicas",
+    ) -> Response:
         """Send an idempotent request until its outcome is known, or until the deadline."""
         doubt: OutcomeUnknown | None = None
         while True:
             try:
-                with _newer_rpc("changing nodes and their replicas"):
+                with _newer_rpc(action):
                     return await self._caller.call_any(
                         method, request, write=write, timeout=deadline - self._clock.now()
                     )

@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 from ostraka._calls.batcher import Batcher
 from ostraka._calls.bulk import BulkPut, Items, item_windows, key_windows, read_window
 from ostraka._calls.conditions import conditions_of, current_of
+from ostraka._calls.discovery import probe_of
 from ostraka._calls.scan import PAGE_KEYS, Scan
 from ostraka._calls.tracing import traced, untraced
 from ostraka._codec import (
@@ -579,7 +580,8 @@ class KeyClient(WatchClient):
             Retryable: No node could be reached, or the shard has no leader.
         """
         began = self._clock.now()
-        await self._get(SMALLEST_KEY, ReadOptions(), timeout)
+        probe = probe_of(SMALLEST_KEY, has_credentials=self._caller.has_credentials)
+        await self._caller.read(probe, SMALLEST_KEY, timeout=self._seconds(timeout))
         return self._clock.now() - began
 
     # -- internals

@@ -13,7 +13,7 @@ from __future__ import annotations
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from types import TracebackType
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar, cast, overload
 
 from ostraka._calls.batcher import Batcher
 from ostraka._calls.caller import Caller
@@ -43,6 +43,7 @@ from ostraka._routing.nodes import Nodes
 from ostraka._routing.policies import Balancer, policy, with_weights
 from ostraka._routing.router import Router
 from ostraka._transactional import decorate
+from ostraka.access import Access
 from ostraka.cache import Cache
 from ostraka.clock import BootClock, Clock
 from ostraka.election import Election
@@ -53,8 +54,10 @@ from ostraka.recipes.permit import Permit
 from ostraka.recipes.queue import Job, Queue
 from ostraka.recipes.rwlock import ReadWriteLock
 from ostraka.recipes.semaphore import Semaphore
+from ostraka.tokens import Secret
 from ostraka.transactions import Attempts, RetryQueue, Transaction
 from ostraka.transport import Transport, process
+from ostraka.transport.credentials import TokenTransport, WithToken, token_source
 from ostraka.transport.grpc import GrpcTransport
 from ostraka.watches import Subscription, Watch
 
@@ -62,6 +65,7 @@ __all__ = [
     "DEFAULT_HOST",
     "DEFAULT_PORT",
     "DEFAULT_TIMEOUT_S",
+    "Access",
     "Balancer",
     "Barrier",
     "Cache",
@@ -116,6 +120,8 @@ class Client(KeyClient, RecipeFactories, ClientFactories):
         ca: File | None = None,
         cert: File | None = None,
         key: File | None = None,
+        token: str | None = None,
+        token_file: File | None = None,
         _transport: Transport | None = None,
         _clock: Clock | None = None,
         _random: random.Random | None = None,
@@ -139,9 +145,11 @@ class Client(KeyClient, RecipeFactories, ClientFactories):
                 "ostrakas://" endpoint uses the system's CA store.
             cert: The PEM file of the client's certificate, for nodes that require one.
             key: The PEM file of the client's private key. All three files are reloaded when they change.
+            token: An access token, as `ostraka token create` prints it. It needs TLS, except for loopback addresses.
+            token_file: A file that contains the token, instead of `token`. It is read again when it changes.
 
         Raises:
-            ValueError: An argument is invalid, or two arguments contradict each other.
+            ValueError: An argument or a file is invalid, or two arguments contradict each other.
         """
         endpoints = endpoints if endpoints is None or isinstance(endpoints, str) else tuple(endpoints)
         seeds = endpoints_of(endpoints, host, port)
@@ -149,13 +157,20 @@ class Client(KeyClient, RecipeFactories, ClientFactories):
         named, by_address = with_weights(balancer, weights)
         clock = BootClock() if _clock is None else _clock
         transport = GrpcTransport(tls=tls_of(endpoints, ca, cert, key)) if _transport is None else _transport
+        token = Secret(token) if isinstance(token, str) else token
+        if (source := token_source(token, token_file)) is not None:
+            transport = WithToken(cast(TokenTransport, transport), source)
+        has_credentials = source is not None or bool(cert)
         # `rng` would generate the same ids in every process that is forked before the first call.
         rng, self._ids = (random.Random(), random.SystemRandom()) if _random is None else (_random, _random)
 
         def new_caller() -> Caller:
             chosen = policy(named, rng, zone)
             nodes = Nodes(seeds, chosen, rng, weights=by_address, zone=zone, stay_in_zone=stay_in_zone)
-            return Caller(Router(nodes, rng), transport, clock, hedge=hedge, reads_directly=isinstance(named, str))
+            router, is_builtin = Router(nodes, rng), isinstance(named, str)
+            return Caller(
+                router, transport, clock, hedge=hedge, reads_directly=is_builtin, has_credentials=has_credentials
+            )
 
         self._rng, self._new_caller = rng, new_caller
         self._start(clock, seconds_of(timeout))
@@ -192,6 +207,11 @@ class Client(KeyClient, RecipeFactories, ClientFactories):
 
     def __repr__(self) -> str:
         return f"<ostraka.aio.Client of {self._name}>"
+
+    @property
+    def access(self) -> Access:
+        """The methods that manage users, roles and tokens."""
+        return Access(self)
 
     async def __aenter__(self) -> Self:
         return self

@@ -25,6 +25,7 @@ class Status(enum.IntEnum):
     INVALID_ARGUMENT = 3
     DEADLINE_EXCEEDED = 4
     NOT_FOUND = 5
+    PERMISSION_DENIED = 7
     RESOURCE_EXHAUSTED = 8
     FAILED_PRECONDITION = 9
     ABORTED = 10
@@ -32,6 +33,11 @@ class Status(enum.IntEnum):
     UNIMPLEMENTED = 12
     INTERNAL = 13
     UNAVAILABLE = 14
+    UNAUTHENTICATED = 16
+
+
+DENIALS: Final = frozenset((Status.UNAUTHENTICATED, Status.PERMISSION_DENIED))
+"""The statuses with which access control rejects a caller. They say nothing about the health of a node."""
 
 
 class OstrakaError(Exception):
@@ -110,6 +116,13 @@ class ChangeIncomplete(OutcomeUnknown):
     remedy = "Run `ostraka placement` to see the nodes and their moves. Repeating the request resumes the change."
 
 
+class ChangeNotEnforced(ChangeIncomplete):
+    """A change of the users, roles or access mode is committed, but most nodes have not confirmed it."""
+
+    what = "change not enforced"
+    remedy = "Those nodes may still use the old permissions. Check them; `ostraka access status` shows the progress."
+
+
 class RestoreIncomplete(OutcomeUnknown):
     """A restore from a backup was interrupted. The cluster may reject other requests until it is resumed."""
 
@@ -142,7 +155,7 @@ class NodeNotReady(Retryable):
 
 
 class Overloaded(Retryable):
-    """A queue is full, on the server or in this client."""
+    """A queue is full, on the server or in this client, or the user has exceeded its rate limit."""
 
     what = "overloaded"
     remedy = "Nothing was changed. Try again after `retry_after` seconds, with fewer concurrent calls."
@@ -232,6 +245,23 @@ class InvalidRequest(Permanent):
     refusal = True
 
 
+class Unauthenticated(Permanent):
+    """Access control is on, and the client's token or certificate is missing, unknown, expired or revoked."""
+
+    what = "unauthenticated"
+    remedy = (
+        "Pass a valid token with token_file=, or with --token-file or OSTRAKA_TOKEN_FILE on the command line. An admin "
+        "creates one with `ostraka token create USER`."
+    )
+
+
+class PermissionDenied(Permanent):
+    """The client's user lacks a permission. The message names the user, the permission and the key range."""
+
+    what = "permission denied"
+    remedy = "`ostraka access whoami` shows your permissions. An admin can add one with `ostraka role grant`."
+
+
 class TooLarge(Permanent):
     """The request or its response exceeds the limit that the message names."""
 
@@ -287,11 +317,18 @@ class NoSuchNode(Permanent):
 
 
 class ChangeRejected(Permanent):
-    """A node cannot be added, replaced or removed in the cluster's current state. The message gives the remedy."""
+    """A change of the nodes or of access control is not possible in the current state. The message has the remedy."""
 
     what = "change rejected"
     remedy = "Nothing was changed; `ostraka node list` shows the state of every node."
     refusal = True
+
+
+@_shown_as_base
+class _AccessChangeRejected(ChangeRejected):
+    """A change of the users, roles or access mode was rejected, so the remedy differs."""
+
+    remedy = "Nothing was changed; `ostraka user list` and `ostraka role list` show the current state."
 
 
 class RestoreRejected(Permanent):
@@ -425,6 +462,8 @@ TABLE: Final[tuple[tuple[pb.Reason.ValueType | None, Status | None, type[Ostraka
     (pb.FENCED, None, Fenced),
     (pb.CLAIMED, Status.ABORTED, Aborted),
     (pb.CHANGE_REJECTED, None, ChangeRejected),
+    (pb.UNAUTHENTICATED, Status.UNAUTHENTICATED, Unauthenticated),
+    (pb.PERMISSION_DENIED, Status.PERMISSION_DENIED, PermissionDenied),
     (None, Status.UNAVAILABLE, ConnectionLost),
     (None, Status.UNIMPLEMENTED, Unsupported),
     (None, Status.CANCELLED, ConnectionLost),

@@ -29,6 +29,7 @@ from ostraka._sync.loop_thread import Portal
 from ostraka._transactional import decorate
 from ostraka.balancing import Balancing
 from ostraka.position import Position
+from ostraka.sync_access import Access
 from ostraka.sync_locks import Election, Lease, Lock, in_a_thread
 from ostraka.sync_queue import Queue
 from ostraka.sync_recipes import Barrier, ReadWriteLock, Semaphore
@@ -188,6 +189,11 @@ class Client(Wrapper[aio.Client], ClientFactories):
     def balancer(self) -> Balancing:
         """A view of how this client distributes reads over the nodes. `snapshot()` returns statistics for each node."""
         return self._inner.balancer
+
+    @property
+    def access(self) -> Access:
+        """The methods that manage users, roles and tokens."""
+        return Access(self._portal, self._inner.access)
 
     def __enter__(self) -> Self:
         return self

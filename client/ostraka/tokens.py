@@ -5,6 +5,9 @@ from __future__ import annotations
 import re
 import secrets
 from hashlib import sha256
+from pathlib import Path
+
+from ostraka.parsing.text import QUOTES, as_utf8, invisible
 
 PREFIX = "ostraka_"
 """The start of every generated token. It lets secret scanners recognize a leaked token."""
@@ -15,11 +18,22 @@ ID_BYTES = 8
 LENGTH_MIN, LENGTH_MAX = 32, 256
 
 _FORMAT = re.compile(rf"[A-Za-z0-9._~+/=-]{{{LENGTH_MIN},{LENGTH_MAX}}}")
+_GENERATED = re.compile(rf"{PREFIX}[\w-]{{43}}")
+_FILE_BYTES_MAX = 4096
 
 
-def generate() -> str:
+class Secret(str):
+    """A token whose `repr` hides it, so that error reports which print local variables do not contain it."""
+
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return "<token>"
+
+
+def generate() -> Secret:
     """Return a new token with 256 random bits."""
-    return PREFIX + secrets.token_urlsafe(32)
+    return Secret(PREFIX + secrets.token_urlsafe(32))
 
 
 def is_well_formed(token: str) -> bool:
@@ -30,3 +44,70 @@ def is_well_formed(token: str) -> bool:
 def hash_of(token: str) -> bytes:
     """Return the hash of a well-formed token, which is all that the cluster stores."""
     return sha256(token.encode("ascii")).digest()
+
+
+def parse(text: str, source: str) -> Secret:
+    """Return the token in `text`, without the whitespace around it.
+
+    Raises ValueError, whose message names `source` and the cause, but never quotes the text.
+    """
+    text = Secret(text.lstrip("\ufeff").strip())
+    if not is_well_formed(text):
+        raise ValueError(f"{source} {_flaw(text)}")
+    return text
+
+
+def read(file: Path) -> Secret:
+    """Return the token in a file, which may be UTF-8 or UTF-16. Raises ValueError as `parse` does."""
+    source = f"the token file {file}"
+    try:
+        with file.open("rb") as stream:
+            return parse(_decoded(stream.read(_FILE_BYTES_MAX), source), source)
+    except OSError as error:
+        cause = error.strerror or type(error).__name__
+    if looks_like_token(str(file)):
+        raise ValueError("the name of the token file looks like a token: give the path of a file that contains it")
+    raise ValueError(f"cannot read {source}: {cause}")
+
+
+def looks_like_token(text: str) -> bool:
+    """Return whether a text that should be a name or a path is probably a token, which no message may quote."""
+    return _GENERATED.search(text) is not None or (is_well_formed(text) and not set("/.") & set(text))
+
+
+def parse_id(text: str) -> bytes:
+    """Return the id of a token from its hexadecimal form. Raises ValueError, which does not quote the text."""
+    if re.fullmatch(rf"[0-9a-fA-F]{{{2 * ID_BYTES}}}", text) is None:
+        raise ValueError(f"the id of a token has {2 * ID_BYTES} hexadecimal digits; `ostraka token list` shows the ids")
+    return bytes.fromhex(text)
+
+
+def _decoded(data: bytes, source: str) -> Secret:
+    try:
+        if b"\0" in data[:2]:  # UTF-16 without a byte-order mark.
+            return Secret(data.decode("utf-16-le" if data[0] else "utf-16-be"))
+        return Secret(as_utf8(data).decode())
+    except UnicodeError:
+        pass  # This exception contains the data, so it must not become the context of the next one.
+    raise ValueError(f"{source} is not UTF-8 or UTF-16 text")
+
+
+def _flaw(text: str) -> str:
+    """Describe why a text is not a token."""
+    if not text:
+        return "is empty; `ostraka token create USER` creates a token"
+    if text.startswith("-----BEGIN"):
+        return "contains a certificate or a private key instead of a token"
+    if text.startswith(("{", "[")):
+        return "contains JSON instead of only the token"
+    if len(lines := text.splitlines()) > 1:
+        return f"has {len(lines)} lines instead of only the token"
+    if text[0] in QUOTES:
+        return "is enclosed in quotes: remove them"
+    if re.match(r"(?i)(authorization:|bearer\s|(export\s+)?OSTRAKA_TOKEN\s*=)", text):
+        return "starts with the name of a header or a variable: keep only the token"
+    if character := invisible(text):
+        return f"contains the invisible character {character}: remove it"
+    if LENGTH_MIN <= len(text) <= LENGTH_MAX:
+        return "contains a character that no token has; tokens consist of ASCII letters, digits and ._~+/=-"
+    return f"has {len(text)} characters, but a token has {LENGTH_MIN} to {LENGTH_MAX}"

@@ -45,6 +45,7 @@ from ostraka.errors import (
     NotUpgraded,
     OstrakaError,
     OutcomeUnknown,
+    PermissionDenied,
     TooLarge,
     from_wire,
 )
@@ -336,7 +337,7 @@ class _Queue(Generic[Request, Result]):
         batch.sent_at, self._in_flight[batch.lane] = self._clock.now(), batch
         try:
             results = await self._send([call.request for call in calls], batch.deadline - batch.sent_at)
-        except (InvalidRequest, TooLarge, NotUpgraded) as rejection:
+        except (InvalidRequest, TooLarge, NotUpgraded, PermissionDenied) as rejection:
             if len(calls) == 1:
                 return batch.fail(rejection)
             for call in calls:

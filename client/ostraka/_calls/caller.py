@@ -38,7 +38,7 @@ from ostraka.transport import MEMBERS, Method, Transport, TransportError, proces
 from ostraka.transport.connection import Connection, ConnectionPool, Pending
 from ostraka.transport.identity import OneCluster, OtherCluster
 from ostraka.v1.cluster_pb2 import MembersRequest, MembersResponse, SplitRequest, TransferLeaderRequest
-from ostraka.v1.common_pb2 import DEADLINE, NO_LEADER, SHUTTING_DOWN
+from ostraka.v1.common_pb2 import DEADLINE, NO_LEADER, OVERLOADED, SHUTTING_DOWN
 from ostraka.v1.exchange_pb2 import Error, Reply
 
 REFRESH_POLL_S: Final = 0.01
@@ -62,14 +62,23 @@ class Caller:
     """
 
     def __init__(
-        self, router: Router, transport: Transport, clock: Clock, *, hedge: bool = False, reads_directly: bool = False
+        self,
+        router: Router,
+        transport: Transport,
+        clock: Clock,
+        *,
+        hedge: bool = False,
+        reads_directly: bool = False,
+        has_credentials: bool = False,
     ) -> None:
         """Create the object that sends and retries a client's calls.
 
         If `hedge` is true, reads are hedged at the p95 latency instead of after a second (`hedging.py`). If
         `reads_directly` is true, the balancing policy may be called on other threads than the loop's (`direct.py`).
+        `has_credentials` means that the client is a user, who may not be allowed to read every key.
         """
         self.router = router
+        self.has_credentials = has_credentials
         self._nodes = router.nodes
         self._any_cluster = transport
         self._transport = transport = OneCluster(transport)
@@ -77,7 +86,7 @@ class Caller:
         self._connections = ConnectionPool(
             transport, clock, self._nodes.reported, _log_connection_failure, self._stream_ended
         )
-        self._discovery = Discovery(router, self._connections, transport, clock)
+        self._discovery = Discovery(router, self._connections, transport, clock, has_credentials=has_credentials)
         self._hedged_reads = HedgedReads(router, self._connections, clock, early=hedge, probe=self._discovery.probe)
         self._failover = Failover(router, self._connections, transport, clock)
         self.direct = DirectCalls(router, self._connections)
@@ -532,6 +541,9 @@ class Caller:
         try:
             await MEMBERS.call(self._transport, address, MembersRequest(), min(REFRESH_TIMEOUT_S, timeout / 2))
         except TransportError as failed:
+            if failed.error.code == Status.UNAUTHENTICATED or failed.error.detail.reason == OVERLOADED:
+                failed.error.detail.surely_not_done = True  # The node has responded.
+                raise
             why = f"the node cannot be reached: {failed.error.message}"
             raise TransportError(to_wire(Status.UNAVAILABLE, why, surely_not_done=True)) from None
         return self._clock.now() - began

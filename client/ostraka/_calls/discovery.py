@@ -17,13 +17,14 @@ from ostraka._codec import SMALLEST_KEY
 from ostraka._routing.router import Router
 from ostraka.background import Background
 from ostraka.clock import Clock, Timer
+from ostraka.errors import DENIALS
 from ostraka.transport import MEMBERS, SHARDS, TransportError
 from ostraka.transport.connection import ConnectionPool
 from ostraka.transport.identity import OneCluster, OtherCluster
 from ostraka.v1.cluster_pb2 import MembersRequest, ShardsRequest
 from ostraka.v1.common_pb2 import DEADLINE, OVERLOADED, REASON_UNSPECIFIED
 from ostraka.v1.exchange_pb2 import Command, Error
-from ostraka.v1.kv_pb2 import GetRequest
+from ostraka.v1.kv_pb2 import GetRequest, RangeRequest
 
 REFRESH_TIMEOUT_S: Final = 1.0
 REFRESH_PAUSE_S: Final = 0.2
@@ -36,10 +37,29 @@ PROBED_SHARDS_MAX: Final = 8
 _logger: Final = logging.getLogger("ostraka")
 
 
+def probe_of(key: bytes, *, has_credentials: bool) -> bytes:
+    """Return a serialized linearizable read that checks the key's shard.
+
+    A user may not be allowed to read that key, so it requests only the revision, which needs no permission.
+    """
+    if has_credentials:
+        return Command(range=RangeRequest(key=key, count_only=True, without_count=True)).SerializeToString()
+    return Command(get=GetRequest(key=key)).SerializeToString()
+
+
 class Discovery:
     """Refreshes one client's list of nodes and shards, and probes unhealthy nodes to detect their recovery."""
 
-    def __init__(self, router: Router, connections: ConnectionPool, transport: OneCluster, clock: Clock) -> None:
+    def __init__(
+        self,
+        router: Router,
+        connections: ConnectionPool,
+        transport: OneCluster,
+        clock: Clock,
+        *,
+        has_credentials: bool = False,
+    ) -> None:
+        self._has_credentials = has_credentials
         self._router = router
         self._nodes = router.nodes
         self._connections = connections
@@ -186,9 +206,10 @@ class Discovery:
             self._nodes.eject(address, self._clock.now(), errors[0].message, reachable=reachable)
 
     async def _read(self, address: str, key: bytes) -> Error | None:
-        command = Command(get=GetRequest(key=key)).SerializeToString()
+        command = probe_of(key, has_credentials=self._has_credentials)
         reply = await self._connections.to(address).call(command, PROBE_TIMEOUT_S, elsewhere=True)
-        if not reply.HasField("get") and reply.error.detail.reason != OVERLOADED:
+        is_caused_by_client = reply.error.detail.reason == OVERLOADED or reply.error.code in DENIALS
+        if reply.WhichOneof("result") in (None, "error") and not is_caused_by_client:
             return reply.error
         self._nodes.reached(address)
         return None

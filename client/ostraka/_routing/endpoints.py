@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, Self, TypeAlias
 from urllib.parse import parse_qsl
 
+from ostraka import tokens
 from ostraka.parsing.addresses import host_and_port, several, written
 from ostraka.parsing.durations import duration
 from ostraka.parsing.paths import path
@@ -29,6 +30,7 @@ DEFAULT_TIMEOUT_S: Final = 5.0
 TLS_FILES: Final = ("ca", "cert", "key")
 """The client options that name TLS files. URLs and environment variables use the same names."""
 
+_TOKEN_OPTIONS: Final = frozenset(("token", "token_file"))
 _SECURE: Final = re.compile("(ostrakas|https|grpcs)://", re.IGNORECASE)
 _URL: Final = re.compile(r"(?P<scheme>ostrakas?)://(?P<endpoints>[^/?#]*)/?(?:\?(?P<options>[^#]*))?", re.IGNORECASE)
 
@@ -51,7 +53,8 @@ class ClientFactories:
         """Create a client from the same environment variables that the `ostraka` command reads.
 
         OSTRAKA_ENDPOINTS lists the endpoints, and defaults to the local cluster of `ostraka dev`. OSTRAKA_TIMEOUT sets
-        the timeout. OSTRAKA_CA, OSTRAKA_CERT and OSTRAKA_KEY name the TLS files.
+        the timeout. OSTRAKA_CA, OSTRAKA_CERT and OSTRAKA_KEY name the TLS files. OSTRAKA_TOKEN_FILE names a file
+        with the access token, or OSTRAKA_TOKEN contains the token.
 
         Args:
             timeout: The default time limit of a call, in seconds. It overrides OSTRAKA_TIMEOUT.
@@ -60,7 +63,10 @@ class ClientFactories:
         Raises:
             ValueError: A variable or an argument is invalid.
         """
-        return cls._from_settings(_settings_from_env(timeout), options)
+        settings = _settings_from_env(timeout)
+        if not options.keys() & _TOKEN_OPTIONS:
+            settings.options.update(token_from_env())
+        return cls._from_settings(settings, options)
 
     @classmethod
     def from_url(cls, url: str, *, timeout: float | timedelta | None = None, **options: Any) -> Self:
@@ -68,7 +74,8 @@ class ClientFactories:
 
         Args:
             url: For example, "ostraka://db1:7401,db2:7401/?timeout=2", or with TLS
-                "ostrakas://db1:7401/?ca=ca.crt&cert=me.crt&key=me.key".
+                "ostrakas://db1:7401/?ca=ca.crt&cert=me.crt&key=me.key". The option token_file names a file with the
+                access token. The token itself cannot be part of a URL.
             timeout: The default time limit of a call, in seconds. It overrides the URL's timeout.
             options: Other arguments of `Client`. They override the URL's options.
 
@@ -80,6 +87,8 @@ class ClientFactories:
     @classmethod
     def _from_settings(cls, settings: Settings, options: dict[str, Any]) -> Self:
         make: Callable[..., Self] = cls
+        if options.keys() & _TOKEN_OPTIONS:
+            settings.options.pop("token_file", None)
         return make(settings.endpoints, **settings.options | options)
 
 
@@ -143,6 +152,24 @@ def _settings_from_env(timeout: float | timedelta | None) -> Settings:
         raise ValueError(f"{variable}: {error}") from None
 
 
+def token_from_env() -> dict[str, Any]:
+    """Return the client option `token` or `token_file`, if the environment sets one. Raises ValueError."""
+    token, file = tokens.Secret(os.environ.get("OSTRAKA_TOKEN", "")), os.environ.get("OSTRAKA_TOKEN_FILE")
+    if token and file:
+        raise ValueError("both OSTRAKA_TOKEN and OSTRAKA_TOKEN_FILE are set: unset one of them")
+    if token:
+        return {"token": tokens.parse(token, "OSTRAKA_TOKEN")}
+    try:
+        return {"token_file": token_path(file)} if file else {}
+    except ValueError as error:
+        raise ValueError(f"OSTRAKA_TOKEN_FILE: {error}") from None
+
+
+def token_path(text: str) -> Path:
+    """Parse the path of a token file. Raises ValueError, which does not quote a token that was given instead."""
+    return Path(text) if tokens.looks_like_token(text) else path(text)
+
+
 def _settings_from_url(url: str, timeout: float | timedelta | None) -> Settings:
     """Parse the client settings in an `ostraka://` or `ostrakas://` URL. Raises ValueError if the URL is invalid."""
     match = _URL.fullmatch(url.strip())
@@ -150,12 +177,12 @@ def _settings_from_url(url: str, timeout: float | timedelta | None) -> Settings:
         raise ValueError("the URL is not of the form ostraka://host:port,host:port/?timeout=SECONDS")
     options = dict(parse_qsl(match["options"] or "", keep_blank_values=True))
     is_secure = match["scheme"].lower() == "ostrakas"
-    known = ("timeout", *TLS_FILES) if is_secure else ("timeout",)
+    known = ("timeout", "token_file", *(TLS_FILES if is_secure else ()))
     if unknown := options.keys() - known:
         also = "" if is_secure else ". The TLS options need ostrakas://"
         raise ValueError(f"the URL has an unknown option, {min(unknown)!r}; the options are: {', '.join(known)}{also}")
     read: dict[str, Any] = {"timeout": _timeout(timeout, options.get("timeout"))}
-    for name in TLS_FILES:
+    for name in (*TLS_FILES, "token_file"):
         read |= _file(name, options.get(name))
     return Settings(with_scheme(endpoints_of(match["endpoints"], None, None), is_secure), read)
 

@@ -19,6 +19,7 @@ Rules:
 7. A call waits at most `CONNECT_TIMEOUT_S` for the stream to open and then fails unsent, so that it can go to another
    node. The connection attempt continues for up to `CONNECT_ATTEMPT_S`, so that a slow one succeeds for later calls.
 8. An idle connection can be lent to threads (`loan.py`). The next call from the event loop recalls it.
+9. A stream also retires when the client's token file has changed. A call whose old token is rejected can be retried.
 """
 
 from __future__ import annotations
@@ -30,15 +31,16 @@ import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Final, Protocol, TypeAlias, TypeVar, runtime_checkable
+from typing import Final, TypeAlias, TypeVar
 
 from google.protobuf.message import DecodeError
 
 from ostraka.clock import Clock, Timer, next_turn
 from ostraka.errors import Status, to_wire
 from ostraka.transport import CONNECT_ATTEMPT_S, Stream, Transport, TransportError
+from ostraka.transport.credentials import TokenStream, as_replaced
 from ostraka.transport.frames_pb2 import ExchangeRequest
-from ostraka.transport.loan import Loan
+from ostraka.transport.loan import Lendable, Loan
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Error, ExchangeResponse, Reply
 from ostraka.v1.load_pb2 import LoadReport
@@ -62,19 +64,13 @@ arrive before the local deadline."""
 EXPIRY_STEP_S: Final = 0.005
 """The minimum interval between two scans for expired calls, which keeps expiring many calls cheap."""
 TIMEOUT_MS_MAX: Final = 2**32 - 1
+TOKEN_CHECK_S: Final = 1.0
+"""The interval at which an open stream checks whether its token has been replaced."""
 
 Answered = TypeVar("Answered")
 OnLoad: TypeAlias = Callable[[str, float, LoadReport], None]
 OnFrame: TypeAlias = Callable[[str, ExchangeResponse], None]
 OnFailure: TypeAlias = Callable[[str, TransportError], None]
-
-
-@runtime_checkable
-class Lendable(Protocol):
-    """A stream that threads can use outside the event loop."""
-
-    def lend(self) -> Loan | None:
-        """Lend the stream, or return None if it is busy."""
 
 
 @dataclass(slots=True, eq=False)
@@ -107,6 +103,7 @@ class Connection:
         """The number of calls in flight that belong to watches (rule 6). The code that sends them keeps the count."""
         self.loan: Loan | None = None
         self._lendable: Lendable | None = None
+        self._with_token: TokenStream | None = None
         self._on_stream_end = on_stream_end
         self._on_frame = on_frame
         self._on_failure = on_failure
@@ -267,10 +264,18 @@ class Connection:
         if self._retiring and not self._unanswered:
             self._end(to_wire(Status.UNAVAILABLE, "the node retired this connection because of its age"))
 
+    def _retire_if_outdated(self) -> bool:
+        """Let new calls use another stream if this one's token has been replaced, and return whether it has been."""
+        is_outdated = self._with_token is not None and self._with_token.is_outdated()
+        self._retiring |= is_outdated
+        return is_outdated
+
     def _end(self, error: Error) -> None:
         """End the connection permanently, and fail its calls. Only the first reason counts."""
         if self._end_error is not None:
             return
+        if error.code == Status.UNAUTHENTICATED and self._retire_if_outdated():
+            error = as_replaced(error)
         self._end_error = error
         self._fail_calls(error)
         self._task.cancel()
@@ -294,6 +299,9 @@ class Connection:
                 async with asyncio.TaskGroup() as tasks:
                     tasks.create_task(self._write(stream))
                     tasks.create_task(self._read(stream))
+                    if isinstance(stream, TokenStream):
+                        self._with_token = stream
+                        tasks.create_task(self._follow_token())
             finally:
                 stream.close()
                 if self._on_stream_end is not None:
@@ -335,6 +343,12 @@ class Connection:
     def _report(self, failure: TransportError) -> None:
         if self._on_failure is not None:
             self._on_failure(self.address, failure)
+
+    async def _follow_token(self) -> None:
+        while not self._retiring:
+            await self._clock.sleep(TOKEN_CHECK_S)
+            self._retire_if_outdated()
+        self._end_if_retired()
 
     async def _write(self, stream: Stream) -> None:
         while True:
@@ -389,6 +403,12 @@ class Connection:
 
     async def _deliver(self, replies: Sequence[Reply]) -> None:
         """Resume the callers of these replies, one half at a time."""
+        if self._with_token is not None:
+            rejected = [
+                each for each in replies if each.HasField("error") and each.error.code == Status.UNAUTHENTICATED
+            ]
+            for reply in rejected if rejected and self._retire_if_outdated() else ():
+                reply.error.CopyFrom(as_replaced(reply.error))
         waiting = len(self._unanswered)
         answered = [(self._unanswered.pop(reply.id, None), reply) for reply in replies]
         await resolve_in_halves(answered, waiting, lambda each: _resolve(*each))

@@ -7,6 +7,7 @@ Messages are passed as raw bytes, because `ostraka.transport.connection` seriali
 from __future__ import annotations
 
 import asyncio
+import ipaddress
 import ssl
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -68,7 +69,8 @@ class GrpcTransport:
     """A `Transport` that keeps one connection to each node.
 
     The connection is replaced when it breaks, when the node asks for that, and when the certificates change. Its
-    running calls continue in the last two cases.
+    running calls continue in the last two cases. Without TLS, a token is sent only on a connection whose socket is
+    connected to a loopback address, whatever name was used for it.
     """
 
     def __init__(self, clock: Clock | None = None, tls: Tls | None = None) -> None:
@@ -84,13 +86,15 @@ class GrpcTransport:
         process.retain(self._current, self._open)
         self._current, self._open = {}, set()
 
-    async def open(self, address: str) -> GrpcStream:
-        return GrpcStream(*await self._start(address, EXCHANGE, None))
+    async def open(self, address: str, *, token: str | None = None) -> GrpcStream:
+        return GrpcStream(*await self._start(address, EXCHANGE, None, token))
 
-    async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
+    async def unary(
+        self, address: str, method: str, request: bytes, timeout: float, *, token: str | None = None
+    ) -> bytes:
         try:
             async with time_limit(self._clock, timeout):
-                return await self._unary(address, method, request, self._clock.now() + timeout)
+                return await self._unary(address, method, request, self._clock.now() + timeout, token)
         except TimeoutError:
             raise TransportError(to_wire(Status.DEADLINE_EXCEEDED, "no response in time")) from None
 
@@ -110,9 +114,9 @@ class GrpcTransport:
             except TimeoutError:  # A signal handler is closing the client, and has interrupted a call on its thread.
                 pass
 
-    async def _unary(self, address: str, method: str, request: bytes, deadline: float) -> bytes:
+    async def _unary(self, address: str, method: str, request: bytes, deadline: float, token: str | None) -> bytes:
         for attempt in range(1, CONNECTIONS_TRIED_MAX + 1):
-            link, rpc = await self._start(address, method, deadline)
+            link, rpc = await self._start(address, method, deadline, token)
             responses: list[bytes] = []
             try:
                 await link.send(rpc, request, is_last=True)
@@ -132,7 +136,7 @@ class GrpcTransport:
             break
         raise TransportError(to_wire(Status.INTERNAL, f"the server sent {len(responses)} responses to a unary call"))
 
-    async def _start(self, address: str, method: str, deadline: float | None) -> tuple[Link, Rpc]:
+    async def _start(self, address: str, method: str, deadline: float | None, token: str | None) -> tuple[Link, Rpc]:
         """Start a call on the node's current connection, or on a new one. Raises TransportError."""
         times_closed = self._times_closed
         for _ in range(CONNECTIONS_TRIED_MAX):
@@ -144,7 +148,9 @@ class GrpcTransport:
             if isinstance(failure := current.link.exception(), TransportError):
                 raise TransportError(_copy(failure.error))
             link = current.link.result()
-            rpc = await link.start(method, None if deadline is None else deadline - self._clock.now())
+            if token is not None and current.context is None and not _is_loopback(link.peer):
+                raise TransportError(_token_withheld(link.peer))
+            rpc = await link.start(method, None if deadline is None else deadline - self._clock.now(), token)
             if rpc is not None:
                 return link, rpc
             if self._times_closed != times_closed:
@@ -178,6 +184,19 @@ class GrpcTransport:
     def _forget(self, address: str, attempt: asyncio.Task[Link]) -> None:
         if (current := self._current.get(address)) is not None and current.link is attempt:
             del self._current[address]
+
+
+def _is_loopback(ip: str) -> bool:
+    address = ipaddress.ip_address(ip.partition("%")[0])
+    return (getattr(address, "ipv4_mapped", None) or address).is_loopback
+
+
+def _token_withheld(ip: str) -> Error:
+    why = (
+        f"the token was not sent, because the connection to {ip} is not encrypted and that is not a loopback address: "
+        "enable TLS with ca=, --ca or an ostrakas:// endpoint"
+    )
+    return to_wire(Status.UNAUTHENTICATED, why, surely_not_done=True)
 
 
 def _copy(error: Error) -> Error:

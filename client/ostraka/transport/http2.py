@@ -19,7 +19,7 @@ import ssl
 import struct
 from collections import deque
 from collections.abc import Iterable, Mapping
-from typing import Final
+from typing import Any, Final, cast
 from urllib.parse import unquote
 
 from google.protobuf.message import DecodeError
@@ -117,6 +117,39 @@ class TlsSession:
         return self._outgoing.read()
 
 
+class _HeaderEncoder:
+    """Wraps the HPACK encoder of `h2`, and encodes a token itself, because that encoder logs headers at level DEBUG.
+
+    The token is a literal that is never indexed (RFC 7541, section 6.2.3), so neither the node nor a proxy puts it
+    into a compression table.
+    """
+
+    _AUTHORIZATION: Final = b"\x1f\x08"
+    """A never-indexed field whose name is entry 23 of the static table."""
+
+    def __init__(self, encoder: Any) -> None:
+        self._encoder = encoder
+        self.token: str | None = None
+        """The token for the next block of headers."""
+
+    @property
+    def header_table_size(self) -> int:
+        return int(self._encoder.header_table_size)
+
+    @header_table_size.setter
+    def header_table_size(self, size: int) -> None:
+        self._encoder.header_table_size = size
+
+    def encode(self, headers: Iterable[tuple[bytes, bytes]]) -> bytes:
+        block: bytes = self._encoder.encode(headers)
+        if self.token is None:
+            return block
+        value = b"Bearer " + self.token.encode("ascii")
+        rest = len(value) - 127  # A length has 7 bits in its first byte, and continues in groups of 7 bits.
+        length = (len(value),) if rest < 0 else (127, rest) if rest < 128 else (127, 128 | rest % 128, rest // 128)
+        return block + self._AUTHORIZATION + bytes(length) + value
+
+
 class Http2:
     """The gRPC calls on one connection. No method raises: a failure sets `failure` and ends every call."""
 
@@ -149,6 +182,8 @@ class Http2:
             normalize_inbound_headers=False,
         )
         self._h2 = H2Connection(configuration)
+        self._encoder = _HeaderEncoder(self._h2.encoder)
+        self._h2.encoder = cast(Any, self._encoder)
         settings = {
             SettingCodes.ENABLE_PUSH: 0,
             SettingCodes.INITIAL_WINDOW_SIZE: WINDOW_BYTES,
@@ -165,13 +200,14 @@ class Http2:
         has_capacity = len(self.rpcs) < self._h2.remote_settings.max_concurrent_streams
         return self.failure is None and not self.is_draining and has_capacity
 
-    def start(self, method: str, timeout: float | None = None) -> Rpc:
+    def start(self, method: str, timeout: float | None = None, token: str | None = None) -> Rpc:
         """Start a call, which requires `takes_rpcs`."""
         rpc = Rpc(self._h2.get_next_available_stream_id())
         scheme = b"http" if self._tls is None else b"https"
         headers = [(b":method", b"POST"), (b":scheme", scheme), (b":path", method.encode()), *self._headers]
         if timeout is not None:
             headers.append((b"grpc-timeout", _encode_timeout(timeout)))
+        self._encoder.token = token
         self._h2.send_headers(rpc.id, headers)
         self.rpcs[rpc.id] = rpc
         self.is_draining = rpc.id + 2 > STREAM_ID_MAX

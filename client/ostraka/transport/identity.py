@@ -21,11 +21,10 @@ from ostraka.v1.cluster_pb2 import TransferLeaderResponse
 
 IDENTIFY_TIMEOUT_S: Final = 3.0
 
-_PERMISSION_DENIED: Final = 7
-_NOT_OFFERED: Final = frozenset((Status.UNIMPLEMENTED, _PERMISSION_DENIED))
+_NOT_OFFERED: Final = frozenset((Status.UNIMPLEMENTED, Status.PERMISSION_DENIED))
 """The gRPC status codes by which a proxy shows that it does not forward the Cluster service.
 
-The cluster id cannot be checked behind such a proxy. Nodes never return these codes.
+The cluster id cannot be checked behind such a proxy. Nodes never return these codes for the Shards RPC.
 """
 
 
@@ -79,6 +78,8 @@ class OneCluster:
             if failed.error.code == Status.DEADLINE_EXCEEDED:
                 why = f"the node accepted the connection but did not respond within {IDENTIFY_TIMEOUT_S:g} s"
                 raise TransportError(to_wire(Status.UNAVAILABLE, why)) from None
+            if failed.error.code == Status.UNAUTHENTICATED:
+                raise
             if not failed.error.detail.reason:  # The connection broke, whatever status gRPC chose for that.
                 failed.error.code = Status.UNAVAILABLE
             raise

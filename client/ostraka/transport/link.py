@@ -29,7 +29,9 @@ TICK_S: Final = 1.0
 class Link(asyncio.BufferedProtocol):
     """The asyncio protocol of one connection to a node. It closes itself after its last call if it is draining."""
 
-    def __init__(self, sock: socket.socket, http2: Http2, clock: Clock) -> None:
+    def __init__(self, sock: socket.socket, http2: Http2, clock: Clock, peer: str = "") -> None:
+        self.peer: Final = peer
+        """The IP address to which the socket is connected."""
         self._socket = sock
         self._http2 = http2
         self._clock = clock
@@ -58,7 +60,7 @@ class Link(asyncio.BufferedProtocol):
             await self._changed()
         return self._failure
 
-    async def start(self, method: str, timeout: float | None = None) -> Rpc | None:
+    async def start(self, method: str, timeout: float | None = None, token: str | None = None) -> Rpc | None:
         """Start a call, or return None if this connection accepts no more calls."""
         await self._reclaim()
         if self._failure is not None or not self._http2.takes_rpcs:
@@ -67,7 +69,7 @@ class Link(asyncio.BufferedProtocol):
         if self._timer is None:
             self._silent_s, self._timer = 0.0, self._clock.call_at(self._clock.now() + TICK_S, self._tick)
         self._reads_at_start = self._http2.reads
-        rpc = self._http2.start(method, timeout)
+        rpc = self._http2.start(method, timeout, token)
         self._flush()
         return rpc
 

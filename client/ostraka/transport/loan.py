@@ -18,7 +18,7 @@ import sys
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, Protocol
+from typing import Final, Protocol, runtime_checkable
 
 from ostraka.clock import Clock
 from ostraka.transport.http2 import READ_BYTES, Http2, Rpc
@@ -43,6 +43,14 @@ class Lender(Protocol):
 
         This is called again when the borrower has left.
         """
+
+
+@runtime_checkable
+class Lendable(Protocol):
+    """A stream that threads can use outside the event loop."""
+
+    def lend(self) -> Loan | None:
+        """Lend the stream, or return None if it is busy."""
 
 
 class Loan:

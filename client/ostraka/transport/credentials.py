@@ -1,0 +1,124 @@
+"""Sends a client's access token with every stream and unary call, and follows the file that contains it.
+
+1. A token file is read again whenever a stream is opened or a unary call is made, and when the pool of connections
+   checks for outdated streams. If the file has become unusable, the previous token stays in use.
+2. A request that is rejected because its token has since been replaced fails with an error that can be retried.
+3. Tokens are kept as `Secret`, so that a debugger or an error report that prints local variables does not show them.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from pathlib import Path
+from typing import Final, Protocol
+
+from ostraka import tokens
+from ostraka.errors import Status, to_wire
+from ostraka.tokens import Secret
+from ostraka.transport import Stream, TransportError
+from ostraka.transport.loan import Lendable, Loan
+from ostraka.v1.common_pb2 import OVERLOADED
+from ostraka.v1.exchange_pb2 import Error
+
+_logger: Final = logging.getLogger("ostraka")
+
+
+class TokenSource:
+    """A fixed token, or the one in a file."""
+
+    def __init__(self, token: Secret, file: Path | None = None) -> None:
+        self._token = token
+        self.file: Final = file
+        """The file that is followed, if there is one."""
+        self._problem = ""
+
+    def current(self) -> Secret:
+        """Return the token to send now. This never fails."""
+        if self.file is not None:
+            try:
+                self._token, self._problem = tokens.read(self.file), ""
+            except ValueError as error:
+                if str(error) != self._problem:
+                    self._problem = str(error)
+                    _logger.warning("%s; continuing to use the previous token", error)
+        return self._token
+
+
+def token_source(token: str | None, file: str | os.PathLike[str] | None) -> TokenSource | None:
+    """Return the source that a client's arguments describe, or None. Raises ValueError or TypeError."""
+    if token is not None and file is not None:
+        raise ValueError("pass either token= or token_file=, not both")
+    if token is not None:
+        if not isinstance(token, str):
+            raise TypeError(f"token must be a str, not {type(token).__name__}; pass a path as token_file=")
+        return TokenSource(tokens.parse(token, "the token"))
+    if file is None:
+        return None
+    first = tokens.read(path := Path(file))
+    return TokenSource(first, path.absolute() if path.is_file() else None)  # A pipe can be read only once.
+
+
+class TokenTransport(Protocol):
+    """A `Transport` that can send a token as the metadata `authorization: Bearer TOKEN`."""
+
+    async def open(self, address: str, *, token: str | None = None) -> Stream:
+        """Open a stream whose requests are all made with the token."""
+
+    async def unary(
+        self, address: str, method: str, request: bytes, timeout: float, *, token: str | None = None
+    ) -> bytes:
+        """Make a unary call with the token."""
+
+    async def close(self) -> None:
+        """Close every connection."""
+
+
+class WithToken:
+    """A `Transport` that sends the current token of a source."""
+
+    def __init__(self, transport: TokenTransport, source: TokenSource) -> None:
+        self._transport = transport
+        self._source = source
+
+    async def open(self, address: str) -> Stream:
+        token = self._source.current()
+        stream = await self._transport.open(address, token=token)
+        return stream if self._source.file is None else TokenStream(stream, token, self._source)
+
+    async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
+        token = self._source.current()
+        try:
+            return await self._transport.unary(address, method, request, timeout, token=token)
+        except TransportError as failed:
+            if failed.error.code == Status.UNAUTHENTICATED and self._source.current() != token:
+                raise TransportError(as_replaced(failed.error)) from None
+            raise
+
+    async def close(self) -> None:
+        await self._transport.close()
+
+
+class TokenStream:
+    """A `Stream` whose token came from a file, and can therefore be replaced."""
+
+    def __init__(self, stream: Stream, token: Secret, source: TokenSource) -> None:
+        self.send, self.receive, self.close = stream.send, stream.receive, stream.close
+        self._stream = stream
+        self._token = token
+        self._source = source
+
+    def lend(self) -> Loan | None:
+        """Lend the stream to threads, if it supports that and is idle."""
+        return self._stream.lend() if isinstance(self._stream, Lendable) else None
+
+    def is_outdated(self) -> bool:
+        """Read the file, and return whether it now contains another token."""
+        return self._source.current() != self._token
+
+
+def as_replaced(rejection: Error) -> Error:
+    """Convert the rejection of a token that has since been replaced into an error that is retried immediately."""
+    why = "the request was sent with a token that has since been replaced"
+    is_certain = rejection.detail.surely_not_done
+    return to_wire(Status.UNAVAILABLE, why, reason=OVERLOADED, surely_not_done=is_certain, retry_after_ms=1)
