@@ -218,6 +218,7 @@ class MeteredNode:
                 self._levels,
                 Wire(),
                 self.clock,
+                client_ports=Wire(),
                 roster=self.roster,
                 board=self.board,
             ),

@@ -23,7 +23,7 @@ from tests.simulation.stack.watch import Watch
 async def status_page(host: Host) -> dict[str, object]:
     node, process = host.up.node, host.process
     assert process is not None
-    return await process.start(Overview(node.status, node.surroundings.clients, process.clock).document())
+    return await process.start(Overview(node.status, node.rpcs, process.clock).document())
 
 
 @scenario

@@ -1,7 +1,7 @@
 """Executes an operator's requests to transfer leadership, split a shard, change the nodes or finish an upgrade.
 
 Any node accepts these requests. A node that does not lead the group forwards the request once, as the same RPC, to the
-leader's client port, where every release accepts it.
+leader (`peers/unary.py`).
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class Admin:
     ) -> None:
         """Create the handler of the administrative RPCs.
 
-        `clients` connects to the client ports of the other nodes.
+        `clients` carries RPCs to the other nodes.
         """
         self._local = local
         self._table = local.table

@@ -38,24 +38,26 @@ class ControlPlane:
         clients: Transport,
         clock: Clock,
         *,
+        client_ports: Transport,
         roster: Roster,
         board: NoticeBoard,
     ) -> None:
         """Create the components.
 
-        `clients` connects to the client ports of the other nodes.
+        `clients` carries RPCs to the other nodes. `client_ports` connects to their client ports, to probe them.
         """
         system = replicas.groups[SYSTEM_GROUP]
         survey = Survey(config.placement, replicas, levels, peers.is_reachable, clock, roster=roster, board=board)
         self.view = survey.view
         """Returns this node's current view of all nodes and groups."""
         self.store = store = DirectoryStore(system, roster, clock)
-        changes = NodeChanges(store, roster, self.view, clients, clock)
+        changes = NodeChanges(store, roster, self.view, client_ports, clock)
         publisher = LayoutPublisher(system, replicas.local.table, clock)
         self.splitter = Splitter(config, replicas.hosted, replicas.local.table, publisher.next_number, clock)
         self.balancer = LeaderBalancer(
             replicas,
             OneCluster(clients, replicas.cluster),
+            client_ports,
             roster,
             board,
             clock,

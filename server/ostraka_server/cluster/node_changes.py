@@ -27,6 +27,7 @@ from ostraka_server.logging_setup import fields
 from ostraka_server.membership.directory import Directory
 from ostraka_server.membership.roster import Roster
 from ostraka_server.peers.hellos import printable
+from ostraka_server.peers.unary import DENIALS
 from ostraka_server.placement.changes import Cause, Change, Changes, Rejection
 from ostraka_server.placement.view import View
 
@@ -124,7 +125,7 @@ class NodeChanges:
         """Return a warning for each new node that does not respond at its client address.
 
         This is no reason for a rejection, because an address such as a published container port may work only for
-        clients.
+        clients. A node that demands credentials has responded.
         """
         warnings = []
         for node in change.view.records(set(change.joining) - before.nodes.keys()):
@@ -136,7 +137,7 @@ class NodeChanges:
                 found = (await STATUS.call(self._clients, address, StatusRequest(), timeout)).header.node
                 failure = "" if found == node.name else f"node {printable(found)} responds there"
             except TransportError as failed:
-                failure = printable(failed.error.message)
+                failure = "" if failed.error.code in DENIALS else printable(failed.error.message)
             if failure:
                 warnings.append(
                     f"node {self._roster.own.name} cannot reach node {node.name} at its client address {address} "

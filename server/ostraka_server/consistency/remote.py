@@ -23,7 +23,7 @@ TIMEOUT_SHARE = 0.8
 
 
 class Nodes:
-    """Reaches the replicas of all nodes. Other nodes are called on their client ports."""
+    """Reaches the replicas of all nodes."""
 
     def __init__(
         self,

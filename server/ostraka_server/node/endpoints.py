@@ -55,7 +55,7 @@ class MachinePorts:
         self._certificates = certificates
         if certificates is not None:
             metric_definitions.show_certificates(self._metrics, certificates)
-        self._overview = Overview(node.status, node.surroundings.clients, clock)
+        self._overview = Overview(node.status, node.rpcs, clock)
         handlers = pages(self._metrics.exposition, partial(node_problems, node.gateway, node.status.problems))
         if config.status_page:
             handlers |= status_page(self._overview.document)

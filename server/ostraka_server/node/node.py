@@ -15,6 +15,7 @@ from typing import Protocol
 from ostraka.background import Background
 from ostraka.clock import Clock
 from ostraka_server.access.source import PolicySource
+from ostraka_server.api.v1.peer_calls import PeerCalls
 from ostraka_server.api.v1.services import Services
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.cluster.backups import Backups
@@ -38,6 +39,7 @@ from ostraka_server.peers.handshake import Handshake
 from ostraka_server.peers.legacy import LegacyAdapter
 from ostraka_server.peers.links import Links
 from ostraka_server.peers.standing import NodeRemoved
+from ostraka_server.peers.unary import PeerTransport
 from ostraka_server.recovery.recovery import Recovery
 from ostraka_server.shard.transfer import within
 from ostraka_server.status.call_samples import CallSamples
@@ -105,7 +107,9 @@ class Node:
         self.board = NoticeBoard(clock)
         addresses = self.roster.client_addresses
         book, sockets = self.handshake.book, surroundings.sockets
-        self.peers = Peers(self.handshake, self.gateway.serve, book.addresses, clock, sockets)
+        self.peers: Peers = Peers(
+            self.handshake, self.gateway.serve, book.addresses, clock, sockets, lambda *rpc: self.rpcs.serve(*rpc)
+        )
         book.listeners += self.peers.refresh, self._check_removal
         self._discovery = Discovery(
             config, self.handshake, self.peers, sockets, surroundings.storage, clock, self._on_pending
@@ -125,6 +129,16 @@ class Node:
         )
         self.load = NodeLoad(self.gateway, clock, surroundings.cpu_seconds, lambda: self.serving)
         self.services = Services(self.gateway, self.status, self.load, config.limits, clock, surroundings.random)
+        self.rpcs = PeerTransport(
+            self.peers,
+            PeerCalls(self.services, clock).execute,
+            clients,
+            addresses=addresses,
+            levels=self.handshake.levels,
+            relays=self.links.relays,
+            clock=clock,
+        )
+        """Carries the unary RPCs between this node and the others."""
 
     def _assemble(self, replicas: Replicas) -> Serving:
         """Construct the components that need the cluster ID or the open replicas, and start accepting requests."""
@@ -136,7 +150,9 @@ class Node:
             transactions=open_gateway(
                 self.gateway, replicas.local, config, self.remote, self.links.relays, addresses, clock
             ),
-            control=ControlPlane(config, replicas, self.peers, levels, clients, clock, roster=roster, board=board),
+            control=ControlPlane(
+                config, replicas, self.peers, levels, self.rpcs, clock, client_ports=clients, roster=roster, board=board
+            ),
             reporter=Reporter(
                 self.peers,
                 self.links,
@@ -156,7 +172,7 @@ class Node:
             roster=self.roster,
             known_peers=self.handshake.known_peers,
             hears=self.peers.hears,
-            clients=self.surroundings.clients,
+            clients=self.rpcs,
             clock=self.surroundings.clock,
             wall=self.surroundings.wall,
         )
@@ -168,7 +184,7 @@ class Node:
             roster=self.roster,
             board=self.board,
             storage=self.surroundings.storage,
-            clients=self.surroundings.clients,
+            clients=self.rpcs,
             clock=self.surroundings.clock,
             wall=self.surroundings.wall,
         )

@@ -26,7 +26,7 @@ class Surroundings:
     sockets: Sockets
     """Makes and accepts the replica connections between nodes."""
     clients: Transport
-    """Connects to the client ports of other nodes."""
+    """Connects to the client ports of other nodes, for probes and for nodes of older releases."""
     cpu_seconds: Callable[[], float] = float
     """Returns the CPU time that this process has used. The default always returns 0."""
 

@@ -22,7 +22,7 @@ from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.paxos.formation import PeerRejected
 from ostraka_server.peers.frames import FrameReader, MalformedFrame, encode, other_protocol
 from ostraka_server.peers.hellos import printable
-from ostraka_server.peers.rpc import RpcClient, RpcServer, Serve
+from ostraka_server.peers.rpc import RpcClient, RpcServer, Serve, ServeUnary
 from ostraka_server.tls.certificates import names_in
 from ostraka_server.wire.replica_pb2 import Frame, Hello, Report
 
@@ -82,6 +82,7 @@ class Owner(Protocol):
 
     handler: Handler
     serve: Serve
+    serve_unary: ServeUnary | None
     clock: Clock
     report_listeners: list[Callable[[NodeRecord, Report], None]]
     incoming: dict[Incoming, None]
@@ -226,7 +227,7 @@ class Incoming(_Connection):
     def __init__(self, owner: Owner) -> None:
         super().__init__(owner)
         self.sends_reports = False
-        self._rpc = RpcServer(owner.serve, self)
+        self._rpc = RpcServer(owner.serve, self, owner.serve_unary)
         self._is_closing = self._is_dismissed = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

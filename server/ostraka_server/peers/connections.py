@@ -18,9 +18,9 @@ from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.peers.connection import Handler, Incoming, Outgoing
 from ostraka_server.peers.dialing import Dialer, probe
 from ostraka_server.peers.frames import encode
-from ostraka_server.peers.rpc import Serve
+from ostraka_server.peers.rpc import Serve, ServeUnary
 from ostraka_server.peers.sockets import Listener, Sockets, TcpSockets
-from ostraka_server.wire.replica_pb2 import Frame, Report
+from ostraka_server.wire.replica_pb2 import Frame, Report, Unary
 
 MESSAGES_BYTES_MAX = 1 << 20
 """Messages share a frame up to this size. A larger message gets a frame of its own."""
@@ -36,14 +36,16 @@ class Peers:
         addresses: Mapping[str, Sequence[Address]],
         clock: Clock,
         sockets: Sockets | None = None,
+        serve_unary: ServeUnary | None = None,
     ) -> None:
         """Create the manager of the connections between this node and its peers.
 
-        `serve` executes the requests of peers. `addresses` has the replica addresses of every peer. Call `refresh`
-        when it has changed.
+        `serve` and `serve_unary` execute the commands and the unary RPCs of peers. `addresses` has the replica
+        addresses of every peer. Call `refresh` when it has changed.
         """
         self.handler = handler
         self.serve = serve
+        self.serve_unary = serve_unary
         self.report_listeners: list[Callable[[NodeRecord, Report], None]] = []
         """Called with each report from a node whose handshake was accepted."""
         self.incoming: dict[Incoming, None] = {}  # A set would have no deterministic order.
@@ -137,6 +139,10 @@ class Peers:
         """
         link = self._link(node)
         return link.rpc.send(call, on_reply, relay=relay) if link is not None and self.hears(node) else None
+
+    async def call(self, node: str, unary: Unary, deadline: float) -> bytes:
+        """Send a unary RPC to a node that `is_reachable`. See `RpcClient.call`."""
+        return await self._links[node].rpc.call(unary, deadline)
 
     async def close(self) -> None:
         """Stop listening and close all connections."""

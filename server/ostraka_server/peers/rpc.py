@@ -8,26 +8,30 @@ together with the connection.
 Rule 4. Requests do not delay consensus messages by more than `UNSENT_REQUEST_BYTES_MAX` plus one frame. Responses
 travel in the direction that carries no consensus messages.
 Rule 5. Everything that is queued during one iteration of the event loop shares a frame, up to `BATCH_BYTES_MAX`.
+
+A request is a command for a shard, or a unary RPC (`unary.py`). The rules apply to both.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Protocol
+from typing import Any, NamedTuple, Protocol
 
 from google.protobuf.message import DecodeError
 
 from ostraka.clock import Clock
+from ostraka.errors import Status, to_wire
+from ostraka.transport import TransportError
 from ostraka.transport.connection import NODE_TIMEOUT_SHARE, TIMEOUT_MS_MAX
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
-from ostraka_server.calls.conditions import carries_rows
+from ostraka_server.calls.conditions import Condition, carries_rows
 from ostraka_server.gateway.shard_client import Cancel, OnReply
 from ostraka_server.peers.frames import FRAME_BYTES_MAX, MalformedFrame, encode
-from ostraka_server.wire.replica_pb2 import Frame, Request
+from ostraka_server.wire.replica_pb2 import Frame, Request, Unary
 
 BATCH_BYTES_MAX = 256 << 10
 """A frame is closed once its commands or replies have reached this size."""
@@ -46,6 +50,14 @@ UNSENT_READ_BYTES_MAX = 32 << 20
 
 Serve = Callable[[Request, OnReply], Call | None]
 """Executes a request and replies exactly once. Returns the call unless it was rejected. See `Gateway.serve`."""
+
+ServeUnary = Callable[[Unary, float], Coroutine[Any, Any, bytes]]
+"""Executes a unary RPC with a timeout in seconds, and returns its serialized response. Raises TransportError."""
+
+
+class _UnaryCall(NamedTuple):
+    unary: Unary
+    deadline: float
 
 
 class Stream(Protocol):
@@ -68,7 +80,9 @@ class RpcClient:
         self._clock = clock
         self._last_id = 0
         self._pending: dict[int, OnReply] = {}
-        self._unsent: dict[int, tuple[Call, bool]] = {}
+        self._unsent: dict[int, tuple[Call | _UnaryCall, bool]] = {}
+        self._unary: dict[int, asyncio.Future[bytes | Reply]] = {}
+        """The results of the unary RPCs among the pending requests."""
         self._cancellations: list[int] = []
         self._is_flush_scheduled = False
         self._buffered_bytes = 0
@@ -86,9 +100,33 @@ class RpcClient:
             self._flush_soon()
         return partial(self._cancel, self._last_id)
 
+    async def call(self, unary: Unary, deadline: float) -> bytes:
+        """Send a unary RPC, and return its serialized response. Raises TransportError.
+
+        The caller enforces the deadline by cancelling this coroutine, which also cancels the RPC on the peer.
+        """
+        if len(unary.request) > PAYLOAD_BYTES_MAX:
+            raise TransportError(_too_large("request").error)
+        id_ = self._last_id = self._last_id + 1
+        future = self._unary[id_] = asyncio.get_running_loop().create_future()
+        self._pending[id_] = partial(self._finish_unary, id_)
+        self._unsent[id_] = _UnaryCall(unary, deadline), False
+        self._flush_soon()
+        try:
+            result = await future
+        finally:
+            self._unary.pop(id_, None)
+            self._cancel(id_)
+        if isinstance(result, Reply):
+            raise TransportError(result.error)
+        return result
+
     def receive(self, frame: Frame) -> None:
         """Deliver the responses in a frame. Raises MalformedFrame."""
         for response in frame.responses:
+            if response.id in self._unary and response.HasField("result"):
+                self._finish_unary(response.id, response.result)
+                continue
             try:
                 self._deliver(response.id, Reply.FromString(response.reply))
             except DecodeError as error:
@@ -96,6 +134,11 @@ class RpcClient:
 
     def close(self) -> None:
         """Fail all requests, because the connection has ended."""
+        for id_ in list(self._unary):
+            is_unsent = id_ in self._unsent
+            outcome = "the request had no effect" if is_unsent else "whether the request took effect is unknown"
+            why = f"the connection to node {self._node} was lost; {outcome}"
+            self._deliver(id_, Condition.CONNECTION_LOST.reply(why, surely_not_done=is_unsent))
         for id_ in list(self._pending):
             self._deliver(id_, errors.connection_lost(self._node, surely_not_done=id_ in self._unsent))
 
@@ -103,6 +146,11 @@ class RpcClient:
         self._unsent.pop(id_, None)
         if (on_reply := self._pending.pop(id_, None)) is not None:
             on_reply(reply)
+
+    def _finish_unary(self, id_: int, result: bytes | Reply) -> None:
+        self._pending.pop(id_, None)
+        if not (future := self._unary.pop(id_)).cancelled():
+            future.set_result(result)
 
     def _cancel(self, id_: int) -> bool:
         was_sent = self._unsent.pop(id_, None) is None
@@ -137,9 +185,13 @@ class RpcClient:
         self._cancellations.clear()
         for id_, (call, relay) in self._unsent.items():
             timeout_ms = min(max(1, int((call.deadline - now) * 1000 * NODE_TIMEOUT_SHARE)), TIMEOUT_MS_MAX)
-            internal = call.spec.internal
-            frame.requests.add(id=id_, command=call.command, timeout_ms=timeout_ms, internal=internal, relay=relay)
-            size += len(call.command)
+            if isinstance(call, _UnaryCall):
+                frame.requests.add(id=id_, unary=call.unary, timeout_ms=timeout_ms)
+                size += len(call.unary.request)
+            else:
+                internal = call.spec.internal
+                frame.requests.add(id=id_, command=call.command, timeout_ms=timeout_ms, internal=internal, relay=relay)
+                size += len(call.command)
             if size >= BATCH_BYTES_MAX:
                 break
         for request in frame.requests:
@@ -150,11 +202,13 @@ class RpcClient:
 class RpcServer:
     """Serves the requests on a connection that a peer opened."""
 
-    def __init__(self, serve: Serve, stream: Stream) -> None:
+    def __init__(self, serve: Serve, stream: Stream, serve_unary: ServeUnary | None = None) -> None:
+        """Create the server. Without `serve_unary`, a unary RPC is rejected like an empty command."""
         self._serve = serve
+        self._serve_unary = serve_unary
         self._stream = stream
         self._last_id = 0
-        self._calls: dict[int, Call | None] = {}
+        self._calls: dict[int, Call | asyncio.Task[bytes] | None] = {}
         self._batch = Frame()
         self._batch_bytes = 0
 
@@ -163,6 +217,11 @@ class RpcServer:
         for request in frame.requests:
             if (id_ := request.id) > self._last_id:  # A repeated request is never executed again.
                 self._last_id, self._calls[id_] = id_, None
+                if self._serve_unary is not None and request.HasField("unary"):
+                    coroutine = self._serve_unary(request.unary, request.timeout_ms / 1000)
+                    task = self._calls[id_] = asyncio.create_task(coroutine)
+                    task.add_done_callback(partial(self._respond_unary, id_))
+                    continue
                 call = self._serve(request, partial(self._respond, id_))
                 if id_ in self._calls:
                     self._calls[id_] = call
@@ -175,7 +234,9 @@ class RpcServer:
             self._cancel(id_)
 
     def _cancel(self, id_: int) -> None:
-        if (call := self._calls.pop(id_, None)) is not None:
+        if isinstance(call := self._calls.pop(id_, None), asyncio.Task):
+            call.cancel()
+        elif call is not None:
             call.respond(errors.cancelled())
 
     def _respond(self, id_: int, reply: Reply) -> None:
@@ -188,10 +249,30 @@ class RpcServer:
                 data = _too_large("response").SerializeToString()
             elif self._stream.unsent_bytes > UNSENT_READ_BYTES_MAX:
                 data = errors.overloaded("the buffer for responses to the forwarding node").SerializeToString()
-        if not self._batch.responses:
-            asyncio.get_running_loop().call_soon(self._flush)
         self._batch.responses.add(id=id_, reply=data)
-        self._batch_bytes += len(data)
+        self._on_added(len(data))
+
+    def _respond_unary(self, id_: int, task: asyncio.Task[bytes]) -> None:
+        if task.cancelled():
+            return self._respond(id_, errors.cancelled())
+        try:
+            result = task.result()
+        except TransportError as failed:
+            return self._respond(id_, Reply(error=failed.error))
+        except Exception:
+            why = "the node failed to execute the request, whose outcome is unknown: see the node's log"
+            self._respond(id_, Reply(error=to_wire(Status.INTERNAL, why)))
+            raise  # The event loop logs it.
+        if len(result) > PAYLOAD_BYTES_MAX:
+            self._respond(id_, _too_large("response"))
+        elif self._calls.pop(id_, None) is not None:
+            self._batch.responses.add(id=id_, result=result)
+            self._on_added(len(result))
+
+    def _on_added(self, size: int) -> None:
+        if len(self._batch.responses) == 1:
+            asyncio.get_running_loop().call_soon(self._flush)
+        self._batch_bytes += size
         if self._batch_bytes >= BATCH_BYTES_MAX:
             self._flush()
 

@@ -16,6 +16,7 @@ from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.directory import DIRECTORY_BYTES_MAX, Directory, NodeRecord
 from ostraka_server.membership.roster import Roster
+from ostraka_server.peers.unary import NotLinked
 from ostraka_server.recovery.plan import Inventory, can_continue, confirmed_directory, make_plan, recorded_plan
 from ostraka_server.recovery.remote import INSPECT_TIMEOUT_S, Nodes
 
@@ -118,7 +119,7 @@ def _check_names(directory: Directory, lost: Collection[str], own: NodeRecord) -
 def _check_responses(reports: Reports, lost: Collection[str]) -> Reply | None:
     """Return an error unless exactly the lost nodes have failed to respond."""
     for node, report in reports.items():
-        if node.name in lost and isinstance(report, InspectResponse):
+        if node.name in lost and isinstance(report, InspectResponse | NotLinked):
             return _rejected(f"node {node.name} is still running: stop it permanently, or do not name it as lost")
     for node, report in reports.items():
         if node.name not in lost and isinstance(report, TransportError):

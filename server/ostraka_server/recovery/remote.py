@@ -1,4 +1,4 @@
-"""Calls the other nodes during a recovery. It uses their client ports, which work without any quorum."""
+"""Calls the other nodes during a recovery. These RPCs work without any quorum."""
 
 from __future__ import annotations
 

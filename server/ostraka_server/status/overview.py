@@ -36,7 +36,7 @@ class Overview:
     def __init__(self, status: NodeStatus, clients: Transport, clock: Clock) -> None:
         """Create this node's view of the state of the whole cluster.
 
-        `clients` connects to the client ports of the other nodes.
+        `clients` carries RPCs to the other nodes.
         """
         self._status = status
         self._clients = clients

@@ -894,7 +894,7 @@ Global___Frame: _TypeAlias = Frame  # noqa: Y015
 
 @_typing.final
 class Request(_message.Message):
-    """A command that one node asks another to execute. See peers/rpc.py."""
+    """A command or a unary RPC that one node asks another to execute. See peers/rpc.py."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -903,6 +903,7 @@ class Request(_message.Message):
     TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     INTERNAL_FIELD_NUMBER: _builtins.int
     RELAY_FIELD_NUMBER: _builtins.int
+    UNARY_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """It increases with each request on a connection."""
     command: _builtins.bytes
@@ -912,6 +913,10 @@ class Request(_message.Message):
     """True for a step of two-phase commit, which clients cannot send and admission control does not reject."""
     relay: _builtins.bool
     """True if the sender cannot reach the shard's leader. The receiver may then forward the command to the leader."""
+    @_builtins.property
+    def unary(self) -> Global___Unary:
+        """If it is set, `command` is empty."""
+
     def __init__(
         self,
         *,
@@ -920,14 +925,44 @@ class Request(_message.Message):
         timeout_ms: _builtins.int = ...,
         internal: _builtins.bool = ...,
         relay: _builtins.bool = ...,
+        unary: Global___Unary | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["unary", b"unary"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "id", b"id", "internal", b"internal", "relay", b"relay", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "id", b"id", "internal", b"internal", "relay", b"relay", "timeout_ms", b"timeout_ms", "unary", b"unary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Request: _TypeAlias = Request  # noqa: Y015
+
+@_typing.final
+class Unary(_message.Message):
+    """A unary RPC of the ostraka.v1 API. See peers/unary.py."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: _builtins.int
+    METHOD_FIELD_NUMBER: _builtins.int
+    REQUEST_FIELD_NUMBER: _builtins.int
+    node: _builtins.str
+    """The node that executes it. Any other receiver relays it to that node."""
+    method: _builtins.str
+    """The RPC's path, such as /ostraka.v1.Cluster/Status."""
+    request: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        node: _builtins.str = ...,
+        method: _builtins.str = ...,
+        request: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["method", b"method", "node", b"node", "request", b"request"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Unary: _TypeAlias = Unary  # noqa: Y015
 
 @_typing.final
 class Response(_message.Message):
@@ -935,21 +970,27 @@ class Response(_message.Message):
 
     ID_FIELD_NUMBER: _builtins.int
     REPLY_FIELD_NUMBER: _builtins.int
+    RESULT_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """The id of the request."""
     reply: _builtins.bytes
     """A serialized ostraka.v1.Reply."""
+    result: _builtins.bytes
+    """The serialized response of a unary RPC that has succeeded. The error of one that has failed is in `reply`."""
     def __init__(
         self,
         *,
         id: _builtins.int = ...,
         reply: _builtins.bytes = ...,
+        result: _builtins.bytes | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_result", b"_result", "result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "reply", b"reply"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_result", b"_result", "id", b"id", "reply", b"reply", "result", b"result"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__result: _TypeAlias = _typing.Literal["result"]  # noqa: Y015
+    _WhichOneofArgType__result: _TypeAlias = _typing.Literal["_result", b"_result"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__result) -> _WhichOneofReturnType__result | None: ...
 
 Global___Response: _TypeAlias = Response  # noqa: Y015
 

@@ -21,6 +21,7 @@ from ostraka_server.node.node import Node
 from ostraka_server.node.surroundings import Surroundings
 from ostraka_server.peers.identities import identity_of, log_key
 from ostraka_server.peers.standing import NodeRemoved
+from ostraka_server.peers.unary import HEALTH_CHECK
 from ostraka_server.shard.group import Group
 from ostraka_server.status.serving import Serving
 from ostraka_server.wire.replica_pb2 import Frame
@@ -337,6 +338,8 @@ class Life:
 
     async def unary(self, method: str, request: bytes, context: UnaryContext) -> None:
         """Carry out a unary call of `ostraka.v1`."""
+        if method == HEALTH_CHECK:  # Other nodes probe the client port with it, and ignore the response.
+            return context.finish(b"")
         handler = self.handler(method)
         try:
             response = await handler.unary_unary(handler.request_deserializer(request), context)

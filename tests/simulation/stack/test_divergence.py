@@ -126,7 +126,7 @@ def test_the_status_page_names_the_replica():
         diverge(cluster, odd)
         await until_reported(cluster, {odd.name: True})
         node = host.up.node
-        overview = Overview(node.status, node.surroundings.clients, host.process.clock)
+        overview = Overview(node.status, node.rpcs, host.process.clock)
         (problem,) = (await host.process.start(overview.document()))["problems"]
         assert problem.startswith(f"The replica of shard 1 on {odd.name} has diverged from the majority.")
 

@@ -1,0 +1,62 @@
+"""Executes the unary RPCs that arrive over the replica connections, with the service methods that clients also use."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, NoReturn, cast
+
+import grpc
+from google.protobuf.message import DecodeError
+
+from ostraka.clock import Clock
+from ostraka.errors import Status, to_wire
+from ostraka.transport import DETAIL_KEY, TransportError
+from ostraka.v1.common_pb2 import ErrorDetail
+from ostraka.v1.exchange_pb2 import Error
+from ostraka_server.api.grpc.services import FrontEnd
+from ostraka_server.calls import errors
+
+
+class PeerContext:
+    """Takes the place of gRPC's context in an RPC that another node has sent."""
+
+    def __init__(self, clock: Clock, timeout_s: float) -> None:
+        self._clock = clock
+        self._deadline = clock.now() + timeout_s
+
+    def time_remaining(self) -> float:
+        return max(0.0, self._deadline - self._clock.now())
+
+    async def abort(self, code: grpc.StatusCode, message: str, metadata: Iterable[tuple[str, bytes]] = ()) -> NoReturn:
+        detail = ErrorDetail.FromString(dict(metadata).get(DETAIL_KEY, b""))
+        raise TransportError(Error(code=code.value[0], message=message, detail=detail))
+
+
+class PeerCalls:
+    """Dispatches RPCs by their path. Services register with it as they would with a gRPC server.
+
+    It checks no permissions: the replica connection has authenticated the sender, which has checked its own client.
+    """
+
+    def __init__(self, services: FrontEnd, clock: Clock) -> None:
+        self._clock = clock
+        self._handlers: dict[str, Any] = {}
+        services.add_to(cast(grpc.aio.Server, self))
+
+    def add_registered_method_handlers(self, service: str, handlers: Mapping[str, Any]) -> None:
+        self._handlers |= {f"/{service}/{name}": each for name, each in handlers.items() if each.unary_unary}
+
+    def add_generic_rpc_handlers(self, services: Iterable[grpc.GenericRpcHandler]) -> None:
+        """Do nothing, because generated code also registers each service with `add_registered_method_handlers`."""
+
+    async def execute(self, method: str, request: bytes, timeout_s: float) -> bytes:
+        """Execute an RPC, and return its serialized response. Raises TransportError with the RPC's error."""
+        if (handler := self._handlers.get(method)) is None:
+            why = "the node does not implement this RPC: upgrade it"
+            raise TransportError(to_wire(Status.UNIMPLEMENTED, why, surely_not_done=True))
+        try:
+            parsed = handler.request_deserializer(request)
+        except DecodeError:
+            raise TransportError(errors.invalid(f"the request is not a valid message for {method}").error) from None
+        response = await handler.unary_unary(parsed, PeerContext(self._clock, timeout_s))
+        return cast(bytes, handler.response_serializer(response))

@@ -1,0 +1,127 @@
+"""Carries the unary RPCs that nodes send to each other, such as a forwarded split or a request for a node's status.
+
+Nothing on the client port identifies a node, so these RPCs travel over the replica connections. The receiver executes
+them with the same service methods as a client's RPCs. The route is chosen in this order:
+
+1. A node of a release below feature level 10 is called on its client port.
+2. If this node is not linked to the receiver but another node is, that node relays the RPC (`links.py`).
+3. Otherwise the direct replica connection is used.
+4. Without one, the client port is tried. It rejects the RPC if access control is on.
+
+An RPC is sent once, on one route. An error says that it was definitely not applied only if no node has executed it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Final
+
+from ostraka.clock import Clock, time_limit
+from ostraka.errors import Status, to_wire
+from ostraka.transport import Stream, Transport, TransportError
+from ostraka_server.calls.conditions import Condition
+from ostraka_server.gateway.shard_client import Relays
+from ostraka_server.peers.connections import Peers
+from ostraka_server.peers.legacy import RPC_LEVEL
+from ostraka_server.peers.member_levels import MemberLevels
+from ostraka_server.wire.replica_pb2 import Unary
+
+Execute = Callable[[str, bytes, float], Awaitable[bytes]]
+"""Executes an RPC on this node, given its path, its serialized request and a timeout. Raises TransportError."""
+
+HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"
+
+DENIALS: Final = frozenset((7, 16))
+"""The gRPC status codes PERMISSION_DENIED and UNAUTHENTICATED."""
+
+
+class NotLinked(TransportError):
+    """A node responds on its client port, which requires credentials, but no replica connection leads to it."""
+
+    def __init__(self, address: str) -> None:
+        why = (
+            f"the node at {address} is running, but has no replica connection to this node, which access control "
+            "requires between nodes: check the network between their replica ports"
+        )
+        super().__init__(Condition.CONNECTION_LOST.reply(why).error)
+
+
+class PeerTransport:
+    """A `Transport` that reaches other nodes over the replica connections. A client address only names the node."""
+
+    def __init__(
+        self,
+        peers: Peers,
+        execute: Execute,
+        client_ports: Transport,
+        *,
+        addresses: Mapping[str, str],
+        levels: MemberLevels,
+        relays: Relays,
+        clock: Clock,
+    ) -> None:
+        """Create the transport. `addresses` is a live mapping of each admitted node's client address."""
+        self._peers = peers
+        self._execute = execute
+        self._client_ports = client_ports
+        self._addresses = addresses
+        self._levels = levels
+        self._relays = relays
+        self._clock = clock
+
+    async def open(self, address: str) -> Stream:
+        return await self._client_ports.open(address)
+
+    async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
+        nodes = [node for node, each in self._addresses.items() if each == address]
+        if len(nodes) == 1 and (hop := self._next_hop(nodes[0])) is not None:
+            return await self._send(hop, Unary(node=nodes[0], method=method, request=request), timeout)
+        try:
+            return await self._client_ports.unary(address, method, request, timeout)
+        except TransportError as failed:
+            if failed.error.code in DENIALS:  # The caller must not conclude that its own credentials are wrong.
+                raise NotLinked(address) from None
+            raise
+
+    async def close(self) -> None:
+        await self._client_ports.close()
+
+    async def serve(self, unary: Unary, timeout_s: float) -> bytes:
+        """Execute another node's RPC, or relay it over a direct connection. Raises TransportError."""
+        if self._is_direct(unary.node):
+            return await self._send(unary.node, unary, timeout_s)
+        why = f"node {self._peers.handler.node} cannot relay the request, because it has no connection to its receiver"
+        raise TransportError(Condition.CONNECTION_LOST.reply(why).error)
+
+    def _next_hop(self, node: str) -> str | None:
+        """Return the node to which an RPC for `node` is sent, or None if the client port must be used."""
+        if (known := self._levels.known.get(node)) is not None and known.level < RPC_LEVEL:
+            return None
+        return next(filter(self._is_direct, (*self._relays(node), node)), None)
+
+    def _is_direct(self, node: str) -> bool:
+        """Return whether `node` is this node, or is connected and runs a release that accepts these RPCs."""
+        peers, known = self._peers, self._levels.known.get(node)
+        is_connected = peers.is_reachable(node) and peers.hears(node)
+        return node == peers.handler.node or (is_connected and known is not None and known.level >= RPC_LEVEL)
+
+    async def _send(self, hop: str, unary: Unary, timeout_s: float) -> bytes:
+        try:
+            async with time_limit(self._clock, timeout_s):
+                if hop == self._peers.handler.node:
+                    return await self._execute(unary.method, unary.request, timeout_s)
+                return await self._peers.call(hop, unary, self._clock.now() + timeout_s)
+        except TimeoutError:
+            raise TransportError(to_wire(Status.DEADLINE_EXCEEDED, "no response in time")) from None
+
+
+async def probe_client_port(client_ports: Transport, address: str, timeout_s: float) -> None:
+    """Raise TransportError unless a gRPC server responds at a client address.
+
+    It uses the health check, which needs no credentials and therefore leaves no record in the audit log.
+    """
+    try:
+        await client_ports.unary(address, HEALTH_CHECK, b"", timeout_s)
+    except TransportError as failed:
+        if failed.error.code != Status.UNIMPLEMENTED and not failed.error.detail.reason:
+            raise
