@@ -134,7 +134,7 @@ class Admin:
         known = view.groups.get(SYSTEM_GROUP)
         if not view.directory.version and (known is None or known.feature_level < Level.MEMBERSHIP):
             # The leader may run a release that does not have this RPC.
-            return errors.needs_upgrade("changing the nodes or the placement of a cluster", Level.MEMBERSHIP)
+            return self.too_low("changing the nodes or the placement of a cluster", Level.MEMBERSHIP)
         return await self.forward(method, SYSTEM_GROUP, request, timeout_s)
 
     async def finish_upgrade(self, without: Collection[str], timeout_s: float) -> pb.FinishUpgradeResponse | Reply:
@@ -148,6 +148,10 @@ class Admin:
         if not await self._upgrade.finish(self._clock.now() + timeout_s, without):
             return errors.deadline(surely_not_done=False)
         return pb.FinishUpgradeResponse(feature_level=goal)
+
+    def too_low(self, what: str, level: int) -> Reply:
+        """Return the error for a request that needs a higher feature level. See `Upgrade.rejection`."""
+        return self._upgrade.rejection(what, level)
 
     async def forward(
         self,

@@ -157,7 +157,7 @@ class Backups:
         """Execute a command in the system group, which this node leads. Return an error or None."""
         system, deadline = self._groups[SYSTEM_GROUP], self._clock.now() + TIMEOUT_FRACTION * timeout_s
         if system.machine.level < Level.BACKUPS:
-            return errors.needs_upgrade("a backup", Level.BACKUPS)
+            return self._admin.too_low("a backup", Level.BACKUPS)
         reply = await system_group.execute(system, command, deadline)
         return reply if reply.HasField("error") else None
 

@@ -51,7 +51,6 @@ class ControlPlane:
         self.view = survey.view
         """Returns this node's current view of all nodes and groups."""
         self.store = store = DirectoryStore(system, roster, clock)
-        changes = NodeChanges(store, roster, self.view, client_ports, clock)
         publisher = LayoutPublisher(system, replicas.local.table, clock)
         self.splitter = Splitter(config, replicas.hosted, replicas.local.table, publisher.next_number, clock)
         self.balancer = LeaderBalancer(
@@ -65,6 +64,7 @@ class ControlPlane:
         )
         self.upgrade = Upgrade(config, replicas.groups, levels, peers, clock, roster=roster, board=board)
         replicas.driver.for_each_group(self.upgrade.follow)
+        changes = NodeChanges(store, roster, self.view, self.upgrade, client_ports, clock)
         self.admin = Admin(
             replicas.local,
             self.splitter,

@@ -22,6 +22,7 @@ from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
 from ostraka_server.cluster.directory_store import DirectoryStore
 from ostraka_server.cluster.survey import describe_moves
+from ostraka_server.cluster.upgrade import Upgrade
 from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.directory import Directory
@@ -68,11 +69,18 @@ class NodeChanges:
     """Validates each request against the latest directory, and stores the result with a conditional write."""
 
     def __init__(
-        self, store: DirectoryStore, roster: Roster, view: Callable[[], View], clients: Transport, clock: Clock
+        self,
+        store: DirectoryStore,
+        roster: Roster,
+        view: Callable[[], View],
+        upgrade: Upgrade,
+        clients: Transport,
+        clock: Clock,
     ) -> None:
         self._store = store
         self._roster = roster
         self._view = view
+        self._upgrade = upgrade
         self._clients = clients
         self._clock = clock
 
@@ -148,7 +156,7 @@ class NodeChanges:
     def _decide(self, request: ChangeRequest, view: View) -> tuple[Change | Reply, bool]:
         """Return the change or the error, and whether that error may pass within moments."""
         if not view.directory.version and not view.can_store_directory:
-            return errors.needs_upgrade("changing the nodes or the placement of a cluster", Level.MEMBERSHIP), True
+            return self._upgrade.rejection("changing the nodes or the placement of a cluster", Level.MEMBERSHIP), True
         changes = Changes(view, self._roster.applicants, self._roster.founders, self._roster.with_join)
         try:
             return _dispatch(changes, request), False

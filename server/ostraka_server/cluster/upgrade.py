@@ -15,6 +15,9 @@ from functools import partial
 from math import inf
 
 from ostraka.clock import Clock
+from ostraka.v1.exchange_pb2 import Reply
+from ostraka_server.calls import errors
+from ostraka_server.calls.conditions import Condition
 from ostraka_server.config import Config
 from ostraka_server.levels import HIGHEST
 from ostraka_server.logging_setup import fields
@@ -118,6 +121,19 @@ class Upgrade:
         if without and 2 * len(remaining) <= len(admitted):
             found.append(f"only {len(remaining)} of {len(admitted)} nodes would remain, which is not a majority")
         return found + [f"{node} {obstacle}" for node in remaining if (obstacle := self._obstacle(node))]
+
+    def rejection(self, what: str, level: int) -> Reply:
+        """Return the error for a request that needs a feature level that its group has not reached.
+
+        The request may be retried if the groups are being raised to that level without any further action, because the
+        cluster was formed at that level or an operator has finished the upgrade.
+        """
+        if max(self._levels.formed_with, self._levels.asked) < level:
+            return errors.needs_upgrade(what, level)
+        obstacles = f" ({'; '.join(missing)})" if (missing := self.missing) else ""
+        return Condition.FORMING.reply(
+            f"{what} needs feature level {level}, to which the cluster is still being raised{obstacles}: try again"
+        )
 
     def waits_for(self, group: Group) -> Sequence[str]:
         """Return what the group needs to reach the highest feature level (`goal`), or nothing if it has that level."""

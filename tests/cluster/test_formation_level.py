@@ -1,0 +1,64 @@
+"""A new cluster serves before its groups have reached the feature level of its formation. That is not `NotUpgraded`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from google.protobuf.message import Message
+
+from ostraka.transport import (
+    CONFIGURE_PLACEMENT,
+    DESCRIBE_CLUSTER,
+    RECORD_BACKUP,
+    Method,
+    TransportError,
+)
+from ostraka.v1.backup_pb2 import DescribeClusterRequest, RecordBackupRequest
+from ostraka.v1.cluster_pb2 import ConfigurePlacementRequest
+from ostraka.v1.common_pb2 import Reason
+from ostraka_server.cluster.upgrade import Upgrade
+from tests.simulation.stack.cluster import Cluster, run
+
+pytestmark = pytest.mark.simulation
+
+REQUESTS: dict[Method[Any], Message] = {
+    CONFIGURE_PLACEMENT: ConfigurePlacementRequest(paused=True),
+    DESCRIBE_CLUSTER: DescribeClusterRequest(),
+    RECORD_BACKUP: RecordBackupRequest(),
+}
+
+
+async def reasons(cluster: Cluster, method: Method[Any]) -> set[str]:
+    """Send a request to each node, without the SDK's retries, and return the reasons of the errors."""
+    await cluster.until(lambda: cluster.leader_of(0) is not None, 5.0)
+    await cluster.sleep(0.5)
+    found = set()
+    for host in cluster.nodes:
+        with pytest.raises(TransportError) as failed:
+            await method.call(cluster.client().wire, host.address, REQUESTS[method], 1.0)
+        assert failed.value.error.detail.surely_not_done
+        found.add(Reason.Name(failed.value.error.detail.reason))
+    return found
+
+
+@pytest.mark.parametrize("method", REQUESTS, ids=lambda method: method.path.rpartition("/")[2])
+def test_a_request_may_be_retried_while_the_level_is_being_raised(
+    method: Method[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        assert await reasons(cluster, method) == {"NOT_READY"}
+        cluster.after(3.0, monkeypatch.undo)
+        await cluster.client().configure_placement(paused=True, timeout=10.0)
+        await method.call(cluster.client().wire, cluster.nodes[0].address, REQUESTS[method], 1.0)
+
+    monkeypatch.setattr(Upgrade, "_raise_if_due", lambda self, group: None)
+    run(scenario)
+
+
+def test_a_cluster_that_older_releases_have_formed_still_needs_the_upgrade() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        for method in REQUESTS:
+            assert await reasons(cluster, method) == {"NOT_UPGRADED"}
+
+    run(scenario, older_releases=True)
