@@ -31,7 +31,7 @@ from ostraka_server.node.node import Node
 from ostraka_server.node.open_files import raise_open_files_limit, warn_about_open_files_limit
 from ostraka_server.node.surroundings import this_machine
 from ostraka_server.paxos.formation import FormationError
-from ostraka_server.tls.certificates import Certificates
+from ostraka_server.tls.certificates import Certificates, shared_ca_problem
 
 SETUP_ERRORS = (CertificateError, DirectoryRefused, FormationError, LogError, PortTaken, StoreError, UnknownLevel)
 
@@ -86,6 +86,8 @@ async def _run(config: Config) -> None:
     if certificates is not None and certificates.expiry() * 1000 < SystemWallClock().unix_ms():
         what = "this node's certificate has expired, so clients and peers will reject it: replace tls.cert and tls.key"
         log.error(what, extra=fields(cert=str(config.tls.cert)))
+    if problem := shared_ca_problem(config.tls):
+        log.warning("the CAs of nodes and clients must differ for access control", extra=fields(why=problem))
     for address in config.open_to_others:
         what = "ANYONE WHO CAN REACH THIS PORT CAN READ AND CHANGE ALL DATA: set tls.cert to enable TLS"
         log.warning(what, extra=fields(port=str(address)))

@@ -1,6 +1,7 @@
 """Structured logging to standard error. Each event is one line with a message and fields, as JSON or as readable text.
 
-Logs contain names, addresses, numbers and reasons. They never contain a key, a value or a secret.
+Logs contain names, addresses, numbers and reasons. They never contain a value or a secret. Only the audit log
+(`access/audit.py`) contains keys, as the bounds of ranges.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ def configure(level: str, format: Literal["console", "json"], stream: TextIO | N
     handler.setFormatter(JsonFormatter() if format == "json" else ConsoleFormatter())
     logging.basicConfig(level=_FOREIGN_LEVEL, handlers=[handler], force=True)
     logging.getLogger("ostraka").setLevel(level.upper())
+    logging.getLogger("ostraka.audit").setLevel(logging.INFO)  # A quieter log must not lose audit records.
 
 
 class LogLimiter:

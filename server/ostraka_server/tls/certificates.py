@@ -9,9 +9,12 @@ from pathlib import Path
 from typing import Any
 
 from cryptography import x509
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 
 from ostraka.tls import CertificateError, MadeOfFiles, Tls, show, trust
+from ostraka_server.config import Config
 from ostraka_server.config import Tls as Settings
+from ostraka_server.config.parsers import is_loopback
 
 
 class Certificates:
@@ -40,6 +43,50 @@ class Certificates:
     def start(self) -> float:
         """Return when the first-expiring certificate in the node's chain became valid, in seconds since 1970."""
         return self._period.get()[0]
+
+
+def replica_port_problem(config: Config) -> str:
+    """Return why somebody other than a node could use this node's replica port, with the remedy, or else "".
+
+    Whoever can use that port bypasses access control. This reads the CA files.
+    """
+    if config.tls.cert is not None:
+        return shared_ca_problem(config.tls)
+    if config.listen_replica.host == "localhost" or is_loopback(config.listen_replica.host):
+        return ""
+    return (
+        f"the replica port listens on {config.listen_replica} without TLS, so anyone who can reach it can act as a "
+        "node: set tls.cert, tls.key and tls.ca"
+    )
+
+
+def shared_ca_problem(settings: Settings) -> str:
+    """Return a warning if the replica port would accept the certificates of clients, or else ""."""
+    for name, path in ("tls.client_ca", settings.client_ca), ("tls.http_ca", settings.http_ca):
+        if path is None or settings.ca is None:
+            continue
+        try:
+            of_nodes, of_clients = (x509.load_pem_x509_certificates(each.read_bytes()) for each in (settings.ca, path))
+            is_shared = any(_vouches_for(one, other) for one in of_nodes for other in of_clients)
+        except (OSError, ValueError, UnsupportedAlgorithm) as error:
+            return f"cannot check that {name} and tls.ca are different CAs ({error}): correct these files"
+        if is_shared:
+            return (
+                f"a CA in {name} is also in tls.ca or was signed by it, so a client certificate can act as a node: "
+                "sign client certificates with a separate root CA, as `ostraka certs` does"
+            )
+    return ""
+
+
+def _vouches_for(trusted: x509.Certificate, ca: x509.Certificate) -> bool:
+    """Return whether `ca` has the key of `trusted`, or was signed with that key."""
+    if trusted.public_key() == ca.public_key():
+        return True
+    try:
+        ca.verify_directly_issued_by(trusted)
+    except (ValueError, TypeError, InvalidSignature):
+        return False
+    return True
 
 
 def _contexts(side: int, cert: Path, key: Path, authorities: Sequence[Path]) -> MadeOfFiles[ssl.SSLContext]:
