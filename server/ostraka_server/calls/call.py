@@ -12,6 +12,7 @@ from ostraka.v1.common_pb2 import LINEARIZABLE
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import GetRequest, RangeRequest
 from ostraka_server.calls import errors
+from ostraka_server.calls.caller import Caller
 from ostraka_server.commands.bounds import Bounds
 from ostraka_server.commands.table import BATCH, FENCED, PUTS, TXN, Request, request_in
 
@@ -43,6 +44,7 @@ class Call:
         "_ended",
         "_on_reply",
         "_requests",
+        "caller",
         "can_redirect",
         "command",
         "deadline",
@@ -107,6 +109,8 @@ class Call:
         """Whether the caller has received its reply or has cancelled the call."""
         self.queue: Queue | None = None
         """The deadline queue in which the call currently waits."""
+        self.caller: Caller | None = None
+        """The client, if it must be checked again before the reply or must be told of the reply."""
         self._on_reply = on_reply
         self._ended = ended
         self._requests: Sequence[Request] | None = None
@@ -153,6 +157,10 @@ class Call:
         self.is_done = True
         if self.queue is not None:
             self.queue.drop(self)
+        if self.caller is not None:
+            if self.is_long_poll and not reply.HasField("error"):
+                reply = self.caller.recheck(self.spec, self.request) or reply
+            self.caller.ended(self, reply)
         if self._ended is not None:
             self._ended(self, reply)
         self._on_reply(reply)

@@ -14,6 +14,7 @@ the same for callers that send one request per RPC.
 5. A batch never waits for a leader or for a cross-shard transaction; it is rejected instead. After a rejection, which
    may concern only one of the requests, each request is sent separately, outside the queue. Any other error applies to
    all of them.
+6. Each request is checked against its own caller before it joins a batch. The batch is then the node's own request.
 """
 
 from __future__ import annotations
@@ -30,7 +31,9 @@ from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import GetRequest, GetResponse, PutRequest, PutResponse
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
+from ostraka_server.calls.caller import NODE, Caller, current_caller
 from ostraka_server.calls.conditions import should_retry_separately
+from ostraka_server.commands.table import SPECS
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.unary import execute, timeout_ms
 
@@ -66,16 +69,24 @@ class Batcher:
     async def _execute(self, kind: _Kind, request: Any, timeout_s: float | None, *, can_share: bool) -> Any:
         gateway, clock = self._gateway, self._clock
         deadline = clock.now() + (gateway.default_timeout_ms / 1000 if timeout_s is None else timeout_s)
-        if can_share:
-            name = kind.name, gateway.shard_of(request.key)
-            queue = self._queues.get(name) or self._queues.setdefault(name, _Queue(kind, gateway, clock))
-            if (result := await queue.submit(request, deadline)) is not None:
-                return result
+        caller = current_caller()
+        if not can_share:
+            return await self._send_alone(kind, request, deadline, caller)
+        if (rejection := caller.admit_request(SPECS[kind.name], request)) is not None:
+            gateway.tally.count(kind.name, rejection := gateway.rejection or rejection)
+            return rejection
+        name = kind.name, gateway.shard_of(request.key)
+        queue = self._queues.get(name) or self._queues.setdefault(name, _Queue(kind, gateway, clock))
+        if (result := await queue.submit(request, deadline)) is None:
             if clock.now() >= deadline:
-                reply = errors.deadline(surely_not_done=True)
-                gateway.tally.count(kind.name, reply)
+                gateway.tally.count(kind.name, reply := errors.deadline(surely_not_done=True))
                 return reply
-        reply = await execute(gateway, Command(**{kind.name: request}), deadline - clock.now())
+            result = await self._send_alone(kind, request, deadline, NODE)
+        caller.count_response(result)
+        return result
+
+    async def _send_alone(self, kind: _Kind, request: Any, deadline: float, caller: Caller) -> Any:
+        reply = await execute(self._gateway, Command(**{kind.name: request}), deadline - self._clock.now(), caller)
         return reply if reply.HasField("error") else getattr(reply, kind.name)
 
 
@@ -161,7 +172,7 @@ class _Queue:
         if (rejection := self._gateway.precheck(len(callers), len(command))) is not None:
             return _complete(callers, [rejection] * len(callers))
         timeout = timeout_ms(deadline - self._clock.now())
-        call = self._gateway.submit(command, timeout, partial(self._on_reply, callers), shared=True)
+        call = self._gateway.submit(command, timeout, partial(self._on_reply, callers), shared=True, caller=NODE)
         if call is not None and not call.is_done:
             self._latest, on_cancel = call, partial(self._withdraw_if_unwanted, call, callers)
             for each in callers:

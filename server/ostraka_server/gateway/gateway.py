@@ -19,6 +19,7 @@ from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.transaction_pb2 import Attempt, OutcomeResponse
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
+from ostraka_server.calls.caller import NODE, Caller, current_caller
 from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.calls.request_levels import has_unknown_fields
 from ostraka_server.commands.spec import CrossShard, Routing
@@ -185,12 +186,16 @@ class Gateway:
         relayed: bool = False,
         prefers_other_node: bool = False,
         shared: bool = False,
+        caller: Caller | None = None,
     ) -> Call | None:
         """Execute a serialized Command. Return its call, or None if it was rejected.
 
         `on_reply` is called exactly once, possibly before this method returns. `prefers_other_node` means that the
         caller would rather try another node than wait for a leader on this one. See `Call` for the other flags.
+        The command is checked against `caller`, which by default is the caller of the running RPC.
         """
+        if caller is None:
+            caller = current_caller()
         if (rejection := self.precheck(1, len(command))) is not None:
             on_reply(rejection)
             return None
@@ -201,13 +206,15 @@ class Gateway:
         if call.is_local_read or (prefers_other_node and call.spec.any_replica):
             self._limit_wait(call, call.received_at)
         if (problem := call.spec.validate(call.request, self._limits)) is not None:
-            rejection = (
+            rejection = caller.admit_invalid(len(command)) or (
                 errors.newer_request(self._node) if has_unknown_fields(call.parsed) else errors.rejected(problem)
             )
-        else:
+        elif (rejection := caller.admit(call)) is None:
             target = self._locate(call)
             rejection = self._admit_long_poll(call) if call.is_long_poll else self._admit(call, target)
         if rejection is not None:
+            if call.caller is not None:
+                call.caller.ended(call, rejection)
             self.tally.end(call, rejection)
             on_reply(rejection)
             return None
@@ -221,7 +228,9 @@ class Gateway:
         blocked for longer.
         """
         if not request.internal or self.backend is None:
-            return self.submit(request.command, request.timeout_ms, on_reply, forwarded=True, relayed=request.relay)
+            return self.submit(
+                request.command, request.timeout_ms, on_reply, forwarded=True, relayed=request.relay, caller=NODE
+            )
         if (call := self._parse(request.command, request.timeout_ms, on_reply, forwarded=True, admitted=False)) is None:
             return None
         if not call.spec.internal:

@@ -18,6 +18,7 @@ from ostraka.v1.exchange_pb2 import Command, Error, Reply
 from ostraka.v1.lease_pb2 import GrantRequest, LeasesRequest, RenewRequest, RenewResponse, RevokeRequest, RevokeResponse
 from ostraka.v1.lock_pb2 import LocksRequest, ReleaseRequest
 from ostraka_server.calls import errors
+from ostraka_server.calls.caller import current_caller
 from ostraka_server.calls.conditions import is_overloaded, is_transient
 from ostraka_server.commands.table import GRANT, LEASES, RELEASE, RENEW, REVOKE, request_in
 from ostraka_server.gateway.gateway import Gateway
@@ -52,6 +53,9 @@ class Leases:
             return _without_own_shard(await execute(self._gateway, command, timeout_s))
         if not leased and (problem := spec.check(request)) is not None:
             return errors.rejected(problem)
+        if (denial := current_caller().recheck(spec, request)) is not None:  # No preparatory step may take effect.
+            self._gateway.tally.count(spec.label, denial)
+            return denial
         call = _LeaseCall(self._gateway, self._clock, self._copying, timeout_s)
         try:
             if leased:
@@ -110,12 +114,14 @@ class _LeaseCall:
 
     async def renew(self, request: RenewRequest) -> Reply:
         """Renew all copies. Those that have responded do not expire while the request waits for the others."""
-        timers = dict[bytes, Timer]()
+        timers, caller = dict[bytes, Timer](), current_caller()
 
         def renew_later(key: bytes, pause_s: float) -> None:
             def renew_again() -> None:
                 command = Command(renew=RenewRequest(key=key, leases=request.leases))
-                self._gateway.submit(command.SerializeToString(), max(1, int(pause_s * 2000)), lambda _: None)
+                self._gateway.submit(
+                    command.SerializeToString(), max(1, int(pause_s * 2000)), lambda _: None, caller=caller
+                )
                 renew_later(key, pause_s)
 
             timers[key] = self._clock.call_at(self._clock.now() + pause_s, renew_again)

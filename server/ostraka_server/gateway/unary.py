@@ -23,7 +23,9 @@ from ostraka.v1.lock_pb2 import (
     WaitRequest,
 )
 from ostraka_server.calls.call import await_reply
+from ostraka_server.calls.caller import NODE, Caller, current_caller
 from ostraka_server.calls.conditions import is_timeout
+from ostraka_server.commands.table import request_in
 from ostraka_server.gateway.gateway import Gateway
 
 LEAVE_QUEUE_S = 0.3
@@ -33,12 +35,12 @@ It is at most half of the timeout.
 """
 
 
-async def execute(gateway: Gateway, command: Command, timeout_s: float | None) -> Reply:
+async def execute(gateway: Gateway, command: Command, timeout_s: float | None, caller: Caller | None = None) -> Reply:
     """Submit a command and return its reply. Cancelling the caller withdraws the command.
 
-    A `timeout_s` of None means the node's default timeout.
+    A `timeout_s` of None means the node's default timeout. The default `caller` is that of the running RPC.
     """
-    return await await_reply(partial(gateway.submit, command.SerializeToString(), timeout_ms(timeout_s)))
+    return await await_reply(partial(gateway.submit, command.SerializeToString(), timeout_ms(timeout_s), caller=caller))
 
 
 async def acquire(
@@ -56,10 +58,11 @@ async def acquire(
         return reply
     response = reply.acquire
     wait = Command(wait=WaitRequest(name=request.name, owner=request.owner))
-    release = Command(release=ReleaseRequest(name=request.name, owner=request.owner))
+    # The node removes the waiter itself, because the client may lose its permission while it waits.
+    release = Command(release=ReleaseRequest(name=request.name, owner=request.owner), actor=current_caller().actor)
     try:
         while response.position and (sent_at := clock.now()) < wait_until:
-            reply = await execute(gateway, wait, None if timeout_s is None else wait_until - sent_at)
+            reply = await _poll(gateway, wait, None if timeout_s is None else wait_until - sent_at)
             if not reply.HasField("error"):
                 response = reply.acquire
                 response.waited_ms += int((sent_at - began) * 1000)
@@ -68,13 +71,13 @@ async def acquire(
             else:
                 return reply
         if response.position:
-            if (reply := await execute(gateway, release, None)).HasField("error"):
+            if (reply := await execute(gateway, release, None, NODE)).HasField("error"):
                 return reply
             response.position = 0
         return response
     finally:
         if response.position:
-            gateway.submit(release.SerializeToString(), 0, lambda _: None)
+            gateway.submit(release.SerializeToString(), 0, lambda _: None, caller=NODE)
 
 
 async def observe(gateway: Gateway, request: LocksRequest) -> AsyncIterator[LocksResponse | Reply]:
@@ -84,7 +87,7 @@ async def observe(gateway: Gateway, request: LocksRequest) -> AsyncIterator[Lock
     """
     seen = request.after_revision
     while True:
-        reply = await execute(gateway, Command(locks=request), None)
+        reply = await _poll(gateway, Command(locks=request), None)
         if not reply.HasField("error"):
             revision = max((lock.revision for lock in reply.locks.locks), default=0)
             if revision > seen or not request.after_revision:
@@ -94,6 +97,12 @@ async def observe(gateway: Gateway, request: LocksRequest) -> AsyncIterator[Lock
         elif not (request.after_revision and is_timeout(reply)):
             yield reply
             return
+
+
+async def _poll(gateway: Gateway, command: Command, timeout_s: float | None) -> Reply:
+    """Execute a long poll. The caller is checked again, because the policy may change before this task resumes."""
+    reply = await execute(gateway, command, timeout_s)
+    return reply if reply.HasField("error") else current_caller().recheck(*request_in(command)) or reply
 
 
 def timeout_ms(timeout_s: float | None) -> int:

@@ -8,6 +8,7 @@ import grpc
 
 from ostraka.transport import DETAIL_KEY
 from ostraka.v1.exchange_pb2 import Error
+from ostraka_server.calls.caller import current_caller
 
 Context = grpc.aio.ServicerContext[Any, Any]
 
@@ -23,7 +24,11 @@ def code_name(code: int) -> str:
 
 
 async def abort(context: Context, error: Error) -> NoReturn:
-    """End the RPC with the status and message of `error`, and put its `ErrorDetail` into the trailing metadata."""
+    """End the RPC with the status and message of `error`, and put its `ErrorDetail` into the trailing metadata.
+
+    The error is delayed briefly if the caller has exceeded one of its limits.
+    """
+    await current_caller().push_back()
     detail = ((DETAIL_KEY, error.detail.SerializeToString()),)
     await context.abort(_CODES.get(error.code, grpc.StatusCode.UNKNOWN), error.message, detail)
     raise AssertionError("context.abort() always raises")

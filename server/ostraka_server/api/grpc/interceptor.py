@@ -1,5 +1,5 @@
-"""The processing that every RPC shares: counting it, rejecting it if it is malformed or the server is full, and
-attaching a load report.
+"""The processing that every RPC shares: identifying its caller, counting it, rejecting it if it is denied or
+malformed or the server is full, and attaching a load report.
 
 grpcio's own mechanisms are not used:
 
@@ -14,6 +14,7 @@ import asyncio
 import inspect
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from functools import partial
 from typing import Any, TypeAlias, cast
 
 import grpc
@@ -21,9 +22,12 @@ from google.protobuf.message import DecodeError
 
 from ostraka.clock import Clock, next_turn
 from ostraka.v1.exchange_pb2 import Error
+from ostraka_server.access.guard import ClientCaller, Guard
 from ostraka_server.api.grpc.context import Context, abort, seconds_left
+from ostraka_server.api.grpc.credentials import credentials_of
 from ostraka_server.api.grpc.orca import Load, Trailers
 from ostraka_server.calls import errors
+from ostraka_server.calls.caller import set_caller
 from ostraka_server.metrics.histogram import seconds
 
 Handler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"  # The class is generic only in the type stubs.
@@ -90,16 +94,20 @@ def lenient(deserialize: Callable[[bytes], Any], expected: str = "") -> Callable
 
 
 class Interceptor(grpc.GenericRpcHandler):
-    """Dispatches a gRPC server's RPCs to its services, counts them, and rejects malformed or excess requests.
+    """Dispatches a gRPC server's RPCs to its services, counts them, and rejects denied, malformed or excess requests.
 
     Services register with the interceptor as they would with the server.
     """
 
-    def __init__(self, rpcs_max: int, clock: Clock, stats: RpcStats, load: Load | None = None) -> None:
+    def __init__(
+        self, rpcs_max: int, clock: Clock, stats: RpcStats, load: Load | None = None, guard: Guard | None = None
+    ) -> None:
         """Create the dispatcher that counts, limits and checks the RPCs of one gRPC server.
 
         `rpcs_max` limits the number of concurrent RPCs. Reports from `load` go into the trailers of unary RPCs.
+        Without a `guard`, every RPC is allowed.
         """
+        self.guard = guard
         self.rpcs_max = rpcs_max
         self.running = 0
         self.clock = clock
@@ -136,7 +144,7 @@ class Interceptor(grpc.GenericRpcHandler):
 
         async def coroutine(request: Any, context: Context) -> Any:
             with _Rpc(self, stats, context) as rpc:
-                if (error := rpc.admit(request)) is not None:
+                if (error := rpc.admit(method, request)) is not None:
                     await abort(context, error)
                 response = await inner(request, context)
                 if handler.request_streaming:
@@ -147,10 +155,12 @@ class Interceptor(grpc.GenericRpcHandler):
 
         async def generator(request: Any, context: Context) -> AsyncIterator[Any]:
             with _Rpc(self, stats, context) as rpc:
-                if (error := rpc.admit(request)) is not None:
+                if (error := rpc.admit(method, request)) is not None:
                     await abort(context, error)
                 async for response in inner(request, context):
                     yield response
+                    if rpc.caller is not None:  # A generator has no context of its own, and any task may resume it.
+                        set_caller(rpc.caller)
 
         deserializer = handler.request_deserializer
         if deserializer is not None and not handler.request_streaming:
@@ -165,20 +175,26 @@ class _Rpc:
     It is a class because `contextmanager` is several times slower.
     """
 
-    __slots__ = ("_context", "_interceptor", "_is_admitted", "_started_at", "_stats")
+    __slots__ = ("_context", "_interceptor", "_is_admitted", "_started_at", "_stats", "caller")
 
     def __init__(self, interceptor: Interceptor, stats: MethodStats, context: Context) -> None:
         self._interceptor, self._stats, self._context = interceptor, stats, context
         self._started_at = interceptor.clock.now()
         self._is_admitted = False
+        self.caller: ClientCaller | None = None
 
     def __enter__(self) -> _Rpc:
         self._stats.started += 1
         return self
 
-    def admit(self, request: Any) -> Error | None:
-        """Count the RPC as running, or return the error with which it must be rejected."""
+    def admit(self, method: str, request: Any) -> Error | None:
+        """Make the client the current caller, and count the RPC as running or return the error that rejects it."""
         interceptor = self._interceptor
+        if interceptor.guard is not None:
+            caller = self.caller = ClientCaller(interceptor.guard, partial(credentials_of, self._context))
+            set_caller(caller)
+            if (rejection := caller.open(method, is_stream=self._stats.kind != "unary")) is not None:
+                return rejection.error
         if isinstance(request, Malformed):
             return request.error()
         if interceptor.running >= interceptor.rpcs_max:
@@ -189,6 +205,8 @@ class _Rpc:
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self._interceptor.running -= self._is_admitted
+        if self.caller is not None:
+            self.caller.close()
         if error is None or isinstance(error, grpc.aio.AbortError):
             code = cast("grpc.StatusCode | None", self._context.code()) or grpc.StatusCode.OK
         elif isinstance(error, asyncio.CancelledError | GeneratorExit):

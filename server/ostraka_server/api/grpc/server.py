@@ -10,6 +10,7 @@ import grpc
 
 from ostraka.clock import BootClock, SystemWallClock
 from ostraka.tls import GrpcCredentials, MadeOfFiles, Pem, Tls
+from ostraka_server.access.guard import Guard
 from ostraka_server.api import PortTaken
 from ostraka_server.api.grpc.interceptor import Interceptor, RpcStats
 from ostraka_server.api.grpc.orca import Load
@@ -39,11 +40,16 @@ DEAD_AFTER_IDLE_MS, DEAD_UNANSWERED_MS = 10_000, 5000
 
 
 def new_server(
-    limits: Limits, add: Callable[[Server], object], stats: RpcStats | None = None, load: Load | None = None
+    limits: Limits,
+    add: Callable[[Server], object],
+    stats: RpcStats | None = None,
+    load: Load | None = None,
+    guard: Guard | None = None,
 ) -> Server:
     """Return a server, without ports, for the services that `add` registers.
 
-    Its RPCs are counted in `stats`, and reports from `load` go into the trailers of unary RPCs.
+    Its RPCs are counted in `stats`, and reports from `load` go into the trailers of unary RPCs. Without a
+    `guard`, every RPC is allowed.
     """
     server = grpc.aio.server(
         options=[
@@ -72,7 +78,7 @@ def new_server(
             ("grpc.http2.max_ping_strikes", PING_STRIKES_MAX),
         ],
     )
-    Interceptor(limits.rpcs_max, BootClock(), RpcStats() if stats is None else stats, load).install(server, add)
+    Interceptor(limits.rpcs_max, BootClock(), RpcStats() if stats is None else stats, load, guard).install(server, add)
     return server
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterable, AsyncIterator
 from random import Random
 from typing import Any, TypeVar
@@ -18,6 +19,7 @@ from ostraka.v1.lease_pb2_grpc import LeaseServicer
 from ostraka.v1.lock_pb2_grpc import LockServicer
 from ostraka.v1.session_pb2_grpc import SessionServicer
 from ostraka_server.api.grpc.context import abort, seconds_left
+from ostraka_server.calls.caller import current_caller
 from ostraka_server.gateway.batcher import Batcher
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.leases import Leases
@@ -104,8 +106,14 @@ class LeaseService(_LeasingService, LeaseServicer):
     async def KeepAlive(
         self, requests: AsyncIterable[lease.RenewRequest], context: Any
     ) -> AsyncIterator[lease.RenewResponse]:
-        async for request in requests:
-            yield await self.Renew(request, context)
+        remaining = aiter(requests)
+        while (request := await _next_request(context, remaining)) is not None:
+            response = await self.Renew(request, context)
+            if (denial := current_caller().recheck()) is not None:
+                error = Reply(error=denial.error).error
+                error.detail.surely_not_done = False  # The renewal has been applied.
+                await abort(context, error)
+            yield response
 
     async def Revoke(self, request: lease.RevokeRequest, context: Any) -> lease.RevokeResponse:
         return (await self._execute(context, Command(revoke=request))).revoke
@@ -175,6 +183,22 @@ class SessionService(_CommandService, SessionServicer):
 
     async def Close(self, request: session.CloseRequest, context: Any) -> session.CloseResponse:
         return (await self._execute(context, Command(close=request))).close
+
+
+async def _next_request(context: Any, requests: AsyncIterator[lease.RenewRequest]) -> lease.RenewRequest | None:
+    """Return a stream's next request, or None at its end. Abort the RPC as soon as its caller is locked out."""
+    denials: list[Reply] = []
+
+    def interrupt(denial: Reply) -> None:
+        denials.append(denial)
+        wait.reschedule(0.0)
+
+    try:
+        async with asyncio.timeout(None) as wait:  # noqa: TID251  # It is only interrupted, and measures no time.
+            with current_caller().on_lockout(interrupt):
+                return await anext(requests, None)
+    except TimeoutError:
+        await abort(context, denials[0].error)
 
 
 async def _succeeded(context: Any, reply: Reply) -> Reply:

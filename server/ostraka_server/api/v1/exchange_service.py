@@ -30,7 +30,8 @@ from ostraka_server.api.grpc.interceptor import Malformed, lenient
 from ostraka_server.api.grpc.orca import Load
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
-from ostraka_server.calls.conditions import carries_rows
+from ostraka_server.calls.caller import current_caller
+from ostraka_server.calls.conditions import carries_rows, is_overloaded
 from ostraka_server.commands.table import CHANGES
 from ostraka_server.config import Limits
 from ostraka_server.gateway.gateway import Gateway
@@ -52,6 +53,12 @@ OVERLOAD_PAUSE_S = 0.002
 
 Without the pause, an overloaded node would spend its time on rejections instead of the calls that it has admitted. Flow
 control passes the delay on to the client.
+"""
+
+DENIAL_PAUSE_S = 0.01
+"""The same pause for a client that exceeds its user's rate limit or is no longer authenticated.
+
+It does not grow with the excess, because the renewals of the client's leases arrive on the same stream.
 """
 
 RETIRE_AGE_FACTORS = 1.1, 1.2
@@ -145,7 +152,8 @@ class ExchangeService:
                     await self._clock.sleep(OVERLOAD_PAUSE_S)
                 else:
                     await self._intake.enter(len(frame.calls))
-                    stream.submit(frame)
+                    if not stream.submit(frame):
+                        await self._clock.sleep(DENIAL_PAUSE_S)
             await stream.drain()
         except asyncio.CancelledError:
             if stream.termination is None:
@@ -199,11 +207,15 @@ class _Stream:
         self._service = service
         self._gateway = gateway
         self._limits = limits
+        self._caller = current_caller()
         self._calls: dict[int, Call] = {}
         self._watches = 0
         """The number of `_calls` that belong to watches, which have their own limit."""
         self._replies: list[bytes] = []
-        self._must_ask_to_retire = False
+        self._replies_taken = 0
+        self._unsent_polls: deque[tuple[int, int, Call]] = deque()
+        """The long polls with a reply in `_replies`: the number of replies up to theirs, the call id and the call."""
+        self._must_ask_to_retire = self._is_locked_out = False
         self.unsent_bytes = 0
         self.termination: Reply | None = None
         """The error with which this node has terminated the stream, if it has."""
@@ -212,13 +224,32 @@ class _Stream:
         self._has_output = asyncio.Event()
         self._has_written = asyncio.Event()
 
-    def submit(self, frame: frames.ExchangeRequest) -> None:
-        """Submit the calls in one message (frame) of a client's stream, and cancel the calls that it lists as
-        cancelled.
+    def submit(self, frame: frames.ExchangeRequest) -> bool:
+        """Submit the calls in one message (frame) of a client's stream, and cancel the calls that it lists.
+
+        Return False if the client exceeds its rate limit or is no longer authenticated.
         """
-        for call in frame.calls:
-            self._submit(call)
+        calls, rejection = iter(frame.calls), None
+        for call in calls:
+            if not self._submit(call) and (rejection := self._caller.standing_rejection()) is not None:
+                self._reject_rest(calls, rejection)
         self._cancel(frame.cancel)
+        return rejection is None
+
+    def _reject_rest(self, calls: Iterable[frames.Call], rejection: Reply) -> None:
+        """Reject the remaining calls of a frame cheaply, except those to which the rejection may not apply."""
+        body, count = Reply(error=rejection.error).SerializeToString(), 0
+        for call in calls:
+            if self._caller.may_be_exempt(call.command):
+                self._submit(call)
+            else:
+                self._enqueue(Reply(id=call.id).SerializeToString() + body)
+                count += 1
+        self._gateway.tally.count("unread", rejection, count)
+        self._caller.count_rejections(rejection, count)
+        if not is_overloaded(rejection) and not self._is_locked_out:
+            self._is_locked_out = True
+            self.retire()  # The client may have newer credentials, which only a new stream can present.
 
     def reject_if_overloaded(self, frame: frames.ExchangeRequest) -> bool:
         """Reject all calls in a stream message (frame) if the node is too busy for even the first.
@@ -229,7 +260,7 @@ class _Stream:
         rejection = self._gateway.precheck(len(calls), len(calls[0].command)) if calls else None
         if rejection is None:
             return False
-        body = rejection.SerializeToString()  # The replies differ only in their id, so the rest is encoded once.
+        body = Reply(error=rejection.error).SerializeToString()  # The replies differ only in their id.
         for call in calls:
             self._enqueue(Reply(id=call.id).SerializeToString() + body)
         self._cancel(frame.cancel)
@@ -270,25 +301,39 @@ class _Stream:
         """Discard the unsent replies and cancel the calls in flight."""
         self._is_over = True
         self._replies.clear()
+        self._unsent_polls.clear()
         self._add_unsent(-self.unsent_bytes)
         self._cancel(tuple(self._calls))
 
-    def _submit(self, call: frames.Call) -> None:
+    def _submit(self, call: frames.Call) -> bool:
+        """Submit a call, and return whether the gateway has admitted it."""
         call_id = call.id
         if call_id in self._calls:
             why = f"call id {call_id} is in use on this stream: give each call in flight a unique id"
-            return self._reject(call_id, errors.invalid(why))
+            self._reject(call_id, errors.invalid(why))
+            return False
         if len(self._calls) - self._watches >= (limit := self._limits.calls_per_stream_max):
-            return self._reject(
+            self._reject(
                 call_id, errors.overloaded(f"this stream's quota of concurrent calls, calls_per_stream_max ({limit}),")
             )
+            return False
         on_reply = partial(self._on_reply, call_id)
         submitted = self._gateway.submit(
-            call.command, call.timeout_ms, on_reply, forwarded=call.forwarded, prefers_other_node=call.elsewhere
+            call.command,
+            call.timeout_ms,
+            on_reply,
+            forwarded=call.forwarded,
+            prefers_other_node=call.elsewhere,
+            caller=self._caller,
         )
-        if submitted is not None and not submitted.is_done:
+        if submitted is None:
+            return False
+        if not submitted.is_done:
             self._calls[call_id] = submitted
             self._watches += submitted.spec is CHANGES
+        elif submitted.is_long_poll:
+            self._note_unsent_poll(call_id, submitted)
+        return True
 
     def _cancel(self, call_ids: Iterable[int]) -> None:
         for call_id in call_ids:
@@ -300,9 +345,27 @@ class _Stream:
         self._send(call_id, rejection)
 
     def _on_reply(self, call_id: int, reply: Reply) -> None:
-        if (call := self._calls.pop(call_id, None)) is not None:
-            self._watches -= call.spec is CHANGES
+        call = self._calls.pop(call_id, None)
         self._send(call_id, reply)
+        if call is not None and call.is_long_poll:
+            self._watches -= call.spec is CHANGES
+            self._note_unsent_poll(call_id, call)
+
+    def _note_unsent_poll(self, call_id: int, call: Call) -> None:
+        if not self._is_over:
+            self._unsent_polls.append((self._replies_taken + len(self._replies), call_id, call))
+
+    def _withhold_denied_polls(self, replies: list[bytes]) -> None:
+        """Replace those replies of the next frame whose long polls have lost their permission while they waited."""
+        self._replies_taken += len(replies)
+        polls, denials = self._unsent_polls, dict[int, Reply]()
+        while polls and polls[0][0] <= self._replies_taken:
+            _, call_id, call = polls.popleft()
+            if (denial := self._caller.recheck(call.spec, call.request)) is not None:
+                denials[call_id] = denial
+        for index, reply in enumerate(map(Reply.FromString, replies) if denials else ()):
+            if reply.id in denials and not reply.HasField("error"):
+                replies[index] = Reply(id=reply.id, error=denials[reply.id].error).SerializeToString()
 
     def _send(self, call_id: int, reply: Reply) -> None:
         if self._is_over:
@@ -343,6 +406,7 @@ class _Stream:
             size += len(reply)
             count += 1
         frame, self._replies = self._replies[:count], self._replies[count:]
+        self._withhold_denied_polls(frame)
         return frame, size
 
     def _add_unsent(self, size: int) -> None:

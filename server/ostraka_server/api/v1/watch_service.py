@@ -12,12 +12,14 @@ from ostraka.background import Background
 from ostraka.clock import Clock, next_turn
 from ostraka.errors import OstrakaError, from_wire
 from ostraka.v1.exchange_pb2 import Command, Error, Reply
-from ostraka.v1.watch_pb2 import Event, WatchRequest, WatchResponse
+from ostraka.v1.watch_pb2 import ChangesRequest, Event, WatchRequest, WatchResponse
 from ostraka.v1.watch_pb2_grpc import WatchServicer
 from ostraka_server.api.grpc.context import abort
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import await_reply
+from ostraka_server.calls.caller import current_caller
 from ostraka_server.calls.conditions import is_overloaded, is_transient
+from ostraka_server.commands.table import CHANGES
 from ostraka_server.config import Limits
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.routing import SHARDS_MAX
@@ -42,10 +44,19 @@ class WatchService(WatchServicer):
             feed = Feed(request, source, Background(), self._clock)
         except ValueError as problem:
             await abort(context, errors.invalid(str(problem)).error)
+        caller, watched = current_caller(), ChangesRequest(key=request.key, range_end=request.range_end)
+
+        async def check() -> None:
+            """End the stream if it is not allowed now. The feed may hold events from before a revocation."""
+            if (denial := caller.recheck(CHANGES, watched)) is not None:
+                await abort(context, (self._gateway.rejection or denial).error)
+
         context.add_done_callback(lambda _: feed.close())  # gRPC does not close the generator of a cancelled RPC.
         try:
+            await check()
             cursor = await feed.start()
             if not request.initial:
+                await check()
                 yield WatchResponse(position=cursor.wire())
             while not feed.has_ended:
                 await feed.wait()
@@ -53,6 +64,7 @@ class WatchService(WatchServicer):
                     if isinstance(batch, Batch):
                         cursor = cursor.advanced(batch.start, batch.end, batch.through)
                     for response in _responses(batch, cursor, self._limits.range_response_bytes_max):
+                        await check()
                         yield response
         except OstrakaError as failure:
             await abort(context, source.errors[failure])
@@ -71,6 +83,7 @@ class _GatewaySource:
     def __init__(self, gateway: Gateway, limits: Limits, clock: Clock) -> None:
         self.errors: dict[OstrakaError, Error] = {}
         """The error reply behind each exception that was raised."""
+        self._caller = current_caller()
         self._gateway = gateway
         self._limits = limits
         self._clock = clock
@@ -103,7 +116,9 @@ class _GatewaySource:
     async def _send(self, command: Command, timeout_ms: int) -> Reply:
         await next_turn()  # Replies from memory are immediate, so a series of them would block the event loop.
         data = command.SerializeToString()
-        return await await_reply(partial(self._gateway.submit, data, timeout_ms, prefers_other_node=True))
+        return await await_reply(
+            partial(self._gateway.submit, data, timeout_ms, prefers_other_node=True, caller=self._caller)
+        )
 
     def _failure(self, reply: Reply) -> OstrakaError:
         self.errors[failure := from_wire(reply.error, write=False, origin="this node")] = reply.error

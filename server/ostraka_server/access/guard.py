@@ -1,0 +1,489 @@
+"""Identifies the clients of a node, and checks their requests against its policy. It knows no network protocol."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from google.protobuf.message import Message
+
+from ostraka.clock import Clock, Timer, WallClock
+from ostraka.v1.access_pb2 import ACCESS_ON, ADMIN, AccessGrant, User
+from ostraka.v1.exchange_pb2 import Actor, Reply
+from ostraka_server.access import denials
+from ostraka_server.access.audit import AuditLog
+from ostraka_server.access.credentials import AdminToken, Credentials
+from ostraka_server.access.permissions import METHODS, NEEDS, Audience, needs_of
+from ostraka_server.access.policy import Policy
+from ostraka_server.access.rate_limits import Usage, may_be_upkeep
+from ostraka_server.access.rights import Need, Rights
+from ostraka_server.access.shortcuts import shortcuts
+from ostraka_server.access.source import PolicySource
+from ostraka_server.calls.call import Call
+from ostraka_server.calls.caller import NODE, Caller, acting_as, current_caller
+from ostraka_server.calls.conditions import Condition, is_overloaded
+from ostraka_server.calls.stamping import stamp
+from ostraka_server.commands.spec import CommandSpec
+from ostraka_server.commands.table import CHANGES
+
+__all__ = ["LOCAL_ADMIN", "NODE", "Caller", "ClientCaller", "Credentials", "Guard", "acting_as", "client_caller"]
+
+LOCAL_ADMIN: Final = "(admin token file)"
+"""The name under which the holder of a node's `access.admin_token_file` appears in logs and as the owner of leases."""
+
+PUSH_BACK_S: Final = 0.01
+"""How long the node delays a client after a limit has rejected one of its requests."""
+
+EXPIRY_CHECK_S: Final = 1.0
+"""The longest time between two looks at the wall clock, which can jump, while a request waits and tokens expire."""
+
+_BEFORE_FORMATION: Final = frozenset({"/ostraka.v1.Cluster/Status", "/ostraka.v1.Cluster/Members"})
+"""The RPCs that a node serves before it has any policy. They show why a node does not start or join."""
+
+_AUDITS_ITSELF: Final = "/ostraka.v1.Access/ChangePolicy"
+_NO_RIGHTS: Final = Rights(())
+
+
+class _Identity:
+    """What is derived from one user in one version of the policy. All of the user's callers share it."""
+
+    __slots__ = ("actor", "name", "rights", "shortcuts", "usage", "user")
+
+    def __init__(self, user: User, rights: Rights, usage: Usage, policy: Policy) -> None:
+        self.user, self.name, self.rights, self.usage = user, user.name, rights, usage
+        self.shortcuts = shortcuts(rights)
+        enforced = policy.mode == ACCESS_ON
+        self.actor = Actor(user=user.name, admin=rights.is_admin, enforced=enforced) if policy.mode else None
+
+
+class Guard:
+    """The access control of one node. It creates the callers, and holds the state that they share."""
+
+    def __init__(
+        self, source: PolicySource, audit: AuditLog, clock: Clock, wall: WallClock, admin_token_file: Path | None = None
+    ) -> None:
+        self.source, self.audit, self.clock, self.wall = source, audit, clock, wall
+        self.admin_token = AdminToken(admin_token_file, clock)
+        self._policy = source.policy
+        self._identities: dict[str | None, _Identity] = {}
+        """The users of `_policy` who have called, by name. None stands for the holder of the admin token."""
+        self._usage: dict[str, Usage] = {}
+        self._waiting: dict[object, Callable[[], None]] = {}
+        """The checks of the requests that wait. They run whenever a caller may have lost a permission."""
+        self._expiries_ms: list[int] = []
+        """The expiry times of tokens since the waiting requests were last checked, with the earliest last."""
+        self._timer: Timer | None = None
+        source.listeners.append(self._on_change)
+        self._on_change()
+
+    def caller(self, credentials: Credentials | Callable[[], Credentials]) -> ClientCaller:
+        """Return the caller of one RPC. A function for the credentials is called only if they are needed."""
+        return ClientCaller(self, credentials)
+
+    def identity(self, user: User | None) -> _Identity:
+        """Return the identity of a user of the current policy, or that of the admin token's holder for None."""
+        self._refresh()
+        name, policy = None if user is None else user.name, self._policy
+        if (identity := self._identities.get(name)) is None:
+            if user is None:
+                rights = Rights([AccessGrant(permission=ADMIN)])
+                identity = _Identity(User(name=LOCAL_ADMIN), rights, Usage(LOCAL_ADMIN), policy)
+            else:
+                usage = self._usage.get(user.name) or self._usage.setdefault(user.name, Usage(user.name))
+                usage.set(user.limits, self.clock.now())
+                identity = _Identity(user, policy.rights(user), usage, policy)
+            self._identities[name] = identity
+        return identity
+
+    def watch(self, key: object, check: Callable[[], None]) -> None:
+        """Call `check` after each change of the policy or of staleness, and when a token expires, until `unwatch`."""
+        self._waiting[key] = check
+        if self._timer is None:
+            self._schedule()
+
+    def unwatch(self, key: object) -> None:
+        self._waiting.pop(key, None)
+
+    def _refresh(self) -> None:
+        if (policy := self.source.policy) is not self._policy:
+            self._policy, self._identities = policy, {}
+            self._usage = {name: usage for name, usage in self._usage.items() if name in policy.users}
+
+    def _on_change(self) -> None:
+        self._refresh()
+        expiries = {token.expires_unix_ms for user in self._policy.users.values() for token in user.tokens}
+        self._expiries_ms = sorted(expiries - {0}, reverse=True)
+        self._check_waiting()
+
+    def _check_waiting(self) -> None:
+        while self._expiries_ms and self._expiries_ms[-1] <= self.wall.unix_ms():
+            self._expiries_ms.pop()
+        for key, check in list(self._waiting.items()):
+            if key in self._waiting:
+                check()
+        self._schedule()
+
+    def _schedule(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if self._waiting and self._expiries_ms:
+            wait_s = min((self._expiries_ms[-1] - self.wall.unix_ms()) / 1000, EXPIRY_CHECK_S)
+            self._timer = self.clock.call_at(self.clock.now() + wait_s, self._on_timer)
+
+    def _on_timer(self) -> None:
+        if self._expiries_ms[-1] <= self.wall.unix_ms():
+            self._check_waiting()
+        else:
+            self._schedule()
+
+
+class ClientCaller(Caller):
+    """The client of one RPC. It identifies itself again whenever the policy has changed or its token has expired."""
+
+    __slots__ = (
+        "_credentials",
+        "_expires_ms",
+        "_guard",
+        "_identity",
+        "_is_limited",
+        "_is_local_admin",
+        "_owner",
+        "_policy",
+        "_source",
+        "_streams",
+        "_watches",
+        "_why",
+    )
+
+    def __init__(self, guard: Guard, credentials: Credentials | Callable[[], Credentials]) -> None:
+        self._guard = guard
+        self._source = guard.source
+        self._credentials = credentials
+        self._policy: Policy | None = None
+        """The policy under which the caller was last identified."""
+        self._identity: _Identity | None = None
+        self._expires_ms = 0
+        """The time from which the caller must be identified again, or 0."""
+        self._why = self._owner = ""
+        """Why the caller is not identified, and the user whose expired token it has."""
+        self._is_local_admin = self._is_limited = False
+        self._streams = self._watches = 0
+        """This caller's share of the counts in its user's `Usage`."""
+
+    # Who the caller is, in every mode
+
+    @property
+    def user(self) -> User | None:
+        """The caller's user, or None if its credentials identify none."""
+        return None if (identity := self._identify()) is None else identity.user
+
+    @property
+    def name(self) -> str:
+        """The name of the caller's user, or "" if there is none."""
+        return "" if (identity := self._identify()) is None else identity.name
+
+    @property
+    def rights(self) -> Rights:
+        return _NO_RIGHTS if (identity := self._identify()) is None else identity.rights
+
+    @property
+    def is_admin(self) -> bool:
+        return self.rights.is_admin
+
+    @property
+    def is_local_admin(self) -> bool:
+        """Whether the caller has the token in this node's `access.admin_token_file`."""
+        self._identify()
+        return self._is_local_admin
+
+    @property
+    def problem(self) -> Reply | None:
+        """The error that says why the caller is not identified, or None if it is."""
+        return Condition.UNAUTHENTICATED.reply(self._why) if self._identify() is None else None
+
+    @property
+    def token_hash(self) -> bytes | None:
+        """The hash of the caller's token, or None if it has sent none that is usable."""
+        return self._read_credentials().token_hash or None
+
+    @property
+    def certificate_names(self) -> Sequence[str]:
+        """The names in the caller's certificate. They count only if it has sent no `authorization` header."""
+        return self._read_credentials().certificate_names
+
+    @property
+    def peer(self) -> str:
+        """The client's network address."""
+        return self._read_credentials().peer
+
+    @property
+    def actor(self) -> Actor | None:
+        return identity.actor if self._source.policy.mode and (identity := self._identify()) is not None else None
+
+    def _read_credentials(self) -> Credentials:
+        if not isinstance(self._credentials, Credentials):
+            self._credentials = self._credentials()
+        return self._credentials
+
+    def _identify(self) -> _Identity | None:
+        policy = self._source.policy
+        if policy is self._policy and not (self._expires_ms and self._guard.wall.unix_ms() >= self._expires_ms):
+            return self._identity
+        self._policy, self._expires_ms, self._is_local_admin, self._owner = policy, 0, False, ""
+        before, identity = self._identity, self._authenticate(self._read_credentials(), policy)
+        self._identity = identity
+        for each, sign in ((before, -1), (identity, 1)) if self._streams or self._watches else ():
+            if each is not None:
+                each.usage.streams += sign * self._streams
+                each.usage.watches += sign * self._watches
+        return identity
+
+    def _authenticate(self, credentials: Credentials, policy: Policy) -> _Identity | None:
+        guard = self._guard
+        if credentials.flaw:
+            self._why = credentials.flaw
+        elif credentials.token_hash:
+            if guard.admin_token.matches(credentials.token_hash):
+                self._is_local_admin, self._expires_ms = True, 1  # The file may change at any time.
+                return guard.identity(None)
+            if (found := policy.with_token(credentials.token_hash)) is None:
+                self._why = "the token is unknown or has been revoked: create one with `ostraka token create`"
+            elif 0 < found[1].expires_unix_ms <= guard.wall.unix_ms():
+                self._why, self._owner = "the token has expired: create one with `ostraka token create`", found[0].name
+            else:
+                self._expires_ms = found[1].expires_unix_ms
+                return guard.identity(found[0])
+        elif not credentials.certificate_names:
+            self._why = (
+                "the request has no credentials: send a token, for example by setting OSTRAKA_TOKEN_FILE, or use a "
+                "client certificate"
+            )
+        elif (user := policy.with_certificate(credentials.certificate_names)) is None:
+            self._why = (
+                "the names in the client certificate identify no user, or several: assign the certificate to one user "
+                "(see `ostraka user --help`), or send a token"
+            )
+        else:
+            return guard.identity(user)
+        return None
+
+    # RPCs
+
+    def open(self, method: str, *, is_stream: bool = False) -> Reply | None:
+        """Admit an RPC like `check_rpc`, and count it if it is a stream. Call `close` when it has ended."""
+        source = self._source
+        if not source.policy.mode and source.rejection is None:
+            self._streams = is_stream
+            return None
+        if (rejection := self.check_rpc(method)) is not None or not is_stream or METHODS.get(method) is Audience.ANYONE:
+            return rejection
+        if (identity := self._identify()) is not None:
+            if (rejection := self._limited(identity.usage.stream_rejection())) is not None:
+                return rejection
+            identity.usage.streams += 1
+        self._streams = 1
+        return None
+
+    def close(self) -> None:
+        """End the RPC. Timers that it has started may keep the caller, which must not keep the connection."""
+        if self._streams and self._identity is not None:
+            self._identity.usage.streams -= 1
+        self._streams = 0
+        if self._policy is None:
+            self._credentials = _NO_CREDENTIALS
+
+    def check_rpc(self, method: str) -> Reply | None:
+        """Return the error that rejects the RPC with this path, or None if the caller may start it."""
+        source, audience = self._source, METHODS.get(method)
+        mode, staleness = source.policy.mode, source.rejection
+        if audience is Audience.ANYONE or (not mode and staleness is None):
+            return None
+        identity = self._identify()
+        if staleness is not None and not self._is_local_admin:
+            if audience is Audience.PER_COMMAND and (identity is not None or mode != ACCESS_ON):
+                return None  # Its commands are rejected, but a stream stays open until the node has caught up.
+            if audience in NEEDS and identity is None and mode == ACCESS_ON and not self.token_hash:
+                return self._unauthenticated(method)  # This shows `ostraka recover` that the node is running.
+            return None if method in _BEFORE_FORMATION and not source.policy.version else staleness
+        if not mode:
+            return None
+        if identity is None:
+            return self._unauthenticated(method)
+        if audience is Audience.PER_COMMAND:
+            return None
+        allowance, now = identity.usage.upkeep, self._guard.clock.now()
+        if not allowance.take(1, 0, now) and (rejection := self._limited(allowance.rejection(now))) is not None:
+            return rejection
+        if audience is None:
+            return self._deny(identity, method, None)
+        if (need := NEEDS.get(audience)) is not None and not identity.rights.allows(need):
+            return self._deny(identity, method, need)
+        if audience is Audience.ADMINS and method != _AUDITS_ITSELF:
+            self._guard.audit.admin(identity.name, self.peer, method)
+        return None
+
+    # Commands. `Caller` describes these methods.
+
+    def admit(self, call: Call) -> Reply | None:
+        source, identity = self._source, None
+        if source.policy.mode or source.rejection is not None:
+            if (rejection := self._check(call.spec, call.request, call.size, len(call.command))) is not None:
+                return rejection
+            if (identity := self._identity) is not None and identity.usage.counts_bytes:
+                call.caller = self
+        if call.is_long_poll and (rejection := self._follow(call, identity)) is not None:
+            return rejection
+        stamp(call, None if identity is None else identity.actor)
+        return None
+
+    def admit_request(self, spec: CommandSpec[Any], request: Message) -> Reply | None:
+        if self._source.policy.mode or self._source.rejection is not None:
+            return self._check(spec, request, 1, None)
+        return None
+
+    def admit_invalid(self, size_bytes: int) -> Reply | None:
+        if (rejection := self.recheck()) is not None or self._source.policy.mode != ACCESS_ON:
+            return rejection
+        assert self._identity is not None, "`recheck` has identified the caller"
+        allowance, now = self._identity.usage.bulk, self._guard.clock.now()
+        return None if allowance.take(1, size_bytes, now) else self._limited(allowance.rejection(now))
+
+    def recheck(self, spec: CommandSpec[Any] | None = None, request: Message | None = None) -> Reply | None:
+        source = self._source
+        if source.rejection is not None and not self.is_local_admin:
+            return source.rejection
+        if source.policy.mode != ACCESS_ON:
+            return None
+        if (identity := self._identify()) is None:
+            return self._unauthenticated("request" if spec is None else spec.name)
+        for need in () if spec is None else needs_of(spec, request):
+            if need is None or not identity.rights.allows(need):
+                return self._deny(identity, "request" if spec is None else spec.name, need)
+        return None
+
+    def ended(self, call: Call, reply: Reply) -> None:
+        if call.is_long_poll:
+            self._guard.unwatch(call)
+            if call.spec is CHANGES:
+                self._count_watches(-1)
+        if (identity := self._identity) is not None and identity.usage.counts_bytes:
+            allowance = identity.usage.allowance_for(call.spec, call.request)
+            allowance.bytes.charge(reply.ByteSize(), self._guard.clock.now())
+
+    def count_response(self, response: Message) -> None:
+        if (identity := self._identity) is not None and identity.usage.counts_bytes:
+            identity.usage.bulk.bytes.charge(response.ByteSize(), self._guard.clock.now())
+
+    def standing_rejection(self) -> Reply | None:
+        if self._source.policy.mode != ACCESS_ON or self._source.rejection is not None:
+            return None
+        identity = self._identify()
+        return self.problem if identity is None else identity.usage.bulk.rejection(self._guard.clock.now())
+
+    def may_be_exempt(self, command: bytes) -> bool:
+        return self._identity is not None and may_be_upkeep(command)
+
+    def count_rejections(self, rejection: Reply, calls: int) -> None:
+        if is_overloaded(rejection):
+            self._guard.audit.rate_limited += calls
+        else:
+            self._guard.audit.failed_authentications[True] += calls
+
+    async def push_back(self) -> None:
+        if self._is_limited:
+            self._is_limited = False
+            await self._guard.clock.sleep(PUSH_BACK_S)
+
+    @contextmanager
+    def on_lockout(self, callback: Callable[[Reply], None]) -> Iterator[None]:
+        def check() -> None:
+            if (rejection := self.recheck()) is not None:
+                self._guard.unwatch(check)
+                callback(rejection)
+
+        self._guard.watch(check, check)
+        try:
+            check()
+            yield
+        finally:
+            self._guard.unwatch(check)
+
+    def _check(self, spec: CommandSpec[Any], request: Any, operations: int, size_bytes: int | None) -> Reply | None:
+        """Authenticate, limit and authorize a command, in this order. A size of None is computed if it is needed."""
+        identity, source = self._identify(), self._source
+        if source.rejection is not None and not self._is_local_admin:
+            return source.rejection
+        if identity is None:
+            return self._unauthenticated(spec.name)
+        if identity.usage.has_rates:
+            size_bytes = request.ByteSize() if size_bytes is None else size_bytes
+            rejection = identity.usage.take(spec, request, operations, size_bytes, self._guard.clock.now())
+            if rejection is not None and self._limited(rejection) is not None:
+                return rejection
+        if (shortcut := identity.shortcuts.get(spec)) is not None and shortcut(request):
+            return None
+        needs_admin = False
+        for need in needs_of(spec, request):
+            if need is None or not identity.rights.allows(need):
+                return self._deny(identity, spec.name, need, is_batch=operations > 1)
+            needs_admin |= need.permission == ADMIN
+        if needs_admin:
+            bounds = spec.bounds(request)
+            self._guard.audit.admin(
+                identity.name, self.peer, spec.name, denials.describe_range(*bounds) if bounds else ""
+            )
+        return None
+
+    def _follow(self, call: Call, identity: _Identity | None) -> Reply | None:
+        """Arrange for a long poll to end as soon as it is no longer allowed, or return the error that rejects it."""
+        if call.spec is CHANGES:
+            if identity is not None:
+                rejection = identity.usage.watch_rejection(is_continuing=call.parsed.changes.continuing)
+                if self._limited(rejection) is not None:
+                    call.caller = None
+                    return rejection
+            self._count_watches(1)
+        call.caller = self
+        self._guard.watch(call, partial(self._end_if_denied, call))
+        return None
+
+    def _end_if_denied(self, call: Call) -> None:
+        if (rejection := self.recheck(call.spec, call.request)) is not None:
+            call.respond(rejection)
+
+    def _count_watches(self, change: int) -> None:
+        self._watches += change
+        if self._identity is not None:
+            self._identity.usage.watches += change
+
+    # Each of these methods records a rejection, and returns it unless the mode is `audit`.
+
+    def _unauthenticated(self, operation: str) -> Reply | None:
+        enforced = self._source.policy.mode == ACCESS_ON
+        self._guard.audit.unauthenticated(self.peer, operation, self._why, enforced=enforced, user=self._owner)
+        return Condition.UNAUTHENTICATED.reply(self._why) if enforced else None
+
+    def _deny(self, identity: _Identity, operation: str, need: Need | None, *, is_batch: bool = False) -> Reply | None:
+        enforced = self._source.policy.mode == ACCESS_ON
+        self._guard.audit.denied(identity.name, self.peer, operation, need, enforced=enforced)
+        return denials.denied(identity.name, operation, need, is_batch=is_batch) if enforced else None
+
+    def _limited(self, rejection: Reply | None) -> Reply | None:
+        if rejection is None or self._source.policy.mode != ACCESS_ON:
+            return None
+        self._guard.audit.rate_limited += 1
+        self._is_limited = True
+        return rejection
+
+
+_NO_CREDENTIALS: Final = Credentials()
+
+
+def client_caller() -> ClientCaller | None:
+    """Return the client of the running RPC, or None if the caller is a node."""
+    caller = current_caller()
+    return caller if isinstance(caller, ClientCaller) else None

@@ -1,0 +1,159 @@
+"""Tracks how much of its limits a user has used on this node."""
+
+from __future__ import annotations
+
+from math import ceil
+from typing import Any
+
+from google.protobuf.message import DecodeError
+
+from ostraka.v1.access_pb2 import UserLimits
+from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka_server.access.permissions import is_position
+from ostraka_server.calls.conditions import Condition
+from ostraka_server.commands.spec import CommandSpec
+from ostraka_server.commands.table import BATCH, LEASES, RANGE, RELEASE, RENEW, REVOKE, WAIT
+
+BURST_S = 1.0
+"""An idle user may use the allowance of this many seconds immediately."""
+
+POSITION_OPERATIONS = 20
+"""The number of operations that reading the position of a range counts as, because it blocks writers."""
+
+UPKEEP_OPERATIONS_MIN, UPKEEP_BYTES_MIN = 100, 64 << 10
+"""The lowest rates per second of the allowance for upkeep."""
+
+RETRY_MS_MIN, RETRY_MS_MAX = 10, 60_000
+
+_UPKEEP = frozenset(spec.name for spec in (RENEW, REVOKE, RELEASE, WAIT, LEASES))
+"""The commands that keep or end leases and locks. They have their own allowance, which bulk traffic cannot use up."""
+
+
+class _Rate:
+    """A token bucket that may go into debt.
+
+    A request is admitted whenever the bucket is not empty, whatever its size, and is then charged in full. A request
+    that is larger than the bucket is therefore admitted as readily as a small one, and the average rate still holds.
+    """
+
+    __slots__ = ("full_at", "per_s")
+
+    def __init__(self) -> None:
+        self.per_s = 0
+        """The limit, or 0 for none."""
+        self.full_at = 0.0
+        """The time at which everything that was charged will have been refilled."""
+
+    def set(self, per_s: int, now: float) -> None:
+        """Change the limit. The amount that has not been refilled yet stays the same."""
+        owed = max(0.0, self.full_at - now) * self.per_s
+        self.per_s, self.full_at = per_s, now + owed / per_s if per_s else now
+
+    def charge(self, amount: int, now: float) -> None:
+        if self.per_s:
+            self.full_at = (self.full_at if self.full_at > now else now) + amount / self.per_s
+
+
+class Allowance:
+    """A limit on operations per second together with one on bytes per second."""
+
+    __slots__ = ("_user", "bytes", "operations")
+
+    def __init__(self, user: str) -> None:
+        self._user = user
+        self.operations, self.bytes = _Rate(), _Rate()
+
+    def take(self, operations: int, size_bytes: int, now: float) -> bool:
+        """Charge a request and return True, or return False if the allowance is used up."""
+        if self.operations.full_at >= now + BURST_S or self.bytes.full_at >= now + BURST_S:
+            return False
+        self.operations.charge(operations, now)
+        self.bytes.charge(size_bytes, now)
+        return True
+
+    def rejection(self, now: float) -> Reply | None:
+        """Return the error for a request while the allowance is used up, or else None."""
+        rate = max(self.operations, self.bytes, key=lambda each: each.full_at)
+        if rate.full_at < now + BURST_S:
+            return None
+        wait_ms = min(max(ceil((rate.full_at - BURST_S - now) * 1000), RETRY_MS_MIN), RETRY_MS_MAX)
+        unit = "operations" if rate is self.operations else "bytes"
+        return _over_limit(self._user, f"{rate.per_s} {unit} per second", f"try again in {wait_ms} ms", wait_ms)
+
+
+class Usage:
+    """The state of one user's limits on this node. Its size is constant, and it outlives changes of the policy."""
+
+    def __init__(self, user: str) -> None:
+        self._user = user
+        self._limits = UserLimits()
+        self.bulk, self.upkeep = Allowance(user), Allowance(user)
+        self.has_rates = False
+        self.counts_bytes = False
+        self.streams = 0
+        self.watches = 0
+        """The number of `changes` requests that have no reply yet."""
+
+    def set(self, limits: UserLimits, now: float) -> None:
+        """Apply the user's current limits."""
+        self._limits = limits
+        operations, size = limits.operations_per_s, limits.bytes_per_s
+        self.has_rates, self.counts_bytes = bool(operations or size), bool(size)
+        self.bulk.operations.set(operations, now)
+        self.bulk.bytes.set(size, now)
+        self.upkeep.operations.set(operations and max(operations, UPKEEP_OPERATIONS_MIN), now)
+        self.upkeep.bytes.set(size and max(size, UPKEEP_BYTES_MIN), now)
+
+    def allowance_for(self, spec: CommandSpec[Any], request: Any) -> Allowance:
+        """Return the allowance that a request is charged to."""
+        if spec is BATCH:
+            is_upkeep = all(each.WhichOneof("request") in _UPKEEP for each in request.commands)
+            return self.upkeep if is_upkeep else self.bulk
+        return self.upkeep if spec.name in _UPKEEP else self.bulk
+
+    def take(self, spec: CommandSpec[Any], request: Any, operations: int, size_bytes: int, now: float) -> Reply | None:
+        """Charge a request, or return the error that rejects it."""
+        if spec is RANGE and request.range_end and is_position(request):
+            operations = POSITION_OPERATIONS
+        allowance = self.allowance_for(spec, request)
+        if allowance.take(operations, size_bytes, now):
+            return None
+        if spec is BATCH and allowance is self.bulk and any(each.HasField("renew") for each in request.commands):
+            return Condition.BATCH_DENIED.reply(
+                f"user {self._user!r} exceeds its rate limit, which does not apply to the renewals in this batch: "
+                "send each request separately"
+            )
+        return allowance.rejection(now)
+
+    def stream_rejection(self) -> Reply | None:
+        """Return the error for a further stream, or None if the user may open one."""
+        if 0 < (limit := self._limits.streams) <= self.streams:
+            return _over_limit(self._user, f"{limit} open streams", "close unused clients and streams")
+        return None
+
+    def watch_rejection(self, *, is_continuing: bool) -> Reply | None:
+        """Return the error for a further `changes` request, or None if the user may send one.
+
+        A watch has no request between two polls. The higher limit keeps new watches from taking its place.
+        """
+        limit = self._limits.watches
+        if 0 < (2 * limit if is_continuing else limit) <= self.watches:
+            return _over_limit(self._user, f"{limit} watches", "close unused watches")
+        return None
+
+
+def may_be_upkeep(command: bytes) -> bool:
+    """Return whether a serialized command keeps or ends a lease or a lock, or is a batch that might do so."""
+    try:
+        kind = Command.FromString(command).WhichOneof("request")
+    except DecodeError:
+        return False
+    return kind in _UPKEEP or kind == BATCH.name
+
+
+def _over_limit(user: str, limit: str, remedy: str, wait_ms: int = Condition.RATE_LIMITED.retry_after_ms) -> Reply:
+    reply = Condition.RATE_LIMITED.reply(
+        f"user {user!r} has reached its limit of {limit} on this node: {remedy}, or ask an admin to raise the limit"
+    )
+    reply.error.detail.retry_after_ms = wait_ms
+    return reply

@@ -1,0 +1,57 @@
+"""Allows the most frequent requests without deriving their needs. Only the permission table denies."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from ostraka.v1.access_pb2 import READ, WRITE, Permission
+from ostraka_server.access.rights import Rights
+from ostraka_server.commands.spec import CommandSpec
+from ostraka_server.commands.table import GET, GETS, PUT, PUTS
+
+Shortcut = Callable[[Any], bool]
+"""Returns True only if the user has everything that `permissions.needs_of` yields for the request."""
+
+
+class _Keys:
+    """The keys on which a user has one permission, as sorted ranges."""
+
+    def __init__(self, rights: Rights, permission: Permission.ValueType) -> None:
+        ranges = [(each.start, each.end) for each in rights.grants() if each.permission == permission]
+        if rights.is_admin:
+            ranges = [(b"", b"")]
+        self._starts = [start for start, _ in ranges]
+        self._ends = [b"\0", *(end or None for _, end in ranges)]
+        """The end of the range that precedes each index in `_starts`. No valid key is below the first element."""
+
+    def has(self, key: bytes) -> bool:
+        end = self._ends[bisect_right(self._starts, key)]
+        return end is None or b"" < key < end
+
+    def has_all(self, keys: Sequence[bytes]) -> bool:
+        """Return whether all keys are in the set. It takes one step for each range that they fall into."""
+        keys, index = keys[:], 0
+        if keys and (low := min(keys)):
+            end = self._ends[bisect_right(self._starts, low)]
+            if end is None or max(keys) < end:
+                return True
+        keys = sorted(keys)
+        while index < len(keys):
+            if not self.has(key := keys[index]):
+                return False
+            end = self._ends[bisect_right(self._starts, key)]
+            index = len(keys) if end is None else bisect_left(keys, end, index)
+        return True
+
+
+def shortcuts(rights: Rights) -> dict[CommandSpec[Any], Shortcut]:
+    """Return the shortcuts of a user with these rights, by kind of command."""
+    readable, writable = _Keys(rights, READ), _Keys(rights, WRITE)
+    return {
+        GET: lambda request: readable.has(request.key),
+        PUT: lambda request: writable.has(request.key) and not request.prev_kv,
+        GETS: lambda request: readable.has_all(request.keys),
+        PUTS: lambda request: writable.has_all(request.keys),
+    }

@@ -1,0 +1,37 @@
+"""Reads a client's credentials from the context of its RPC."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from ipaddress import IPv6Address, ip_address
+from typing import Any
+from urllib.parse import unquote
+
+from ostraka_server.access.credentials import Credentials
+
+_NAME_PROPERTIES = ("peer_dns", "x509_common_name")
+"""The properties of gRPC's authentication context that hold the DNS names and the common name of a certificate."""
+
+
+def credentials_of(context: Any) -> Credentials:
+    """Return the credentials of an RPC. The TLS session is examined only if the result depends on it."""
+    authorization = [value for key, value in context.invocation_metadata() or () if key == "authorization"]
+    peer, is_loopback = _parse_peer(context.peer())
+    if authorization and is_loopback:
+        return Credentials(authorization, is_private=True, peer=peer)
+    session = context.auth_context()
+    has_tls = any(kind in (b"ssl", b"tls") for kind in session.get("transport_security_type", ()))
+    names = [name.decode(errors="replace") for each in _NAME_PROPERTIES for name in session.get(each, ())]
+    return Credentials(authorization, names, is_private=has_tls or is_loopback, peer=peer)
+
+
+@lru_cache(maxsize=1024)
+def _parse_peer(uri: str) -> tuple[str, bool]:
+    """Convert gRPC's name of a peer, such as `ipv6:%5B::1%5D:5000`, to `host:port`, and say whether it is loopback."""
+    peer = unquote(uri.partition(":")[2])
+    try:
+        address = ip_address(peer.rpartition(":")[0].strip("[]"))
+    except ValueError:
+        return peer, False
+    mapped = address.ipv4_mapped if isinstance(address, IPv6Address) else None
+    return peer, (mapped or address).is_loopback
