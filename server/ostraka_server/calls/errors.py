@@ -22,6 +22,7 @@ _REJECTIONS = {
     Reason.NO_SUCH_LEASE: Condition.NO_SUCH_LEASE,
     Reason.FENCED: Condition.FENCED,
     Reason.NOT_A_COUNTER: Condition.NOT_A_COUNTER,
+    Reason.PERMISSION_DENIED: Condition.PERMISSION_DENIED,
     Reason.WRONG_SHARD: Condition.WRONG_SHARD,
     Reason.CLAIMED: Condition.CLAIMED,
     Reason.NOT_LEADER: Condition.COORDINATOR_CHANGED,

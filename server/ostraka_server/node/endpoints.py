@@ -68,7 +68,7 @@ class MachinePorts:
             add = partial(
                 add_services, front_end=front_end, health=self._health, load=load, reflection=config.reflection
             )
-            self._servers[name] = new_server(config.limits, add, self._rpcs, self._load)
+            self._servers[name] = new_server(config.limits, add, self._rpcs, self._load, self._node.guard)
             bound[name] = listen(self._servers[name], address, f"listen_{name}", self._certificates)
         try:
             bound["replica"] = await self._node.peers.listen(config.listen_replica)

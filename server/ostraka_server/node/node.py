@@ -14,6 +14,8 @@ from typing import Protocol
 
 from ostraka.background import Background
 from ostraka.clock import Clock
+from ostraka_server.access.audit import AuditLog
+from ostraka_server.access.guard import Guard
 from ostraka_server.access.source import PolicySource
 from ostraka_server.api.v1.peer_calls import PeerCalls
 from ostraka_server.api.v1.services import Services
@@ -128,6 +130,8 @@ class Node:
             roster=self.roster,
         )
         self.load = NodeLoad(self.gateway, clock, surroundings.cpu_seconds, lambda: self.serving)
+        self.audit = AuditLog(clock)
+        self.guard = Guard(self.access, self.audit, clock, surroundings.wall, config.access.admin_token_file)
         self.services = Services(self.gateway, self.status, self.load, config.limits, clock, surroundings.random)
         self.rpcs = PeerTransport(
             self.peers,
