@@ -60,7 +60,8 @@ def txn(*compares: Compare, then: Iterable[Command] = (), otherwise: Iterable[Co
 
 def operation(command: Command) -> Operation:
     """The same request, within a transaction."""
-    return Operation.FromString(command.SerializeToString())  # the fields have the same numbers
+    kind = command.WhichOneof("request")
+    return Operation(**{kind: getattr(command, kind)}) if kind in Operation.DESCRIPTOR.fields_by_name else Operation()
 
 
 def batch(*commands: Command) -> Command:

@@ -36,11 +36,17 @@ def _counter(value: bytes) -> int:
 class Draft:
     """`at` gives the state of an older revision, or raises Refused. `leases` are the leases that exist.
 
-    `unused_ids` are the ids for new leases, in order.
+    `denied` are those that the request may not use. `unused_ids` are the ids for new leases, in order.
     """
 
     def __init__(
-        self, state: State, revision: int, at: Callable[[int], State], leases: Container[int], unused_ids: Sequence[int]
+        self,
+        state: State,
+        revision: int,
+        at: Callable[[int], State],
+        leases: Container[int],
+        denied: Container[int],
+        unused_ids: Sequence[int],
     ) -> None:
         self._unused_ids = iter(unused_ids)
         self.state = dict(state)
@@ -49,6 +55,7 @@ class Draft:
         self._revision_before = revision
         self._at = at
         self._leases = leases
+        self._denied = denied
 
     @property
     def revision(self) -> int:
@@ -90,6 +97,8 @@ class Draft:
     def _leased_put(self, request: LeasedPutRequest, response: Any) -> None:
         if request.lease not in self._leases:
             raise Refused(Refusal(Reason.NO_SUCH_LEASE))
+        if request.lease in self._denied:
+            raise Refused(Refusal(Reason.PERMISSION_DENIED))
         self._put(request.put, response, request.lease)
 
     def _put(self, request: PutRequest, response: Any, lease: int = 0) -> None:

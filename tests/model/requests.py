@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.exchange_pb2 import Actor, Command
 from tests.model.draws import Draws
 from tests.model.session_draws import closing, numbered, registration
 from tests.model.shard import TTL_MS
@@ -12,7 +12,7 @@ from tests.model.transaction_draws import transaction
 
 KINDS = {
     "put": 50, "puts": 30, "delete": 45, "txn": 45, "compact": 8, "register": 12, "close": 2, "nothing": 1, "read": 1,
-    "leased_put": 45, "grant": 10, "revoke": 3, "txns": 20, "update": 45,
+    "leased_put": 45, "grant": 10, "revoke": 3, "renew": 3, "txns": 20, "update": 45,
 }  # fmt: skip
 """Of what is sent to be decided, and how often."""
 NOT_EVEN_A_MESSAGE = b"\xff"
@@ -21,7 +21,16 @@ NOT_EVEN_A_MESSAGE = b"\xff"
 def write(draws: Draws, sent: Sequence[Command]) -> Command:
     """A command of an entry. `sent`: what was decided before under sessions."""
     command = _write(draws)
-    is_numbered = command.WhichOneof("request") not in ("register", "close", "grant", "revoke") and draws.one_in(3)
+    if draws.one_in(2):
+        user = draws.chance.choice(("ann", "bob"))
+        command.actor.CopyFrom(Actor(user=user, admin=draws.one_in(5), enforced=not draws.one_in(5)))
+    is_numbered = command.WhichOneof("request") not in (
+        "register",
+        "close",
+        "grant",
+        "revoke",
+        "renew",
+    ) and draws.one_in(3)
     return numbered(draws, command, sent) if is_numbered else command
 
 
@@ -37,6 +46,8 @@ def _write(draws: Draws) -> Command:
             return Command(grant={"key": b"a", "lease": draws.lease(), "ttl_ms": TTL_MS})
         case "revoke":
             return Command(revoke={"key": b"a", "lease": draws.lease()})
+        case "renew":
+            return Command(renew={"key": b"a", "leases": [draws.lease()]})
         case "puts":
             return Command(puts=draws.puts())
         case "delete":

@@ -19,7 +19,7 @@ from ostraka.v1.kv_pb2 import (
     TxnRequest,
     UpdateRequest,
 )
-from ostraka.v1.lease_pb2 import GrantRequest, RevokeRequest
+from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest, RevokeRequest
 from ostraka.v1.session_pb2 import CloseRequest, RegisterRequest
 from tests.model.ranges import malformed_order, malformed_range
 from tests.model.transactions import malformed_compare, writes_twice
@@ -53,7 +53,7 @@ def malformed(request: Any) -> bool:
             return not request.txns
         case RegisterRequest() | CloseRequest():
             return not request.client
-        case CompactRequest() | GrantRequest() | RevokeRequest():
+        case CompactRequest() | GrantRequest() | RenewRequest() | RevokeRequest():
             return False
     return True
 

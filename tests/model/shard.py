@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from ostraka.v1.common_pb2 import Reason
-from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.v1.exchange_pb2 import Actor, Command, Reply
 from ostraka.v1.kv_pb2 import PutRequest
 from tests.model.draft import Draft, State
 from tests.model.outcome import INVALID, Outcome, Refusal, Refused
@@ -28,6 +28,7 @@ WRITES = (
     "leased_put",
     "update",
     "grant",
+    "renew",
     "revoke",
     *OF_THE_SESSIONS,
 )
@@ -46,6 +47,8 @@ class Shard:
         self.compact_revision = 0
         self.sessions = Sessions()
         self._leases: set[int] = set()  # The lease clock stands still, so none expires.
+        self._owners: dict[int, str] = {}
+        self._actor = Actor()  # The stamp of the current command.
         self._used_ids = {0, *GRANTED_IDS}
         self._reported_ids: list[int] = []
         self._made: list[tuple[int, int]] = []  # when a revision was made, and which
@@ -58,6 +61,17 @@ class Shard:
     def leases(self) -> set[int]:
         """The leases that exist: those that were granted, and those that an update created for a key that has them."""
         return (self._leases | {kv.lease for kv in self.states[-1].values()}) - {0}
+
+    @property
+    def owners(self) -> dict[int, str]:
+        """The owner of each lease that exists, or an empty string if it has none."""
+        return {lease: self._owners.get(lease, "") for lease in self.leases}
+
+    @property
+    def _denied(self) -> set[int]:
+        """The leases that the current command may not use."""
+        actor = self._actor
+        return {lease for lease, owner in self._owners.items() if actor.enforced and owner not in ("", actor.user)}
 
     def execute(self, wall_ms: int, commands: Sequence[Command], replies: Sequence[Outcome]) -> list[list[Outcome]]:
         """Return the possible outcomes of each command of an entry. Time does not go backwards, even if `wall_ms` does.
@@ -77,11 +91,11 @@ class Shard:
         return [self._write(command)]
 
     def _write(self, command: Command) -> Outcome:
-        kind = command.WhichOneof("request")
+        kind, self._actor = command.WhichOneof("request"), command.actor
         if kind not in WRITES or malformed(requested(command)) or (command.client and kind in OF_THE_SESSIONS):
             return INVALID
         own = {"puts": self._put_each, "compact": self._compact, "register": self._register, "close": self._close}
-        own |= {"grant": self._grant, "revoke": self._revoke, "txns": self._transact_each}
+        own |= {"grant": self._grant, "renew": self._renew, "revoke": self._revoke, "txns": self._transact_each}
         return own[kind](getattr(command, kind)) if kind in own else self._perform(command)
 
     def read(self, command: Command) -> list[Outcome]:
@@ -99,13 +113,14 @@ class Shard:
 
     def _perform(self, command: Command) -> Outcome:
         unused_ids = [each for each in dict.fromkeys(self._reported_ids) if each not in self._used_ids]
-        draft, reply = Draft(self.states[-1], self.revision, self._at, self._leases, unused_ids), Reply()
+        draft, reply = Draft(self.states[-1], self.revision, self._at, self._leases, self._denied, unused_ids), Reply()
         try:
             draft.perform(command, reply)
         except Refused as refused:
             return refused.refusal
         if draft.changed:
             self.states.append(draft.state)
+            self._owners |= dict.fromkeys(self.leases - self._used_ids, self._actor.user)
             self._used_ids |= self.leases
         return reply
 
@@ -133,12 +148,27 @@ class Shard:
         return reply
 
     def _grant(self, request: Any) -> Outcome:
+        if request.lease in self._denied:
+            return Refusal(Reason.PERMISSION_DENIED)
         self._leases.add(request.lease)
+        self._owners[request.lease] = self._owners.get(request.lease) or self._actor.user
         return Reply(
             grant={"header": {"revision": self.revision}, "lease": request.lease, "remaining_ms": request.ttl_ms}
         )
 
+    def _renew(self, request: Any) -> Outcome:
+        (lease,) = request.leases
+        if is_renewed := lease in self._leases - self._denied:
+            self._owners[lease] = self._owners[lease] or self._actor.user
+        return Reply(renew={"header": {"revision": self.revision}, "remaining_ms": [TTL_MS * is_renewed]})
+
     def _revoke(self, request: Any) -> Outcome:
+        if self._actor.enforced and not self._actor.admin:
+            if request.lease in self._denied:
+                return Reply(revoke={"header": {"revision": self.revision}})
+            if self._owners.get(request.lease) == "":
+                return Refusal(Reason.PERMISSION_DENIED)
+        self._owners.pop(request.lease, None)
         existed, before = request.lease in self._leases, self.states[-1]
         self._leases.discard(request.lease)
         after = {key: kv for key, kv in before.items() if kv.lease != request.lease}

@@ -34,6 +34,8 @@ ALL_MET = {
     *(f"register: {how}" for how in ("answered", "INVALID")),
     "close: answered",
     *("grant: answered", "revoke: answered", "leased_put: answered", "leased_put: NO_SUCH_LEASE"),
+    *(f"{write}: PERMISSION_DENIED" for write in ("grant", "revoke", "leased_put", "txn")),
+    "renew: answered",
     *("update: answered", "update: INVALID", "update: NOT_A_COUNTER", "txn: NOT_A_COUNTER", "ttl: answered"),
     *("txns: answered", "txns: INVALID"),
     *("puts: answered", "puts: INVALID", "puts: EXPIRED", "gets: answered", "gets: INVALID"),

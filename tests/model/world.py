@@ -96,7 +96,9 @@ class World:
         one, other = (replica.machine for replica in self._replicas)
         assert one.digest == other.digest, "the digests differ"
         assert one.revision == other.revision == self._model.revision
-        assert {each.id for each in one.lessor.leases.after(0)} == self._model.leases, "the leases differ"
+        for machine in (one, other):
+            owners = {each.id: each.owner for each in machine.lessor.leases.after(0)}
+            assert owners == self._model.owners, "the leases or their owners differ"
 
     def _compare_all(self, chance: Random) -> None:
         self._compare_states()

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from ostraka.v1 import common_pb2 as ostraka_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17ostraka/v1/backup.proto\x12\nostraka.v1\x1a\x17ostraka/v1/common.proto\"K\n\x0bHoldRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0c\n\x04hold\x18\x02 \x01(\x06\x12\x10\n\x08revision\x18\x03 \x01(\x04\x12\x0f\n\x07release\x18\x04 \x01(\x08\"G\n\x0cHoldResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\x0b\n\x03\x65nd\x18\x02 \x01(\x0c\"#\n\x14\x44\x65scribeShardRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\"v\n\x15\x44\x65scribeShardResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\x31\n\x0b\x64\x65scription\x18\x02 \x01(\x0b\x32\x1c.ostraka.v1.ShardDescription\"\x87\x01\n\x10ShardDescription\x12\r\n\x05shard\x18\x01 \x01(\r\x12\r\n\x05start\x18\x02 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x03 \x01(\x0c\x12\x10\n\x08revision\x18\x04 \x01(\x04\x12\x12\n\ngeneration\x18\x05 \x01(\x04\x12\x12\n\ntoken_base\x18\x06 \x01(\x04\x12\x0e\n\x06leases\x18\x07 \x01(\x04\"1\n\x13\x45xportLeasesRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05\x61\x66ter\x18\x02 \x01(\x06\"\xa3\x01\n\x14\x45xportLeasesResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\x0e\n\x06leases\x18\x02 \x03(\x06\x12\x0e\n\x06ttl_ms\x18\x03 \x03(\x04\x12\x14\n\x0cremaining_ms\x18\x04 \x03(\x04\x12\x0c\n\x04next\x18\x05 \x01(\x06\x12\x0b\n\x03\x65nd\x18\x06 \x01(\x0c\x12\x0e\n\x06of_key\x18\x07 \x03(\x08\":\n\x16\x44\x65scribeClusterRequest\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\x0c\x12\x11\n\tforwarded\x18\x02 \x01(\x08\"\xde\x01\n\x17\x44\x65scribeClusterResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0f\n\x07unix_ms\x18\x03 \x01(\x04\x12\x12\n\nrecoveries\x18\x04 \x01(\x04\x12&\n\x08settings\x18\x05 \x03(\x0b\x32\x14.ostraka.v1.KeyValue\x12\x0c\n\x04more\x18\x06 \x01(\x08\x12.\n\x08replicas\x18\x07 \x03(\x0b\x32\x1c.ostraka.v1.ShardDescription\"9\n\x13RecordBackupRequest\x12\x0f\n\x07unix_ms\x18\x01 \x01(\x04\x12\x11\n\tforwarded\x18\x02 \x01(\x08\"B\n\x14RecordBackupResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\"Q\n\x12ReadReplicaRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12\r\n\x05start\x18\x02 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x03 \x01(\x0c\x12\x10\n\x08revision\x18\x04 \x01(\x04\"r\n\x13ReadReplicaResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12!\n\x03kvs\x18\x02 \x03(\x0b\x32\x14.ostraka.v1.KeyValue\x12\x0c\n\x04more\x18\x03 \x01(\x08\"8\n\x18ReadReplicaLeasesRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12\r\n\x05\x61\x66ter\x18\x02 \x01(\x06\x32\xb0\x03\n\x06\x42\x61\x63kup\x12S\n\x08\x44\x65scribe\x12\".ostraka.v1.DescribeClusterRequest\x1a#.ostraka.v1.DescribeClusterResponse\x12K\n\x06Record\x12\x1f.ostraka.v1.RecordBackupRequest\x1a .ostraka.v1.RecordBackupResponse\x12W\n\x0c\x44\x65scribeNode\x12\".ostraka.v1.DescribeClusterRequest\x1a#.ostraka.v1.DescribeClusterResponse\x12N\n\x0bReadReplica\x12\x1e.ostraka.v1.ReadReplicaRequest\x1a\x1f.ostraka.v1.ReadReplicaResponse\x12[\n\x11ReadReplicaLeases\x12$.ostraka.v1.ReadReplicaLeasesRequest\x1a .ostraka.v1.ExportLeasesResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17ostraka/v1/backup.proto\x12\nostraka.v1\x1a\x17ostraka/v1/common.proto\"K\n\x0bHoldRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0c\n\x04hold\x18\x02 \x01(\x06\x12\x10\n\x08revision\x18\x03 \x01(\x04\x12\x0f\n\x07release\x18\x04 \x01(\x08\"G\n\x0cHoldResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\x0b\n\x03\x65nd\x18\x02 \x01(\x0c\"#\n\x14\x44\x65scribeShardRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\"v\n\x15\x44\x65scribeShardResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\x31\n\x0b\x64\x65scription\x18\x02 \x01(\x0b\x32\x1c.ostraka.v1.ShardDescription\"\x87\x01\n\x10ShardDescription\x12\r\n\x05shard\x18\x01 \x01(\r\x12\r\n\x05start\x18\x02 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x03 \x01(\x0c\x12\x10\n\x08revision\x18\x04 \x01(\x04\x12\x12\n\ngeneration\x18\x05 \x01(\x04\x12\x12\n\ntoken_base\x18\x06 \x01(\x04\x12\x0e\n\x06leases\x18\x07 \x01(\x04\"1\n\x13\x45xportLeasesRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05\x61\x66ter\x18\x02 \x01(\x06\"\xb3\x01\n\x14\x45xportLeasesResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\x0e\n\x06leases\x18\x02 \x03(\x06\x12\x0e\n\x06ttl_ms\x18\x03 \x03(\x04\x12\x14\n\x0cremaining_ms\x18\x04 \x03(\x04\x12\x0c\n\x04next\x18\x05 \x01(\x06\x12\x0b\n\x03\x65nd\x18\x06 \x01(\x0c\x12\x0e\n\x06of_key\x18\x07 \x03(\x08\x12\x0e\n\x06owners\x18\x08 \x03(\t\":\n\x16\x44\x65scribeClusterRequest\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\x0c\x12\x11\n\tforwarded\x18\x02 \x01(\x08\"\xde\x01\n\x17\x44\x65scribeClusterResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0f\n\x07unix_ms\x18\x03 \x01(\x04\x12\x12\n\nrecoveries\x18\x04 \x01(\x04\x12&\n\x08settings\x18\x05 \x03(\x0b\x32\x14.ostraka.v1.KeyValue\x12\x0c\n\x04more\x18\x06 \x01(\x08\x12.\n\x08replicas\x18\x07 \x03(\x0b\x32\x1c.ostraka.v1.ShardDescription\"9\n\x13RecordBackupRequest\x12\x0f\n\x07unix_ms\x18\x01 \x01(\x04\x12\x11\n\tforwarded\x18\x02 \x01(\x08\"B\n\x14RecordBackupResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\"Q\n\x12ReadReplicaRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12\r\n\x05start\x18\x02 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x03 \x01(\x0c\x12\x10\n\x08revision\x18\x04 \x01(\x04\"r\n\x13ReadReplicaResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12!\n\x03kvs\x18\x02 \x03(\x0b\x32\x14.ostraka.v1.KeyValue\x12\x0c\n\x04more\x18\x03 \x01(\x08\"8\n\x18ReadReplicaLeasesRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12\r\n\x05\x61\x66ter\x18\x02 \x01(\x06\x32\xb0\x03\n\x06\x42\x61\x63kup\x12S\n\x08\x44\x65scribe\x12\".ostraka.v1.DescribeClusterRequest\x1a#.ostraka.v1.DescribeClusterResponse\x12K\n\x06Record\x12\x1f.ostraka.v1.RecordBackupRequest\x1a .ostraka.v1.RecordBackupResponse\x12W\n\x0c\x44\x65scribeNode\x12\".ostraka.v1.DescribeClusterRequest\x1a#.ostraka.v1.DescribeClusterResponse\x12N\n\x0bReadReplica\x12\x1e.ostraka.v1.ReadReplicaRequest\x1a\x1f.ostraka.v1.ReadReplicaResponse\x12[\n\x11ReadReplicaLeases\x12$.ostraka.v1.ReadReplicaLeasesRequest\x1a .ostraka.v1.ExportLeasesResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -45,21 +45,21 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_EXPORTLEASESREQUEST']._serialized_start=509
   _globals['_EXPORTLEASESREQUEST']._serialized_end=558
   _globals['_EXPORTLEASESRESPONSE']._serialized_start=561
-  _globals['_EXPORTLEASESRESPONSE']._serialized_end=724
-  _globals['_DESCRIBECLUSTERREQUEST']._serialized_start=726
-  _globals['_DESCRIBECLUSTERREQUEST']._serialized_end=784
-  _globals['_DESCRIBECLUSTERRESPONSE']._serialized_start=787
-  _globals['_DESCRIBECLUSTERRESPONSE']._serialized_end=1009
-  _globals['_RECORDBACKUPREQUEST']._serialized_start=1011
-  _globals['_RECORDBACKUPREQUEST']._serialized_end=1068
-  _globals['_RECORDBACKUPRESPONSE']._serialized_start=1070
-  _globals['_RECORDBACKUPRESPONSE']._serialized_end=1136
-  _globals['_READREPLICAREQUEST']._serialized_start=1138
-  _globals['_READREPLICAREQUEST']._serialized_end=1219
-  _globals['_READREPLICARESPONSE']._serialized_start=1221
-  _globals['_READREPLICARESPONSE']._serialized_end=1335
-  _globals['_READREPLICALEASESREQUEST']._serialized_start=1337
-  _globals['_READREPLICALEASESREQUEST']._serialized_end=1393
-  _globals['_BACKUP']._serialized_start=1396
-  _globals['_BACKUP']._serialized_end=1828
+  _globals['_EXPORTLEASESRESPONSE']._serialized_end=740
+  _globals['_DESCRIBECLUSTERREQUEST']._serialized_start=742
+  _globals['_DESCRIBECLUSTERREQUEST']._serialized_end=800
+  _globals['_DESCRIBECLUSTERRESPONSE']._serialized_start=803
+  _globals['_DESCRIBECLUSTERRESPONSE']._serialized_end=1025
+  _globals['_RECORDBACKUPREQUEST']._serialized_start=1027
+  _globals['_RECORDBACKUPREQUEST']._serialized_end=1084
+  _globals['_RECORDBACKUPRESPONSE']._serialized_start=1086
+  _globals['_RECORDBACKUPRESPONSE']._serialized_end=1152
+  _globals['_READREPLICAREQUEST']._serialized_start=1154
+  _globals['_READREPLICAREQUEST']._serialized_end=1235
+  _globals['_READREPLICARESPONSE']._serialized_start=1237
+  _globals['_READREPLICARESPONSE']._serialized_end=1351
+  _globals['_READREPLICALEASESREQUEST']._serialized_start=1353
+  _globals['_READREPLICALEASESREQUEST']._serialized_end=1409
+  _globals['_BACKUP']._serialized_start=1412
+  _globals['_BACKUP']._serialized_end=1844
 # @@protoc_insertion_point(module_scope)

@@ -198,7 +198,7 @@ Global___ExportLeasesRequest: _TypeAlias = ExportLeasesRequest  # noqa: Y015
 
 @_typing.final
 class ExportLeasesResponse(_message.Message):
-    """A page of leases in order of their ids. The four lists have the same length and order."""
+    """A page of leases in order of their ids. The five lists have the same length and order."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -209,6 +209,7 @@ class ExportLeasesResponse(_message.Message):
     NEXT_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
     OF_KEY_FIELD_NUMBER: _builtins.int
+    OWNERS_FIELD_NUMBER: _builtins.int
     next: _builtins.int
     """The `after` of the next page, or 0 if this page is the last. A page may be empty although another one follows."""
     end: _builtins.bytes
@@ -227,6 +228,10 @@ class ExportLeasesResponse(_message.Message):
     def of_key(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]:
         """Whether each lease was created as the TTL of a key. Such a lease ends with its last key."""
 
+    @_builtins.property
+    def owners(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The user who owns each lease, or an empty string if it has no owner."""
+
     def __init__(
         self,
         *,
@@ -237,10 +242,11 @@ class ExportLeasesResponse(_message.Message):
         next: _builtins.int = ...,
         end: _builtins.bytes = ...,
         of_key: _abc.Iterable[_builtins.bool] | None = ...,
+        owners: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "header", b"header", "leases", b"leases", "next", b"next", "of_key", b"of_key", "remaining_ms", b"remaining_ms", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "header", b"header", "leases", b"leases", "next", b"next", "of_key", b"of_key", "owners", b"owners", "remaining_ms", b"remaining_ms", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -224,12 +224,15 @@ class RestoredLease(_message.Message):
     REMAINING_MS_FIELD_NUMBER: _builtins.int
     OF_KEY_FIELD_NUMBER: _builtins.int
     SHARDS_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
     lease: _builtins.int
     ttl_ms: _builtins.int
     remaining_ms: _builtins.int
     """The time until the lease expires, counted from RestoreFinish."""
     of_key: _builtins.bool
     """True if the lease is the expiry of a key, and ends when it has no keys left."""
+    owner: _builtins.str
+    """The user who owns the lease, or empty if it has no owner."""
     @_builtins.property
     def shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Other shards that have a copy. If this is not empty, the shards are added to an existing copy, and none is created."""
@@ -242,10 +245,11 @@ class RestoredLease(_message.Message):
         remaining_ms: _builtins.int = ...,
         of_key: _builtins.bool = ...,
         shards: _abc.Iterable[_builtins.int] | None = ...,
+        owner: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease", b"lease", "of_key", b"of_key", "remaining_ms", b"remaining_ms", "shards", b"shards", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease", b"lease", "of_key", b"of_key", "owner", b"owner", "remaining_ms", b"remaining_ms", "shards", b"shards", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import islice
 from typing import Any
 
 from ostraka.v1.common_pb2 import ResponseHeader
-from ostraka.v1.exchange_pb2 import Reply
-from ostraka.v1.kv_pb2 import TtlRequest
+from ostraka.v1.exchange_pb2 import Actor, Command, Reply
 from ostraka.v1.lease_pb2 import LeaseInfo, LeasesRequest
-from ostraka.v1.lock_pb2 import LockInfo, LockOwner, LocksRequest, WaitRequest
+from ostraka.v1.lock_pb2 import LockInfo, LockOwner
 from ostraka_server.calls import backup_responses
+from ostraka_server.calls.stamping import actor_of
 from ostraka_server.commands.spec import CommandSpec
 from ostraka_server.commands.table import (
     ACQUIRE,
@@ -29,7 +29,8 @@ from ostraka_server.commands.table import (
     WAIT,
 )
 from ostraka_server.machine import Contender, Lessor, Lock, Machine, lock_status
-from ostraka_server.machine.lease.leases import Lease
+from ostraka_server.machine.lease.leases import Lease, Leases
+from ostraka_server.machine.lease.owners import is_restricted, may_manage
 
 PAGE_MAX = 1000
 KEYS_MAX = 1000
@@ -64,17 +65,26 @@ def fill_numbers(reply: Reply, spec: CommandSpec[Any], request: Any, numbers: Se
     return header
 
 
-def _read_leases(reply: Reply, request: LeasesRequest, machine: Machine, time_ms: int) -> ResponseHeader:
-    leases, limit = machine.lessor.leases, _limit(request.limit)
-    found = filter(None, (leases.get(request.lease),)) if request.lease else leases.after(request.after)
-    page = list(islice(found, limit + 1))
+def _visible_leases(leases: Leases, request: LeasesRequest, actor: Actor | None) -> Iterable[Lease]:
+    if request.lease:
+        lease = leases.get(request.lease)
+        return (lease,) if lease is not None and may_manage(actor, lease.owner) else ()
+    if actor is not None and is_restricted(actor):
+        return leases.owned_after(actor.user, request.after)
+    return leases.after(request.after)
+
+
+def _read_leases(reply: Reply, command: Command, machine: Machine, time_ms: int) -> ResponseHeader:
+    limit = _limit(command.leases.limit)
+    page = list(islice(_visible_leases(machine.lessor.leases, command.leases, actor_of(command)), limit + 1))
     reply.leases.more = len(page) > limit
     for lease in page[:limit]:
         _fill_lease(reply.leases.leases.add(), lease, time_ms)
     return reply.leases.header
 
 
-def _read_locks(reply: Reply, request: LocksRequest, machine: Machine, time_ms: int) -> ResponseHeader:
+def _read_locks(reply: Reply, command: Command, machine: Machine, time_ms: int) -> ResponseHeader:
+    request = command.locks
     locks, limit = machine.lessor.locks, _limit(request.limit)
     is_listing = request.prefix or not request.name
     found = locks.all(request.name, request.after) if is_listing else filter(None, (locks.get(request.name),))
@@ -85,15 +95,16 @@ def _read_locks(reply: Reply, request: LocksRequest, machine: Machine, time_ms: 
     return reply.locks.header
 
 
-def _read_lock_status(reply: Reply, request: WaitRequest, machine: Machine, time_ms: int) -> ResponseHeader:
-    lessor = machine.lessor
+def _read_lock_status(reply: Reply, command: Command, machine: Machine, time_ms: int) -> ResponseHeader:
+    request, lessor = command.wait, machine.lessor
     response, status = reply.acquire, lock_status(lessor, request.name, request.owner)
     response.token, response.position, response.owner = status.token, status.position, request.owner
     response.remaining_ms = max(0, status.remaining_ms - (time_ms - lessor.leases.time_ms)) if status.token else 0
     return response.header
 
 
-def _read_ttl(reply: Reply, request: TtlRequest, machine: Machine, time_ms: int) -> ResponseHeader:
+def _read_ttl(reply: Reply, command: Command, machine: Machine, time_ms: int) -> ResponseHeader:
+    request = command.ttl
     response, lease = reply.ttl, machine.lessor.leases.of(request.key)
     response.exists = lease is not None or machine.get(request.key) is not None
     if lease is not None:
@@ -101,7 +112,7 @@ def _read_ttl(reply: Reply, request: TtlRequest, machine: Machine, time_ms: int)
     return response.header
 
 
-LEASE_READERS: Mapping[CommandSpec[Any], Callable[[Reply, Any, Machine, int], ResponseHeader]] = {
+LEASE_READERS: Mapping[CommandSpec[Any], Callable[[Reply, Command, Machine, int], ResponseHeader]] = {
     LEASES: _read_leases,
     LOCKS: _read_locks,
     WAIT: _read_lock_status,
@@ -121,7 +132,7 @@ def _limit(requested: int) -> int:
 
 
 def _fill_lease(info: LeaseInfo, lease: Lease, time_ms: int) -> None:
-    info.lease, info.ttl_ms, info.lock = lease.id, lease.ttl_ms, lease.lock
+    info.lease, info.ttl_ms, info.lock, info.owner = lease.id, lease.ttl_ms, lease.lock, lease.owner
     info.remaining_ms = max(0, lease.deadline_ms - time_ms)
     info.keys.extend(islice(lease.keys, KEYS_MAX))
     info.key_count = len(lease.keys)

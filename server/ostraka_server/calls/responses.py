@@ -104,7 +104,7 @@ class ReplyBuilder:
         """Build the reply to a read of leases or locks. `time_ms` is the time on the clock for leases, if known."""
         reply = Reply()
         time_ms = max(time_ms, machine.lessor.leases.time_ms)
-        header = LEASE_READERS[call.spec](reply, call.request, machine, time_ms)
+        header = LEASE_READERS[call.spec](reply, call.parsed, machine, time_ms)
         if call.spec is WAIT:
             reply.acquire.waited_ms = int((now - call.received_at) * 1000)
         self._fill_header(header, ballot_round, machine.revision)

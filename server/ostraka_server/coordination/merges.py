@@ -95,6 +95,7 @@ async def merge_leases(scatter: Scatter) -> Reply:
             lease = leases.setdefault(copy.lease, LeaseInfo(lease=copy.lease))
             lease.ttl_ms, lease.lock = copy.ttl_ms, lease.lock or copy.lock
             lease.remaining_ms = min(copy.remaining_ms, lease.remaining_ms or copy.remaining_ms)
+            lease.owner = lease.owner or copy.owner
             lease.key_count += copy.key_count
             lease.keys.extend(copy.keys[: KEYS_MAX - len(lease.keys)])
     reply.leases.leases.extend(islice(leases.values(), limit))

@@ -20,6 +20,7 @@ from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.conditions import Condition, is_overloaded
 from ostraka_server.calls.deadlines import DeadlineQueue
+from ostraka_server.calls.stamping import actor_of
 from ostraka_server.commands.spec import CommandSpec
 from ostraka_server.gateway.routing import Shard
 from ostraka_server.gateway.shard_client import ShardClient
@@ -129,7 +130,7 @@ class Scatter:
         follows splits and leader changes. If `may_wait` is false, the part fails instead of waiting for a leader or for
         a cross-shard transaction.
         """
-        call, command = self.call, Command(**{self.call.spec.name: request})
+        call, command = self.call, Command(actor=actor_of(self.call.parsed), **{self.call.spec.name: request})
         retry_until = min(call.deadline, self.clock.now() + OVERLOAD_RETRY_S)
         while True:
             reply = await self.client.request(command, call.deadline, waits_until=call.waits_until, shared=not may_wait)

@@ -45,7 +45,6 @@ from ostraka_server.machine.claims import Claim, claims_in
 from ostraka_server.machine.configuration import StoredConfiguration
 from ostraka_server.machine.entry import decode_entry
 from ostraka_server.machine.key_range import KeyRange
-from ostraka_server.machine.lease.leases import LEASES_MAX
 from ostraka_server.machine.lease.lessor import Lessor
 from ostraka_server.machine.mvcc.cache import Cache
 from ostraka_server.machine.mvcc.change_scan import ChangeScan
@@ -278,6 +277,8 @@ class Machine:
             spec, request = table.request_in(command)
             if self._level < Level.UPDATES:
                 clear_newer_fields(spec, request)
+            is_stamped = command.HasField("actor") and self._level >= Level.LEASE_OWNERS
+            self.lessor.actor = command.actor if is_stamped else None
             if command.client:
                 result = self._perform_once(command, spec, request, digest)
             else:
@@ -370,9 +371,8 @@ class Machine:
         return PutResult(revision, prev if request.prev_kv else None)
 
     def _put_leased(self, request: LeasedPutRequest, digest: StateDigest) -> PutResult | Rejected:
-        leases = self.lessor.leases
-        if request.ttl_ms and leases.is_free(request.lease) and len(leases) < LEASES_MAX:
-            digest.lease(request.lease, leases.grant(request.lease, request.ttl_ms, of_key=True).deadline_ms)
+        if request.ttl_ms:
+            self.lessor.grant_for(request, digest)
         lease = self.lessor.lease_for(request)
         if isinstance(lease, Rejected):
             return lease

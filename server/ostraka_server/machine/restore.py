@@ -106,7 +106,7 @@ class Restore:
             why = f"shard {self._key_range.group} would exceed the maximum of {LEASES_MAX} leases: split it"
             return Rejected(common_pb2.TOO_LARGE, f"{why}, and run the restore again"), revision
         for lease in new_leases:
-            digest.lease(leases.insert(lease).id, lease.deadline_ms)
+            digest.lease(leases.insert(lease).id, lease.deadline_ms, lease.owner)
         for row in rows:
             self._layers.put(row, None)
             if row.lease and (held := leases.get(row.lease)) is not None:
@@ -152,7 +152,9 @@ class Restore:
         leases, used = self._lessor.leases, {row.lease for row in rows}
         skipped = set(request.rows.lease_ids) - used
         new = {
-            each.lease: Lease(each.lease, each.ttl_ms, leases.time_ms + each.remaining_ms, of_key=each.of_key)
+            each.lease: Lease(
+                each.lease, each.ttl_ms, leases.time_ms + each.remaining_ms, of_key=each.of_key, owner=each.owner
+            )
             for each in request.leases
             if not each.shards and each.lease not in skipped and leases.is_free(each.lease)
         }

@@ -29,6 +29,7 @@ _LEVEL = Struct("<cI")
 _NUMBERED = Struct("<cQQQ")
 _LEASE = Struct("<cQQ")
 _LOCK = Struct("<cI8pQQ")
+_USER = Struct("<cI")
 _TOKEN_BASE = Struct("<cQ")
 _SPLIT = Struct("<cII")
 _SEAL = Struct("<cII")
@@ -95,13 +96,19 @@ class StateDigest:
         """Add a write's session and sequence number to the state digest. `again` marks a retry without effects."""
         self._hash.update(_NUMBERED.pack(b"A" if again else b"S", client, sequence, answered_below))
 
-    def lease(self, lease: int, deadline_ms: int) -> None:
-        """Hash a lease's deadline. A deadline of 0 means that the lease has ended."""
+    def lease(self, lease: int, deadline_ms: int, owner: str = "") -> None:
+        """Hash a lease's deadline and owner. A deadline of 0 means that the lease has ended."""
         self._hash.update(_LEASE.pack(b"E", lease, deadline_ms))
+        self._user(owner)
 
-    def lock(self, name: bytes, change: bytes, owner: int, token: int) -> None:
-        """Hash an event on a lock."""
+    def lock(self, name: bytes, change: bytes, owner: int, token: int, user: str = "") -> None:
+        """Hash an event on a lock, and the user who has requested the lock."""
         self._hash.update(_LOCK.pack(b"K", len(name), change, owner, token) + name)
+        self._user(user)
+
+    def _user(self, user: str) -> None:
+        if user:
+            self._hash.update(_USER.pack(b"U", len(name := user.encode())) + name)
 
     def token_base(self, base: int) -> None:
         """Add the offset of the shard's fencing tokens to the state hash."""

@@ -25,6 +25,7 @@ from ostraka.v1.transaction_pb2 import (
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.conditions import is_claimed, is_too_large, is_transient
+from ostraka_server.calls.stamping import actor_of
 from ostraka_server.commands.spans import bounds_of, of_part
 from ostraka_server.commands.table import FENCED
 from ostraka_server.coordination.scatter import Slice, fan_out
@@ -222,6 +223,9 @@ class AttemptRun:
         )
 
     async def _send(self, command: Command) -> Reply:
+        """Send a request on behalf of the transaction's user, whom each shard compares with the owners of leases."""
+        if (actor := actor_of(self._call.parsed)) is not None:
+            command.actor.CopyFrom(actor)
         return await self._shards.request(command, self._call.deadline)
 
 

@@ -17,6 +17,7 @@ from ostraka.v1.lease_pb2 import GrantRequest
 from ostraka.v1.transaction_pb2 import Attempt
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
+from ostraka_server.calls.stamping import actor_of
 from ostraka_server.coordination.scatter import CallTasks, split
 from ostraka_server.coordination.txn.attempt import AttemptRun, Retry
 from ostraka_server.coordination.txn.plan import Plan, as_transaction, cross_shard_problem
@@ -106,7 +107,7 @@ class Coordinator:
         if not leased.ttl_ms:
             return None
         grant = GrantRequest(key=leased.put.key, lease=leased.lease, ttl_ms=leased.ttl_ms)
-        reply = await self._shards.request(Command(grant=grant), call.deadline)
+        reply = await self._shards.request(Command(grant=grant, actor=actor_of(call.parsed)), call.deadline)
         return reply if reply.HasField("error") else None
 
     async def _retry_until_done(self, call: Call) -> Reply | None:

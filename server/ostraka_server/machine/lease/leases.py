@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from heapq import heapify, heappop, heappush, heapreplace
+from sys import intern
 
 from sortedcontainers import SortedList
 
@@ -36,15 +37,19 @@ PREFIX, KEY_PREFIX, TIME = b"lease/", b"leased/", b"group time"
 class Lease:
     """A lease that was granted and has not been ended."""
 
-    __slots__ = ("also", "deadline_ms", "due_ms", "id", "keys", "lock", "of_key", "size", "ttl_ms")
+    __slots__ = ("also", "deadline_ms", "due_ms", "id", "keys", "lock", "of_key", "owner", "size", "ttl_ms")
 
-    def __init__(self, lease: int, ttl_ms: int, deadline_ms: int, lock: bytes = b"", *, of_key: bool = False) -> None:
+    def __init__(
+        self, lease: int, ttl_ms: int, deadline_ms: int, lock: bytes = b"", *, of_key: bool = False, owner: str = ""
+    ) -> None:
         self.id = lease
         self.ttl_ms = ttl_ms
         self.deadline_ms = deadline_ms
         self.lock = lock
         """The name of the lock that is held with this lease, or empty if there is none."""
         self.of_key = of_key
+        self.owner = intern(owner)
+        """The user whom the lease belongs to, or empty if there is none. `owners.py` has the rules."""
         self.also: tuple[int, ...] = ()
         """Other shards that have keys or the lock of this lease after a split. The client must renew it there too."""
         self.keys: dict[bytes, int] = {}
@@ -82,6 +87,8 @@ class Leases:
         self._table: dict[int, Lease] = {}
         self._ids = SortedList()
         """The ids in `_table`, so that a page of a listing costs only as much as its own leases."""
+        self._ids_by_owner: dict[str, SortedList] = {}
+        """The same for the listing of each user who owns leases."""
         self._order: list[tuple[int, int]] = []
         """A heap of (deadline, lease id) that orders the leases by expiry.
 
@@ -99,7 +106,14 @@ class Leases:
         self.time_ms, self.generation = time.time_ms, time.generation
         for name, data in named(records, PREFIX):
             record = decoded(Record, data)
-            lease = Lease(int.from_bytes(name), record.ttl_ms, record.deadline_ms, record.lock, of_key=record.of_key)
+            lease = Lease(
+                int.from_bytes(name),
+                record.ttl_ms,
+                record.deadline_ms,
+                record.lock,
+                of_key=record.of_key,
+                owner=record.owner,
+            )
             lease.also = tuple(record.also)
             self._add(lease)
         self._ids.update(self._table)
@@ -122,7 +136,7 @@ class Leases:
             lease, data = get(each), None
             if lease is not None:
                 record.ttl_ms, record.deadline_ms = lease.ttl_ms, lease.deadline_ms
-                record.lock, record.of_key = lease.lock, lease.of_key
+                record.lock, record.of_key, record.owner = lease.lock, lease.of_key, lease.owner
                 record.also[:] = lease.also
                 data = record.SerializeToString()
             changed[PREFIX + each.to_bytes(8)] = data
@@ -184,18 +198,30 @@ class Leases:
         """Iterate over the leases with a higher id, in order. No lease may be added or ended meanwhile."""
         return map(self._table.__getitem__, self._ids.irange(lease + 1))
 
-    def grant(self, lease: int, ttl_ms: int, lock: bytes = b"", *, of_key: bool = False) -> Lease:
+    def owned_after(self, owner: str, lease: int) -> Iterable[Lease]:
+        """Iterate like `after`, but only over the leases of one user."""
+        ids = self._ids_by_owner.get(owner)
+        return () if ids is None else map(self._table.__getitem__, ids.irange(lease + 1))
+
+    def grant(self, lease: int, ttl_ms: int, lock: bytes = b"", *, of_key: bool = False, owner: str = "") -> Lease:
         """Create a lease with an unused id.
 
         `of_key` marks a lease that a put creates; its key must be attached immediately.
         """
-        return self.insert(Lease(lease, ttl_ms, self.time_ms + ttl_ms, lock, of_key=of_key))
+        return self.insert(Lease(lease, ttl_ms, self.time_ms + ttl_ms, lock, of_key=of_key, owner=owner))
 
     def insert(self, lease: Lease) -> Lease:
         """Add a new lease, whose id must be unused, to the table."""
         self._touched[lease.id] = None
         self._ids.add(lease.id)
         return self._add(lease)
+
+    def adopt(self, lease: Lease, owner: str) -> None:
+        """Give a lease to a user, unless it already has an owner."""
+        if owner and not lease.owner:
+            lease.owner = intern(owner)
+            self._index_owner(lease)
+            self._touched[lease.id] = None
 
     def renew(self, lease: Lease, ttl_ms: int = 0, *, add: bool = False) -> int:
         """Reset the lease to its TTL, set a new TTL, or add time. Return the remaining milliseconds."""
@@ -216,6 +242,11 @@ class Leases:
         """Remove a lease, and detach its keys."""
         del self._table[lease.id]
         self._ids.remove(lease.id)
+        if lease.owner:
+            owned = self._ids_by_owner[lease.owner]
+            owned.remove(lease.id)
+            if not owned:
+                del self._ids_by_owner[lease.owner]
         self._drop_stale()
         self._touched[lease.id] = None
         for key in lease.keys:
@@ -272,7 +303,14 @@ class Leases:
     def _add(self, lease: Lease) -> Lease:
         self._table[lease.id] = lease
         heappush(self._order, (lease.due_ms, lease.id))
+        if lease.owner:
+            self._index_owner(lease)
         return lease
+
+    def _index_owner(self, lease: Lease) -> None:
+        if lease.owner not in self._ids_by_owner:
+            self._ids_by_owner[lease.owner] = SortedList()
+        self._ids_by_owner[lease.owner].add(lease.id)
 
     def _drop_stale(self) -> None:
         """Remove items for ended or shortened leases from the top of the expiry heap, and rebuild it if it has too

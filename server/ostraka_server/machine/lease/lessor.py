@@ -1,4 +1,4 @@
-"""Executes lease and lock commands, and expires leases. The rules are in `leases.py` and `locks.py`.
+"""Executes lease and lock commands, and expires leases. The rules are in `leases.py`, `locks.py` and `owners.py`.
 
 Each command handler takes the shard's revision and returns the new one. When a lease ends, its keys are deleted and its
 lock is released under a single revision.
@@ -6,12 +6,13 @@ lock is released under a single revision.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Container, Sequence
 from hashlib import blake2b
 from struct import Struct
 from typing import Any, NamedTuple
 
 from ostraka.v1 import common_pb2
+from ostraka.v1.exchange_pb2 import Actor
 from ostraka.v1.kv_pb2 import LeasedPutRequest, PutRequest
 from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest, RevokeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, FencedRequest, ProclaimRequest, ReleaseRequest, TokenFloorRequest
@@ -24,6 +25,7 @@ from ostraka_server.machine.key_range import KeyRange
 from ostraka_server.machine.lease.leases import LEASES_MAX, Lease, Leases
 from ostraka_server.machine.lease.locks import WAITERS_MAX, Contender, Lock, Locks, generation_at, token_base_at
 from ostraka_server.machine.lease.overdue import Overdue
+from ostraka_server.machine.lease.owners import has_no_owner, is_restricted, may_manage, may_use, not_the_owner
 from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, deleted_bytes
 from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.state_digest import StateDigest
@@ -52,6 +54,8 @@ class Lessor:
         self.leases = Leases(self._is_claimed, layers.leases)
         self.overdue = Overdue(self.leases)
         self.locks = Locks(self.leases)
+        self.actor: Actor | None = None
+        """The stamp of the command that is being executed, or None if it has none."""
         self.expired = 0
         """The number of leases that have expired since this replica loaded the shard's state."""
         self._layers = layers
@@ -111,17 +115,32 @@ class Lessor:
     def _is_claimed(self, lease: int) -> bool:
         return bool(self._claims) and self._claims.conflict_with((of_lease(lease, writes=True),))
 
+    @property
+    def _user(self) -> str:
+        return "" if self.actor is None else self.actor.user
+
     # Support for puts, deletes and transactions
+
+    def grant_for(self, request: LeasedPutRequest, digest: StateDigest) -> None:
+        """Grant the lease of a put with a TTL, unless its id is in use or the shard has too many leases."""
+        if self.leases.is_free(request.lease) and len(self.leases) < LEASES_MAX:
+            lease = self.leases.grant(request.lease, request.ttl_ms, of_key=True, owner=self._user)
+            digest.lease(lease.id, lease.deadline_ms, lease.owner)
 
     def lease_of(self, row: Row) -> int:
         """Return the id of the lease that the row's key is attached to, or 0."""
         return self.leases.attached.get(row.key, 0)
 
     def lease_for(self, request: LeasedPutRequest, more: int = 0) -> Lease | Rejected:
-        """Return the lease that a put names, or an error if it is gone or cannot hold the key plus `more` bytes."""
+        """Return the lease that a put names.
+
+        Return an error if it is gone, belongs to another user, or cannot hold the key plus `more` bytes.
+        """
         lease = self.leases.get(request.lease)
         if lease is None:
             return no_such_lease(request.lease)
+        if not may_use(self.actor, lease.owner):
+            return not_the_owner(self._user, lease.id)
         size = deleted_bytes(request.put.key, request.put.value)
         return _TOO_MANY_KEYS if lease.size + more + size > DELETE_BYTES_MAX else lease
 
@@ -158,7 +177,7 @@ class Lessor:
         while not lease or lease in taken or not leases.is_free(lease):
             seed = blake2b(seed, digest_size=8).digest()
             lease = int.from_bytes(seed) >> 1
-        return Lease(lease, ttl_ms, leases.time_ms + ttl_ms, of_key=True)
+        return Lease(lease, ttl_ms, leases.time_ms + ttl_ms, of_key=True, owner=self._user)
 
     def check_fences(self, request: FencedRequest) -> Rejected | None:
         """Return an error for the first (lock, fencing token) pair that is not currently held, or else None."""
@@ -185,7 +204,7 @@ class Lessor:
         if self.leases.is_free(lease.id):
             self.leases.insert(lease)
         self.leases.attach(key, lease, deleted_bytes(key, value), spared)
-        digest.lease(lease.id, lease.deadline_ms)
+        digest.lease(lease.id, lease.deadline_ms, lease.owner)
 
     # Commands
 
@@ -195,11 +214,14 @@ class Lessor:
             rejected = self._check_lease_id(request.lease)
             if rejected is not None:
                 return rejected, revision
-            lease = self.leases.grant(request.lease, request.ttl_ms)
+            lease = self.leases.grant(request.lease, request.ttl_ms, owner=self._user)
+        elif not may_use(self.actor, lease.owner):
+            return not_the_owner(self._user, lease.id), revision
         else:
             self.leases.renew(lease, request.ttl_ms)
+            self.leases.adopt(lease, self._user)
             lease.of_key = False  # It has now been granted explicitly.
-        digest.lease(lease.id, lease.deadline_ms)
+        digest.lease(lease.id, lease.deadline_ms, lease.owner)
         return NumbersResult(revision, (lease.deadline_ms - self.leases.time_ms, lease.id)), revision
 
     def _check_lease_id(self, lease: int) -> Rejected | None:
@@ -211,26 +233,33 @@ class Lessor:
         return _TOO_MANY_LEASES if len(self.leases) >= LEASES_MAX else None
 
     def renew(self, request: RenewRequest, revision: int, digest: StateDigest) -> Applied:
-        left = []
-        for each in request.leases:
-            lease = self.leases.get(each)
-            left.append(0 if lease is None else self.leases.renew(lease, request.ttl_ms, add=request.add))
-            if lease is not None:
-                if request.shards and not self._key_range.has_all_keys:
-                    self.leases.add_shards(lease, request.shards)
-                digest.lease(lease.id, lease.deadline_ms)
-        return NumbersResult(revision, (*left, *self._other_shards(request.leases))), revision
+        """Renew leases. The result is the remaining time of each, followed by the other shards that they name.
 
-    def _other_shards(self, leases: Iterable[int]) -> Sequence[int]:
-        """Return the other shards that have keys or locks of these leases."""
-        found = (self.leases.get(each) for each in leases)
-        return sorted({shard for lease in found if lease is not None for shard in lease.also})
+        A forced release of a lock finds those shards with a renewal that changes nothing, which an admin may send.
+        """
+        leases, actor, user = self.leases, self.actor, self._user
+        is_allowed = may_manage if request.add and not (request.ttl_ms or request.shards) else may_use
+        left, elsewhere = list[int](), set[int]()
+        for each in request.leases:
+            lease = leases.get(each)
+            if lease is None or not is_allowed(actor, lease.owner):
+                left.append(0)
+                continue
+            left.append(leases.renew(lease, request.ttl_ms, add=request.add))
+            leases.adopt(lease, user)
+            if request.shards and not self._key_range.has_all_keys:
+                leases.add_shards(lease, request.shards)
+            elsewhere.update(lease.also)
+            digest.lease(lease.id, lease.deadline_ms, lease.owner)
+        return NumbersResult(revision, (*left, *sorted(elsewhere))), revision
 
     def revoke(self, request: RevokeRequest, revision: int, digest: StateDigest) -> Applied:
         lease = self.leases.get(request.lease)
-        if lease is None:
+        if lease is None or not may_manage(self.actor, lease.owner):
             return NumbersResult(revision, (0, 0)), revision
-        keys, elsewhere = len(lease.keys), self._other_shards((lease.id,))
+        if not lease.owner and is_restricted(self.actor):
+            return has_no_owner(self._user, lease.id), revision
+        keys, elsewhere = len(lease.keys), sorted(set(lease.also))
         revision = self._end(lease, revision, digest, lost=True)
         return NumbersResult(revision, (1, keys, *elsewhere)), revision
 
@@ -238,6 +267,8 @@ class Lessor:
         """Acquire a lock or join its queue. The result is (token, remaining ms, queue position, owner)."""
         name, owner, locks = request.name, request.owner, self.locks
         lock = locks.get(name)
+        if not may_use(self.actor, self._user_of(lock, owner)):
+            return not_the_owner(self._user, owner), revision
         if lock is not None and lock.holder is not None:
             lease = self.leases.get(owner)
             if lock.holder.owner == owner and lease is not None:
@@ -253,7 +284,7 @@ class Lessor:
         contender = self._contender(request)
         revision += 1
         locks.grant(name, contender, revision)
-        digest.lock(name, b"granted", owner, contender.token)
+        digest.lock(name, b"granted", owner, contender.token, contender.user)
         return NumbersResult(revision, (contender.token, contender.ttl_ms, 0, owner)), revision
 
     def _queue(
@@ -271,22 +302,33 @@ class Lessor:
                     f"lock {lock.name!r} already has the maximum of {WAITERS_MAX} waiters: try again later",
                 )
             self.locks.queue(lock, self._contender(request))
-            digest.lock(lock.name, b"waits", owner, 0)
+            digest.lock(lock.name, b"waits", owner, 0, self._user)
         return NumbersResult(revision, (0, 0, position_of(lock, owner), owner))
 
     def _contender(self, request: AcquireRequest) -> Contender:
         by = request.by.SerializeToString(deterministic=True)
-        return Contender(request.owner, request.ttl_ms, by, request.value, self.leases.time_ms)
+        return Contender(request.owner, request.ttl_ms, by, request.value, self.leases.time_ms, self._user)
+
+    def _user_of(self, lock: Lock | None, owner: int) -> str:
+        """Return the user whom an owner id belongs to, as a waiter of the lock or else as a lease."""
+        if lock is not None and owner in lock.queue:
+            return lock.queue[owner].user
+        lease = self.leases.get(owner)
+        return "" if lease is None else lease.owner
 
     def release(self, request: ReleaseRequest, revision: int, digest: StateDigest) -> Applied:
         """Release a lock or leave its queue. The result says whether the lock was released."""
         lock, owner = self.locks.get(request.name), request.owner
         if lock is not None and owner in lock.queue:
+            if not may_manage(self.actor, lock.queue[owner].user):
+                return not_the_owner(self._user, owner), revision
             self.locks.leave(lock, owner)
             digest.lock(lock.name, b"left", owner, 0)
         elif lock is not None and lock.holder is not None and (request.force or lock.holder.owner == owner):
             lease = self.leases.get(lock.holder.owner)
             if lease is not None and not request.only_waiting:
+                if not may_manage(self.actor, lease.owner):
+                    return not_the_owner(self._user, lease.id), revision
                 revision = self._end(lease, revision, digest, lost=request.force)
                 return NumbersResult(revision, (1,)), revision
         return NumbersResult(revision, (0,)), revision

@@ -57,10 +57,12 @@ class Contender:
     Times are in ms of the lease clock.
     """
 
-    __slots__ = ("by", "ended_ms", "held_ms", "lost", "owner", "since_ms", "token", "ttl_ms", "value")
+    __slots__ = ("by", "ended_ms", "held_ms", "lost", "owner", "since_ms", "token", "ttl_ms", "user", "value")
 
-    def __init__(self, owner: int, ttl_ms: int, by: bytes, value: bytes, since_ms: int) -> None:
+    def __init__(self, owner: int, ttl_ms: int, by: bytes, value: bytes, since_ms: int, user: str = "") -> None:
         self.owner = owner
+        self.user = user
+        """The user who requested the lock and who owns its lease after the grant, or empty if there is none."""
         self.ttl_ms = ttl_ms
         self.by = by
         """The client that requested the lock, as a serialized `ostraka.v1.LockClient`."""
@@ -258,7 +260,7 @@ class Locks:
         contender.token = self.token_at(revision)
         lock.holder, lock.revision = contender, revision
         self.held += 1
-        self._leases.grant(contender.owner, contender.ttl_ms, lock.name)
+        self._leases.grant(contender.owner, contender.ttl_ms, lock.name, owner=contender.user)
         self._note(lock, Change.GRANTED, contender)
 
     def _note(self, lock: Lock, change: Change, contender: Contender) -> None:
@@ -280,7 +282,7 @@ def token_base_at(wall_ms: int) -> int:
 
 
 def _contender(record: LockClaim) -> Contender:
-    contender = Contender(record.owner, record.ttl_ms, record.by, record.value, record.since_ms)
+    contender = Contender(record.owner, record.ttl_ms, record.by, record.value, record.since_ms, record.user)
     contender.held_ms, contender.token = record.held_ms, record.token
     contender.ended_ms, contender.lost = record.ended_ms, record.lost
     return contender
@@ -307,4 +309,4 @@ def _fill(record: LockClaim, contender: Contender) -> None:
         contender.value,
     )
     record.since_ms, record.held_ms, record.token = contender.since_ms, contender.held_ms, contender.token
-    record.ended_ms, record.lost = contender.ended_ms, contender.lost
+    record.ended_ms, record.lost, record.user = contender.ended_ms, contender.lost, contender.user

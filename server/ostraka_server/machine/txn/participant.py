@@ -149,7 +149,7 @@ class Participant:
         leases = self._lessor.leases
         new = [leases.insert(lease) for _, lease in workspace.leased if leases.is_free(lease.id)]
         for lease in new:
-            digest.lease(lease.id, lease.deadline_ms)
+            digest.lease(lease.id, lease.deadline_ms, lease.owner)
         return [of_lease(lease.id, writes=False) for lease in new]
 
     def _leases_of(self, stage: Stage) -> dict[bytes, Lease]:
