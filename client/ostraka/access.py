@@ -261,7 +261,7 @@ class Access:
                 raise ValueError(f"ttl must be positive and at most 100 years; got {seconds:g} seconds")
             added.ttl_ms = math.ceil(seconds * 1000)
         change = await self._apply(pb.PolicyChange(add_token=added), timeout)
-        return CreatedToken(token, added.hash[: tokens.ID_BYTES].hex(), change)
+        return CreatedToken(token, tokens.id_of(token), change)
 
     @traced("revoke_token")
     async def revoke_token(self, token_id: str, *, timeout: Duration | None = None) -> pb.ChangePolicyResponse:

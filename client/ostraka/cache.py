@@ -17,7 +17,15 @@ from typing import Any, Final, Self
 from ostraka._codec import Bytes, Duration, as_bytes, key_value, seconds_of
 from ostraka._feed.cursor import Cursor
 from ostraka._feed.feed import Batch, Feed, InitialPage
-from ostraka.errors import ClientClosed, Compacted, DeadlineExceeded, FutureRevision, OstrakaError
+from ostraka.errors import (
+    ClientClosed,
+    Compacted,
+    DeadlineExceeded,
+    FutureRevision,
+    OstrakaError,
+    PermissionDenied,
+    Unauthenticated,
+)
 from ostraka.position import Position
 from ostraka.transport import process
 from ostraka.v1.watch_pb2 import Event, WatchRequest
@@ -40,6 +48,8 @@ class Mirror:
         self.cursor: Cursor | None = None
         """The position of `entries`, or None before they are loaded."""
         self.is_closed = False
+        self.denial: OstrakaError | None = None
+        """The error with which access control has ended the cache."""
         self._watching = watching
         self._request = request
         self._timeout = timeout
@@ -105,6 +115,8 @@ class Mirror:
         self._notify()
 
     def _check_open(self) -> None:
+        if self.denial is not None:
+            raise self.denial.again()
         if self.is_closed:
             raise ClientClosed(f"{self.name} is closed, so it is no longer updated")
 
@@ -153,6 +165,10 @@ class Mirror:
                     await self._feed.wait()
                     self._advance(self._feed.take())
                 except ClientClosed:
+                    return
+                except (Unauthenticated, PermissionDenied) as error:
+                    _logger.warning("%s has ended: %s: %s", self.name, error.what, error.why)
+                    self.denial = error.again()
                     return
                 except OstrakaError as error:
                     await self._prepare_reload(error)
@@ -258,6 +274,8 @@ class CacheView(Mapping[bytes, bytes]):
         process.check_fork()
         if self._mirror.is_inherited:
             self._reload_in_child()
+        if self._mirror.denial is not None:
+            raise self._mirror.denial.again()
         if self._mirror.cursor is None:
             raise RuntimeError("the cache is not loaded yet: use `await client.cache(...)` or `async with`")
         return self._mirror
@@ -271,7 +289,8 @@ class Cache(CacheView):
 
     Keys may be passed as str or bytes, and are returned as bytes. Any task or thread may read the cache. It usually
     lags by milliseconds, and keeps its last state during an outage; `sync` waits until it is current. If its position
-    is compacted, it reloads itself. It is closed at the end of its block, or when nothing references it any more.
+    is compacted, it reloads itself. It is closed at the end of its block, or when nothing references it any more. If
+    its user loses access, it ends, and every read raises `PermissionDenied` or `Unauthenticated`.
 
     Example:
         async with client.cache(prefix="flags/") as flags:

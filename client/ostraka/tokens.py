@@ -46,6 +46,11 @@ def hash_of(token: str) -> bytes:
     return sha256(token.encode("ascii")).digest()
 
 
+def id_of(token: str) -> str:
+    """Return the id of a well-formed token in hexadecimal."""
+    return hash_of(token)[:ID_BYTES].hex()
+
+
 def parse(text: str, source: str) -> Secret:
     """Return the token in `text`, without the whitespace around it.
 

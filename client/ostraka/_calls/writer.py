@@ -76,6 +76,8 @@ ABANDONED_POLL_S: Final = 0.01
 """The polling interval of a write that waits until an earlier, cancelled write to its key can no longer be applied."""
 CLOSE_TIMEOUT_S: Final = 0.5
 """The time limit for closing a session. Closing is optional, because the nodes eventually evict idle sessions."""
+ACCESS_LEVEL: Final = 10
+"""The feature level from which a cluster can enforce permissions."""
 
 _HOLDER: Final = "holder"
 _LOOP: Final = "the event loop"
@@ -200,7 +202,7 @@ class Writer:
                 raise DeadlineExceeded(_BLOCKED)
             await self._clock.sleep(ABANDONED_POLL_S)
         for session, key in {session: key for key, session, _ in writes if session is not current}.items():
-            command = _no_op(key)
+            command = self._no_op(key, session)
             sequence = session.number(command)
             try:
                 await self._send(command.SerializeToString(), key, deadline)
@@ -211,6 +213,19 @@ class Writer:
                     raise DeadlineExceeded(f"{_BLOCKED}: {doubt.why}") from None
             finally:
                 session.end(sequence)
+
+    def _no_op(self, key: bytes, session: Session) -> Command:
+        """Build a write in the shard of `key` that changes nothing.
+
+        A user may lack the permissions for a transaction on that key, so it revokes a lease that does not exist.
+        """
+        command = Command()
+        if self._caller.has_credentials and self._caller.router.feature_level >= ACCESS_LEVEL:
+            command.revoke.key, command.revoke.lease = key, session.client  # Both kinds of id are 64 random bits.
+        else:
+            command.txn.compares.add(key=key, operator=Compare.LESS, version=0)
+            command.txn.then.add().delete.key = key
+        return command
 
     async def _send(self, data: bytes, key: bytes, deadline: float) -> Reply:
         try:
@@ -460,14 +475,6 @@ class Sessions:
 def _may_cross_shards(command: Command) -> bool:
     """Return whether a write can change keys outside the shard to which it is routed."""
     return command.WhichOneof("request") in ("txn", "fenced") or bool(command.delete.range_end)
-
-
-def _no_op(key: bytes) -> Command:
-    """Build a write in the shard of `key` that changes nothing: a transaction whose compare is never true."""
-    command = Command()
-    command.txn.compares.add(key=key, operator=Compare.LESS, version=0)
-    command.txn.then.add().delete.key = key
-    return command
 
 
 def _times(number: int) -> str:

@@ -16,11 +16,13 @@
    for each of them, and they stay due. They are renewed in ever smaller groups until the guess is confirmed or a lease
    is alone. The first smaller groups wait for `RETRY_PAUSE_S`, so that the guess is usually confirmed before they have
    to be divided again.
+8. A lease whose renewal access control rejects is reported lost immediately, which gives its holder time to stop.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -34,7 +36,7 @@ from ostraka._leases.protocol import Copying
 from ostraka._leases.validity import RENEW_AFTER_SHARE, HeldLease, Name
 from ostraka.background import Background
 from ostraka.clock import Clock, Timer
-from ostraka.errors import ClientClosed, OstrakaError
+from ostraka.errors import ClientClosed, OstrakaError, PermissionDenied, Unauthenticated
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.lease_pb2 import RenewResponse
 
@@ -50,6 +52,8 @@ RENEWED_TOGETHER_MAX: Final = 1000
 """The maximum number of leases that one request renews. A larger request would block the nodes for too long."""
 STALE_MAX: Final = 1000
 """The heap of scheduled lease renewals is rebuilt when its size exceeds twice the number of leases by this number."""
+
+_logger: Final = logging.getLogger("ostraka")
 
 
 class LeaseKeeper:
@@ -289,6 +293,11 @@ class LeaseKeeper:
             reply = await self._caller.call(command.SerializeToString(), key, write=True, timeout=timeout)
         except ClientClosed:
             self._held.clear()
+            return True
+        except (Unauthenticated, PermissionDenied) as denial:
+            _logger.warning("the cluster has rejected the renewal of a lease or lock: %s: %s", denial.what, denial.why)
+            for held in filter(self._is_kept, due):
+                self.lose(held)
             return True
         except OstrakaError:
             return False

@@ -75,6 +75,12 @@ TOPICS = {
         "upgrade": "upgrade:upgrade",
         "recover": "recover:recover",
     },
+    "Control access": {
+        "access": "access:access",
+        "user": "users:user",
+        "role": "roles:role",
+        "token": "tokens:token",
+    },
     "Other": {
         "version": "about:version",
         "completion": "about:completion",
@@ -99,6 +105,9 @@ SYNONYMS = {
     "tail": "watch",
     "nodes": "node list",
     "member": "node",
+    "auth": "access",
+    "acl": "access",
+    "whoami": "access whoami",
 }
 """Maps names that users commonly try to the command to suggest instead."""
 

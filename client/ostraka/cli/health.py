@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 
 from ostraka.cli.output.nodes import admitted, by_name, groups_named, has_only_voters, reported_leaders, shortfalls
 from ostraka.cli.output.phrases import counted, numbers
-from ostraka.errors import OstrakaError
+from ostraka.errors import OstrakaError, PermissionDenied, Unauthenticated
 from ostraka.v1.cluster_pb2 import NodesResponse
 
 if TYPE_CHECKING:
@@ -102,7 +102,7 @@ class Survey:
         }
 
     def states(self) -> dict[str, str]:
-        """Return the state of each node: "down", "wrong node", "not ready", "unreachable" or "ready"."""
+        """Return the state of each node: "down", "denied", "wrong node", "not ready", "unreachable" or "ready"."""
         return {node: state for node, state, _ in self._findings()}
 
     def unfinished_restore(self) -> str:
@@ -140,7 +140,9 @@ class Survey:
         """Yield each node's name and state, and a description of its problem, which is empty if it has none."""
         for member, entry in zip(self.members.members, self.nodes, strict=True):
             node, address, status = entry
-            if isinstance(status, OstrakaError):
+            if isinstance(status, PermissionDenied | Unauthenticated):
+                yield node, "denied", f"is running, but does not report its status to you: {status.why.rstrip('.')}"
+            elif isinstance(status, OstrakaError):
                 yield node, "down", f"does not respond at {address}: {status.why.rstrip('.')}"
             elif self._is_wrong_node(entry):
                 yield node, "wrong node", f"is not at {address}: another node or another cluster responds there"

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Iterable
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from ostraka.cli.output.nodes import reported_leaders
-from ostraka.errors import OstrakaError
+from ostraka.errors import OstrakaError, PermissionDenied, Unauthenticated
 from ostraka.v1.cluster_pb2 import NodesResponse
 
 if TYPE_CHECKING:
@@ -26,7 +26,10 @@ class NodeStatus(NamedTuple):
 
 
 async def request_each(client: Client, members: Iterable[Member], timeout: float | None = None) -> list[NodeStatus]:
-    """Request the status of each member concurrently, and return the results in the order of `members`."""
+    """Request the status of each member concurrently, and return the results in the order of `members`.
+
+    Raises PermissionDenied or Unauthenticated if a node rejects the caller and no node reports its status.
+    """
 
     async def request(node: str, address: str) -> NodeStatus:
         try:
@@ -34,7 +37,11 @@ async def request_each(client: Client, members: Iterable[Member], timeout: float
         except OstrakaError as error:
             return NodeStatus(node, address, error)
 
-    return await asyncio.gather(*(request(member.node, member.client_address) for member in members))
+    statuses = await asyncio.gather(*(request(member.node, member.client_address) for member in members))
+    denials = [each.response for each in statuses if isinstance(each.response, PermissionDenied | Unauthenticated)]
+    if denials and not responses(statuses):
+        raise denials[0]
+    return statuses
 
 
 async def request_all(client: Client) -> list[NodeStatus]:
@@ -53,12 +60,19 @@ async def request_states(client: Client, timeout: float | None = None) -> NodesR
         return NodesResponse()
 
 
-async def request_with_shards(client: Client) -> tuple[ShardsResponse, list[StatusResponse]]:
+async def request_with_shards(client: Client, *, required: bool = True) -> tuple[ShardsResponse, list[StatusResponse]]:
     """Return the list of shards, and the status of every node that responds.
 
     The node that lists the shards may be cut off from a leader, so the other nodes' reports supply the missing leaders.
+    Unless the statuses are `required`, a user without the permission `monitor` gets none instead of an error.
     """
-    layout, statuses = await client.shards(), await request_all(client)
+    layout = await client.shards()
+    try:
+        statuses = await request_all(client)
+    except PermissionDenied:
+        if required:
+            raise
+        statuses = []
     own = (status for status in responses(statuses) if status.header.cluster in (0, layout.header.cluster))
     leaders = reported_leaders(replica for status in own for replica in status.replicas)
     addresses = {each.node: each.address for each in statuses}

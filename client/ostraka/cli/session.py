@@ -10,7 +10,14 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from ostraka._routing.endpoints import LOCAL_ENDPOINTS, asks_for_tls, endpoints_of, with_scheme
+from ostraka._routing.endpoints import (
+    LOCAL_ENDPOINTS,
+    asks_for_tls,
+    endpoints_of,
+    token_from_env,
+    token_path,
+    with_scheme,
+)
 from ostraka.cli.exits import Exit
 from ostraka.cli.output.console import write, write_json
 from ostraka.cli.parameters import Command, PathType, Seconds, as_bad_parameter
@@ -47,6 +54,12 @@ class Session:
     tls: dict[str, Path] = field(default_factory=dict)
     """The client options `ca`, `cert` and `key`, if they were given."""
     connect: Callable[..., Client] = sdk_client
+    token_file: Path | None = None
+    """The value of --token-file, which overrides the environment."""
+
+    def credentials(self) -> dict[str, Any]:
+        """Return the client option `token` or `token_file`, if there is one. Raises ValueError."""
+        return token_from_env() if self.token_file is None else {"token_file": self.token_file}
 
     def run(self, work: Callable[[Client], Awaitable[T]], *, reports_outages: bool = False, **options: Any) -> T:
         """Create a client with `options`, run `work` with it and return the result. SDK errors become Failure.
@@ -62,7 +75,7 @@ class Session:
 
         async def connected() -> T:
             try:
-                client = self.connect(self.endpoints, self.timeout, **options, **self.tls)
+                client = self.connect(self.endpoints, self.timeout, **options, **self.tls, **self.credentials())
             except ValueError as error:
                 raise click.UsageError(str(error)) from error
             hint = nullcontext() if reports_outages else hint_if_unreachable(self.endpoints, self.timeout)
@@ -104,6 +117,13 @@ def _store_tls_file(context: click.Context, parameter: click.Parameter, value: P
         context.ensure_object(Session).tls[parameter.name.removeprefix("tls_")] = value
 
 
+def _store_token_file(context: click.Context, parameter: click.Parameter, value: str | None) -> None:
+    with as_bad_parameter():
+        if value == "":  # The likely cause is an unset shell variable.
+            raise ValueError("the path must not be empty")
+        _store_option(context, parameter, None if value is None else token_path(value))
+
+
 def _store_endpoints(context: click.Context, parameter: click.Parameter, value: str | None) -> None:
     if value is None:
         return
@@ -126,6 +146,14 @@ def global_options(command: Command, *, environment: bool = False) -> Command:
     the command name. Only the group reads environment variables. If a command read them too, a variable would override
     an option given before the command name.
     """
+    command = click.option(
+        "--token-file",
+        metavar="PATH",
+        expose_value=False,
+        callback=_store_token_file,
+        hidden=not environment,
+        help="File with an access token. [env: OSTRAKA_TOKEN_FILE, or the token itself in OSTRAKA_TOKEN]",
+    )(command)
     for name, help_text in _TLS_HELP.items():
         command = click.option(
             f"--{name}",

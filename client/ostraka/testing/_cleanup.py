@@ -1,11 +1,21 @@
-"""Removes the keys, leases and locks that a test has left in a cluster."""
+"""Removes the keys, leases, locks, users and roles that a test has left in a cluster."""
 
 from __future__ import annotations
 
 from ostraka.errors import TooLarge
 from ostraka.sync import Client
+from ostraka.v1.access_pb2 import ACCESS_OFF, PolicyChange
 
 PAGE_KEYS = 5000
+
+
+def reset_access(client: Client) -> None:
+    """Turn access control off, and remove all users and roles."""
+    policy = client.access.policy()
+    if policy.mode != ACCESS_OFF or policy.users or policy.roles:
+        users = (PolicyChange(remove_user=user.name) for user in policy.users)
+        roles = (PolicyChange(remove_role=role.name) for role in policy.roles)
+        client.access.change(PolicyChange(set_mode=ACCESS_OFF), *users, *roles)
 
 
 def remove_some(client: Client) -> bool:

@@ -23,7 +23,7 @@ from ostraka.cli.extras import missing, unable_to_run_nodes
 from ostraka.clock import BootClock
 from ostraka.errors import OstrakaError
 from ostraka.sync import Client
-from ostraka.testing._cleanup import remove_some
+from ostraka.testing._cleanup import remove_some, reset_access
 from ostraka.testing.errors import ClusterError
 from ostraka.testing.node import Node
 from ostraka.v1.cluster_pb2 import Shard, StatusResponse
@@ -43,7 +43,18 @@ SETTINGS: Final = {
 }
 """The settings that differ from a node's defaults. They shorten elections and reduce the disk space that is needed."""
 
-_FIXED_SETTINGS: Final = ("cluster", "node", "data_dir", "members", "join", "split_at", "listen_", "advertise_", "tls.")
+_FIXED_SETTINGS: Final = (
+    "cluster",
+    "node",
+    "data_dir",
+    "members",
+    "join",
+    "split_at",
+    "listen_",
+    "advertise_",
+    "tls.",
+    "access.admin_token_file",
+)
 """The prefixes of the settings that a test cannot change."""
 
 
@@ -131,14 +142,18 @@ class Cluster:
         undo.callback(shutil.rmtree, directory, ignore_errors=True)
         directory.mkdir(mode=0o700)
         planned = plan.plan_on([f"n{number + 1}" for number in range(len(ports) // 3)], directory, ports)
+        self._admin_token_file = planned[0].admin_token_file
+        plan.create_admin_token(self._admin_token_file)
         self._nodes: list[Node] = []
         for each in planned:
             each.directory.mkdir()
-            text = plan.node_toml(each, planned, "test", self._split_at, placement=self._placement)
+            text = plan.node_toml(each, planned, "test", self._split_at, placement=self._placement, admin_token=True)
             each.config_file.write_text(text, "utf-8")
             self._nodes.append(Node(each, launcher, environment))
             undo.callback(self._nodes[-1]._close)
-        self._admin = undo.enter_context(Client(self.endpoints, timeout=self._timeout))
+        self._admin = undo.enter_context(
+            Client(self.endpoints, timeout=self._timeout, token_file=self._admin_token_file)
+        )
         self._wait("the cluster did not start", self._placed_shards)
         self._layout = self._wait("the cluster did not start", self._current_layout)
 
@@ -174,18 +189,61 @@ class Cluster:
         """All nodes, including those that are killed or paused."""
         return tuple(self._nodes)
 
+    @property
+    def admin_token_file(self) -> Path:
+        """The file with a token that acts as an admin on every node, even if access control is on."""
+        return self._admin_token_file
+
     def client(self, **options: Any) -> Client:
-        """Return a new blocking client, which `reset` and `close` close. `options` are passed to `ostraka.Client`."""
+        """Return a new blocking client, which `reset` and `close` close. `options` are passed to `ostraka.Client`.
+
+        The client is an admin, unless `token` or `token_file` is given. With `token=None`, it has no credentials.
+        """
         self._check_open()
-        return self._clients.enter_context(Client(self.endpoints, **options))
+        return self._clients.enter_context(Client(self.endpoints, **self._with_credentials(options)))
 
     def aio_client(self, **options: Any) -> aio.Client:
         """Return a new asyncio client. Use it in `async with`, because only its own event loop can close it.
 
-        `options` are passed to `ostraka.aio.Client`.
+        `options` are passed to `ostraka.aio.Client`. The credentials are chosen as in `client`.
         """
         self._check_open()
-        return aio.Client(self.endpoints, **options)
+        return aio.Client(self.endpoints, **self._with_credentials(options))
+
+    def _with_credentials(self, options: dict[str, Any]) -> dict[str, Any]:
+        return options if options.keys() & {"token", "token_file"} else options | {"token_file": self._admin_token_file}
+
+    def add_user(
+        self, name: str, permissions: str | Iterable[str] = "read,write,lock", *, prefix: bytes | str | None = None
+    ) -> str:
+        """Create a restricted user and a role of the same name, turn access control on, and return the user's token.
+
+        Repeat the call to add permissions. `client().access` offers all other changes.
+
+        Args:
+            name: The name of the user.
+            permissions: The permissions, as `ostraka role grant` accepts them.
+            prefix: The keys and lock names to which they apply. Omit it for "monitor" and "admin".
+
+        Raises:
+            ClusterError: No majority of the nodes is running.
+
+        Example:
+            shop = cluster.client(token=cluster.add_user("shop", prefix="orders/"))
+        """
+        self._check_available(f"user {name!r} cannot be added")
+        access = self._admin.access
+        access.grant(name, permissions, prefix=prefix)
+        access.add_user(name, roles=name)
+        token = access.create_token(name).token
+
+        def enforce() -> None:
+            unconfirmed = access.set_mode("on").unconfirmed_nodes
+            if late := [node.name for node in self._nodes if node.state == "running" and node.name in unconfirmed]:
+                raise _NotYet(f"{', '.join(late)} did not confirm the change")
+
+        self._wait(f"user {name!r} cannot be added", enforce)
+        return token
 
     def logs(self) -> str:
         """Return the state of each node and the last lines of its log."""
@@ -263,7 +321,8 @@ class Cluster:
     def reset(self) -> None:
         """Prepare for another test: heal the cluster, close its blocking clients, and remove keys, leases and locks.
 
-        Revisions and fencing tokens keep increasing, and the history of the keys remains.
+        Access control is turned off, and its users and roles are removed. Revisions and fencing tokens keep increasing,
+        and the history of the keys remains.
 
         Raises:
             ClusterError: The shards, nodes or placement settings have changed, the cluster is not healthy, or a client
@@ -278,6 +337,7 @@ class Cluster:
         self._clients.close()
         if self._wait("the cluster cannot be reset", self._current_layout) != self._layout:
             raise ClusterError("the cluster cannot be reset, because its shards or nodes have changed: start a new one")
+        self._wait("the cluster cannot be reset", lambda: reset_access(self._admin))
         self._wait("the cluster cannot be reset", empty)
         for node in self._nodes:
             node._record("the cluster was reset; earlier lines belong to earlier tests")

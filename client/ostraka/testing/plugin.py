@@ -38,7 +38,7 @@ def ostraka_cluster(
     """A healthy `ostraka.testing.Cluster` without keys, leases or locks. OSTRAKA_ENDPOINTS points to it."""
     with _ostraka_pool.lend(ostraka_options, request.node) as cluster, pytest.MonkeyPatch.context() as patch:
         patch.setenv("OSTRAKA_ENDPOINTS", cluster.endpoints)
-        for variable in ("OSTRAKA_CA", "OSTRAKA_CERT", "OSTRAKA_KEY"):
+        for variable in ("OSTRAKA_CA", "OSTRAKA_CERT", "OSTRAKA_KEY", "OSTRAKA_TOKEN", "OSTRAKA_TOKEN_FILE"):
             patch.delenv(variable, raising=False)
         yield cluster
 

@@ -70,7 +70,7 @@ def shards(session: Session) -> None:
 
     Key counts and sizes come from the last checkpoint of the leader's store, which by default is up to 10 seconds old.
     Sizes include history. For a while after a split, each of the two shards also counts the keys of the other. Rates
-    are averaged over a few seconds.
+    are averaged over a few seconds. With access control, these columns need the permission monitor.
 
     Unless every node stores every shard, REPLICAS lists the nodes of each shard. While replicas are moving, MOVE shows
     each shard's next move. `ostraka placement` shows the same as a map.
@@ -80,7 +80,9 @@ def shards(session: Session) -> None:
       ostraka shards
       ostraka shards --json
     """
-    (response, statuses), report = session.run(lambda client: with_states(client, request_with_shards(client)))
+    (response, statuses), report = session.run(
+        lambda client: with_states(client, request_with_shards(client, required=False))
+    )
     statistics, moves = _statistics(statuses), {move.shard: move for move in reversed(report.moves)}
     if session.json:
         document = as_json(response)

@@ -18,6 +18,7 @@ from ostraka.cli.commands.certs import Subject, create_certificates
 from ostraka.cli.dev.control import Request, is_listening
 from ostraka.cli.dev.files import ClusterFiles
 from ostraka.cli.dev.plan import (
+    ADMIN_TOKEN,
     CLUSTER,
     FACTORS,
     NAME,
@@ -101,6 +102,7 @@ def dev(
 
     Each node has a subdirectory of the data directory that contains its node.toml and node.log. The file cluster.json
     lists the addresses and process IDs. Environment variables such as OSTRAKA_LOGGING_LEVEL are passed on to the nodes.
+    If you turn access control on, the file admin.token in the data directory always works as --token-file.
 
     To change the running cluster, use --add-node or --replace-node in another terminal. A node that is removed with
     `ostraka node` stops and is not restarted. The original command later restarts the cluster with its current nodes.
@@ -178,6 +180,8 @@ def _change_running(data_dir: Path, wiped: str | None, *, pending: bool) -> int:
         raise click.UsageError(f"the cluster has no node named {wiped!r}: use one of {', '.join(saved.names)}")
     certs = data_dir / "certs" if saved.has_tls else None
     session = Session(list(saved.endpoints), json=context.ensure_object(Session).json)
+    if (data_dir / ADMIN_TOKEN).exists():  # An `ostraka dev` of an earlier release has not written it.
+        session.token_file = data_dir / ADMIN_TOKEN
     session.tls = {} if certs is None else {"ca": certs / "ca.crt"}
     # Two concurrent commands could choose the same name, or wipe a majority of the nodes.
     with _locked(data_dir / saved.names[0], f"another command is changing the cluster in {data_dir}: wait for it"):
@@ -241,6 +245,7 @@ def environment(
     """Return the nodes' environment: `environ` without the variables that would override node.toml."""
     tls = ("tls.cert", "tls.key", "tls.ca", "tls.client_ca", "tls.http_ca")
     names = ("members", "join", *settings(nodes[0], CLUSTER), *(("split_at",) if split_at else ()), *tls)
+    names += ("access.admin_token_file", "token", "token_file")  # The last two are a client's credentials.
     written = {variable_of(name) for name in (*names, *(placement or Placement()).settings(nodes[0]))}
     return {name: text for name, text in environ.items() if name not in written}
 

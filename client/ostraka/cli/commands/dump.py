@@ -40,6 +40,7 @@ def dump(session: Session, file: Path, prefix: str | None) -> None:
     The dump is a consistent snapshot of one point in time, even if other clients write while it runs. The nodes keep
     that snapshot for up to 6 hours. The dump fails with exit code 4 if the snapshot is compacted, for example by
     `ostraka compact`. Below feature level 10, that also happens if it takes longer than the nodes retain history.
+    The same applies to a user without the permission admin.
 
     A regular file is replaced only when the dump is complete, and keeps its permissions. Symbolic links are followed. A
     pipe or device is written to directly.
@@ -60,7 +61,7 @@ def dump(session: Session, file: Path, prefix: str | None) -> None:
 
     key_prefix = os.fsencode(prefix) if prefix is not None else None
 
-    async def dumping(client: Client, out: BinaryIO) -> tuple[int, int]:
+    async def dumping(client: Client, out: BinaryIO) -> tuple[int, int | None]:
         # Counting the keys takes time and is needed only for the progress bar.
         total = await client.count(prefix=key_prefix) if sys.stderr.isatty() else None
         encode = _terminal_record if out.isatty() else encode_record
@@ -75,13 +76,15 @@ def dump(session: Session, file: Path, prefix: str | None) -> None:
                         await _write(out, chunk)
                         chunk = bytearray()
             await _write(out, chunk)
-        return records, await token_floor.of_cluster(client)
+        return records, await token_floor.of_cluster(client, key_prefix)
 
     with opened(file) as out:
         records, floor = session.run(lambda client: dumping(client, out))
         # The floor is replaced before the dump. After a crash in between, it is higher than necessary, which is safe.
-        is_stored = not is_stream(file) and _store_floor(floor, token_floor.file_of(file))
-    if floor and not is_stored:
+        is_stored = floor is not None and not is_stream(file) and _store_floor(floor, token_floor.file_of(file))
+    if floor is None:
+        click.echo("warning: the dump has no token floor, because reading it needs the permission lock", err=True)
+    elif floor and not is_stored:
         click.echo(f"To keep fencing tokens increasing, load this dump with --token-floor {floor}", err=True)
     click.echo(counted(records, "record"), err=True)
 

@@ -33,7 +33,7 @@ from ostraka.cli.parameters import Fences, FileType, fence_option
 from ostraka.cli.session import Session, pass_session
 from ostraka.cli.unreachable import OutageReport
 from ostraka.clock import BootClock, Clock
-from ostraka.errors import NoSuchLease, NotUpgraded, OstrakaError, OutcomeUnknown, Retryable
+from ostraka.errors import NoSuchLease, NotUpgraded, OstrakaError, OutcomeUnknown, PermissionDenied, Retryable
 
 if TYPE_CHECKING:
     from ostraka.aio import Client
@@ -235,7 +235,7 @@ async def _granted_leases(client: Client) -> set[int]:
     """Return the ids of the cluster's leases, except the TTLs of keys. A put with a lease that has ended is slow."""
     try:
         return {lease async for page in source.leases(client) for lease, _, _, of_key in page if not of_key}
-    except NotUpgraded:
+    except (NotUpgraded, PermissionDenied):
         return {each.lease for each in await client.leases()}
 
 
@@ -323,7 +323,7 @@ class _Writer:
             await put(record.key, record.value, fence=self._fence)
             return
         if lease.id in self._live_leases:
-            with suppress(NoSuchLease):
+            with suppress(NoSuchLease, PermissionDenied):  # The lease has ended, or belongs to another user.
                 await put(record.key, record.value, lease=lease.id, fence=self._fence)
                 return
         ttl_ms = min(max(lease.remaining_ms, TTL_MS_MIN), TTL_MS_MAX)

@@ -138,6 +138,9 @@ def lock(session: Session, name: str, command: Sequence[str], **flags: Any) -> i
     OSTRAKA_LOCK_NAME and its fencing token in OSTRAKA_LOCK_TOKEN. Signals are forwarded to COMMAND. If the lock is
     lost, all of its processes receive SIGTERM, followed by SIGKILL after --kill-after seconds.
 
+    COMMAND inherits the environment, including OSTRAKA_TOKEN and OSTRAKA_TOKEN_FILE if you have set them. It does not
+    receive the value of --token-file.
+
     The exit code is that of COMMAND. It is 3 if the lock was not acquired within --wait seconds, 4 if the lock was
     lost, 126 if COMMAND cannot be executed, and 127 if COMMAND was not found. See docs/lock-command.md for details.
 
@@ -275,10 +278,13 @@ def _reporting_outages(client: Client, wanted: BaseLock, name: str) -> AbstractA
 
     An outage means that the shard serves no reads, or rejects the request to acquire the lock.
     """
+    from ostraka._calls.discovery import probe_of
+
     key = os.fsencode(name)
+    probe = probe_of(key, has_credentials=True)  # This form needs no permission, and returns no value.
 
     async def check(timeout: float) -> None:
-        await client.count(key, key + b"\0", timeout=timeout)
+        await client._caller.read(probe, key, timeout=timeout)
         if wanted._failure is not None:  # For example, a full disk stops only writes.
             raise wanted._failure.again()
 

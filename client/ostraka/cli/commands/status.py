@@ -18,7 +18,7 @@ from ostraka.cli.output.phrases import duration, numbers
 from ostraka.cli.parameters import Seconds
 from ostraka.cli.session import Session, pass_session
 from ostraka.clock import BootClock, Clock
-from ostraka.errors import OstrakaError, Retryable
+from ostraka.errors import OstrakaError, PermissionDenied, Retryable, Unauthenticated
 
 if TYPE_CHECKING:
     from ostraka.aio import Client
@@ -116,6 +116,7 @@ def health(session: Session, wait: float) -> Exit:
       0  healthy
       7  degraded: there is a problem, but every shard has a leader
       3  unavailable: a shard has no leader, or no node responds
+      4  unknown: access control is on, and the caller lacks the permission monitor
 
     \b
     Examples:
@@ -196,7 +197,8 @@ def _verdict_json(verdict: Verdict) -> dict[str, object]:
 
 def _node_json(node: str, address: str, response: StatusResponse | OstrakaError) -> dict[str, object]:
     if isinstance(response, OstrakaError):
-        return {"node": node, "client_address": address, "up": False, "error": str(response)}
+        is_up = isinstance(response, PermissionDenied | Unauthenticated)
+        return {"node": node, "client_address": address, "up": is_up, "error": str(response)}
     return {"node": node, "client_address": address, "up": True} | as_json(response)
 
 

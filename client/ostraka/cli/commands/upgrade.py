@@ -11,7 +11,7 @@ from ostraka.cli.node_status import request_all, responses
 from ostraka.cli.output.console import write, write_json, write_table
 from ostraka.cli.parameters import valid_name
 from ostraka.cli.session import Session, pass_session
-from ostraka.errors import OstrakaError
+from ostraka.errors import OstrakaError, PermissionDenied, Unauthenticated
 
 if TYPE_CHECKING:
     from ostraka.v1.cluster_pb2 import StatusResponse
@@ -72,7 +72,11 @@ def upgrade(session: Session, finish: bool, without: tuple[str, ...]) -> None:
 def _node(node: str, address: str, response: StatusResponse | OstrakaError) -> dict[str, object]:
     identity: dict[str, object] = {"node": node, "client_address": address}
     if isinstance(response, OstrakaError):
-        return identity | {"state": "down", "version": None, "feature_level": None}
+        return identity | {
+            "state": "denied" if isinstance(response, PermissionDenied | Unauthenticated) else "down",
+            "version": None,
+            "feature_level": None,
+        }
     return identity | {
         "state": "up",
         "version": response.version,

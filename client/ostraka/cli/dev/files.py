@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from ostraka.cli.dev.plan import CLUSTER, Node, Placement, node_toml, plan_named, write_cluster_json
+from ostraka.cli.dev.plan import CLUSTER, Node, Placement, create_admin_token, node_toml, plan_named, write_cluster_json
 from ostraka.cli.dev.ports import in_use
 
 
@@ -30,8 +30,9 @@ class ClusterFiles:
     placement: Placement | None = None
 
     def write(self) -> None:
-        """Write every node's configuration and certificate."""
+        """Write every node's configuration and certificate, and the admin token."""
         self._write_configurations()
+        create_admin_token(self.nodes[0].admin_token_file)
         self._certify(self.nodes)
 
     def write_pids(self, pids: Mapping[str, int | None]) -> None:
@@ -67,7 +68,9 @@ class ClusterFiles:
             node.directory.mkdir(parents=True, exist_ok=True)
             partial = node.config_file.with_suffix(".partial")  # A restarting node may be reading the file.
             join = bool(self.founders)
-            text = node_toml(node, self.nodes, CLUSTER, self.split_at, join=join, placement=self.placement)
+            text = node_toml(
+                node, self.nodes, CLUSTER, self.split_at, join=join, placement=self.placement, admin_token=True
+            )
             partial.write_text(text, "utf-8")
             partial.replace(node.config_file)
 

@@ -69,12 +69,12 @@ def _shards(node: Node) -> list[Shard]:
 
     async def request() -> list[Shard]:
         ca = None if node.certs is None else node.certs / "ca.crt"
-        async with Client(node.endpoint, timeout=_RPC_TIMEOUT_S, ca=ca) as client:
+        async with Client(node.endpoint, timeout=_RPC_TIMEOUT_S, ca=ca, token_file=node.admin_token_file) as client:
             response = await client.shards()
         is_from_node = response.header.node == node.name  # The client may have failed over to another node.
         return list(response.shards) if is_from_node else []
 
     try:
         return asyncio.run(request())
-    except OstrakaError:
+    except (OstrakaError, ValueError):  # The token file may have been deleted.
         return []

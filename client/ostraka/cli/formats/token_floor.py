@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from ostraka.clock import SystemWallClock
-from ostraka.errors import NotUpgraded
+from ostraka.errors import NotUpgraded, PermissionDenied
 from ostraka.parsing.numbers import TOKEN_FLOOR_LIMIT
 
 if TYPE_CHECKING:
@@ -58,10 +58,18 @@ def legacy_floor(unix_ms: int) -> int:
     return (max(0, unix_ms - _START_OF_2026_MS) // _HOUR_MS + 1) << _LEGACY_REVISION_BITS
 
 
-async def of_cluster(client: Client) -> int:
-    """Return a number above all fencing tokens that the cluster has issued, or 0 if it has issued none."""
+async def of_cluster(client: Client, prefix: bytes | None = None) -> int | None:
+    """Return a number above all fencing tokens that the cluster has issued, or 0 if it has issued none.
+
+    If the user may not list all locks, only those with `prefix` count. If it may not list those, the result is None.
+    """
     try:
         locks = await client.locks()
+    except PermissionDenied:
+        try:
+            locks = await client.locks(prefix or b"")
+        except PermissionDenied:
+            return None
     except NotUpgraded:  # The cluster has never had locks.
         return 0
     highest = max((owner.token for lock in locks for owner in (lock.holder, *lock.past)), default=0)
@@ -102,12 +110,12 @@ def read(dump: Path) -> int | None:
 async def apply(client: Client, floor: int, *, required: bool) -> None:
     """Make the cluster issue only fencing tokens that are greater than `floor`.
 
-    A cluster that has not been upgraded to feature level 10 cannot do this. That raises NotUpgraded if `required` is
-    true, and otherwise prints a warning.
+    A cluster that has not been upgraded to feature level 10 cannot do this, and neither can a user without the
+    permission `admin`. That raises the SDK's error if `required` is true, and otherwise prints a warning.
     """
     try:
         await client.raise_token_floor(floor)
-    except NotUpgraded as error:
+    except (NotUpgraded, PermissionDenied) as error:
         if required:
             raise
         click.echo(

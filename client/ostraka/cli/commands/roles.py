@@ -1,0 +1,153 @@
+"""The `role` commands, which grant, revoke and show the permissions of roles."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import click
+
+from ostraka.cli.access_requests import EXIT_CODES, key_options, keys_of, named, report, request
+from ostraka.cli.exits import Exit
+from ostraka.cli.output.access import grant_json, grant_lines, listed, permission_lines, shown
+from ostraka.cli.output.console import write_json, write_table, write_text
+from ostraka.cli.session import Session, pass_session
+from ostraka.v1.access_pb2 import GetPolicyResponse, Role
+
+
+@click.group(epilog=EXIT_CODES)
+def role() -> None:
+    """Grant, revoke and show the permissions of roles.
+
+    \b
+    Permissions:
+      read     get, range, compare and watch a range of keys
+      write    put and delete a range of keys
+      lock     use the locks and elections whose names are in a range
+      monitor  read the status of the cluster
+      admin    everything, including all other permissions on all keys
+
+    \b
+    Examples:
+      ostraka role grant shop read,write,lock --prefix orders/
+      ostraka role grant admins admin
+      ostraka role show shop
+    """
+
+
+@role.command()
+@click.argument("name", metavar="ROLE")
+@click.argument("permissions")
+@key_options
+@pass_session
+def grant(
+    session: Session, name: str, permissions: str, key: str | None, range_end: str | None, prefix: str | None
+) -> None:
+    """Add PERMISSIONS to ROLE, which is created if it does not exist.
+
+    PERMISSIONS are separated by commas. The permissions read, write and lock need KEY, KEY with --range-end, or
+    --prefix. The permissions monitor and admin apply to the whole cluster.
+
+    \b
+    Examples:
+      ostraka role grant shop read,write,lock --prefix orders/
+      ostraka role grant shop read config/currency
+      ostraka role grant readers read --prefix ''
+      ostraka role grant dashboards monitor
+    """
+    keys = keys_of(key, range_end, prefix)
+    change = request(session, lambda access: access.grant(name, permissions, **keys))
+    report(session, change, f"granted to role '{shown(name)}'", f"role '{shown(name)}' already has these permissions")
+
+
+@role.command()
+@click.argument("name", metavar="ROLE")
+@click.argument("permissions")
+@key_options
+@pass_session
+def revoke(
+    session: Session, name: str, permissions: str, key: str | None, range_end: str | None, prefix: str | None
+) -> None:
+    """Remove PERMISSIONS from ROLE.
+
+    The arguments are those of `ostraka role grant`. If the role has a permission on a larger range, it keeps the rest
+    of that range. A user keeps a permission that another of its roles grants.
+
+    \b
+    Examples:
+      ostraka role revoke shop write --prefix orders/archive/
+      ostraka role revoke dashboards monitor
+    """
+    keys = keys_of(key, range_end, prefix)
+    change = request(session, lambda access: access.revoke(name, permissions, **keys))
+    report(session, change, f"revoked from role '{shown(name)}'", f"role '{shown(name)}' has none of these permissions")
+
+
+@role.command()
+@click.argument("name", metavar="ROLE")
+@pass_session
+def remove(session: Session, name: str) -> Exit:
+    """Remove ROLE, also from the users who have it.
+
+    The command exits with code 1 if there is no such role.
+
+    \b
+    Example:
+      ostraka role remove shop
+    """
+    change = request(session, lambda access: access.remove_role(name))
+    report(session, change, f"removed role '{shown(name)}'", f"there is no role named '{shown(name)}'")
+    return Exit.OK if change.changed else Exit.ABSENT
+
+
+@role.command("list")
+@pass_session
+def list_(session: Session) -> None:
+    """List all roles with their users and permissions.
+
+    \b
+    Example:
+      ostraka role list --json
+    """
+    policy = request(session, lambda access: access.policy())
+    users = _users_by_role(policy)
+    if session.json:
+        write_json({"roles": [_role_json(each, users[each.name]) for each in policy.roles]})
+        return
+    rows = [
+        (shown(each.name), listed(users[each.name]), "; ".join(grant_lines(each.grants)) or "none")
+        for each in policy.roles
+    ]
+    write_table(("ROLE", "USERS", "PERMISSIONS"), rows)
+
+
+@role.command()
+@click.argument("name", metavar="ROLE")
+@pass_session
+def show(session: Session, name: str) -> None:
+    """Show the users and the permissions of ROLE.
+
+    The command exits with code 1 if there is no such role.
+
+    \b
+    Example:
+      ostraka role show shop
+    """
+    policy = request(session, lambda access: access.policy())
+    found = named(policy.roles, "role", name)
+    users = _users_by_role(policy)[name]
+    if session.json:
+        write_json(_role_json(found, users))
+    else:
+        write_text("\n".join([f"role: {shown(name)}", f"users: {listed(users)}", *permission_lines(found.grants), ""]))
+
+
+def _users_by_role(policy: GetPolicyResponse) -> dict[str, list[str]]:
+    users: dict[str, list[str]] = {each.name: [] for each in policy.roles}
+    for user in policy.users:
+        for name in user.roles:
+            users.setdefault(name, []).append(user.name)
+    return users
+
+
+def _role_json(found: Role, users: Sequence[str]) -> dict[str, object]:
+    return {"name": found.name, "users": list(users), "grants": [grant_json(each) for each in found.grants]}
