@@ -35,7 +35,7 @@ _CROSS_SHARD = _COMMANDS[STAGE]
 
 GUARDED: Final[Mapping[str, Feature]] = {
     **{f"ostraka.v1.Command.{spec.name}": feature for spec, feature in _COMMANDS.items()},
-    "ostraka.v1.Command.actor": Feature(Level.LEASE_OWNERS, "a lease that belongs to a user"),
+    "ostraka.v1.Command.actor": Feature(Level.LEASE_OWNERS, "a lease that belongs to a user", writes_only=True),
     "ostraka.v1.Operation.leased_put": _COMMANDS[LEASED_PUT],
     "ostraka.v1.Operation.update": _COMMANDS[UPDATE],
     "ostraka.v1.OperationResponse.update": _COMMANDS[UPDATE],  # A commit carries the responses of other shards.
