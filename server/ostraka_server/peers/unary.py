@@ -31,8 +31,7 @@ Execute = Callable[[str, bytes, float], Awaitable[bytes]]
 
 HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"
 
-DENIALS: Final = frozenset((7, 16))
-"""The gRPC status codes PERMISSION_DENIED and UNAUTHENTICATED."""
+DENIALS: Final = frozenset((Status.PERMISSION_DENIED, Status.UNAUTHENTICATED))
 
 
 class NotLinked(TransportError):

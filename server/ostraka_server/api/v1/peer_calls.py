@@ -15,6 +15,7 @@ from ostraka.v1.common_pb2 import ErrorDetail
 from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.api.grpc.services import FrontEnd
 from ostraka_server.calls import errors
+from ostraka_server.calls.caller import NODE, acting_as
 
 
 class PeerContext:
@@ -58,5 +59,6 @@ class PeerCalls:
             parsed = handler.request_deserializer(request)
         except DecodeError:
             raise TransportError(errors.invalid(f"the request is not a valid message for {method}").error) from None
-        response = await handler.unary_unary(parsed, PeerContext(self._clock, timeout_s))
+        with acting_as(NODE):
+            response = await handler.unary_unary(parsed, PeerContext(self._clock, timeout_s))
         return cast(bytes, handler.response_serializer(response))

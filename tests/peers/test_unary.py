@@ -1,0 +1,149 @@
+"""The RPCs between nodes, with whole nodes on virtual time: their routes, outcomes, deadlines and cancellation."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from ostraka.errors import Status
+from ostraka.transport import CONFIGURE_PLACEMENT, STATUS, TransportError
+from ostraka.v1.cluster_pb2 import ConfigurePlacementRequest, StatusResponse
+from ostraka.v1.common_pb2 import Reason
+from ostraka.v1.exchange_pb2 import Error
+from ostraka_server.peers.unary import HEALTH_CHECK
+from tests.peers.test_joining import scenario
+from tests.simulation.stack.cluster import Cluster, run
+from tests.simulation.stack.host import Host
+
+pytestmark = pytest.mark.simulation
+
+
+def record_client_port_calls(cluster: Cluster) -> list[str]:
+    """Return a live list of the RPCs that nodes send to client ports, except for health checks."""
+    methods: list[str] = []
+    for host in cluster.nodes:
+        wire: Any = host.up.node.surroundings.clients
+
+        async def unary(address: str, method: str, *rest: Any, send: Any = wire.unary) -> Any:
+            methods.extend({method} - {HEALTH_CHECK})
+            return await send(address, method, *rest)
+
+        wire.unary = unary
+    return methods
+
+
+def send(source: Host, target: Host, method: str = STATUS.path, request: bytes = b"") -> asyncio.Task[bytes | Error]:
+    """Start an RPC from one node to another, with a timeout of 2 s."""
+
+    async def call() -> bytes | Error:
+        try:
+            return await source.up.node.rpcs.unary(target.address, method, request, 2.0)
+        except TransportError as failed:
+            return failed.error
+
+    assert source.process is not None
+    return source.process.start(call())
+
+
+async def responder(source: Host, target: Host) -> str:
+    result = await send(source, target)
+    assert isinstance(result, bytes), result
+    return StatusResponse.FromString(result).header.node
+
+
+def block(host: Host) -> list[str]:
+    """Make the node's ConfigurePlacement wait forever. Return a live list of what happens to those RPCs."""
+    events: list[str] = []
+
+    async def wait(method: object, request: object, timeout_s: float) -> None:
+        events.append("started" if 1.5 < timeout_s < 2.0 else f"started with {timeout_s} s")
+        try:
+            await asyncio.Event().wait()
+        finally:
+            events.append("cancelled")
+
+    admin: Any = host.up.serving.control.admin
+    admin.change_nodes = wait
+    return events
+
+
+@scenario
+async def test_admin_requests_and_checks_do_not_use_client_ports(cluster: Cluster) -> None:
+    methods = record_client_port_calls(cluster)
+    for number, host in enumerate(cluster.nodes):
+        client = cluster.client_through(host)
+        await client.configure_placement(paused=number == 1)
+        await client.split(f"key {number}")
+        assert [await responder(host, other) for other in cluster.nodes] == ["n1", "n2", "n3"]
+    await cluster.until(
+        lambda: len({cluster.leader_of(each) for each in cluster.group_numbers[1:]} - {None}) == 3, 10.0
+    )
+    assert methods == []
+
+
+@scenario
+async def test_a_third_node_relays_around_a_broken_link(cluster: Cluster) -> None:
+    leader = cluster.leader_of(0)
+    assert leader is not None
+    cut_off = next(host for host in cluster.nodes if host is not leader)
+    cluster.wires.isolate([leader.number], [cut_off.number], 60.0)
+    await cluster.sleep(6.0)
+    methods = record_client_port_calls(cluster)
+    assert (await responder(cut_off, leader), await responder(leader, cut_off)) == (leader.name, cut_off.name)
+    assert methods == []
+
+
+def test_a_node_of_an_older_release_is_called_on_its_client_port() -> None:
+    async def mixed(cluster: Cluster) -> None:
+        new, old, _ = cluster.nodes
+        new.kill()
+        new.older_release = False
+        new.start()
+        await cluster.until_serves(new)
+        await cluster.sleep(2.0)
+        methods = record_client_port_calls(cluster)
+        assert (await responder(new, old), methods) == (old.name, [STATUS.path])
+
+    run(mixed, older_releases=True)
+
+
+@scenario
+async def test_errors_arrive_with_their_details(cluster: Cluster) -> None:
+    one, two, _ = cluster.nodes
+    invalid = ConfigurePlacementRequest(replication_factor=1000).SerializeToString()
+    for method, request, code in (
+        (CONFIGURE_PLACEMENT.path, invalid, Status.INVALID_ARGUMENT),
+        (CONFIGURE_PLACEMENT.path, b"\xff", Status.INVALID_ARGUMENT),
+        ("/ostraka.v1.Cluster/Unknown", b"", Status.UNIMPLEMENTED),
+        ("/ostraka.v1.Watch/Watch", b"", Status.UNIMPLEMENTED),
+    ):
+        error = await send(one, two, method, request)
+        assert isinstance(error, Error)
+        assert (error.code, error.detail.surely_not_done) == (code, True)
+
+
+@scenario
+async def test_a_deadline_or_a_cancellation_ends_the_rpc_on_both_nodes(cluster: Cluster) -> None:
+    one, two, _ = cluster.nodes
+    events = block(two)
+    error = await send(one, two, CONFIGURE_PLACEMENT.path)
+    assert isinstance(error, Error)
+    assert (error.code, error.detail.surely_not_done) == (Status.DEADLINE_EXCEEDED, False)
+    task = send(one, two, CONFIGURE_PLACEMENT.path)
+    await cluster.sleep(0.2)
+    task.cancel()
+    await cluster.sleep(0.2)
+    assert events == ["started", "cancelled"] * 2
+
+
+@scenario
+async def test_the_outcome_is_unknown_if_the_receiver_dies(cluster: Cluster) -> None:
+    one, two, _ = cluster.nodes
+    events, task = block(two), send(one, two, CONFIGURE_PLACEMENT.path)
+    await cluster.until(lambda: events == ["started"], 1.0)
+    two.kill()
+    error = await task
+    assert isinstance(error, Error)
+    assert (error.detail.reason, error.detail.surely_not_done) == (Reason.NO_LEADER, False)
