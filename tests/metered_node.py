@@ -6,13 +6,18 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from random import Random
-from typing import TypeVar, cast
+from types import SimpleNamespace
+from typing import Any, TypeVar, cast
 
 from prometheus_client import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
+from ostraka.clock import SystemWallClock
+from ostraka.v1.access_pb2 import Token, User
 from ostraka.v1.cluster_pb2 import CallSample
 from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka_server.access.audit import AuditLog
+from ostraka_server.access.policy import Policy
 from ostraka_server.api.grpc.interceptor import MethodStats
 from ostraka_server.api.v1.exchange_service import ExchangeService
 from ostraka_server.cluster.control_plane import ControlPlane
@@ -168,6 +173,9 @@ class MeteredNode:
         self.serving: Serving | None = None
         self.samples: list[CallSample] = []
         self.roster, self.board = roster_of(CONFIG, FORMED), NoticeBoard(clock)
+        user = User(name="shop", tokens=[Token(expires_unix_ms=each) for each in (0, 1, 2**43, 2**44)])
+        self.access: Any = SimpleNamespace(policy=Policy(users={"shop": user}), rejection=None, listeners=[])
+        self.audit = AuditLog(clock)
         self.status = NodeStatus(
             CONFIG,
             self.peers,
@@ -177,6 +185,7 @@ class MeteredNode:
             clock,
             lambda: self.serving,
             roster=self.roster,
+            access=self.access,
         )
         self.rpcs = MethodStats("unary")
         self.metrics = Metrics()
@@ -188,6 +197,7 @@ class MeteredNode:
             peers=self.peers,
             methods={"/ostraka.v1.KV/Get": self.rpcs},
         )
+        metric_definitions.show_access(self.metrics, self.access, self.audit, SystemWallClock())
         metric_definitions.show_certificates(self.metrics, cast(Certificates, Lasting()))
         open_log(CONFIG, cluster_id(FORMED.members), storage, must_exist=False).close()
         self.replicas = Replicas(

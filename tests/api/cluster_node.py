@@ -78,6 +78,7 @@ class ClusterNode:
         }
         self.roster = roster_of(config, Announcement(founders[name], Stage.STARTED, tuple(founders.values())))
         serving = self._serving() if is_formed else None
+        self.access: Any = Fake(rejection=None)
         self.status = NodeStatus(
             config,
             peers,
@@ -87,6 +88,7 @@ class ClusterNode:
             self.clock,
             lambda: serving,
             roster=self.roster,
+            access=self.access,
         )
         self.service = ClusterService(self.status, self.gateway)
 

@@ -13,7 +13,7 @@ from ostraka_server.api.grpc.orca import LoadService
 from ostraka_server.api.grpc.server import Server, listen, new_server
 from ostraka_server.api.grpc.services import FrontEnd, add_services, service_names
 from ostraka_server.api.http.pages import pages
-from ostraka_server.api.http.server import HttpServer
+from ostraka_server.api.http.server import Handler, HttpServer, Restricted
 from ostraka_server.api.http.status_page import status_page
 from ostraka_server.config import Address
 from ostraka_server.logging_setup import fields
@@ -52,13 +52,15 @@ class MachinePorts:
             peers=node.peers,
             methods=self._rpcs,
         )
+        metric_definitions.show_access(self._metrics, node.access, node.audit, node.surroundings.wall)
         self._certificates = certificates
         if certificates is not None:
             metric_definitions.show_certificates(self._metrics, certificates)
         self._overview = Overview(node.status, node.rpcs, clock)
-        handlers = pages(self._metrics.exposition, partial(node_problems, node.gateway, node.status.problems))
+        problems = partial(node_problems, node.gateway, node.status.problems)
+        handlers: dict[str, Handler | Restricted] = {**pages(self._metrics.exposition, problems)}
         if config.status_page:
-            handlers |= status_page(self._overview.document)
+            handlers |= status_page(self._overview.document, node.guard, lambda: node.status.header.cluster != 0)
         self._http = HttpServer(handlers, clock, certificates.http if certificates else None)
 
     async def open(self) -> None:
@@ -90,6 +92,7 @@ class MachinePorts:
         metric_definitions.show_serving(self._metrics, serving)
         self._health.serve(serving.replicas.local.table)
         serving.reporter.listeners.append(self._health.refresh)
+        self._node.access.listeners.append(self._health.refresh)
 
     def retire(self) -> None:
         self._health.retire()

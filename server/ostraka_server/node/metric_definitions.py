@@ -17,8 +17,12 @@ from prometheus_client.core import CounterMetricFamily as C
 from prometheus_client.core import GaugeMetricFamily as G
 from prometheus_client.core import HistogramMetricFamily as H
 
+from ostraka.clock import WallClock
+from ostraka.v1.access_pb2 import AccessMode
 from ostraka.v1.cluster_pb2 import Node, NodesResponse
 from ostraka.v1.common_pb2 import Reason
+from ostraka_server.access.audit import AuditLog, Kind
+from ostraka_server.access.source import PolicySource
 from ostraka_server.api.grpc.context import code_name
 from ostraka_server.api.grpc.interceptor import MethodStats
 from ostraka_server.api.v1.exchange_service import ExchangeService
@@ -38,6 +42,7 @@ from ostraka_server.shard.divergence import DigestCheck
 from ostraka_server.shard.group import Group
 from ostraka_server.status.node_status import NodeStatus
 from ostraka_server.status.nodes import VoterCount
+from ostraka_server.status.overview import mode_name
 from ostraka_server.status.serving import Serving
 from ostraka_server.status.shard_map import blocked, under_replicated
 from ostraka_server.tls.certificates import Certificates
@@ -105,6 +110,22 @@ def diverged(check: DigestCheck) -> Labelled:
 
 def handled(rpcs: MethodStats) -> Labelled:
     return {(code_name(code),): count for code, count in rpcs.handled.items()}
+
+
+def access_mode(access: PolicySource) -> Labelled:
+    return {(mode_name(mode),): mode == access.policy.mode for mode in AccessMode.values()}
+
+
+def by_enforcement(counts: Mapping[bool, int]) -> Labelled:
+    return {("true",): counts.get(True, 0), ("false",): counts.get(False, 0)}
+
+
+def token_expiry(access: PolicySource, wall: WallClock) -> Mapping[Labels, float]:
+    """Return the time at which the next token expires, or nothing if none will."""
+    now_ms = wall.unix_ms()
+    expiries = (token.expires_unix_ms for user in access.policy.users.values() for token in user.tokens)
+    earliest = min((each for each in expiries if each > now_ms), default=None)
+    return {} if earliest is None else {(): earliest / 1000}
 
 
 class GroupLog(NamedTuple):
@@ -520,6 +541,49 @@ OF_CERTIFICATES: tuple[Metric[Certificates], ...] = (
         lambda c: c.start(),
     ),
 )
+OF_POLICY: tuple[Metric[PolicySource], ...] = (
+    Metric(G, "ostraka_access_mode", "1 for the mode of access control on this node, else 0.", access_mode, ("mode",)),
+    Metric(G, "ostraka_access_version", "Version of the access policy on this node.", lambda p: p.policy.version),
+    Metric(
+        G,
+        "ostraka_access_stale",
+        "1 if this node rejects clients because its access policy is unknown or too stale.",
+        lambda p: p.rejection is not None,
+    ),
+)
+OF_TOKEN_EXPIRY: tuple[Metric[float], ...] = (
+    Metric(
+        G,
+        "ostraka_access_token_expiry_timestamp_seconds",
+        "Earliest expiry time of a token that is still valid, as a Unix timestamp.",
+        float,
+    ),
+)
+OF_AUDIT: tuple[Metric[AuditLog], ...] = (
+    Metric(
+        C,
+        "ostraka_access_denials_total",
+        "Requests whose user lacked a permission.",
+        lambda a: by_enforcement(a.denials),
+        ("enforced",),
+    ),
+    Metric(
+        C,
+        "ostraka_access_authentication_failures_total",
+        "Requests with missing, invalid or expired credentials.",
+        lambda a: by_enforcement(a.failed_authentications),
+        ("enforced",),
+    ),
+    Metric(C, "ostraka_access_rate_limited_total", "Requests rejected by a user's limit.", lambda a: a.rate_limited),
+    Metric(C, "ostraka_access_admin_operations_total", "Admin operations admitted.", lambda a: a.admin_operations),
+    Metric(
+        C,
+        "ostraka_access_audit_dropped_total",
+        "Audit records dropped because their source exceeded its quota.",
+        lambda a: {(kind.value,): a.dropped[kind] for kind in Kind},
+        ("kind",),
+    ),
+)
 OF_METHOD: tuple[Metric[MethodStats], ...] = (
     Metric(C, "grpc_server_started_total", "RPCs started.", lambda m: m.started),
     Metric(C, "grpc_server_handled_total", "RPCs completed.", handled, ("grpc_code",)),
@@ -548,6 +612,13 @@ def show_node(
     metrics.show(OF_EXCHANGE, exchange)
     metrics.show(OF_PEERS, peers)
     metrics.show_each(OF_METHOD, ("grpc_type", "grpc_service", "grpc_method"), called)
+
+
+def show_access(metrics: Metrics, access: PolicySource, audit: AuditLog, wall: WallClock) -> None:
+    """Export the metrics of access control. They name no users, because /metrics needs no credentials."""
+    metrics.show(OF_POLICY, access)
+    metrics.show_each(OF_TOKEN_EXPIRY, (), lambda: token_expiry(access, wall))
+    metrics.show(OF_AUDIT, audit)
 
 
 def show_certificates(metrics: Metrics, certificates: Certificates) -> None:

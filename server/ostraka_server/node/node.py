@@ -128,6 +128,7 @@ class Node:
             clock,
             lambda: self.serving,
             roster=self.roster,
+            access=self.access,
         )
         self.load = NodeLoad(self.gateway, clock, surroundings.cpu_seconds, lambda: self.serving)
         self.audit = AuditLog(clock)
@@ -227,6 +228,7 @@ class Node:
             await self.surroundings.clients.close()
             await self.peers.close()
             self.handshake.close()
+            self.audit.report_dropped()
         if self._failure is not None:
             raise self._failure
         if self._removed.is_set():

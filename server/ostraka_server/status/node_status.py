@@ -10,6 +10,7 @@ from math import inf
 from ostraka.clock import Clock
 from ostraka.v1 import cluster_pb2 as pb
 from ostraka.v1.common_pb2 import ResponseHeader
+from ostraka_server.access.source import PolicySource
 from ostraka_server.config import Config, Member
 from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.gateway.routing import SHARDS, SYSTEM_GROUP
@@ -55,6 +56,7 @@ class NodeStatus:
         serving: Callable[[], Serving | None],
         *,
         roster: Roster,
+        access: PolicySource,
     ) -> None:
         """Create a read-only view of the node's state.
 
@@ -65,6 +67,7 @@ class NodeStatus:
         self.version = version("ostraka")
         self.serving = serving
         self.roster = roster
+        self._access = access
         self._config = config
         self._peers = peers
         self._links = links
@@ -113,16 +116,18 @@ class NodeStatus:
         own = replica_problems(local, self.name, self._elections)
         if not own and self._elections is None:  # A starting voter that learns of an epoch has not caught up yet.
             self._elections = Elections(local, self._clock)
-        return [*own, *unroutable, *self._links.problems(), *replacement_problems(self.roster)]
+        stale = [] if (rejection := self._access.rejection) is None else [rejection.error.message]
+        return [*own, *unroutable, *self._links.problems(), *replacement_problems(self.roster), *stale]
 
     def is_healthy(self) -> bool:
         """Return whether gRPC health checks may report the node as serving.
 
         Call this regularly once the groups are open. A starting node is healthy only when it is `ready`, so that a
         rolling restart can wait for gRPC health as well as for /readyz. Once it has been ready, or after `STARTUP_S`,
-        it is healthy unless it is cut off, because one failed shard must not take every node out of rotation.
+        it is healthy unless it is cut off, because one failed shard must not take every node out of rotation. A node
+        whose access policy is too stale rejects all clients, and is never healthy.
         """
-        if self.serving() is None:
+        if self.serving() is None or self._access.rejection is not None:
             return False
         if not self._has_started and self._is_starting() and not self.ready:
             return False

@@ -16,6 +16,7 @@ from ostraka.background import Background
 from ostraka.clock import Clock
 from ostraka.transport import STATUS, Transport, TransportError
 from ostraka.transport.identity import OneCluster
+from ostraka.v1.access_pb2 import AccessMode
 from ostraka.v1.cluster_pb2 import Member, Node, NodesResponse, ReplicaStatus, StatusRequest, StatusResponse
 from ostraka_server.status.locks import contended_locks, most_contended
 from ostraka_server.status.node_status import NodeStatus
@@ -171,6 +172,11 @@ def printable(data: bytes) -> str:
     """Return `data` as one line of text, escaping unprintable characters and invalid UTF-8."""
     text = data.decode(errors="backslashreplace")
     return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
+
+
+def mode_name(mode: AccessMode.ValueType) -> str:
+    """Return "off", "audit" or "on"."""
+    return AccessMode.Name(mode).removeprefix("ACCESS_").lower()
 
 
 def _mismatches(statuses: Iterable[StatusResponse]) -> Iterator[str]:

@@ -42,7 +42,7 @@ def test_a_page_is_served_whole() -> None:
         b"Content-Type: application/json",
         b"Content-Length: 17",
         b"Cache-Control: no-store",
-        b"Content-Security-Policy: default-src 'self'; img-src data:; frame-ancestors 'none'",
+        b"Content-Security-Policy: default-src 'self'; img-src data:; form-action 'none'; frame-ancestors 'none'",
         b"X-Content-Type-Options: nosniff",
         b"Connection: close",
     ]

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from http import HTTPStatus
 from typing import NamedTuple, cast
@@ -17,7 +18,9 @@ from ostraka.clock import Clock, Timer
 from ostraka.tls import MadeOfFiles
 from ostraka_server.api import PortTaken
 from ostraka_server.config import Address
+from ostraka_server.config.parsers import is_loopback
 from ostraka_server.tls import listening
+from ostraka_server.tls.certificates import names_in
 
 REQUEST_BYTES_MAX = 8 << 10
 """The maximum size of the request line and the headers together."""
@@ -39,6 +42,24 @@ class Page(NamedTuple):
     body: bytes
 
 
+@dataclass(frozen=True, slots=True)
+class Visitor:
+    """The credentials and the origin of a request."""
+
+    authorization: Sequence[str] = field(default=(), repr=False)
+    """The values of its Authorization headers."""
+    certificate_names: Collection[str] = ()
+    is_private: bool = False
+    """Whether the connection uses TLS or comes from a loopback address."""
+    peer: str = ""
+
+
+class Restricted(NamedTuple):
+    """A handler whose response depends on who sends the request."""
+
+    respond: Callable[[Visitor], Page | Awaitable[Page]]
+
+
 Handler = Callable[[], Page | Awaitable[Page]]
 
 
@@ -47,7 +68,7 @@ class HttpServer:
 
     def __init__(
         self,
-        pages: Mapping[str, Handler],
+        pages: Mapping[str, Handler | Restricted],
         clock: Clock,
         contexts: MadeOfFiles[ssl.SSLContext] | None = None,
     ) -> None:
@@ -75,9 +96,9 @@ class HttpServer:
         for connection in tuple(self.open):
             connection.abort()
 
-    def respond(self, head: bytes) -> bytes | asyncio.Task[bytes]:
+    def respond(self, head: bytes, transport: asyncio.BaseTransport | None = None) -> bytes | asyncio.Task[bytes]:
         """Return the response to a request line and headers. For an asynchronous handler, return a task instead."""
-        request_line, _, _ = head.partition(b"\r\n")
+        request_line, _, headers = head.partition(b"\r\n")
         words = request_line.decode("latin-1").split(" ")
         if len(words) != 3 or not words[2].startswith("HTTP/1."):
             return _response(_plain(HTTPStatus.BAD_REQUEST))
@@ -85,11 +106,11 @@ class HttpServer:
         if method not in _METHODS:
             return _response(_plain(HTTPStatus.METHOD_NOT_ALLOWED), allow=", ".join(_METHODS))
         make = self._pages.get(target.partition("?")[0])
-        page = (
-            make()
-            if make is not None
-            else _plain(HTTPStatus.NOT_FOUND, f"the available paths are {', '.join(self._pages)}")
-        )
+        page: Page | Awaitable[Page]
+        if make is None:
+            page = _plain(HTTPStatus.NOT_FOUND, f"the available paths are {', '.join(self._pages)}")
+        else:
+            page = make.respond(_visitor(headers, transport)) if isinstance(make, Restricted) else make()
         encode = partial(_response, with_body=method == "GET")
         if isinstance(page, Page):
             return encode(page)
@@ -132,7 +153,7 @@ class _Connection(asyncio.Protocol):
         self._received += data
         head, end, _ = self._received.partition(_END_OF_HEAD)
         if end and len(head) <= REQUEST_BYTES_MAX:
-            response = self._server.respond(head)
+            response = self._server.respond(head, self._transport)
             if isinstance(response, bytes):
                 self._send(response).close()  # Closing flushes the response first.
             else:
@@ -174,6 +195,17 @@ class _Connection(asyncio.Protocol):
         return self._transport
 
 
+def _visitor(headers: bytes, transport: asyncio.BaseTransport | None) -> Visitor:
+    lines = (line.partition(":") for line in headers.decode("latin-1").split("\r\n"))
+    authorization = [value.strip(" \t") for name, _, value in lines if name.lower() == "authorization"]
+    if transport is None:
+        return Visitor(authorization)
+    host, port, *_ = transport.get_extra_info("peername") or ("", 0)
+    names = names_in(transport.get_extra_info("peercert") or {})
+    is_private = transport.get_extra_info("ssl_object") is not None or is_loopback(host)
+    return Visitor(authorization, names, is_private, str(Address(host, port)))
+
+
 def _plain(status: HTTPStatus, hint: str = "") -> Page:
     return Page(status, "text/plain; charset=utf-8", f"{status.phrase}{': ' if hint else ''}{hint}\n".encode())
 
@@ -184,10 +216,12 @@ def _response(page: Page, *, with_body: bool = True, allow: str = "") -> bytes:
         f"Content-Type: {page.content_type}",
         f"Content-Length: {len(page.body)}",
         "Cache-Control: no-store",
-        "Content-Security-Policy: default-src 'self'; img-src data:; frame-ancestors 'none'",
+        "Content-Security-Policy: default-src 'self'; img-src data:; form-action 'none'; frame-ancestors 'none'",
         "X-Content-Type-Options: nosniff",
         "Connection: close",
     ]
+    if page.status is HTTPStatus.UNAUTHORIZED:
+        lines.append('WWW-Authenticate: Bearer realm="ostraka"')
     if allow:
         lines.append(f"Allow: {allow}")
     return "\r\n".join((*lines, "", "")).encode() + (page.body if with_body else b"")

@@ -9,7 +9,12 @@ from http import HTTPStatus
 from importlib.resources import files
 from typing import Final
 
-from ostraka_server.api.http.server import Handler, Page
+from ostraka.errors import Status
+from ostraka.transport import STATUS
+from ostraka.v1.exchange_pb2 import Reply
+from ostraka_server.access.guard import Credentials, Guard
+from ostraka_server.api.http.server import Handler, Page, Restricted, Visitor
+from ostraka_server.status.overview import mode_name, printable
 
 _FILES: Final = {
     "/": ("status.html", "text/html; charset=utf-8"),
@@ -18,16 +23,47 @@ _FILES: Final = {
     "/status.js": ("status.js", "text/javascript; charset=utf-8"),
 }
 
+_STATUSES: Final[Mapping[int, HTTPStatus]] = {
+    Status.UNAUTHENTICATED: HTTPStatus.UNAUTHORIZED,
+    Status.PERMISSION_DENIED: HTTPStatus.FORBIDDEN,
+    Status.RESOURCE_EXHAUSTED: HTTPStatus.TOO_MANY_REQUESTS,
+}
 
-def status_page(document: Callable[[], Awaitable[object]]) -> Mapping[str, Handler]:
-    """Return the handlers of the status page by path. `document` returns the content of /status.json."""
 
-    async def status_json() -> Page:
-        return Page(HTTPStatus.OK, "application/json", json.dumps(await document()).encode())
+def status_page(
+    document: Callable[[], Awaitable[dict[str, object]]], guard: Guard, is_formed: Callable[[], bool]
+) -> Mapping[str, Handler | Restricted]:
+    """Return the handlers of the status page by path. `document` returns the content of /status.json.
+
+    The static files are public, and the data requires the same permission as the Status RPC. `is_formed` returns
+    whether the node belongs to a cluster yet.
+    """
+
+    async def show(access: Mapping[str, object]) -> Page:
+        return Page(HTTPStatus.OK, "application/json", json.dumps(await document() | {"access": access}).encode())
+
+    def status_json(visitor: Visitor) -> Page | Awaitable[Page]:
+        names = sorted(visitor.certificate_names)
+        caller = guard.caller(
+            Credentials(visitor.authorization, names, is_private=visitor.is_private, peer=visitor.peer)
+        )
+        rejection = caller.check_rpc(STATUS.path)
+        if rejection is None and is_formed() and guard.source.rejection is not None and not caller.is_local_admin:
+            rejection = guard.source.rejection  # A node without a policy must not pass on the data of other nodes.
+        if rejection is not None:
+            return _rejected(rejection)
+        mode = guard.source.policy.mode
+        user = printable(caller.name.encode()) if mode else ""
+        return show({"mode": mode_name(mode), "user": user or None})
 
     static = files(__package__) / "static"
-    pages: dict[str, Handler] = {
+    pages: dict[str, Handler | Restricted] = {
         path: partial(Page, HTTPStatus.OK, kind, (static / name).read_bytes()) for path, (name, kind) in _FILES.items()
     }
-    pages["/status.json"] = status_json
+    pages["/status.json"] = Restricted(status_json)
     return pages
+
+
+def _rejected(rejection: Reply) -> Page:
+    status = _STATUSES.get(rejection.error.code, HTTPStatus.SERVICE_UNAVAILABLE)
+    return Page(status, "application/json", json.dumps({"error": rejection.error.message}).encode() + b"\n")

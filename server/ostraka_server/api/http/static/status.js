@@ -211,9 +211,38 @@ const msSince = (time) => Math.max(Date.now() - time.wall, performance.now() - t
 
 let latest = null; // The last response, and the time at which it was requested.
 let hasFailed = false;
+let rejection = ""; // Why the node has refused to return the data, if it has.
+let token = ""; // It is never put into a URL, a cookie or the browser's storage.
+
+const REJECTIONS = [401, 403, 429, 503];
+const IS_PRIVATE = location.protocol === "https:" || /^(localhost|127(\.\d+){3}|\[::1\])$/.test(location.hostname);
+
+function showAccess({ mode = "off", user = null } = {}) {
+  byId("access").hidden = mode === "off";
+  byId("identity").hidden = user === null;
+  byId("forget").hidden = !token;
+  say(byId("mode"), mode);
+  say(byId("user"), user ?? "");
+}
+
+// Hides the data, and asks for a token unless it would be sent without encryption.
+function askForToken(why) {
+  if (!IS_PRIVATE) rejection = "This page needs a token, which it sends only over HTTPS or to a loopback address.";
+  else rejection = why;
+  token = "";
+  latest = null;
+  showAccess();
+  say(byId("source"), "");
+  document.body.classList.remove("outdated");
+  document.querySelector("main").hidden = true;
+  const wasHidden = byId("login").hidden;
+  byId("login").hidden = !IS_PRIVATE;
+  if (wasHidden) byId("token").focus();
+}
 
 // Returns the state of the summary, and its sentences.
 function verdict(isOutdated) {
+  if (rejection) return ["bad", [rejection]];
   if (hasFailed) return ["bad", ["This node is not responding. Open the status page of another node."]];
   if (!latest || isOutdated) return ["waiting", ["Waiting for current data."]];
   const { problems, nodes, moves, placement } = latest.cluster;
@@ -229,7 +258,7 @@ function verdict(isOutdated) {
 
 // Updates everything that depends on the age of the data.
 function showSummary() {
-  const isOutdated = latest !== null && (hasFailed || msSince(latest.requestedAt) > OUTDATED_MS);
+  const isOutdated = latest !== null && (hasFailed || rejection !== "" || msSince(latest.requestedAt) > OUTDATED_MS);
   const [state, sentences] = verdict(isOutdated);
   byId("summary").dataset.state = state;
   list(byId("summary"), sentences, (text) => text, () => make("p"), say);
@@ -241,25 +270,50 @@ function showSummary() {
   say(byId("source"), isOutdated ? outdated : `Reported by ${node}, refreshed every ${EVERY_MS / 1000} seconds.`);
 }
 
-let nextRefresh = null; // The timer of the next request, or null while a request is in flight.
+let nextRefresh = null; // The timer of the next request, or null while a request is in flight or a token is needed.
+let requests = 0; // Only the latest request counts, because an earlier one may have had another token.
 
 async function refresh() {
   clearTimeout(nextRefresh);
   nextRefresh = null;
-  const requestedAt = now();
+  const requestedAt = now(), request = ++requests;
   try {
-    const response = await fetch("/status.json", { signal: AbortSignal.timeout(TIMEOUT_MS) });
-    if (!response.ok) throw new Error(`HTTP status ${response.status}`);
-    const cluster = await response.json();
-    show(cluster);
-    latest = { cluster, requestedAt };
+    const headers = token ? { Authorization: `Bearer ${token}` } : {};
+    const response = await fetch("/status.json", { headers, signal: AbortSignal.timeout(TIMEOUT_MS) });
+    if (!response.ok && !REJECTIONS.includes(response.status)) throw new Error(`HTTP status ${response.status}`);
+    const body = await response.json();
+    if (request !== requests) return;
     hasFailed = false;
+    if (response.status === 401 || response.status === 403) {
+      askForToken(token || response.status === 403 ? `Access denied: ${body.error}` : "Enter a token to see the status.");
+      return showSummary(); // Further requests would only add failures to the audit log.
+    }
+    rejection = response.ok ? "" : `This node cannot show the status: ${body.error}`;
+    if (response.ok) {
+      byId("login").hidden = true;
+      showAccess(body.access);
+      show(body);
+      latest = { cluster: body, requestedAt };
+    }
   } catch {
-    hasFailed = true;
+    if (request !== requests) return;
+    [hasFailed, rejection] = [true, ""];
   }
   showSummary();
   nextRefresh = setTimeout(refresh, EVERY_MS);
 }
+
+function useToken(text) {
+  token = text.trim();
+  byId("token").value = "";
+  refresh();
+}
+
+byId("login").addEventListener("submit", (event) => {
+  event.preventDefault();
+  useToken(byId("token").value);
+});
+byId("forget").addEventListener("click", () => useToken(""));
 
 // Browsers slow down or stop the timers of a hidden tab.
 function wakeUp() {
