@@ -22,6 +22,7 @@ from ostraka_server.access.rate_limits import Usage, may_be_upkeep
 from ostraka_server.access.rights import Need, Rights
 from ostraka_server.access.shortcuts import shortcuts
 from ostraka_server.access.source import PolicySource
+from ostraka_server.access.text import show
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.caller import NODE, Caller, acting_as, current_caller
 from ostraka_server.calls.conditions import Condition, is_overloaded
@@ -433,9 +434,7 @@ class ClientCaller(Caller):
             needs_admin |= need.permission == ADMIN
         if needs_admin:
             bounds = spec.bounds(request)
-            self._guard.audit.admin(
-                identity.name, self.peer, spec.name, denials.describe_range(*bounds) if bounds else ""
-            )
+            self._guard.audit.admin(identity.name, self.peer, spec.name, f"at {show(bounds.start)}" if bounds else "")
         return None
 
     def _follow(self, call: Call, identity: _Identity | None) -> Reply | None:

@@ -10,6 +10,7 @@ from google.protobuf.message import DecodeError
 from ostraka.v1.access_pb2 import UserLimits
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.access.permissions import is_position
+from ostraka_server.access.text import show
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.commands.spec import CommandSpec
 from ostraka_server.commands.table import BATCH, LEASES, RANGE, RELEASE, RENEW, REVOKE, WAIT
@@ -120,7 +121,7 @@ class Usage:
             return None
         if spec is BATCH and allowance is self.bulk and any(each.HasField("renew") for each in request.commands):
             return Condition.BATCH_DENIED.reply(
-                f"user {self._user!r} exceeds its rate limit, which does not apply to the renewals in this batch: "
+                f"user {show(self._user)} exceeds its rate limit, which does not apply to the renewals in this batch: "
                 "send each request separately"
             )
         return allowance.rejection(now)
@@ -153,7 +154,7 @@ def may_be_upkeep(command: bytes) -> bool:
 
 def _over_limit(user: str, limit: str, remedy: str, wait_ms: int = Condition.RATE_LIMITED.retry_after_ms) -> Reply:
     reply = Condition.RATE_LIMITED.reply(
-        f"user {user!r} has reached its limit of {limit} on this node: {remedy}, or ask an admin to raise the limit"
+        f"user {show(user)} has reached its limit of {limit} on this node: {remedy}, or ask an admin to raise the limit"
     )
     reply.error.detail.retry_after_ms = wait_ms
     return reply

@@ -1,0 +1,114 @@
+"""A single node with a guard, whose policy a test replaces directly."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from functools import partial, wraps
+from pathlib import Path
+from typing import Any
+
+from ostraka import tokens
+from ostraka.clock import Clock
+from ostraka.v1.access_pb2 import ACCESS_ON, LOCK, READ, WRITE, AccessGrant, AccessMode, Role, Token, User, UserLimits
+from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka_server.access.audit import AuditLog
+from ostraka_server.access.guard import Caller, ClientCaller, Credentials, Guard
+from ostraka_server.access.policy import Policy
+from ostraka_server.commands.bounds import after_prefix
+from tests.client.virtual_time import virtual_runner
+from tests.gateway.lone_node import LoneNode
+
+EPOCH_MS = 1_700_000_000_000
+
+
+def virtual_time(test: Callable[..., Any]) -> Callable[..., None]:
+    """Run an async test in virtual time. Its first parameter is the clock, and pytest supplies the others."""
+
+    @wraps(test)
+    def run(**arguments: Any) -> None:
+        runner, clock = virtual_runner()
+        with runner:
+            runner.run(test(clock, **arguments))
+
+    run.__dict__["__signature__"] = inspect.signature(partial(test, None))
+    return run
+
+
+def token_of(user: str) -> str:
+    return f"secret-{user}".ljust(40, "x")
+
+
+def put(key: bytes, value: bytes = b"") -> Command:
+    return Command(put={"key": key, "value": value})
+
+
+def watch(key: bytes, **fields: Any) -> Command:
+    return Command(changes={"key": key, "after": 1, **fields})
+
+
+class _Source:
+    def __init__(self) -> None:
+        self.policy = Policy()
+        self.rejection: Reply | None = None
+        self.listeners: list[Any] = []
+
+
+class GuardedNode(LoneNode):
+    """Starts in mode `on` with the users `a` and `b`, who may read, write and lock the prefixes `a/` and `b/`."""
+
+    def __init__(self, clock: Clock, admin_token_file: Path | None = None) -> None:
+        super().__init__(clock)
+        self.source: Any = _Source()
+        self.audit = AuditLog(clock)
+        self.guard = Guard(self.source, self.audit, clock, self, admin_token_file)
+        self._mode = ACCESS_ON
+        self._users: dict[str, User] = {}
+        self._roles: dict[str, Any] = {}
+        self.set_user("a")
+        self.set_user("b")
+
+    def unix_ms(self) -> int:
+        return EPOCH_MS + int(self._clock.now() * 1000)
+
+    def set_user(self, name: str, *, may: tuple[Any, ...] = (READ, WRITE, LOCK), ttl_s: int = 0, **limits: int) -> None:
+        """Create or replace a user, who has a token and the certificate `NAME.example`."""
+        prefix = f"{name}/".encode()
+        grants = [AccessGrant(permission=each, start=prefix, end=after_prefix(prefix)) for each in may]
+        token = Token(hash=tokens.hash_of(token_of(name)), expires_unix_ms=ttl_s and self.unix_ms() + ttl_s * 1000)
+        self._roles[name] = Role(name=name, grants=grants)
+        self._users[name] = User(
+            name=name, roles=[name], certificates=[f"{name}.example"], tokens=[token], limits=UserLimits(**limits)
+        )
+        self._publish()
+
+    def remove_user(self, name: str) -> None:
+        del self._users[name]
+        self._publish()
+
+    def set_mode(self, mode: AccessMode.ValueType) -> None:
+        self._mode = mode
+        self._publish()
+
+    def set_rejection(self, rejection: Reply | None) -> None:
+        self.source.rejection = rejection
+        self._publish()
+
+    def caller(self, user: str | None) -> ClientCaller:
+        return self.guard.caller(Credentials([f"Bearer {token_of(user)}"] if user else [], is_private=True))
+
+    def send(self, caller: Caller, command: Command, **flags: Any) -> list[Reply]:
+        """Submit a command, and return the list that receives its reply."""
+        replies: list[Reply] = []
+        self.gateway.submit(command.SerializeToString(), 30_000, replies.append, caller=caller, **flags)
+        return replies
+
+    def reason(self, caller: Caller, command: Command, **flags: Any) -> int:
+        """Execute a command, and return the reason of its error or 0."""
+        (reply,) = self.send(caller, command, **flags)
+        return reply.error.detail.reason
+
+    def _publish(self) -> None:
+        self.source.policy = Policy(self.source.policy.version + 1, self._mode, dict(self._users), dict(self._roles))
+        for listener in self.source.listeners:
+            listener()
