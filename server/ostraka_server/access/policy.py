@@ -2,14 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from hmac import compare_digest
+from typing import NamedTuple, TypeVar
 
 from ostraka.tokens import ID_BYTES
-from ostraka.v1.access_pb2 import ACCESS_OFF, AccessMode, Role, Token, User
-from ostraka_server.access.rights import Rights
+from ostraka.v1.access_pb2 import ACCESS_OFF, AccessMode, Token, User
+from ostraka_server.access.rights import Grant, Rights
+
+Key = TypeVar("Key")
+Value = TypeVar("Value")
+
+
+class Role(NamedTuple):
+    """A named set of grants. They are sorted, and those of one permission neither overlap nor touch."""
+
+    name: str
+    grants: Sequence[Grant]
 
 
 @dataclass(frozen=True, eq=False)
@@ -20,29 +31,77 @@ class Policy:
     mode: AccessMode.ValueType = ACCESS_OFF
     users: Mapping[str, User] = field(default_factory=dict)
     roles: Mapping[str, Role] = field(default_factory=dict)
-    _rights: dict[str, Rights] = field(default_factory=dict, init=False, repr=False)
+    _rights: dict[tuple[str, ...], Rights] = field(default_factory=dict, init=False, repr=False)
 
     def rights(self, user: User) -> Rights:
-        """Return the rights of one of this policy's users. They are computed on first use."""
-        if (rights := self._rights.get(user.name)) is None:
-            roles = (self.roles[name] for name in user.roles if name in self.roles)
-            rights = self._rights[user.name] = Rights(grant for role in roles for grant in role.grants)
+        """Return the rights of one of this policy's users. They are computed on first use, once for the same roles."""
+        names = tuple(user.roles)
+        if (rights := self._rights.get(names)) is None:
+            roles = (self.roles[name] for name in names if name in self.roles)
+            rights = self._rights[names] = Rights(grant for role in roles for grant in role.grants)
         return rights
 
     def with_token(self, token_hash: bytes) -> tuple[User, Token] | None:
         """Return the user who has the token with this hash, and its description. The token may have expired."""
-        found = self._tokens.get(token_hash[:ID_BYTES])
-        return found if found is not None and compare_digest(found[1].hash, token_hash) else None
+        if (name := self.token_owners.get(token_hash[:ID_BYTES])) is None:
+            return None
+        user = self.users[name]
+        return next(((user, token) for token in user.tokens if compare_digest(token.hash, token_hash)), None)
 
     def with_certificate(self, names: Iterable[str]) -> User | None:
         """Return the user whom the names in a certificate identify, or None if they identify none or several."""
-        found = {user.name for name in names if (user := self._certificates.get(name)) is not None}
+        found = {owner for name in names if (owner := self.certificate_owners.get(name)) is not None}
         return self.users[found.pop()] if len(found) == 1 else None
 
     @cached_property
-    def _tokens(self) -> dict[bytes, tuple[User, Token]]:
-        return {token.hash[:ID_BYTES]: (user, token) for user in self.users.values() for token in user.tokens}
+    def token_owners(self) -> dict[bytes, str]:
+        """The name of each token's user, by the token's id."""
+        return _token_owners(self.users.values())
 
     @cached_property
-    def _certificates(self) -> dict[str, User]:
-        return {name: user for user in self.users.values() for name in user.certificates}
+    def certificate_owners(self) -> dict[str, str]:
+        """The name of the user whom each certificate name identifies."""
+        return _certificate_owners(self.users.values())
+
+    def successor(
+        self,
+        version: int,
+        mode: AccessMode.ValueType,
+        users: Mapping[str, User | None],
+        roles: Mapping[str, Role | None],
+    ) -> Policy:
+        """Return a policy in which these users and roles are replaced, or removed if they are None.
+
+        The indexes and the rights that the change does not affect are copied instead of being computed again.
+        """
+        new = Policy(version, mode, _replaced(self.users, users), _replaced(self.roles, roles))
+        before = [self.users[name] for name in users if name in self.users]
+        after = [user for user in users.values() if user is not None]
+        vars(new).update(
+            token_owners=_replaced(self.token_owners, dict.fromkeys(_token_owners(before)) | _token_owners(after)),
+            certificate_owners=_replaced(
+                self.certificate_owners, dict.fromkeys(_certificate_owners(before)) | _certificate_owners(after)
+            ),
+        )
+        if len(self._rights) <= 2 * len(new.users):  # Otherwise most entries belong to no user any more.
+            known = self._rights.copy()  # The event loop may add to the original while another thread runs this.
+            new._rights.update((names, each) for names, each in known.items() if roles.keys().isdisjoint(names))
+        return new
+
+
+def _token_owners(users: Iterable[User]) -> dict[bytes, str]:
+    return {token.hash[:ID_BYTES]: user.name for user in users for token in user.tokens}
+
+
+def _certificate_owners(users: Iterable[User]) -> dict[str, str]:
+    return {name: user.name for user in users for name in user.certificates}
+
+
+def _replaced(items: Mapping[Key, Value], changes: Mapping[Key, Value | None]) -> dict[Key, Value]:
+    result = dict(items)
+    for key, value in changes.items():
+        if value is None:
+            result.pop(key, None)
+        else:
+            result[key] = value
+    return result

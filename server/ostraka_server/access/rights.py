@@ -20,6 +20,18 @@ class Need(NamedTuple):
     end: bytes | None = None
 
 
+class Grant(NamedTuple):
+    """A permission on the range [start, end), in the form of an `AccessGrant`: an empty `end` means unbounded."""
+
+    permission: Permission.ValueType
+    start: bytes = b""
+    end: bytes = b""
+
+    def to_message(self) -> AccessGrant:
+        """Return the grant as the API represents it."""
+        return AccessGrant(permission=self.permission, start=self.start, end=self.end)
+
+
 class Ranges:
     """A set of keys, stored as sorted ranges that neither overlap nor touch."""
 
@@ -48,7 +60,7 @@ class Ranges:
 class Rights:
     """The union of a user's grants. A check takes logarithmic time in their number."""
 
-    def __init__(self, grants: Iterable[AccessGrant]) -> None:
+    def __init__(self, grants: Iterable[Grant | AccessGrant]) -> None:
         ranges: dict[Permission.ValueType, list[tuple[bytes, bytes | None]]] = {}
         for grant in grants:
             ranges.setdefault(grant.permission, []).append((grant.start, grant.end or None))

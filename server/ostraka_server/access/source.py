@@ -1,20 +1,269 @@
-"""The policy that this node enforces, and whether it is recent enough to serve clients."""
+"""The policy that this node enforces: it follows the node's replica of the system group, and confirms each version."""
 
 from __future__ import annotations
 
+import asyncio
+import logging
 from collections.abc import Callable
+from functools import partial
+from math import inf
+from typing import TypeVar
 
+from ostraka.clock import Clock, Timer
+from ostraka.v1.access_pb2 import AccessMode
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.access.policy import Policy
+from ostraka_server.access.freshness import Freshness, Stamp
+from ostraka_server.access.pages import HEAD_KEY, StoredPolicy, page_key
+from ostraka_server.calls.conditions import Condition
+from ostraka_server.config import Config
+from ostraka_server.disk.directory.storage import Storage
+from ostraka_server.disk.store import DamagedStore
+from ostraka_server.hosting.hosted_group import HostedGroup
+from ostraka_server.logging_setup import fields
+from ostraka_server.membership.directory import NodeId, NodeRecord
+from ostraka_server.membership.roster import Roster
+from ostraka_server.peers.connections import Peers
+from ostraka_server.peers.links import REPORT_EXPIRY_S, Links
+from ostraka_server.runner import Runner
+from ostraka_server.shard.transfer import within
+from ostraka_server.tls.certificates import replica_port_problem
+from ostraka_server.wire.policy_pb2 import PolicyHead
+from ostraka_server.wire.replica_pb2 import AccessState, Hello, Report
+
+Result = TypeVar("Result")
+
+CHECK_INTERVAL_S = 1.0
+"""How often a node looks for a newer version in its replica. A report usually announces it sooner."""
+
+FIRST_RETRY_S = 0.002
+"""How soon a node looks again for a version that it has heard of. The pause doubles up to `LAST_RETRY_S`."""
+
+LAST_RETRY_S = 0.1
+
+log = logging.getLogger("ostraka.access")
 
 
 class PolicySource:
-    """Provides the node's policy from the start of the process. Reading its attributes costs nothing."""
+    """Provides the node's policy from the start of the process. Reading its attributes costs nothing.
 
-    def __init__(self) -> None:
-        self.policy = Policy()
+    Call `open` before the node serves data, then `run`, and finally `close`.
+    """
+
+    def __init__(
+        self, config: Config, roster: Roster, peers: Peers, links: Links, storage: Storage, clock: Clock
+    ) -> None:
+        """Start from the saved access version. This blocks the calling thread."""
+        self.stored = StoredPolicy()
+        self.policy = self.stored.policy
         """It is replaced by a new object on each change."""
         self.rejection: Reply | None = None
         """The error for clients while the policy is unknown or too stale. It applies whatever `policy.mode` is."""
         self.listeners: list[Callable[[], object]] = []
         """Called after `policy` has been replaced, and when `rejection` has changed."""
+        self.exposure: Callable[[], str] = partial(exposure_of, config)
+        """Returns why access control could be bypassed or overheard at this node, or ""."""
+        self._roster, self._peers, self._links, self._storage, self._clock = roster, peers, links, storage, clock
+        self._saved = Stamp.decode(storage.access())
+        if self._saved is None:
+            log.warning("access.json is damaged, so this node waits for the other nodes before it serves clients")
+        self._freshness = Freshness(self._saved, config.access.stale_ms_max / 1000)
+        self._system: HostedGroup | None = None
+        self._runner: Runner | None = None
+        self._exposures: dict[NodeId, str] = {}
+        self._confirmed = self._slot = 0
+        """The version that would survive a restart, and a slot of the system group that includes `policy`."""
+        self._problem, self._judge_at = "", inf
+        self._timer: Timer | None = None
+        self._loading = asyncio.Lock()
+        self._news = asyncio.Event()
+        self._progress = asyncio.Event()  # It is set and replaced whenever a node may have confirmed a version.
+        self._judge()
+
+    @property
+    def newest(self) -> Stamp:
+        """The newest version that this node knows to have been committed."""
+        return self._freshness.newest
+
+    async def open(self, system: HostedGroup) -> None:
+        """Read the policy from the node's replica of the system group."""
+        self._system = system
+        await self.load()
+        self._judge()
+
+    async def run(self) -> None:
+        """Follow the replica, and make each version survive a restart, until cancelled."""
+        retry_s = FIRST_RETRY_S
+        while True:
+            self._news.clear()
+            await self.load()
+            self._judge()
+            await self._confirm()
+            is_done = self._confirmed == self.newest.version
+            retry_s = FIRST_RETRY_S if is_done else min(2 * retry_s, LAST_RETRY_S)
+            await within(self._clock, self._clock.now() + (CHECK_INTERVAL_S if is_done else retry_s), self._news.wait())
+
+    def close(self) -> None:
+        """Stop the timer and the worker thread."""
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._runner is not None:
+            self._runner.close()
+
+    async def in_thread(self, work: Callable[[], Result]) -> Result:
+        """Run work that may take long outside the event loop. The thread is started on first use."""
+        self._runner = self._runner or self._storage.runner("access")
+        return await self._runner.run(work)
+
+    async def load(self) -> None:
+        """Enforce the version in the local replica if it is newer. The enforced version never decreases."""
+        assert self._system is not None
+        group = self._system.group
+        async with self._loading:
+            try:
+                if group.lost:
+                    return
+                row, slot = group.applier.get(HEAD_KEY), group.machine.applied_slot
+                head = PolicyHead.FromString(b"" if row is None else row.value)
+                numbers = self.stored.outdated(head) if head.version > self.policy.version else ()
+                rows = {number: group.applier.get(page_key(number)) for number in numbers}
+            except DamagedStore:  # The group has noticed the damage, and requests a snapshot.
+                return
+            is_complete = slot >= group.replica.decided_through
+            if head.version > self.policy.version:
+                values = {number: b"" if page is None else page.value for number, page in rows.items()}
+                self._enforce(await self.in_thread(partial(self.stored.updated, head, values)), slot)
+            if is_complete and self._freshness.is_unsure:
+                self._freshness.resolve_doubt(self._others)
+
+    # Confirmations
+
+    def unconfirmed(self, version: int) -> list[NodeRecord]:
+        """Return the admitted nodes that have not confirmed a version."""
+        return [node for node in self._roster.directory.admitted if not self._has_confirmed(node, version)]
+
+    async def await_confirmations(self, version: int, deadline: float) -> tuple[list[str], bool]:
+        """Wait until all connected nodes have confirmed a version, or until the deadline.
+
+        Return the names of the nodes that have not confirmed it, and whether a majority has.
+        """
+        while (now := self._clock.now()) < deadline and any(map(self._is_connected, self.unconfirmed(version))):
+            await within(self._clock, min(deadline, now + LAST_RETRY_S), self._progress.wait())
+        missing = sorted(node.name for node in self.unconfirmed(version))
+        return missing, 2 * len(missing) < len(self._roster.directory.admitted)
+
+    def exposures(self) -> list[str]:
+        """Return why access control could be bypassed or overheard, for this node and those that it has heard."""
+        found = {**self._exposures, self._roster.own.id: self.exposure()}
+        return [f"on node {node.name}, {found[node.id]}" for node in self._roster.directory.admitted if found.get(node.id)]
+
+    def _has_confirmed(self, node: NodeRecord, version: int) -> bool:
+        is_own = node.id == self._roster.own.id
+        return self._confirmed >= version if is_own else self._freshness.has_confirmed(node.id, version)
+
+    def _is_connected(self, node: NodeRecord) -> bool:
+        is_recent = self._clock.now() < self._freshness.heard_at(node.id) + REPORT_EXPIRY_S
+        return node.id == self._roster.own.id or (is_recent and self._peers.hears(node.name))
+
+    async def _confirm(self) -> None:
+        """Save the newest known version, sync the store, and tell the other nodes. A full disk only delays this."""
+        assert self._system is not None
+        version, slot, newest = self.policy.version, self._slot, self.newest
+        if self._saved != newest and not self._freshness.is_unsure:
+            self._saved = await self.in_thread(partial(self._save, newest))
+        if self._confirmed < version and self._saved == newest and await self._system.sync_store() >= slot:
+            self._confirmed = version
+            self._note_progress()
+            self._send_report()
+
+    def _save(self, stamp: Stamp) -> Stamp | None:
+        self._storage.save_access(stamp.encode())
+        return Stamp.decode(self._storage.access())  # A failed write is not reported.
+
+    def _note_progress(self) -> None:
+        self._progress.set()
+        self._progress = asyncio.Event()
+
+    # Messages between the nodes
+
+    def add_to(self, message: Hello | Report) -> None:
+        """Describe this node in a message to the other nodes. Without a policy, nothing is added to a report."""
+        if self.newest.version:
+            version, mode = self.newest
+            message.access.CopyFrom(AccessState(version=version, mode=mode, confirmed=self._confirmed))
+        if isinstance(message, Hello):
+            message.access_exposure = self.exposure()
+
+    def receive(self, node: NodeRecord, message: Hello | Report) -> None:
+        """Learn from a message of an admitted node."""
+        if isinstance(message, Hello):
+            self._exposures[node.id] = message.access_exposure
+        elif not (message.HasField("access") or message.HasField("notices")):
+            return  # This report only confirms a link, and says nothing about the policy.
+        state, known = message.access, self.newest
+        mode = AccessMode.ValueType(state.mode)
+        self._freshness.hear(node.id, Stamp(state.version, mode), state.confirmed, self._clock.now())
+        if self.newest != known or self._freshness.is_unsure:
+            self._news.set()
+        if self.newest != known or self._problem:
+            self._judge()
+        if state.confirmed:
+            self._note_progress()
+
+    def _send_report(self) -> None:
+        report = self._links.report()
+        self.add_to(report)
+        self._peers.send_report(report)
+
+    # Enforcement
+
+    @property
+    def _others(self) -> list[NodeId]:
+        return [node.id for node in self._roster.directory.admitted if node.id != self._roster.own.id]
+
+    def _enforce(self, stored: StoredPolicy, slot: int) -> None:
+        before, policy, is_news = self.policy, stored.policy, stored.policy.version > self.newest.version
+        self.stored, self.policy, self._slot = stored, policy, slot
+        self._freshness.enforce(Stamp(policy.version, policy.mode))
+        if policy.mode != before.mode:
+            mode = AccessMode.Name(policy.mode).removeprefix("ACCESS_").lower()
+            log.info("access control", extra=fields(mode=mode, version=policy.version))
+        if stored.head.changes_lost:
+            log.error(
+                "a recovery has lost changes of the access policy, so revoked tokens and permissions may be valid "
+                "again: review the users and roles, and repeat the recent changes"
+            )
+        self._news.set()
+        self._judge(has_changed=True)
+        if is_news:
+            self._send_report()
+
+    def _judge(self, *, has_changed: bool = False) -> None:
+        """Update `rejection`, arrange to do so again when time alone may change it, and call the listeners."""
+        problem, until = self._freshness.judge(None if self._system is None else self._others, self._clock.now())
+        if until < self._judge_at:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._judge_at, self._timer = until, self._clock.call_at(until, self._on_timer)
+        if problem != self._problem:
+            self._problem, has_changed = problem, True
+            message = f"node {self._roster.own.name} {problem}: use another node"
+            self.rejection = Condition.LOADING.reply(message) if problem else None
+        if has_changed:
+            for listener in tuple(self.listeners):
+                listener()
+
+    def _on_timer(self) -> None:
+        before, self._judge_at = self._problem, inf
+        self._judge()
+        if self._problem and not before:
+            log.warning("rejecting clients, because the access policy is too stale", extra=fields(why=self._problem))
+
+
+def exposure_of(config: Config) -> str:
+    """Return why access control could be bypassed or overheard at a node with these settings, or ""."""
+    if config.listen_client in config.open_to_others:
+        return (
+            f"clients would send their tokens to {config.listen_client} without TLS: set tls.cert, tls.key and tls.ca, "
+            "or listen on a loopback address"
+        )
+    return replica_port_problem(config)

@@ -209,6 +209,19 @@ class HostedGroup:
                 extra=fields(group=self.group.id, why=str(error)),
             )
 
+    async def sync_store(self) -> int:
+        """Write the applied changes to the store and sync it. Return the slot from which a restart would continue.
+
+        Return 0 if the store is lost or could not be synced now.
+        """
+        await self.flusher.flush()
+        async with self.flusher.busy:
+            try:
+                return 0 if self.group.lost else await self._node.store_runner.run(self.store.checkpoint) or 0
+            except DamagedStore as damage:
+                self.group.applier.report_damage(damage)
+                return 0
+
     def rebuild(self) -> None:
         """Stop using the state, and replace it with a snapshot of another replica. The replica keeps voting."""
         self.group.applier.report_divergence()

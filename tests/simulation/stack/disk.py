@@ -36,7 +36,7 @@ class Disk:
         self.record: Announcement | None = None
         """What the formation has recorded; None in an empty directory."""
         self.seen_logs: dict[str, int] = {}
-        self.known_peers = self.checks = ""
+        self.known_peers = self.checks = self.access = ""
         self.free_bytes = PLENTY
         self.slowness: dict[str, float] = {}
         self.transfer_s: Callable[[], float] = lambda: 0.0
@@ -101,6 +101,6 @@ class Disk:
         """A copy of what is durable on it, as a backup has it."""
         other = Disk()
         other.log, other.record, other.seen_logs = self.log.copy(), self.record, dict(self.seen_logs)
-        other.known_peers, other.checks = self.known_peers, self.checks
+        other.known_peers, other.checks, other.access = self.known_peers, self.checks, self.access
         other._images = deque([self.images], IMAGES_KEPT)
         return other

@@ -121,6 +121,13 @@ class ProcessStorage:
         if self.process.alive and self.disk.free_bytes > 0:
             self.disk.checks = text
 
+    def access(self) -> str:
+        return self.disk.access
+
+    def save_access(self, text: str) -> None:
+        if self.process.alive and self.disk.free_bytes > 0:
+            self.disk.access = text
+
     def free_bytes(self) -> int:
         return self.disk.free_bytes
 

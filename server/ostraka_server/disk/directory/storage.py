@@ -20,6 +20,7 @@ from ostraka_server.runner import Runner, ThreadRunner
 
 PEERS_FILE = "peers.json"
 CHECKS_FILE = "checks.json"
+ACCESS_FILE = "access.json"
 
 
 class Record(Protocol):
@@ -73,6 +74,12 @@ class Storage(Protocol):
     def save_checks(self, text: str) -> None:
         """Save the state of the replica checks atomically. If that fails, the old text remains. This method blocks."""
 
+    def access(self) -> str:
+        """Load the newest known access version (see `access/freshness.py`), or return "". This method blocks."""
+
+    def save_access(self, text: str) -> None:
+        """Save the access version atomically. If that fails, the old text remains. This method blocks."""
+
     def free_bytes(self) -> int:
         """Return the free disk space in bytes. This method blocks, and may raise OSError."""
 
@@ -112,6 +119,13 @@ class FileStorage:
 
     def save_checks(self, text: str) -> None:
         self._save(CHECKS_FILE, text)
+
+    def access(self) -> str:
+        # A file that is empty or unreadable must count as damaged, because a missing one stands for mode `off`.
+        return self._load(ACCESS_FILE) or ("?" if (self.path / ACCESS_FILE).exists() else "")
+
+    def save_access(self, text: str) -> None:
+        self._save(ACCESS_FILE, text)
 
     def _load(self, name: str) -> str:
         try:

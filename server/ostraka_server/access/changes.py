@@ -1,0 +1,331 @@
+"""Applies an operator's changes to a policy, without I/O. The time depends on the changes and not on the policy."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from ostraka.tokens import ID_BYTES
+from ostraka.v1 import access_pb2 as pb
+from ostraka.v1.access_pb2 import ACCESS_ON, ADMIN, LOCK, MONITOR, READ, WRITE, PolicyChange, Token, User
+from ostraka_server.access.policy import Policy
+from ostraka_server.access.rights import Grant
+from ostraka_server.access.text import show
+from ostraka_server.calls.conditions import Condition
+
+NAME_BYTES_MAX: Final = 128
+"""The length of the name of a user or a role, in UTF-8."""
+
+TEXT_BYTES_MAX: Final = 256
+"""The length of a certificate name or of a token's label."""
+
+BOUND_BYTES_MAX: Final = 4097
+"""The length of the start or the end of a grant."""
+
+CREDENTIALS_MAX: Final = 100
+"""The number of tokens, and that of certificate names, of one user."""
+
+USER_ROLES_MAX: Final = 1000
+"""The number of roles of one user."""
+
+STEPS_MAX: Final = 50_000
+"""The number of changes and grants in one request."""
+
+TTL_MS_MAX: Final = 100 * 366 * 24 * 3600 * 1000
+HASH_BYTES: Final = 32
+
+_LIMITS: Final = tuple(pb.UserLimits.DESCRIPTOR.fields_by_name)
+
+
+class ChangeError(Exception):
+    """A change cannot be made. `reply` is the error for the client."""
+
+    def __init__(self, message: str, condition: Condition = Condition.INVALID) -> None:
+        super().__init__(message)
+        self.reply = condition.reply(message)
+
+
+def rejected(message: str) -> ChangeError:
+    """Return the error for a well-formed change that conflicts with the policy or with the state of the cluster."""
+    return ChangeError(message, Condition.CHANGE_REJECTED)
+
+
+class Draft:
+    """The differences between a policy and its next version. After a ChangeError, the draft must be discarded."""
+
+    def __init__(self, base: Policy, now_ms: int) -> None:
+        self.base = base
+        self.mode = base.mode
+        self.users: dict[str, User | None] = {}
+        """The users that may have changed. None stands for a removed one."""
+        self.roles: dict[str, list[Grant] | None] = {}
+        """The sorted grants of the roles that may have changed. None stands for a removed role."""
+        self.grants: dict[str, dict[Grant, bool]] = {}
+        """For each of these roles, the grants that may have changed, and whether the role now has them."""
+        self._now_ms = now_ms
+        self._tokens = dict(base.token_owners)
+        self._certificates = dict(base.certificate_owners)
+        self._members: dict[str, set[str]] | None = None  # The users who have or had each role, once it is needed.
+
+    def apply(self, changes: Sequence[PolicyChange]) -> None:
+        """Apply the changes of one request in order. Raises ChangeError."""
+        if sum(max(1, len(each.grant.grants), len(each.revoke.grants)) for each in changes) > STEPS_MAX:
+            raise ChangeError(f"a request may have {STEPS_MAX} changes and grants: divide it", Condition.TOO_LARGE)
+        for change in changes:
+            match change.WhichOneof("change"):
+                case "set_mode":
+                    self.set_mode(change.set_mode)
+                case "edit_user":
+                    self._edit_user(change.edit_user)
+                case "remove_user":
+                    self._remove_user(_name("user", change.remove_user))
+                case "grant":
+                    self._grant(change.grant.name, change.grant.grants)
+                case "revoke":
+                    self._revoke(change.revoke)
+                case "remove_role":
+                    self._remove_role(_name("role", change.remove_role))
+                case "add_token":
+                    self._create_token(change.add_token)
+                case "remove_token":
+                    self._remove_token(change.remove_token)
+                case _:
+                    raise ChangeError("a change is empty, or of a kind that this release does not know")
+
+    def set_mode(self, mode: pb.AccessMode.ValueType) -> None:
+        """Change the mode. Raises ChangeError."""
+        if mode not in pb.AccessMode.values():
+            raise ChangeError(f"the mode must be off, audit or on; got {mode}")
+        self.mode = mode
+
+    def replace(self, users: Iterable[User], roles: Iterable[pb.Role]) -> None:
+        """Replace all users and roles. A role may be listed in several parts. Raises ChangeError."""
+        for name in self.base.users:
+            self._remove_user(name)
+        for name in self.base.roles:
+            self._remove_role(name)
+        for role in roles:
+            self._grant(role.name, role.grants)
+        for user in users:
+            edit = PolicyChange.EditUser(name=user.name, add_roles=user.roles, add_certificates=user.certificates)
+            for limit in _LIMITS:
+                setattr(edit, limit, getattr(user.limits, limit))
+            self._edit_user(edit)
+            for token in user.tokens:
+                self._add_token(user.name, token)
+
+    # Users and tokens
+
+    def _user(self, name: str) -> User | None:
+        """Return the draft's own copy of a user."""
+        if name not in self.users and name in self.base.users:
+            self.users[name] = copy = User()
+            copy.CopyFrom(self.base.users[name])
+        return self.users.get(name)
+
+    def _existing_user(self, name: str) -> User:
+        if (user := self._user(name)) is None:
+            raise rejected(f"there is no user {show(name)}: create it with `ostraka user add`")
+        return user
+
+    def _edit_user(self, edit: PolicyChange.EditUser) -> None:
+        name = _name("user", edit.name)
+        if not edit.must_exist and self._user(name) is None:
+            self.users[name] = User(name=name)
+        user = self._existing_user(name)
+        for role in edit.add_roles:
+            self._require_role(role)
+            if self._members is not None:
+                self._members.setdefault(role, set()).add(name)
+        if edit.add_roles or edit.remove_roles:
+            user.roles[:] = sorted({*user.roles}.difference(edit.remove_roles).union(edit.add_roles))
+        for each in edit.remove_certificates:
+            if self._certificates.get(each) == name:
+                del self._certificates[each]
+        for each in edit.add_certificates:
+            if not 0 < len(each.encode()) <= TEXT_BYTES_MAX:
+                raise ChangeError(f"a certificate name must have 1 to {TEXT_BYTES_MAX} bytes; got {show(each)}")
+            if (owner := self._certificates.setdefault(each, name)) != name:
+                raise rejected(f"the certificate name {show(each)} belongs to user {show(owner)}: remove it there first")
+        kept = {*user.certificates}.difference(edit.remove_certificates)
+        user.certificates[:] = sorted(kept.union(edit.add_certificates))
+        if len(user.roles) > USER_ROLES_MAX or len(user.certificates) > CREDENTIALS_MAX:
+            raise rejected(
+                f"user {show(name)} would have more than {USER_ROLES_MAX} roles or {CREDENTIALS_MAX} certificate "
+                "names: remove some first"
+            )
+        for limit in _LIMITS:
+            if edit.HasField(limit):  # type: ignore[arg-type]
+                setattr(user.limits, limit, getattr(edit, limit))
+        if not user.limits.ByteSize():
+            user.ClearField("limits")
+
+    def _remove_user(self, name: str) -> None:
+        if (user := self._user(name)) is not None:
+            for token in user.tokens:
+                del self._tokens[token.hash[:ID_BYTES]]
+            for each in user.certificates:
+                del self._certificates[each]
+            self.users[name] = None
+
+    def _create_token(self, request: PolicyChange.AddToken) -> None:
+        if request.ttl_ms > TTL_MS_MAX:
+            raise ChangeError("a token's ttl must be at most 100 years, or 0 for a token that never expires")
+        token = Token(hash=request.hash, created_unix_ms=self._now_ms, label=request.label)
+        token.expires_unix_ms = request.ttl_ms and self._now_ms + request.ttl_ms
+        self._add_token(request.user, token)
+
+    def _add_token(self, name: str, token: Token) -> None:
+        if len(token.hash) != HASH_BYTES:
+            raise ChangeError(f"a token's hash must be its SHA-256 hash of {HASH_BYTES} bytes; got {len(token.hash)}")
+        if len(token.label.encode()) > TEXT_BYTES_MAX:
+            raise ChangeError(f"a token's label must have at most {TEXT_BYTES_MAX} bytes")
+        user, token_id = self._existing_user(name), token.hash[:ID_BYTES]
+        if token_id in self._tokens:
+            if any(each.hash == token.hash for each in user.tokens):
+                return  # A repeated request does not extend the token's life.
+            owner = show(self._tokens[token_id])
+            raise rejected(f"user {owner} already has a token with the id {token_id.hex()}: generate a new token")
+        if len(user.tokens) >= CREDENTIALS_MAX:
+            for expired in [each.hash for each in user.tokens if has_expired(each, self._now_ms)]:
+                self._remove_token(expired[:ID_BYTES])
+        if len(user.tokens) >= CREDENTIALS_MAX:
+            raise rejected(f"user {show(name)} already has {CREDENTIALS_MAX} valid tokens: revoke one first")
+        user.tokens.append(token)
+        self._tokens[token_id] = name
+
+    def _remove_token(self, token_id: bytes) -> None:
+        if len(token_id) != ID_BYTES:
+            raise ChangeError(f"a token's id must have {ID_BYTES} bytes; got {len(token_id)}")
+        if (name := self._tokens.pop(token_id, None)) is not None:
+            tokens = self._existing_user(name).tokens
+            del tokens[next(index for index, each in enumerate(tokens) if each.hash.startswith(token_id))]
+
+    # Roles
+
+    def _has_role(self, name: str) -> bool:
+        return self.roles.get(name, self.base.roles.get(name)) is not None
+
+    def _require_role(self, name: str) -> None:
+        if not self._has_role(name):
+            raise rejected(f"there is no role {show(name)}: create it with `ostraka role grant`")
+
+    def _role(self, name: str) -> list[Grant]:
+        """Return the draft's own copy of a role's grants. The role is created if it does not exist."""
+        if (grants := self.roles.get(name)) is None:
+            grants = self.roles[name] = list(self.base.roles[name].grants) if self._has_role(name) else []
+            self.grants.setdefault(name, {})
+        return grants
+
+    def _grant(self, name: str, messages: Iterable[pb.AccessGrant]) -> None:
+        grants = self._role(_name("role", name))
+        for new in map(_checked, messages):
+            found = _touching(grants, new)
+            parts = [new, *grants[found]]
+            ends = [each.end for each in parts]
+            merged = Grant(new.permission, min(each.start for each in parts), max(ends) if all(ends) else b"")
+            self._splice(name, found, [merged])
+
+    def _revoke(self, request: pb.Role) -> None:
+        self._require_role(request.name)
+        grants = self._role(request.name)
+        for cut in map(_checked, request.grants):
+            found, kept = _touching(grants, cut), []
+            for each in grants[found]:
+                if each.start < cut.start:
+                    kept.append(each._replace(end=cut.start))
+                if cut.end and not (each.end and each.end <= cut.end):
+                    kept.append(each._replace(start=cut.end))
+            self._splice(request.name, found, kept)
+
+    def _remove_role(self, name: str) -> None:
+        if not self._has_role(name):
+            return
+        self._splice(name, slice(None), [])
+        self.roles[name] = None
+        if self._members is None:
+            self._members = {}
+            for user in filter(None, {**self.base.users, **self.users}.values()):
+                for role in user.roles:
+                    self._members.setdefault(role, set()).add(user.name)
+        for member in sorted(self._members.pop(name, ())):
+            if (copy := self._user(member)) is not None and name in copy.roles:
+                copy.roles.remove(name)
+
+    def _splice(self, name: str, where: slice, new: Sequence[Grant]) -> None:
+        grants = self._role(name)
+        self.grants[name] |= dict.fromkeys(grants[where], False) | dict.fromkeys(new, True)
+        grants[where] = new
+
+
+def has_expired(token: Token, now_ms: int) -> bool:
+    """Return whether a token is no longer valid at a Unix time."""
+    return 0 < token.expires_unix_ms <= now_ms
+
+
+def check_lockout(before: Policy, after: Policy, author: pb.ChangeAuthor, now_ms: int, *, certificates: bool) -> None:
+    """Raise ChangeError if a change turns access control on without its author as an admin, or leaves no admin.
+
+    An operator who uses `access.admin_token_file` cannot be locked out. `certificates` says whether the nodes request
+    client certificates.
+    """
+    if after.mode != ACCESS_ON or is_admin(after, author, now_ms):
+        return
+    if before.mode != ACCESS_ON:
+        raise rejected(
+            "turning access control on would lock you out: make this request with the token or the certificate of a "
+            "user who has the permission admin, or with the token in access.admin_token_file"
+        )
+    for user in after.users.values():
+        is_usable = (certificates and user.certificates) or not all(has_expired(each, now_ms) for each in user.tokens)
+        if is_usable and _has_admin(after, user):
+            return
+    raise rejected(
+        "this change would leave no admin who has a valid token or a certificate name: add another admin first, or "
+        "make the change with the token in access.admin_token_file"
+    )
+
+
+def is_admin(policy: Policy, author: pb.ChangeAuthor, now_ms: int) -> bool:
+    """Return whether credentials identify an admin in a policy. A token takes precedence over a certificate."""
+    if author.is_local_admin:
+        return True
+    if author.token_hash:
+        found = policy.with_token(author.token_hash)
+        return found is not None and not has_expired(found[1], now_ms) and _has_admin(policy, found[0])
+    user = policy.with_certificate(author.certificate_names)
+    return user is not None and _has_admin(policy, user)
+
+
+def _has_admin(policy: Policy, user: User) -> bool:
+    return any(Grant(ADMIN) in policy.roles[name].grants[-1:] for name in user.roles)  # ADMIN sorts last.
+
+
+def _name(kind: str, name: str) -> str:
+    if not 0 < len(name.encode()) <= NAME_BYTES_MAX:
+        raise ChangeError(f"the name of a {kind} must have 1 to {NAME_BYTES_MAX} bytes; got {show(name)}")
+    return name
+
+
+def _checked(message: pb.AccessGrant) -> Grant:
+    permission, start, end = grant = Grant(message.permission, message.start, message.end)
+    if permission in (MONITOR, ADMIN):
+        if start or end:
+            raise ChangeError("monitor and admin apply to the whole cluster: grant and revoke them without a key range")
+    elif permission not in (READ, WRITE, LOCK):
+        raise ChangeError(f"the permission must be read, write, lock, monitor or admin; got {permission}")
+    elif max(len(start), len(end)) > BOUND_BYTES_MAX:
+        raise ChangeError(f"the start and the end of a range must have at most {BOUND_BYTES_MAX} bytes")
+    elif end and end <= start:
+        raise ChangeError(f"the range from {show(start)} up to {show(end)} is empty: its end must follow its start")
+    return grant
+
+
+def _touching(grants: Sequence[Grant], other: Grant) -> slice:
+    """Return the positions of the sorted grants that overlap or touch `other`, which may be an empty slice."""
+    permission, start, end = other
+    first = bisect_left(grants, (permission, start))
+    if first and (before := grants[first - 1]).permission == permission and (not before.end or before.end >= start):
+        first -= 1
+    return slice(first, bisect_left(grants, (permission, end + b"\0") if end else (permission + 1,)))

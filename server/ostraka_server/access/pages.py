@@ -1,0 +1,157 @@
+"""The rows in which the system group stores a policy: one head and `PAGES` pages. This module does no I/O.
+
+A hash assigns each user and each role to a page. The grants of a large role are spread over all pages. A small change
+therefore writes and reads a few kilobytes, and the largest change is a transaction of `PAGES` + 1 puts.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+from zlib import crc32
+
+from ostraka.v1.access_pb2 import User
+from ostraka_server.access.changes import Draft
+from ostraka_server.access.policy import Policy, Role
+from ostraka_server.access.rights import Grant
+from ostraka_server.wire.policy_pb2 import PolicyHead, PolicyPage
+
+PREFIX: Final = b"settings/access/"
+HEAD_KEY: Final = PREFIX + b"head"
+
+PAGES: Final = 256
+
+POLICY_BYTES_MAX: Final = 1 << 20
+"""The total size of the pages."""
+
+HOME_GRANTS_MAX: Final = 64
+"""The number of a role's grants that are kept in the page of its name."""
+
+
+def page_key(number: int) -> bytes:
+    """Return the key of a page in the system group."""
+    return b"%spage/%03d" % (PREFIX, number)
+
+
+@dataclass(slots=True)
+class _Page:
+    users: dict[str, User] = field(default_factory=dict)
+    roles: dict[str, set[Grant]] = field(default_factory=dict)
+    data: bytes = b""
+
+    @classmethod
+    def decode(cls, data: bytes) -> _Page:
+        message = PolicyPage.FromString(data)
+        roles = {role.name: {Grant(g.permission, g.start, g.end) for g in role.grants} for role in message.roles}
+        # A user who stayed part of the message would keep all of it in memory.
+        return cls({user.name: User.FromString(user.SerializeToString()) for user in message.users}, roles, data)
+
+    def copy(self) -> _Page:
+        return _Page(dict(self.users), {name: set(grants) for name, grants in self.roles.items()})
+
+    def encode(self) -> bytes:
+        message = PolicyPage(users=[self.users[name] for name in sorted(self.users)])
+        for name, grants in sorted(self.roles.items()):
+            message.roles.add(name=name, grants=[each.to_message() for each in sorted(grants)])
+        return message.SerializeToString()
+
+
+@dataclass(frozen=True, slots=True)
+class StoredPolicy:
+    """One immutable version of the policy, together with the rows that hold it."""
+
+    head: PolicyHead = field(default_factory=lambda: PolicyHead(page_versions=[0] * PAGES))
+    policy: Policy = field(default_factory=Policy)
+    _pages: Sequence[_Page] = (_Page(),) * PAGES
+
+    @property
+    def pages(self) -> dict[int, bytes]:
+        """The values of all pages, by number."""
+        return {number: page.data for number, page in enumerate(self._pages)}
+
+    @property
+    def size(self) -> int:
+        """The total size of the pages in bytes."""
+        return sum(len(page.data) for page in self._pages)
+
+    def outdated(self, head: PolicyHead) -> list[int]:
+        """Return the numbers of the pages that `updated` needs to reach a later version."""
+        versions = zip(self.head.page_versions, head.page_versions, strict=True)
+        return [number for number, (own, new) in enumerate(versions) if own != new]
+
+    def next_head(self, draft: Draft, version: int, pages: Mapping[int, bytes]) -> PolicyHead:
+        """Return the head of a version that writes these pages."""
+        head = PolicyHead(version=version, mode=draft.mode, page_versions=self.head.page_versions)
+        for number in pages:
+            head.page_versions[number] = version
+        return head
+
+    def changed_pages(self, draft: Draft) -> dict[int, bytes]:
+        """Return the new values of the pages that a draft of this policy changes."""
+        copies: dict[int, _Page] = {}
+
+        def page(number: int) -> _Page:
+            if number not in copies:
+                copies[number] = self._pages[number].copy()
+            return copies[number]
+
+        for name, user in draft.users.items():
+            if user is None:
+                page(_home(name)).users.pop(name, None)
+            else:
+                page(_home(name)).users[name] = user
+        for name, grants in draft.roles.items():
+            home = page(_home(name))
+            at_home = home.roles.setdefault(name, set())
+            for grant, is_granted in sorted(draft.grants[name].items(), key=lambda each: each[1]):  # Removals first.
+                away = crc32(grant.start, _home(name)) % PAGES
+                if grant in at_home or grant in self._pages[away].roles.get(name, ()):
+                    if not is_granted:
+                        holder = home if grant in at_home else page(away)
+                        holder.roles[name].remove(grant)
+                        if holder is not home and not holder.roles[name]:
+                            del holder.roles[name]
+                elif is_granted:
+                    holder = home if len(at_home) < HOME_GRANTS_MAX else page(away)
+                    holder.roles.setdefault(name, set()).add(grant)
+            if grants is None:
+                del home.roles[name]
+        encoded = ((number, copy.encode()) for number, copy in sorted(copies.items()))
+        return {number: data for number, data in encoded if data != self._pages[number].data}
+
+    def updated(self, head: PolicyHead, values: Mapping[int, bytes]) -> StoredPolicy:
+        """Return the version with this head, given the values of the pages that differ from this version's."""
+        pages = list(self._pages)
+        users: dict[str, User | None] = {}
+        removed: dict[str, set[Grant]] = {}
+        added: dict[str, set[Grant]] = {}
+        for number, data in values.items():
+            old, new = pages[number], _Page.decode(data)
+            pages[number] = new
+            for name in old.users | new.users:
+                if old.users.get(name) != new.users.get(name):
+                    users[name] = new.users.get(name)
+            for name in old.roles | new.roles:
+                if old.roles.get(name) != new.roles.get(name):
+                    before, after = old.roles.get(name, set()), new.roles.get(name, set())
+                    removed.setdefault(name, set()).update(before - after)
+                    added.setdefault(name, set()).update(after - before)
+        roles = {
+            name: self._role(name, removed[name], added[name]) if name in pages[_home(name)].roles else None
+            for name in added
+        }
+        return StoredPolicy(head, self.policy.successor(head.version, head.mode, users, roles), pages)
+
+    def _role(self, name: str, removed: set[Grant], added: set[Grant]) -> Role:
+        grants = list(self.policy.roles[name].grants) if name in self.policy.roles else []
+        for grant in sorted(removed, reverse=True):
+            del grants[bisect_left(grants, grant)]
+        for grant in sorted(added):
+            insort(grants, grant)
+        return Role(name, grants)
+
+
+def _home(name: str) -> int:
+    return crc32(name.encode()) % PAGES
