@@ -1,0 +1,290 @@
+"""Changes the stored policy at the leader of the system group: for an operator, for a restore, and after a recovery."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from ostraka.clock import Clock, WallClock
+from ostraka.transport import WRITE_SETTINGS, Method
+from ostraka.v1 import access_pb2 as pb
+from ostraka.v1.access_pb2 import ACCESS_OFF, ACCESS_ON, ChangeAuthor
+from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.v1.kv_pb2 import Compare, GetRequest
+from ostraka.v1.restore_pb2 import RestoreSettingsRequest, RestoreSettingsResponse
+from ostraka_server.access.changes import ChangeError, Draft, check_lockout, is_admin, rejected
+from ostraka_server.access.pages import HEAD_KEY, PAGES, POLICY_BYTES_MAX, PREFIX, StoredPolicy, page_key
+from ostraka_server.access.policy import Policy
+from ostraka_server.access.source import CHECK_INTERVAL_S, PolicySource
+from ostraka_server.calls import errors
+from ostraka_server.calls.conditions import Condition
+from ostraka_server.cluster import system_group
+from ostraka_server.cluster.admin import Admin
+from ostraka_server.cluster.backups import SETTINGS_PREFIX
+from ostraka_server.cluster.upgrade import Upgrade
+from ostraka_server.config import Config
+from ostraka_server.gateway.routing import SYSTEM_GROUP
+from ostraka_server.hosting.hosted_group import HostedGroup
+from ostraka_server.levels import Level
+from ostraka_server.wire.policy_pb2 import PolicyHead, PolicyPage
+
+CHANGE_POLICY: Final = Method("/ostraka.v1.Access/ChangePolicy", pb.ChangePolicyResponse)
+
+RUN_PREFIX: Final = b"restored settings/"
+"""Together with its id, the key in the system group that says that a restore has written its settings."""
+
+TIMEOUT_FRACTION: Final = 0.8
+"""The fraction of the caller's timeout after which the leader responds without the missing confirmations."""
+
+CONFIRM_S_MAX: Final = 5.0
+"""The longest wait for a node that is connected but does not confirm. By then it rejects clients."""
+
+REPAIR_TIMEOUT_S: Final = 5.0
+
+Edit = Callable[[Draft], None]
+"""Changes a draft, or raises ChangeError. It runs in a worker thread."""
+
+
+class _Failed(Exception):
+    """A command in the system group has failed with `reply`."""
+
+    def __init__(self, reply: Reply) -> None:
+        self.reply = reply
+
+
+class PolicyEditor:
+    """Each public method returns the response to its RPC, or a `Reply` that holds the error."""
+
+    def __init__(
+        self,
+        config: Config,
+        source: PolicySource,
+        system: HostedGroup,
+        admin: Admin,
+        upgrade: Upgrade,
+        clock: Clock,
+        wall: WallClock,
+    ) -> None:
+        self._source, self._system, self._admin, self._upgrade = source, system, admin, upgrade
+        self._clock, self._wall = clock, wall
+        self._has_client_ca = config.tls.client_ca is not None
+        self._writing = asyncio.Lock()  # Concurrent changes would otherwise fail each other's comparison.
+
+    async def run(self) -> None:
+        """Replace the versions that a recovery has lost, whenever this node leads the system group, until cancelled."""
+        while True:
+            await self._clock.sleep(CHECK_INTERVAL_S)
+            if self._system.group.leads and self._source.newest.version:
+                try:
+                    async with self._writing:
+                        if not self._source.is_stored(self._source.newest.version):
+                            await self._refresh(self._clock.now() + REPAIR_TIMEOUT_S)
+                except _Failed:
+                    continue
+
+    async def change(self, request: pb.ChangePolicyRequest, timeout_s: float) -> pb.ChangePolicyResponse | Reply:
+        """Apply changes atomically, and wait until the connected nodes have confirmed the result."""
+        if (error := self._check_level("access control")) is not None:
+            return error
+        if not self._system.group.leads:
+            return await self._admin.forward(CHANGE_POLICY, SYSTEM_GROUP, request, timeout_s)
+        deadline = self._clock.now() + TIMEOUT_FRACTION * timeout_s
+
+        def edit(draft: Draft) -> None:
+            if request.HasField("if_version") and request.if_version != draft.base.version:
+                raise rejected(
+                    f"the access version is {draft.base.version} and not {request.if_version}: read the policy again"
+                )
+            draft.apply(request.changes)
+
+        def check(before: Policy, after: Policy, now_ms: int) -> None:
+            check_lockout(before, after, request.author, now_ms, certificates=self._has_client_ca)
+
+        try:
+            async with self._writing:
+                revision = await self._refresh(deadline)
+                before = self._source.policy.version
+                version = await self._commit(edit, check, revision, deadline)
+        except (ChangeError, _Failed) as failure:
+            return failure.reply
+        missing, enforced = await self._confirmations(version, deadline)
+        return pb.ChangePolicyResponse(
+            version=version, changed=version != before, unconfirmed_nodes=missing, enforced=enforced
+        )
+
+    async def restore(self, request: RestoreSettingsRequest, timeout_s: float) -> RestoreSettingsResponse | Reply:
+        """Store the settings of a backup atomically, and wait until the connected nodes enforce its policy.
+
+        Each restore stores them only once, so that a repeated request does not undo later changes.
+        """
+        settings = {each.key: each.value for each in request.settings}
+        if not (request.run and all(key.startswith(SETTINGS_PREFIX) for key in settings)):
+            return errors.invalid(f"run must not be 0, and every key must start with {SETTINGS_PREFIX.decode()}")
+        if (error := self._check_level("a restore")) is not None:
+            return error
+        if not self._system.group.leads:
+            return await self._admin.forward(WRITE_SETTINGS, SYSTEM_GROUP, request, timeout_s)
+        deadline, marker = self._clock.now() + TIMEOUT_FRACTION * timeout_s, RUN_PREFIX + request.run.to_bytes(8)
+        access = {key: settings.pop(key) for key in tuple(settings) if key.startswith(PREFIX)}
+        try:
+            async with self._writing:
+                revision, version = await self._refresh(deadline), self._source.policy.version
+                if not await self._revision_of(marker, deadline):
+                    edit, check = partial(_restore, access), partial(_check_restorer, request.author)
+                    version = await self._commit(edit, check, revision, deadline, {marker: b"", **settings}, marker)
+        except (ChangeError, _Failed) as failure:
+            return failure.reply
+        missing, enforced = await self._confirmations(version, deadline)
+        if not enforced or self._source.any_connected(missing):
+            return Condition.CHANGE_NOT_RECORDED.reply(
+                f"the restored access policy is not enforced on {', '.join(missing)} yet: try again",
+                surely_not_done=False,
+            )
+        return RestoreSettingsResponse()
+
+    def _check_level(self, what: str) -> Reply | None:
+        """Reject a request before it could be forwarded to a leader whose release does not have its RPC."""
+        system = self._system.group
+        is_too_low = not system.lost and system.machine.level < Level.ACCESS
+        return self._admin.too_low(what, Level.ACCESS) if is_too_low else None
+
+    async def _confirmations(self, version: int, deadline: float) -> tuple[list[str], bool]:
+        return await self._source.await_confirmations(version, min(deadline, self._clock.now() + CONFIRM_S_MAX))
+
+    async def _refresh(self, deadline: float) -> int:
+        """Make the source's policy the stored one, and return the revision of its head. Raises _Failed.
+
+        A version that was known before a linearizable read, and that the read does not find, was lost in a recovery.
+        The newest policy that this node has is then stored under a higher version, and at least in the lost mode.
+        """
+        while True:
+            known = self._source.newest
+            row = (await self._execute(Command(get=GetRequest(key=HEAD_KEY)), deadline, is_read=True)).get.kv
+            version = PolicyHead.FromString(row.value).version
+            await self._source.load()
+            stored = self._source.stored
+            if version >= known.version:
+                if stored.policy.version != version:
+                    raise _Failed(_interrupted())
+                return row.mod_revision
+            head = PolicyHead(
+                version=known.version + 1,
+                mode=max(known.mode, stored.policy.mode),
+                page_versions=[known.version + 1] * PAGES,
+                changes_lost=stored.policy.version < known.version,
+            )
+            await self._write(head, stored.pages, row.mod_revision, deadline)
+
+    async def _commit(
+        self,
+        edit: Edit,
+        check: Callable[[Policy, Policy, int], None],
+        revision: int,
+        deadline: float,
+        others: Mapping[bytes, bytes] | None = None,
+        absent: bytes = b"",
+    ) -> int:
+        """Store the edited policy and the rows `others`, and return its version. Raises ChangeError and _Failed.
+
+        `revision` comes from `_refresh`. `check` gets the old policy, the new one and the time. The key `absent`, if
+        given, must not exist.
+        """
+        stored, now_ms = self._source.stored, self._wall.unix_ms()
+        # A restore may place the same grants in the pages slightly differently, which must not make it fail.
+        size_max = 2 * POLICY_BYTES_MAX if others else max(POLICY_BYTES_MAX, stored.size)
+
+        def prepare() -> tuple[StoredPolicy, dict[int, bytes]]:
+            draft = Draft(stored.policy, now_ms)
+            edit(draft)
+            pages = stored.changed_pages(draft)
+            if not pages and draft.mode == stored.policy.mode:
+                return stored, pages
+            new = stored.updated(stored.next_head(draft, stored.policy.version + 1, pages), pages)
+            if new.size > size_max:
+                raise ChangeError(
+                    f"the users, roles and tokens would take {new.size} bytes, and the limit is {POLICY_BYTES_MAX}: "
+                    "remove unused ones, or grant prefixes instead of single keys",
+                    Condition.TOO_LARGE,
+                )
+            check(stored.policy, new.policy, now_ms)
+            return new, pages
+
+        new, pages = await self._source.in_thread(prepare)
+        self._check_mode(stored.policy.mode, new.policy.mode)
+        if new is not stored or others:
+            await self._write(None if new is stored else new.head, pages, revision, deadline, others, absent)
+        return new.policy.version
+
+    def _check_mode(self, before: pb.AccessMode.ValueType, after: pb.AccessMode.ValueType) -> None:
+        if before == ACCESS_OFF != after and not self._upgrade.is_complete(Level.ACCESS):
+            raise _Failed(self._admin.too_low("access control", Level.ACCESS))
+        if before != ACCESS_ON == after and (exposures := self._source.exposures()):
+            raise rejected(f"access control cannot be turned on, because {exposures[0]}, and restart that node")
+
+    async def _write(
+        self,
+        head: PolicyHead | None,
+        pages: Mapping[int, bytes],
+        revision: int,
+        deadline: float,
+        others: Mapping[bytes, bytes] | None = None,
+        absent: bytes = b"",
+    ) -> None:
+        """Write the rows if the stored head still has this revision, and enforce the result. Raises _Failed."""
+        command = Command()
+        command.txn.compares.add(key=HEAD_KEY, operator=Compare.EQUAL, mod_revision=revision)
+        if absent:
+            command.txn.compares.add(key=absent, operator=Compare.EQUAL, version=0)
+        rows = {} if head is None else {HEAD_KEY: head.SerializeToString()}
+        for key, value in {**rows, **{page_key(n): data for n, data in pages.items()}, **(others or {})}.items():
+            command.txn.then.add(put={"key": key, "value": value})
+        if not (await self._execute(command, deadline, is_read=False)).txn.succeeded:
+            raise _Failed(_interrupted())
+        self._system.group.replica.announce_decided(self._clock.now())  # The followers need not wait for a heartbeat.
+        self._system.wake()
+        await self._source.load()
+
+    async def _revision_of(self, key: bytes, deadline: float) -> int:
+        return (await self._execute(Command(get=GetRequest(key=key)), deadline, is_read=True)).get.kv.mod_revision
+
+    async def _execute(self, command: Command, deadline: float, *, is_read: bool) -> Reply:
+        if self._clock.now() >= deadline or not self._system.group.leads:
+            raise _Failed(_interrupted())
+        reply = await system_group.execute(self._system.group, command, deadline)
+        if reply.HasField("error"):
+            raise _Failed(_interrupted() if is_read else reply)
+        return reply
+
+
+def _interrupted() -> Reply:
+    return Condition.CHANGE_NOT_RECORDED.reply(
+        "the access policy was not changed, because the system group's leader is busy, has changed or has no quorum: "
+        "try again"
+    )
+
+
+def _restore(rows: Mapping[bytes, bytes], draft: Draft) -> None:
+    """Replace the users and roles with those in the rows of a backup, if it has a policy. The stricter mode remains."""
+    if not rows:
+        return
+    try:
+        head = PolicyHead.FromString(rows[HEAD_KEY])
+        pages = [PolicyPage.FromString(rows[page_key(n)]) for n, version in enumerate(head.page_versions) if version]
+    except (KeyError, DecodeError):
+        pages, head = [], PolicyHead()
+    if not head.version or len(rows) != len(pages) + 1:
+        raise ChangeError("the access policy in the backup is incomplete or malformed: use another backup")
+    draft.replace([user for page in pages for user in page.users], [role for page in pages for role in page.roles])
+    draft.set_mode(max(head.mode, draft.mode))
+
+
+def _check_restorer(author: ChangeAuthor, before: Policy, after: Policy, now_ms: int) -> None:
+    if after.mode == ACCESS_ON and not is_admin(after, author, now_ms):
+        raise rejected(
+            "the backup's users and roles take effect before its data is restored, and would lock you out: use the "
+            "token or the certificate of an admin in the backup, or the token in the nodes' access.admin_token_file"
+        )
