@@ -17,6 +17,7 @@ from ostraka.backup.restore_steps import Steps
 from ostraka.backup.verification import stored_rows, verify
 from ostraka.clock import SystemWallClock, WallClock
 from ostraka.errors import (
+    ChangeRejected,
     InvalidRequest,
     OstrakaError,
     OutcomeUnknown,
@@ -81,7 +82,8 @@ async def restore(
     Raises:
         BackupDamaged: The file is damaged. Nothing was changed.
         RestoreRejected: The cluster is not empty, is being restored from another backup, or has lower limits than the
-            backup needs; the backup is stale; or the clock is earlier than the backup.
+            backup needs; the backup is stale; the clock is earlier than the backup; or the backup's access policy
+            would lock out the client.
         RestoreIncomplete: The restore was interrupted after it had begun.
         OstrakaError: The cluster could not be reached, or is below feature level 10. Nothing was changed.
 
@@ -136,11 +138,11 @@ class _Restore:
         is_verified = any(shard.run == run and not shard.closed for shard in shards)
         if not is_verified:
             await self._begin(run)
+            await self._write_settings(run)
         with _as_incomplete(OstrakaError):
             if not is_verified:
                 await self._fill(run, split=split)
             shards = await steps.write_everywhere("restore_finish", run=run, **start()._asdict())
-            await steps.write_settings(run, self._backup.settings(self._cut))
         return self._result(shards, resumed=bool(closed))
 
     async def _begin(self, run: int) -> None:
@@ -152,6 +154,15 @@ class _Restore:
                 with suppress(InvalidRequest):  # Another client has closed all shards for this run, and continues it.
                     await self._steps.write_everywhere("restore_cancel", run=run)
                 raise
+
+    async def _write_settings(self, run: int) -> None:
+        """Put the backup's access policy into effect before there is data to protect, or open the shards again."""
+        with _as_incomplete(Retryable, OutcomeUnknown):
+            try:
+                await self._steps.write_settings(run, self._backup.settings(self._cut))
+            except (ChangeRejected, InvalidRequest, TooLarge) as error:
+                await self._steps.write_everywhere("restore_cancel", run=run)
+                raise RestoreRejected(error.why, detail=error.detail) from None
 
     async def _fill(self, run: int, *, split: bool) -> None:
         cut = self._cut
@@ -176,7 +187,6 @@ class _Restore:
                 f"the cluster is not empty, because shard {first} has keys, leases or locks: restore into a new "
                 "cluster, or copy keys into this one with `ostraka load`"
             )
-        await self._steps.write_settings(shards[0].run, self._backup.settings(self._cut))
         if not await self._has_rows_of_cut(lambda _: None):
             raise RestoreRejected(
                 "the cluster is not empty. This backup was restored into it completely, and its keys have changed "

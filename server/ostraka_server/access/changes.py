@@ -8,8 +8,9 @@ from typing import Final
 
 from ostraka.tokens import ID_BYTES
 from ostraka.v1 import access_pb2 as pb
+from ostraka.v1.common_pb2 import ChangeAuthor
 from ostraka.v1.access_pb2 import ACCESS_ON, ADMIN, LOCK, MONITOR, READ, WRITE, PolicyChange, Token, User
-from ostraka_server.access.policy import Policy
+from ostraka_server.access.policy import LOCAL_ADMIN, Policy
 from ostraka_server.access.rights import Grant
 from ostraka_server.access.text import show
 from ostraka_server.calls.conditions import Condition
@@ -131,6 +132,8 @@ class Draft:
 
     def _edit_user(self, edit: PolicyChange.EditUser) -> None:
         name = _name("user", edit.name)
+        if name == LOCAL_ADMIN:
+            raise ChangeError(f"the name {show(name)} is reserved: choose another one")
         if not edit.must_exist and self._user(name) is None:
             self.users[name] = User(name=name)
         user = self._existing_user(name)
@@ -264,7 +267,7 @@ def has_expired(token: Token, now_ms: int) -> bool:
     return 0 < token.expires_unix_ms <= now_ms
 
 
-def check_lockout(before: Policy, after: Policy, author: pb.ChangeAuthor, now_ms: int, *, certificates: bool) -> None:
+def check_lockout(before: Policy, after: Policy, author: ChangeAuthor, now_ms: int, *, certificates: bool) -> None:
     """Raise ChangeError if a change turns access control on without its author as an admin, or leaves no admin.
 
     An operator who uses `access.admin_token_file` cannot be locked out. `certificates` says whether the nodes request
@@ -287,7 +290,7 @@ def check_lockout(before: Policy, after: Policy, author: pb.ChangeAuthor, now_ms
     )
 
 
-def is_admin(policy: Policy, author: pb.ChangeAuthor, now_ms: int) -> bool:
+def is_admin(policy: Policy, author: ChangeAuthor, now_ms: int) -> bool:
     """Return whether credentials identify an admin in a policy. A token takes precedence over a certificate."""
     if author.is_local_admin:
         return True

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -12,7 +13,8 @@ from google.protobuf.message import DecodeError
 from ostraka.clock import Clock, WallClock
 from ostraka.transport import WRITE_SETTINGS, Method
 from ostraka.v1 import access_pb2 as pb
-from ostraka.v1.access_pb2 import ACCESS_OFF, ACCESS_ON, ChangeAuthor
+from ostraka.v1.access_pb2 import ACCESS_OFF, ACCESS_ON
+from ostraka.v1.common_pb2 import ChangeAuthor
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import Compare, GetRequest
 from ostraka.v1.restore_pb2 import RestoreSettingsRequest, RestoreSettingsResponse
@@ -78,13 +80,10 @@ class PolicyEditor:
         """Replace the versions that a recovery has lost, whenever this node leads the system group, until cancelled."""
         while True:
             await self._clock.sleep(CHECK_INTERVAL_S)
-            if self._system.group.leads and self._source.newest.version:
-                try:
-                    async with self._writing:
-                        if not self._source.is_stored(self._source.newest.version):
-                            await self._refresh(self._clock.now() + REPAIR_TIMEOUT_S)
-                except _Failed:
-                    continue
+            if self._system.group.leads and not self._source.replica_has_newest:
+                async with self._writing:
+                    with suppress(_Failed):
+                        await self._refresh(self._clock.now() + REPAIR_TIMEOUT_S)
 
     async def change(self, request: pb.ChangePolicyRequest, timeout_s: float) -> pb.ChangePolicyResponse | Reply:
         """Apply changes atomically, and wait until the connected nodes have confirmed the result."""
@@ -139,7 +138,7 @@ class PolicyEditor:
         except (ChangeError, _Failed) as failure:
             return failure.reply
         missing, enforced = await self._confirmations(version, deadline)
-        if not enforced or self._source.any_connected(missing):
+        if access and (not enforced or self._source.is_awaited(version)):
             return Condition.CHANGE_NOT_RECORDED.reply(
                 f"the restored access policy is not enforced on {', '.join(missing)} yet: try again",
                 surely_not_done=False,

@@ -30,7 +30,7 @@ def explain(policy: Policy, user: User, rights: Rights, request: ExplainRequest)
     results = sorted(((need, rights.allows(need)) for need in filter(None, unique)), key=lambda each: each[1])
     for need, is_granted in results[:REQUIREMENTS_MAX]:
         needed = Grant(need.permission, need.start, need.end or b"").to_message()
-        roles = [name for name in user.roles if policy.role_rights(name).overlaps(need)]
+        roles = [name for name in user.roles if policy.rights_of((name,)).overlaps(need)]
         response.requirements.add(needed=needed, granted=is_granted, roles=roles)
     response.allowed = all(is_granted for _, is_granted in results)
     if not results:
@@ -51,8 +51,6 @@ def _needs(request: ExplainRequest) -> Iterable[Need | None] | Reply:
             return errors.invalid(f"the permissions for {request.method} depend on the request: explain its command")
         return [NEEDS[audience]] if audience in NEEDS else []
     spec, inner = request_in(request.command)
-    if inner is None or not spec.name:
-        return errors.invalid("pass the command or the method to explain")
     if (problem := spec.check(inner)) is not None:
         return errors.rejected(problem)
     return needs_of(spec, inner)

@@ -6,11 +6,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from hmac import compare_digest
-from typing import NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from ostraka.tokens import ID_BYTES
 from ostraka.v1.access_pb2 import ACCESS_OFF, AccessMode, Token, User
 from ostraka_server.access.rights import Grant, Rights
+
+LOCAL_ADMIN: Final = "(admin token file)"
+"""The name under which the holder of a node's `access.admin_token_file` appears. No user may have it."""
 
 Key = TypeVar("Key")
 Value = TypeVar("Value")
@@ -35,7 +38,10 @@ class Policy:
 
     def rights(self, user: User) -> Rights:
         """Return the rights of one of this policy's users. They are computed on first use, once for the same roles."""
-        names = tuple(user.roles)
+        return self.rights_of(tuple(user.roles))
+
+    def rights_of(self, names: tuple[str, ...]) -> Rights:
+        """Return the union of the grants of these roles."""
         if (rights := self._rights.get(names)) is None:
             roles = (self.roles[name] for name in names if name in self.roles)
             rights = self._rights[names] = Rights(grant for role in roles for grant in role.grants)
@@ -83,7 +89,7 @@ class Policy:
                 self.certificate_owners, dict.fromkeys(_certificate_owners(before)) | _certificate_owners(after)
             ),
         )
-        if len(self._rights) <= 2 * len(new.users):  # Otherwise most entries belong to no user any more.
+        if len(self._rights) <= 2 * len(new.users) + len(new.roles):  # Otherwise most entries belong to no user any more.
             known = self._rights.copy()  # The event loop may add to the original while another thread runs this.
             new._rights.update((names, each) for names, each in known.items() if roles.keys().isdisjoint(names))
         return new

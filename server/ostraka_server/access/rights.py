@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
+from urllib.parse import unquote_to_bytes
 
 from ostraka.v1.access_pb2 import ADMIN, AccessGrant, Permission
+
+_RECIPE = re.compile(rb"_recipes/(?:queue|semaphore|rwlock|barrier)/((?:[^%/]|%25|%2F)+)/")
+"""The prefix under which the SDK keeps the keys of one recipe, with its escaped name."""
 
 
 class Need(NamedTuple):
@@ -56,6 +61,12 @@ class Ranges:
         last = self._ends[index]
         return last is None or (start < last and end is not None and end <= last)
 
+    def overlaps(self, start: bytes, end: bytes | None) -> bool:
+        """Return whether the set contains any key of [start, end)."""
+        following = bisect_right(self._starts, start)
+        starts_within = following < len(self._starts) and (end is None or self._starts[following] < end)
+        return starts_within or self.covers(start, start + b"\0")
+
 
 class Rights:
     """The union of a user's grants. A check takes logarithmic time in their number."""
@@ -68,9 +79,17 @@ class Rights:
         self.is_admin = ADMIN in ranges
 
     def allows(self, need: Need) -> bool:
-        """Return whether the grants cover the whole range of `need`. `admin` includes every other permission."""
+        """Return whether the grants cover the whole range of `need`. `admin` includes every other permission.
+
+        A grant on a name also covers the keys of the recipes with that name.
+        """
         ranges = self._ranges.get(need.permission)
-        return self.is_admin or (ranges is not None and ranges.covers(need.start, need.end))
+        return self.is_admin or (ranges is not None and (ranges.covers(need.start, need.end) or _by_name(ranges, need)))
+
+    def overlaps(self, need: Need) -> bool:
+        """Return whether the grants cover all or a part of `need`."""
+        ranges = self._ranges.get(need.permission)
+        return self.allows(need) or (ranges is not None and ranges.overlaps(need.start, need.end))
 
     def grants(self) -> list[AccessGrant]:
         """Return the shortest list of grants that is equivalent to these rights."""
@@ -79,3 +98,12 @@ class Rights:
             for permission, ranges in self._ranges.items()
             for start, end in ranges
         ]
+
+
+def _by_name(ranges: Ranges, need: Need) -> bool:
+    """Return whether `need` lies within the keys of one recipe whose name is in `ranges`."""
+    found = _RECIPE.match(need.start)
+    if found is None or need.end is None or need.end > found[0][:-1] + b"0":  # "0" follows "/".
+        return False
+    name = unquote_to_bytes(found[1])
+    return ranges.covers(name, name + b"\0")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from math import inf
 from typing import TypeVar
 
@@ -60,7 +60,7 @@ class PolicySource:
         """The error for clients while the policy is unknown or too stale. It applies whatever `policy.mode` is."""
         self.listeners: list[Callable[[], object]] = []
         """Called after `policy` has been replaced, and when `rejection` has changed."""
-        self.exposure: Callable[[], str] = partial(exposure_of, config)
+        self.exposure: Callable[[], str] = cache(partial(exposure_of, config))
         """Returns why access control could be bypassed or overheard at this node, or ""."""
         self._roster, self._peers, self._links, self._storage, self._clock = roster, peers, links, storage, clock
         self._saved = Stamp.decode(storage.access())
@@ -72,6 +72,7 @@ class PolicySource:
         self._exposures: dict[NodeId, str] = {}
         self._confirmed = self._slot = 0
         """The version that would survive a restart, and a slot of the system group that includes `policy`."""
+        self._replica_version = 0
         self._problem, self._judge_at = "", inf
         self._timer: Timer | None = None
         self._loading = asyncio.Lock()
@@ -83,6 +84,11 @@ class PolicySource:
     def newest(self) -> Stamp:
         """The newest version that this node knows to have been committed."""
         return self._freshness.newest
+
+    @property
+    def replica_has_newest(self) -> bool:
+        """Whether the local replica had the newest known version when it was last read."""
+        return self._replica_version >= self.newest.version
 
     async def open(self, system: HostedGroup) -> None:
         """Read the policy from the node's replica of the system group."""
@@ -128,6 +134,7 @@ class PolicySource:
                 rows = {number: group.applier.get(page_key(number)) for number in numbers}
             except DamagedStore:  # The group has noticed the damage, and requests a snapshot.
                 return
+            self._replica_version = head.version
             is_complete = slot >= group.replica.decided_through
             if head.version > self.policy.version:
                 values = {number: b"" if page is None else page.value for number, page in rows.items()}
@@ -146,10 +153,14 @@ class PolicySource:
 
         Return the names of the nodes that have not confirmed it, and whether a majority has.
         """
-        while (now := self._clock.now()) < deadline and any(map(self._is_connected, self.unconfirmed(version))):
+        while (now := self._clock.now()) < deadline and self.is_awaited(version):
             await within(self._clock, min(deadline, now + LAST_RETRY_S), self._progress.wait())
         missing = sorted(node.name for node in self.unconfirmed(version))
         return missing, 2 * len(missing) < len(self._roster.directory.admitted)
+
+    def is_awaited(self, version: int) -> bool:
+        """Return whether a connected node has not confirmed a version yet."""
+        return any(map(self._is_connected, self.unconfirmed(version)))
 
     def exposures(self) -> list[str]:
         """Return why access control could be bypassed or overheard, for this node and those that it has heard."""

@@ -87,6 +87,10 @@ class Handshake:
         self.roster.listeners.append(self.applicants.refresh)
         self.applicant_listeners: list[Callable[[], object]] = []
         """Called when a new applicant has appeared, or when this node has become one."""
+        self.contributors: list[Callable[[wire.Hello], None]] = []
+        """Called with each Hello before it is sent, to add to it."""
+        self.hello_listeners: list[Callable[[NodeRecord, wire.Hello], None]] = []
+        """Called with each Hello that was accepted, before any other message of its connection."""
         self.formed = asyncio.Event()
         """Set once this node has formed or joined a cluster."""
         self._rollback_guard = RollbackGuard(config.node, storage.seen_logs())
@@ -167,6 +171,8 @@ class Handshake:
             free_bytes=application.free_bytes if application else None,
         )
         hello.MergeFrom(hellos.describe(self.announcement))
+        for add_to in self.contributors:
+            add_to(hello)
         return hello
 
     def on_hello(self, hello: wire.Hello) -> NodeRecord:
@@ -192,6 +198,8 @@ class Handshake:
         (self.roster.with_join.add if hello.joins else self.roster.with_join.discard)(sender.id)
         self._check_levels(sender.name, hello)
         self._check_logs(greeting)
+        for listener in self.hello_listeners:
+            listener(sender, hello)
         return sender
 
     def is_peer(self, peer: NodeRecord) -> bool:

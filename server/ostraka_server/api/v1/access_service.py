@@ -9,9 +9,11 @@ from typing import Any, TypeVar
 
 from ostraka.tokens import ID_BYTES
 from ostraka.v1 import access_pb2 as pb
+from ostraka.v1.common_pb2 import ChangeAuthor
 from ostraka.v1.access_pb2_grpc import AccessServicer
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.restore_pb2 import RestoreSettingsRequest
+from ostraka_server.access import denials
 from ostraka_server.access.audit import AuditLog
 from ostraka_server.access.editor import PolicyEditor
 from ostraka_server.access.explain import explain
@@ -29,6 +31,8 @@ from ostraka_server.status.node_status import NodeStatus
 Response = TypeVar("Response", pb.WhoAmIResponse, pb.GetPolicyResponse, pb.ChangePolicyResponse, pb.ExplainResponse)
 
 DEFAULT_TIMEOUT_S = 10.0
+
+EXPLAIN_OTHER = "Explain for another user"
 
 LOGGED_CHANGES_MAX = 10
 """The number of a request's changes that the audit log describes. It only counts the others."""
@@ -48,8 +52,8 @@ class AccessService(AccessServicer):
     async def WhoAmI(self, request: pb.WhoAmIRequest, context: Any) -> pb.WhoAmIResponse:
         await self.running(context)
         response, caller = pb.WhoAmIResponse(mode=self._source.policy.mode), client_caller()
-        if caller is not None and (caller.user is not None or caller.is_local_admin):
-            response.user.CopyFrom(_public(caller.user or pb.User(name=caller.name)))
+        if caller is not None and caller.user is not None:
+            response.user.CopyFrom(_public(caller.user))
             response.grants.extend(caller.rights.grants())
         return await self._respond(context, response)
 
@@ -74,12 +78,13 @@ class AccessService(AccessServicer):
     async def Explain(self, request: pb.ExplainRequest, context: Any) -> pb.ExplainResponse:
         await self._readable(context)
         policy, caller = self._source.policy, client_caller()
-        if caller is not None and request.user in ("", caller.name) and (caller.user or caller.is_local_admin):
-            user, rights = caller.user or pb.User(name=caller.name), caller.rights
+        if caller is not None and request.user in ("", caller.name) and caller.user is not None:
+            user, rights = caller.user, caller.rights
         else:
             # This comes first, so that the response does not reveal which users exist.
-            if caller is not None and (error := caller.check_need(Need(pb.ADMIN), "Explain")) is not None:
-                await abort(context, error.error)
+            if caller is not None and policy.mode == pb.ACCESS_ON and not caller.is_admin:
+                self._audit.denied(caller.name, caller.peer, EXPLAIN_OTHER, Need(pb.ADMIN), enforced=True)
+                await abort(context, denials.denied(caller.name, EXPLAIN_OTHER, Need(pb.ADMIN)).error)
             if request.user not in policy.users:
                 why = f"there is no user {show(request.user)}" if request.user else "you are not identified"
                 await abort(context, errors.invalid(f"{why}: name one of the users in `ostraka user list`").error)
@@ -111,7 +116,7 @@ class AccessService(AccessServicer):
 def set_author(request: pb.ChangePolicyRequest | RestoreSettingsRequest) -> None:
     """Record a client's credentials in its request, replacing what it has sent. Another node's request is kept."""
     if (caller := client_caller()) is not None:
-        author = pb.ChangeAuthor(
+        author = ChangeAuthor(
             token_hash=caller.token_hash,
             certificate_names=caller.certificate_names,
             is_local_admin=caller.is_local_admin,
