@@ -39,6 +39,9 @@ class Level(IntEnum):
     LEASE_OWNERS = 10
     """Commands that are stamped with their user, and leases that belong to a user."""
 
+    ACCESS = 10
+    """The access policy."""
+
 
 SUPPORTED: Final = frozenset(Level)
 HIGHEST: Final = max(Level)

@@ -305,9 +305,12 @@ class GetPolicyResponse(_message.Message):
     USERS_FIELD_NUMBER: _builtins.int
     ROLES_FIELD_NUMBER: _builtins.int
     UNCONFIRMED_NODES_FIELD_NUMBER: _builtins.int
+    CHANGES_LOST_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """The access version, which increases with every change."""
     mode: Global___AccessMode.ValueType
+    changes_lost: _builtins.bool
+    """True if a recovery has lost changes, so that revoked permissions may be valid again. The next change clears it."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -329,10 +332,11 @@ class GetPolicyResponse(_message.Message):
         users: _abc.Iterable[Global___User] | None = ...,
         roles: _abc.Iterable[Global___Role] | None = ...,
         unconfirmed_nodes: _abc.Iterable[_builtins.str] | None = ...,
+        changes_lost: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "mode", b"mode", "roles", b"roles", "unconfirmed_nodes", b"unconfirmed_nodes", "users", b"users", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes_lost", b"changes_lost", "header", b"header", "mode", b"mode", "roles", b"roles", "unconfirmed_nodes", b"unconfirmed_nodes", "users", b"users", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -494,19 +498,27 @@ class ChangePolicyRequest(_message.Message):
 
     CHANGES_FIELD_NUMBER: _builtins.int
     IF_VERSION_FIELD_NUMBER: _builtins.int
+    FORWARDED_FIELD_NUMBER: _builtins.int
+    AUTHOR_FIELD_NUMBER: _builtins.int
     if_version: _builtins.int
     """If set, the request fails with CHANGE_REJECTED unless this is the current access version."""
+    forwarded: _builtins.bool
+    """Internal to the cluster. The node that a client calls replaces these two fields."""
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___PolicyChange]: ...
+    @_builtins.property
+    def author(self) -> _common_pb2.ChangeAuthor: ...
     def __init__(
         self,
         *,
         changes: _abc.Iterable[Global___PolicyChange] | None = ...,
         if_version: _builtins.int | None = ...,
+        forwarded: _builtins.bool = ...,
+        author: _common_pb2.ChangeAuthor | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_if_version", b"_if_version", "if_version", b"if_version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_if_version", b"_if_version", "author", b"author", "if_version", b"if_version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_if_version", b"_if_version", "changes", b"changes", "if_version", b"if_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_if_version", b"_if_version", "author", b"author", "changes", b"changes", "forwarded", b"forwarded", "if_version", b"if_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__if_version: _TypeAlias = _typing.Literal["if_version"]  # noqa: Y015
     _WhichOneofArgType__if_version: _TypeAlias = _typing.Literal["_if_version", b"_if_version"]  # noqa: Y015

@@ -343,3 +343,32 @@ class ErrorDetail(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ErrorDetail: _TypeAlias = ErrorDetail  # noqa: Y015
+
+@_typing.final
+class ChangeAuthor(_message.Message):
+    """The credentials with which a change of the access policy was requested. The change must not lock out their owner by accident."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOKEN_HASH_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_NAMES_FIELD_NUMBER: _builtins.int
+    IS_LOCAL_ADMIN_FIELD_NUMBER: _builtins.int
+    token_hash: _builtins.bytes
+    is_local_admin: _builtins.bool
+    """True if the token is the one in the called node's `access.admin_token_file`."""
+    @_builtins.property
+    def certificate_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        token_hash: _builtins.bytes = ...,
+        certificate_names: _abc.Iterable[_builtins.str] | None = ...,
+        is_local_admin: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_names", b"certificate_names", "is_local_admin", b"is_local_admin", "token_hash", b"token_hash"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangeAuthor: _TypeAlias = ChangeAuthor  # noqa: Y015

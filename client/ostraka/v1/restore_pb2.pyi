@@ -26,6 +26,7 @@ class RestoreSettingsRequest(_message.Message):
     RUN_FIELD_NUMBER: _builtins.int
     SETTINGS_FIELD_NUMBER: _builtins.int
     FORWARDED_FIELD_NUMBER: _builtins.int
+    AUTHOR_FIELD_NUMBER: _builtins.int
     run: _builtins.int
     """The id of the restore, as in RestoreBeginRequest."""
     forwarded: _builtins.bool
@@ -34,16 +35,21 @@ class RestoreSettingsRequest(_message.Message):
     def settings(self) -> _containers.RepeatedCompositeFieldContainer[_common_pb2.KeyValue]:
         """The keys and values from Backup.Describe. Every key starts with "settings/"."""
 
+    @_builtins.property
+    def author(self) -> _common_pb2.ChangeAuthor:
+        """Internal to the cluster. The node that a client calls replaces it."""
+
     def __init__(
         self,
         *,
         run: _builtins.int = ...,
         settings: _abc.Iterable[_common_pb2.KeyValue] | None = ...,
         forwarded: _builtins.bool = ...,
+        author: _common_pb2.ChangeAuthor | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["author", b"author"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["forwarded", b"forwarded", "run", b"run", "settings", b"settings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "forwarded", b"forwarded", "run", b"run", "settings", b"settings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class RestoreStub(object):
-    """The last step of `ostraka restore`. It requires feature level 10.
+    """The step of `ostraka restore` that precedes the import. It requires feature level 10.
     """
 
     def __init__(self, channel):
@@ -43,11 +43,14 @@ class RestoreStub(object):
 
 
 class RestoreServicer(object):
-    """The last step of `ostraka restore`. It requires feature level 10.
+    """The step of `ostraka restore` that precedes the import. It requires feature level 10.
     """
 
     def WriteSettings(self, request, context):
         """Stores the cluster settings of a backup atomically. A repeated request with the same `run` has no effect.
+
+        The backup's users and roles, if it has an access policy, replace the cluster's, and the stricter mode remains. The
+        RPC returns when all connected nodes enforce the result. It fails with CHANGE_REJECTED if that would lock out its caller.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -70,7 +73,7 @@ def add_RestoreServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Restore(object):
-    """The last step of `ostraka restore`. It requires feature level 10.
+    """The step of `ostraka restore` that precedes the import. It requires feature level 10.
     """
 
     @staticmethod

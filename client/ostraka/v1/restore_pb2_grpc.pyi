@@ -27,25 +27,33 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class RestoreStub:
-    """The last step of `ostraka restore`. It requires feature level 10."""
+    """The step of `ostraka restore` that precedes the import. It requires feature level 10."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> RestoreAsyncStub: ...
     WriteSettings: _grpc.UnaryUnaryMultiCallable[_restore_pb2.RestoreSettingsRequest, _restore_pb2.RestoreSettingsResponse]
-    """Stores the cluster settings of a backup atomically. A repeated request with the same `run` has no effect."""
+    """Stores the cluster settings of a backup atomically. A repeated request with the same `run` has no effect.
+
+    The backup's users and roles, if it has an access policy, replace the cluster's, and the stricter mode remains. The
+    RPC returns when all connected nodes enforce the result. It fails with CHANGE_REJECTED if that would lock out its caller.
+    """
 
 @_typing.type_check_only
 class RestoreAsyncStub(RestoreStub):
-    """The last step of `ostraka restore`. It requires feature level 10."""
+    """The step of `ostraka restore` that precedes the import. It requires feature level 10."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     WriteSettings: _aio.UnaryUnaryMultiCallable[_restore_pb2.RestoreSettingsRequest, _restore_pb2.RestoreSettingsResponse]  # type: ignore[assignment]
-    """Stores the cluster settings of a backup atomically. A repeated request with the same `run` has no effect."""
+    """Stores the cluster settings of a backup atomically. A repeated request with the same `run` has no effect.
+
+    The backup's users and roles, if it has an access policy, replace the cluster's, and the stricter mode remains. The
+    RPC returns when all connected nodes enforce the result. It fails with CHANGE_REJECTED if that would lock out its caller.
+    """
 
 class RestoreServicer(metaclass=_abc_1.ABCMeta):
-    """The last step of `ostraka restore`. It requires feature level 10."""
+    """The step of `ostraka restore` that precedes the import. It requires feature level 10."""
 
     @_abc_1.abstractmethod
     def WriteSettings(
@@ -53,6 +61,10 @@ class RestoreServicer(metaclass=_abc_1.ABCMeta):
         request: _restore_pb2.RestoreSettingsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_restore_pb2.RestoreSettingsResponse, _abc.Awaitable[_restore_pb2.RestoreSettingsResponse]]:
-        """Stores the cluster settings of a backup atomically. A repeated request with the same `run` has no effect."""
+        """Stores the cluster settings of a backup atomically. A repeated request with the same `run` has no effect.
+
+        The backup's users and roles, if it has an access policy, replace the cluster's, and the stricter mode remains. The
+        RPC returns when all connected nodes enforce the result. It fails with CHANGE_REJECTED if that would lock out its caller.
+        """
 
 def add_RestoreServicer_to_server(servicer: RestoreServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -8,8 +8,8 @@ from typing import Final
 
 from ostraka.tokens import ID_BYTES
 from ostraka.v1 import access_pb2 as pb
-from ostraka.v1.common_pb2 import ChangeAuthor
 from ostraka.v1.access_pb2 import ACCESS_ON, ADMIN, LOCK, MONITOR, READ, WRITE, PolicyChange, Token, User
+from ostraka.v1.common_pb2 import ChangeAuthor
 from ostraka_server.access.policy import LOCAL_ADMIN, Policy
 from ostraka_server.access.rights import Grant
 from ostraka_server.access.text import show
@@ -150,7 +150,9 @@ class Draft:
             if not 0 < len(each.encode()) <= TEXT_BYTES_MAX:
                 raise ChangeError(f"a certificate name must have 1 to {TEXT_BYTES_MAX} bytes; got {show(each)}")
             if (owner := self._certificates.setdefault(each, name)) != name:
-                raise rejected(f"the certificate name {show(each)} belongs to user {show(owner)}: remove it there first")
+                raise rejected(
+                    f"the certificate name {show(each)} belongs to user {show(owner)}: remove it there first"
+                )
         kept = {*user.certificates}.difference(edit.remove_certificates)
         user.certificates[:] = sorted(kept.union(edit.add_certificates))
         if len(user.roles) > USER_ROLES_MAX or len(user.certificates) > CREDENTIALS_MAX:

@@ -64,7 +64,9 @@ class Freshness:
         """Whether the mode is unknown. That ends when the node has a replica and has heard from a majority."""
         self._silence_s_max = silence_s_max
         self._heard: dict[NodeId, _Heard] = {}
-        self._awaited: deque[tuple[int, float]] = deque()  # The versions above `enforced`, and since when each is known.
+        self._awaited: deque[tuple[int, float]] = (
+            deque()
+        )  # The versions above `enforced`, and since when each is known.
         self._was_current = False
 
     def enforce(self, stamp: Stamp) -> None:

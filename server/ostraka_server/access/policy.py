@@ -89,7 +89,9 @@ class Policy:
                 self.certificate_owners, dict.fromkeys(_certificate_owners(before)) | _certificate_owners(after)
             ),
         )
-        if len(self._rights) <= 2 * len(new.users) + len(new.roles):  # Otherwise most entries belong to no user any more.
+        if len(self._rights) <= 2 * len(new.users) + len(
+            new.roles
+        ):  # Otherwise most entries belong to no user any more.
             known = self._rights.copy()  # The event loop may add to the original while another thread runs this.
             new._rights.update((names, each) for names, each in known.items() if roles.keys().isdisjoint(names))
         return new

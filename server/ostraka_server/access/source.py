@@ -165,7 +165,9 @@ class PolicySource:
     def exposures(self) -> list[str]:
         """Return why access control could be bypassed or overheard, for this node and those that it has heard."""
         found = {**self._exposures, self._roster.own.id: self.exposure()}
-        return [f"on node {node.name}, {found[node.id]}" for node in self._roster.directory.admitted if found.get(node.id)]
+        return [
+            f"on node {node.name}, {found[node.id]}" for node in self._roster.directory.admitted if found.get(node.id)
+        ]
 
     def _has_confirmed(self, node: NodeRecord, version: int) -> bool:
         is_own = node.id == self._roster.own.id

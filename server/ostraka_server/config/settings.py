@@ -40,7 +40,9 @@ _UNITS = (
 )
 
 # Read by the command line, not by a node.
-_CLIENT_VARIABLES = frozenset(f"{ENV_PREFIX}{name}" for name in ("CONFIG", "ENDPOINTS", "TIMEOUT", "CA", "CERT", "KEY"))
+_CLIENT_VARIABLES = frozenset(
+    f"{ENV_PREFIX}{name}" for name in ("CONFIG", "ENDPOINTS", "TIMEOUT", "CA", "CERT", "KEY", "TOKEN", "TOKEN_FILE")
+)
 
 # Kubernetes sets these in each pod of a namespace that has a Service named "ostraka...". No setting ends like them.
 _SERVICE_LINK = re.compile(r"_(SERVICE_(HOST|PORT)(_\w+)?|PORT(_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?)$")

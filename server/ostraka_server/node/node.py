@@ -15,6 +15,7 @@ from typing import Protocol
 from ostraka.background import Background
 from ostraka.clock import Clock
 from ostraka_server.access.audit import AuditLog
+from ostraka_server.access.editor import PolicyEditor
 from ostraka_server.access.guard import Guard
 from ostraka_server.access.source import PolicySource
 from ostraka_server.api.v1.peer_calls import PeerCalls
@@ -29,6 +30,7 @@ from ostraka_server.coordination.scatter import ScatterGather
 from ostraka_server.coordination.txn.coordinator import Coordinator
 from ostraka_server.gateway.gateway import Backend, Gateway
 from ostraka_server.gateway.local import LocalReplicas
+from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.gateway.shard_client import Relays, Remote, ShardClient
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.logging_setup import LogLimiter, fields
@@ -105,7 +107,6 @@ class Node:
             hears=lambda node: self.peers.hears(node),
         )
         self.roster = self.handshake.roster
-        self.access = PolicySource()
         self.board = NoticeBoard(clock)
         addresses = self.roster.client_addresses
         book, sockets = self.handshake.book, surroundings.sockets
@@ -118,6 +119,10 @@ class Node:
         )
         self.remote = LegacyAdapter(self.peers, self.handshake, clients, addresses, clock, surroundings.random)
         self.links = Links(config.node, book.addresses, surroundings.wall.unix_ms(), self.peers, clock)
+        self.access = PolicySource(config, self.roster, self.peers, self.links, surroundings.storage, clock)
+        self.handshake.contributors.append(self.access.add_to)
+        self.handshake.hello_listeners.append(self.access.receive)
+        self.peers.report_listeners.append(self.access.receive)
         self._samples = CallSamples(self.gateway.tally, clock, surroundings.cpu_seconds)
         self.status = NodeStatus(
             config,
@@ -133,7 +138,9 @@ class Node:
         self.load = NodeLoad(self.gateway, clock, surroundings.cpu_seconds, lambda: self.serving)
         self.audit = AuditLog(clock)
         self.guard = Guard(self.access, self.audit, clock, surroundings.wall, config.access.admin_token_file)
-        self.services = Services(self.gateway, self.status, self.load, config.limits, clock, surroundings.random)
+        self.services = Services(
+            self.gateway, self.status, self.load, config.limits, clock, surroundings.random, self.access, self.audit
+        )
         self.rpcs = PeerTransport(
             self.peers,
             PeerCalls(self.services, clock).execute,
@@ -197,6 +204,12 @@ class Node:
         self.peers.report_listeners.append(checker.receive)
         return checker
 
+    def _editor_for(self, serving: Serving) -> PolicyEditor:
+        serving.reporter.contributors.append(self.access.add_to)
+        system, control = serving.replicas.hosted[SYSTEM_GROUP], serving.control
+        clock, wall = self.surroundings.clock, self.surroundings.wall
+        return PolicyEditor(self.config, self.access, system, control.admin, control.upgrade, clock, wall)
+
     def stop(self) -> None:
         """Begin a graceful shutdown. `run` returns when it is complete."""
         self._stop.set()
@@ -227,6 +240,7 @@ class Node:
             await self.remote.close()
             await self.surroundings.clients.close()
             await self.peers.close()
+            self.access.close()
             self.handshake.close()
             self.audit.report_dropped()
         if self._failure is not None:
@@ -248,6 +262,7 @@ class Node:
             random=self.surroundings.random,
         )
         await replicas.open()
+        await self.access.open(replicas.hosted[SYSTEM_GROUP])
         deliver = partial(self.remote.receive, replicas.receive)
         self.handshake.serve(replicas.log, replicas.groups.values(), deliver)
         return replicas
@@ -267,6 +282,7 @@ class Node:
             self.surroundings.wall,
         )
         checker = self.services.check.checker = self._checker_for(serving)
+        editor = self.services.access.editor = self._editor_for(serving)
         runs = (
             replicas.run,
             serving.transactions.run,
@@ -274,6 +290,8 @@ class Node:
             serving.reporter.run,
             recovery.run,
             checker.run,
+            self.access.run,
+            editor.run,
         )
         tasks: list[asyncio.Task[object]] = [asyncio.create_task(run()) for run in (*runs, *serving.control.tasks)]
         try:
@@ -284,7 +302,7 @@ class Node:
                 await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
             self.services.recovery.recovery = self.services.check.checker = None
-            self.services.backup.backups = None
+            self.services.backup.backups = self.services.access.editor = None
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)

@@ -1007,6 +1007,7 @@ class Report(_message.Message):
     DIGESTS_FIELD_NUMBER: _builtins.int
     NOTICES_FIELD_NUMBER: _builtins.int
     CHECKS_FIELD_NUMBER: _builtins.int
+    ACCESS_FIELD_NUMBER: _builtins.int
     incarnation: _builtins.int
     """Identifies the sender's process."""
     has_joined: _builtins.bool
@@ -1031,6 +1032,8 @@ class Report(_message.Message):
     def checks(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupCheck]:
         """The groups in which the sender has found rows that differ, or whose periodic comparison it leads."""
 
+    @_builtins.property
+    def access(self) -> Global___AccessState: ...
     def __init__(
         self,
         *,
@@ -1041,14 +1044,44 @@ class Report(_message.Message):
         digests: _abc.Iterable[Global___SlotDigest] | None = ...,
         notices: _membership_pb2.Notices | None = ...,
         checks: _abc.Iterable[Global___GroupCheck] | None = ...,
+        access: Global___AccessState | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["notices", b"notices"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "notices", b"notices"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "digest_requests", b"digest_requests", "digests", b"digests", "has_joined", b"has_joined", "incarnation", b"incarnation", "notices", b"notices", "peers", b"peers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "checks", b"checks", "digest_requests", b"digest_requests", "digests", b"digests", "has_joined", b"has_joined", "incarnation", b"incarnation", "notices", b"notices", "peers", b"peers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Report: _TypeAlias = Report  # noqa: Y015
+
+@_typing.final
+class AccessState(_message.Message):
+    """What a node knows about the access policy. It is omitted while there is none. See access/DESIGN.md."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VERSION_FIELD_NUMBER: _builtins.int
+    MODE_FIELD_NUMBER: _builtins.int
+    CONFIRMED_FIELD_NUMBER: _builtins.int
+    version: _builtins.int
+    """The newest version that the sender knows to have been committed, and its ostraka.v1.AccessMode."""
+    mode: _builtins.int
+    confirmed: _builtins.int
+    """The version that the sender enforces, and would enforce after a restart."""
+    def __init__(
+        self,
+        *,
+        version: _builtins.int = ...,
+        mode: _builtins.int = ...,
+        confirmed: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["confirmed", b"confirmed", "mode", b"mode", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AccessState: _TypeAlias = AccessState  # noqa: Y015
 
 @_typing.final
 class GroupCheck(_message.Message):
@@ -1327,6 +1360,8 @@ class Hello(_message.Message):
     PROBLEM_FIELD_NUMBER: _builtins.int
     FREE_BYTES_FIELD_NUMBER: _builtins.int
     ASKED_WITHOUT_FIELD_NUMBER: _builtins.int
+    ACCESS_FIELD_NUMBER: _builtins.int
+    ACCESS_EXPOSURE_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     cluster_name: _builtins.str
     stage: Global___Stage.ValueType
@@ -1356,6 +1391,8 @@ class Hello(_message.Message):
     """Set by a pending node: why it must not be admitted, if it knows a reason."""
     free_bytes: _builtins.int
     """Set by a pending node: its free disk space beyond the reserve, if that is known."""
+    access_exposure: _builtins.str
+    """Why access control could be bypassed or overheard at the sender, if it could."""
     @_builtins.property
     def self(self) -> Global___Identity: ...
     @_builtins.property
@@ -1374,6 +1411,8 @@ class Hello(_message.Message):
     def asked_without(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The nodes that the upgrade to `asked_level` does not wait for."""
 
+    @_builtins.property
+    def access(self) -> Global___AccessState: ...
     def __init__(
         self_,  # pyright: ignore[reportSelfClsParameterName]
         *,
@@ -1398,10 +1437,12 @@ class Hello(_message.Message):
         problem: _builtins.str = ...,
         free_bytes: _builtins.int | None = ...,
         asked_without: _abc.Iterable[_builtins.str] | None = ...,
+        access: Global___AccessState | None = ...,
+        access_exposure: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "free_bytes", b"free_bytes", "self", b"self"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "access", b"access", "free_bytes", b"free_bytes", "self", b"self"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "addresses", b"addresses", "asked_level", b"asked_level", "asked_without", b"asked_without", "client_address", b"client_address", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "directory", b"directory", "feature_level", b"feature_level", "format", b"format", "free_bytes", b"free_bytes", "http_address", b"http_address", "joins", b"joins", "members", b"members", "problem", b"problem", "receiver", b"receiver", "replica_address", b"replica_address", "seen", b"seen", "self", b"self", "sends_reports", b"sends_reports", "stage", b"stage", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "access", b"access", "access_exposure", b"access_exposure", "addresses", b"addresses", "asked_level", b"asked_level", "asked_without", b"asked_without", "client_address", b"client_address", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "directory", b"directory", "feature_level", b"feature_level", "format", b"format", "free_bytes", b"free_bytes", "http_address", b"http_address", "joins", b"joins", "members", b"members", "problem", b"problem", "receiver", b"receiver", "replica_address", b"replica_address", "seen", b"seen", "self", b"self", "sends_reports", b"sends_reports", "stage", b"stage", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__free_bytes: _TypeAlias = _typing.Literal["free_bytes"]  # noqa: Y015
     _WhichOneofArgType__free_bytes: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes"]  # noqa: Y015

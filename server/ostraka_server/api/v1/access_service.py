@@ -9,8 +9,8 @@ from typing import Any, TypeVar
 
 from ostraka.tokens import ID_BYTES
 from ostraka.v1 import access_pb2 as pb
-from ostraka.v1.common_pb2 import ChangeAuthor
 from ostraka.v1.access_pb2_grpc import AccessServicer
+from ostraka.v1.common_pb2 import ChangeAuthor
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.restore_pb2 import RestoreSettingsRequest
 from ostraka_server.access import denials
@@ -90,7 +90,9 @@ class AccessService(AccessServicer):
                 await abort(context, errors.invalid(f"{why}: name one of the users in `ostraka user list`").error)
             user = policy.users[request.user]
             rights = policy.rights(user)
-        return await self._respond(context, await self._source.in_thread(partial(explain, policy, user, rights, request)))
+        return await self._respond(
+            context, await self._source.in_thread(partial(explain, policy, user, rights, request))
+        )
 
     async def running(self, context: Context) -> PolicyEditor:
         """Return the editor, or end the RPC if the node does not serve yet, or not any more."""

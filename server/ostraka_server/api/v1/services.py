@@ -8,6 +8,7 @@ import grpc
 
 from ostraka.clock import Clock
 from ostraka.v1 import (
+    access_pb2,
     backup_pb2,
     check_pb2,
     cluster_pb2,
@@ -20,6 +21,7 @@ from ostraka.v1 import (
     session_pb2,
     watch_pb2,
 )
+from ostraka.v1.access_pb2_grpc import add_AccessServicer_to_server
 from ostraka.v1.backup_pb2_grpc import add_BackupServicer_to_server
 from ostraka.v1.check_pb2_grpc import add_CheckServicer_to_server
 from ostraka.v1.cluster_pb2_grpc import add_ClusterServicer_to_server
@@ -30,6 +32,9 @@ from ostraka.v1.recovery_pb2_grpc import add_RecoveryServicer_to_server
 from ostraka.v1.restore_pb2_grpc import add_RestoreServicer_to_server
 from ostraka.v1.session_pb2_grpc import add_SessionServicer_to_server
 from ostraka.v1.watch_pb2_grpc import add_WatchServicer_to_server
+from ostraka_server.access.audit import AuditLog
+from ostraka_server.access.source import PolicySource
+from ostraka_server.api.v1.access_service import AccessService
 from ostraka_server.api.v1.backup_service import BackupService
 from ostraka_server.api.v1.check_service import CheckService
 from ostraka_server.api.v1.cluster_service import ClusterService
@@ -61,11 +66,20 @@ class Services:
             check_pb2,
             backup_pb2,
             restore_pb2,
+            access_pb2,
         )
     )
 
     def __init__(
-        self, gateway: Gateway, status: NodeStatus, load: NodeLoad, limits: Limits, clock: Clock, random: Random
+        self,
+        gateway: Gateway,
+        status: NodeStatus,
+        load: NodeLoad,
+        limits: Limits,
+        clock: Clock,
+        random: Random,
+        policy: PolicySource,
+        audit: AuditLog,
     ) -> None:
         self.kv = KvService(gateway, clock)
         self.watch = WatchService(gateway, limits, clock)
@@ -77,7 +91,8 @@ class Services:
         self.recovery = RecoveryService(status, gateway)
         self.check = CheckService(status, gateway)
         self.backup = BackupService(status, gateway)
-        self.restore = RestoreService(status, gateway, clock)
+        self.access = AccessService(status, gateway, policy, audit)
+        self.restore = RestoreService(status, self.access)
 
     def add_to(self, server: grpc.aio.Server) -> None:
         """Register every service with `server`."""
@@ -92,3 +107,4 @@ class Services:
         add_CheckServicer_to_server(self.check, server)
         add_BackupServicer_to_server(self.backup, server)
         add_RestoreServicer_to_server(self.restore, server)
+        add_AccessServicer_to_server(self.access, server)
