@@ -6,6 +6,7 @@ import asyncio
 import json
 from random import Random
 from typing import Any
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -14,6 +15,8 @@ from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message_factory import GetMessageClass
 from grpc_reflection.v1alpha import reflection_pb2 as v1alpha
 
+from ostraka_server.access.audit import AuditLog
+from ostraka_server.access.source import PolicySource
 from ostraka_server.api.grpc.health import Health
 from ostraka_server.api.grpc.orca import LoadService
 from ostraka_server.api.grpc.services import add_services, service_names
@@ -39,7 +42,8 @@ def add_all(server: grpc.aio.Server, *, reflection: bool = True) -> None:
     health = Health(SERVICES)
     health.serve(hosting(cluster.nodes["n1"]).table)
     load = NodeLoad(node.gateway, cluster.clock, float, lambda: None)
-    services = Services(node.gateway, node.status, load, Limits(), cluster.clock, Random(0))
+    policy, audit = Mock(PolicySource), AuditLog(cluster.clock)
+    services = Services(node.gateway, node.status, load, Limits(), cluster.clock, Random(0), policy, audit)
     add_services(server, services, health, LoadService(load, cluster.clock), reflection=reflection)
 
 

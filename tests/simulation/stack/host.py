@@ -301,6 +301,7 @@ class Life:
         self._host = host
         self._process = process
         self.node = process.call(Node, host.config, surroundings)
+        self.node.access.exposure = lambda: ""  # The simulated network has no TLS, and nobody can overhear it.
         self._interceptor = Interceptor(host.config.limits.rpcs_max, process.clock, RpcStats(), guard=self.node.guard)
         self.node.services.add_to(cast(Any, self._interceptor))
         self.older_release = host.older_release

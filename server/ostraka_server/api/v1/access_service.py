@@ -101,7 +101,7 @@ class AccessService(AccessServicer):
         return self.editor
 
     async def _readable(self, context: Context) -> None:
-        """End the RPC if the node has no policy although the cluster has one. Mode `off` alone does not prevent that."""
+        """End the RPC if the node has no policy although the cluster has one. That is possible in mode `off`."""
         await self.running(context)
         if self._source.policy.version == 0 < self._source.newest.version:
             why = f"node {self._status.name} has not received the access policy yet: use another node"
