@@ -81,12 +81,12 @@ def _process(endpoints: list[str], workload: Workload, number: int, filling: boo
 
 def _work(pipe: Connection, *arguments: Any) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent handles Ctrl-C and stops the workers.
-    _tune_gc()
+    tune_gc()
     with asyncio.Runner(loop_factory=_loop) as runner:
         runner.run(_load(pipe, *arguments))
 
 
-def _tune_gc() -> None:
+def tune_gc() -> None:
     """Exclude the imported modules from garbage collection, as docs/performance.md advises users of the SDK to do.
 
     With hundreds of requests in flight, Python would scan them many times per second, using 10% of the CPU time.

@@ -253,6 +253,28 @@ TABLES = {
         ("100 callers", "Rate with TLS, relative to without:"),
         [("tls", f"{name.title()}s", f"{{{name}s, share:.2f}}") for name in OPERATIONS],
     ),
+    "access-cost": Measurements(
+        ("Policy", "Callers:", "Mode `off` (µs):", "Mode `on` (µs):", "Ratio:", "Ratio in single rounds:"),
+        [
+            (
+                "access",
+                description,
+                callers,
+                *(
+                    f"{{{policy}, {load} us{figure}}}"
+                    for figure in ("[0]:,.1f", "[1]:,.1f", ", ratio:.2f", ", ratios:range")
+                ),
+            )
+            for policy, description in (("small", "3 users"), ("large", "1,000 users, 10,000 grants"))
+            for load, callers in (("batched", "500, batched"), ("single", "1"))
+        ],
+    ),
+    "access-limit": Measurements(
+        ("p99 alone (ms):", "p99 with the other user (ms):", "Ratio:", "Ratio in single rounds:"),
+        [("access", "{p99 ms[0]}", "{p99 ms[1]}", "{p99 ms, ratio:.2f}", "{p99 ms, ratios:range}")],
+        "The measured user sends {quiet puts/s} puts/s. The other user has a limit of {limit} operations/s per node "
+        "and offers {offered} puts/s, of which {noisy puts/s} succeed.",
+    ),
     "failures": Measurements(
         ("Event", "Repetitions:", "Longest pause (s):"),
         [

@@ -48,6 +48,7 @@ PARTS = (
     Part("balance", "bench.balance_compare", "Compares the balancers while one follower is slow."),
     Part("reads", "bench.reads_compare", "Compares reads from all replicas with reads from the leader alone."),
     Part("tls", "bench.tls_compare", "Compares throughput with and without TLS."),
+    Part("access", "bench.access", "Measures the cost of access control, and the effect of a rate limit."),
     # Some fault campaigns also measure something that the tables show, such as the pause after a crash.
     *(part for part in soak.PARTS if part.name in _SHOWN),
 )
