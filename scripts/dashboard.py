@@ -390,6 +390,42 @@ PLACEMENT: Line = (
     ),
 )
 
+ACCESS: Line = (
+    Graph(
+        "Rejected requests",
+        "Requests that access control rejected, and those that audit mode would have. The audit log names the callers.",
+        {
+            "denied, enforced={{enforced}}": "sum by (enforced) "
+            '(rate(ostraka_access_denials_total{job="$job"}[$__rate_interval]))',
+            "unauthenticated, enforced={{enforced}}": "sum by (enforced) "
+            '(rate(ostraka_access_authentication_failures_total{job="$job"}[$__rate_interval]))',
+            "over a user's limit": 'sum(rate(ostraka_access_rate_limited_total{job="$job"}[$__rate_interval]))',
+        },
+        unit="ops",
+    ),
+    Graph(
+        "Nodes by access mode",
+        "The number of nodes in each mode. A stale node rejects clients, because it may have missed a change.",
+        {
+            "{{mode}}": 'sum by (mode) (ostraka_access_mode{job="$job"})',
+            "stale": 'sum(ostraka_access_stale{job="$job"})',
+        },
+        unit="short",
+    ),
+    Graph(
+        "Policy version",
+        "The version of the users and roles that each node enforces. Every change increases it.",
+        {"{{instance}}": 'ostraka_access_version{job="$job"}'},
+        unit="short",
+    ),
+    Graph(
+        "Next token expiry",
+        "The time until the next access token expires. The graph is empty if no valid token has an expiry.",
+        {"remaining": 'min(ostraka_access_token_expiry_timestamp_seconds{job="$job"}) - time()'},
+        unit="s",
+    ),
+)
+
 
 def build() -> str:
     """Return the dashboard as JSON."""
@@ -411,6 +447,7 @@ def build() -> str:
             "Backups and replica checks": [BACKUPS, CHECKS],
             "Locks, leases and transactions": [HELD],
             "Watches": [WATCHES],
+            "Access control": [ACCESS],
             "Nodes": [NODES],
             "Placement": [MEMBERSHIP, PLACEMENT],
         },

@@ -523,3 +523,49 @@ tests:
         eval_time: 7h
         exp_samples:
           - {labels: '{alertname="OstrakaDiskFilling", instance="n1"}', value: 1}
+
+  - name: a node whose access policy stays stale, and one that was stale for a minute
+    interval: 15s
+    input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x80"}
+      - {series: 'ostraka_access_stale{job="ostraka", instance="n1"}', values: "0x20 1x60"}
+      - {series: 'ostraka_access_stale{job="ostraka", instance="n2"}', values: "0x36 1x4 0x40"}
+    promql_expr_test:
+      - expr: 'count by (alertname, instance) (ALERTS{alertstate="firing"})'
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="OstrakaAccessStale", instance="n1"}', value: 1}
+
+  - name: sustained denials, sustained authentication failures, one burst, and audit mode
+    interval: 1m
+    input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x30"}
+      - {series: 'ostraka_access_denials_total{job="ostraka-denied", enforced="true"}', values: "0+1x30"}
+      - {series: 'ostraka_access_authentication_failures_total{job="ostraka-denied", enforced="true"}', values: "0x30"}
+      - {series: 'ostraka_access_denials_total{job="ostraka-expired", enforced="true"}', values: "0x30"}
+      - {series: 'ostraka_access_authentication_failures_total{job="ostraka-expired", enforced="true"}', values: "0+60x30"}
+      - {series: 'ostraka_access_denials_total{job="ostraka-burst", enforced="true"}', values: "0x15 0+500x4 2000x10"}
+      - {series: 'ostraka_access_authentication_failures_total{job="ostraka-burst", enforced="true"}', values: "0x30"}
+      - {series: 'ostraka_access_denials_total{job="ostraka-audit", enforced="false"}', values: "0+60x30"}
+      - {series: 'ostraka_access_authentication_failures_total{job="ostraka-audit", enforced="false"}', values: "0+60x30"}
+    promql_expr_test:
+      - expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="OstrakaAccessDenials", job="ostraka-denied"}', value: 1}
+          - {labels: '{alertname="OstrakaAccessDenials", job="ostraka-expired"}', value: 1}
+
+  # Each cluster has a token with 6 days left. In one of them, it is replaced by a token for 90 days after 70 minutes.
+  - name: a token that is about to expire, and one that has been replaced
+    interval: 1m
+    input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x80"}
+      - {series: 'ostraka_access_token_expiry_timestamp_seconds{job="ostraka", instance="n1"}', values: "518400x80"}
+      - {series: 'ostraka_access_token_expiry_timestamp_seconds{job="ostraka", instance="n2"}', values: "518400x80"}
+      - {series: 'ostraka_access_token_expiry_timestamp_seconds{job="ostraka-rotated", instance="n1"}', values: "518400x70 7776000x10"}
+    promql_expr_test:
+      - {eval_time: 50m, expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'}
+      - expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'
+        eval_time: 75m
+        exp_samples:
+          - {labels: '{alertname="OstrakaTokenExpiring", job="ostraka"}', value: 1}

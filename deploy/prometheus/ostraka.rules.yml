@@ -379,3 +379,38 @@ groups:
           summary: "{{ $labels.job }} has never been backed up"
           description: "Replication does not protect against an accidental delete or the loss of all nodes. Schedule `ostraka backup create`."
           runbook: "docs/runbook.md#ostrakaneverbackedup"
+
+      - alert: OstrakaAccessStale
+        expr: ostraka_access_stale == 1
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} rejects clients because its users and roles may be outdated"
+          description: "The node cannot reach a majority of the nodes, or its replica of the system group is behind. `/readyz` gives the reason."
+          runbook: "docs/runbook.md#ostrakaaccessstale"
+
+      # `for` is longer than the range, so that a short burst, such as an operator's mistake, does not fire the alert.
+      - alert: OstrakaAccessDenials
+        expr: >-
+          sum by (job) (
+            rate(ostraka_access_denials_total{enforced="true"}[5m])
+            + rate(ostraka_access_authentication_failures_total{enforced="true"}[5m])
+          ) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.job }} keeps denying requests, currently {{ $value | humanize }} per second"
+          description: "An application lacks a permission or a valid token, or someone is probing the cluster. The audit log names the caller."
+          runbook: "docs/runbook.md#ostrakaaccessdenials"
+
+      - alert: OstrakaTokenExpiring
+        expr: min by (job) (ostraka_access_token_expiry_timestamp_seconds) - time() < 7 * 24 * 3600
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "An access token of {{ $labels.job }} expires in {{ $value | humanizeDuration }}"
+          description: "After that, its application is rejected. `ostraka token list` shows the token. Replace it, and then revoke it."
+          runbook: "docs/runbook.md#ostrakatokenexpiring"

@@ -63,6 +63,8 @@ def test_every_query_finds_data(tmp_path: Path) -> None:
             await cluster.until_ready(client)
             await client.split(SPLIT_AT, timeout=20.0)
             await until_whole(cluster, client, shards=2)
+            await client.access.add_user("shop")
+            await client.access.create_token("shop", ttl=3600)
             await create_backup(client, tmp_path / "backup.db")
             await server.until_ready()
             async with asyncio.TaskGroup() as group:
