@@ -62,7 +62,20 @@ spec:
   ipAddresses: [127.0.0.1]
   issuerRef: {name: ostraka-ca, kind: Issuer}
 ---
-# The certificate for applications. They need tls.crt and tls.key from this Secret, and ca.crt from the Secret ostraka-node.
+# The certificate of commands that run in a node's pod, with `kubectl exec`. A node's own certificate identifies no user.
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata: {name: ostraka-admin}
+spec:
+  secretName: ostraka-admin
+  commonName: admin
+  duration: 720h
+  renewBefore: 240h
+  privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
+  usages: [digital signature, client auth]
+  issuerRef: {name: ostraka-client-ca, kind: Issuer}
+---
+# The certificate for one application. It needs tls.crt and tls.key from this Secret, and ca.crt from the Secret ostraka-node.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata: {name: ostraka-client}

@@ -63,6 +63,11 @@ spec:
                 ostraka-0=ostraka-0.ostraka.$(NAMESPACE).svc:7501/ostraka-0.ostraka.$(NAMESPACE).svc:7401,
                 ostraka-1=ostraka-1.ostraka.$(NAMESPACE).svc:7501/ostraka-1.ostraka.$(NAMESPACE).svc:7401,
                 ostraka-2=ostraka-2.ostraka.$(NAMESPACE).svc:7501/ostraka-2.ostraka.$(NAMESPACE).svc:7401
+            # The node accepts this token as an admin while the Secret ostraka-admin-token exists. See "Use an emergency token" in ../README.md.
+            - {name: OSTRAKA_ACCESS_ADMIN_TOKEN_FILE, value: /etc/ostraka/certs/admin.token}
+            # The identity of `ostraka` commands that run in this pod, including those of update.py. The node does not use it.
+            - {name: OSTRAKA_CERT, value: /etc/ostraka/certs/admin.crt}
+            - {name: OSTRAKA_KEY, value: /etc/ostraka/certs/admin.key}
           ports:
             - {name: client, containerPort: 7401}
             - {name: replica, containerPort: 7501}
@@ -98,6 +103,8 @@ spec:
             sources:
               - secret: {name: ostraka-node}
               - secret: {name: ostraka-client-ca, items: [{key: tls.crt, path: client-ca.crt}]} # Excludes the CA's private key.
+              - secret: {name: ostraka-admin, items: [{key: tls.crt, path: admin.crt}, {key: tls.key, path: admin.key}]}
+              - secret: {name: ostraka-admin-token, optional: true}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

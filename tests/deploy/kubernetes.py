@@ -52,6 +52,14 @@ class Secrets:
     def __getitem__(self, name: str) -> dict[str, bytes]:
         return {file.name: file.read_bytes() for file in (self._directory / name).iterdir()}
 
+    def __contains__(self, name: str) -> bool:
+        return (self._directory / name).exists()
+
+    def create(self, name: str, key: str, content: str) -> None:
+        """Add a Secret with one key, as `kubectl create secret generic` does."""
+        (self._directory / name).mkdir()
+        (self._directory / name / key).write_text(content)
+
     def _issue(self, spec: Manifest) -> None:
         secret = self._directory / spec["secretName"]
         secret.mkdir(parents=True)
@@ -155,6 +163,8 @@ class Pods:
 
     def _projected(self, volume: Manifest) -> Iterator[tuple[str, bytes]]:
         for source in volume["sources"]:
+            if source["secret"].get("optional") and source["secret"]["name"] not in self.secrets:
+                continue
             secret = self.secrets[source["secret"]["name"]]
             items = source["secret"].get("items", [{"key": key, "path": key} for key in secret])
             yield from ((item["path"], secret[item["key"]]) for item in items)

@@ -35,6 +35,7 @@ GIVEN = {
     "tls.key": "/etc/ostraka/n1.key",
     "tls.ca": "/etc/ostraka/ca.crt",
     "tls.client_ca": "/etc/ostraka/client-ca.crt",
+    "access.admin_token_file": "/etc/ostraka/admin.token",
 }
 """What the example sets. All else has its default."""
 

@@ -25,6 +25,7 @@ from tests.e2e.prometheus import OFFERED
 
 OF_CERT_MANAGER = "cert-manager.io/v1"
 """Whose resources Kubernetes knows only where it is installed."""
+README = (kubernetes.DIRECTORY.parent / "README.md").read_text()
 BACKUP_JOB = kubernetes.named("CronJob", "ostraka-backup")["spec"]["jobTemplate"]["spec"]["template"]
 BACKUP_SHELL = kubernetes.named("Deployment", "ostraka-backup-shell")["spec"]["template"]
 
@@ -44,7 +45,7 @@ def test_every_file_is_applied() -> None:
 
 
 @pytest.mark.e2e
-def test_its_pods_become_a_cluster_that_is_scraped_and_backed_up(image: Image, tmp_path: Path) -> None:
+def test_its_pods_are_scraped_and_backed_up_with_access_control_on(image: Image, tmp_path: Path) -> None:
     pods = kubernetes.Pods(image, tmp_path)
     names = pods.names()
     with network(tmp_path, *([name, pods.domain(name)] for name in names)) as hosts:
@@ -54,6 +55,10 @@ def test_its_pods_become_a_cluster_that_is_scraped_and_backed_up(image: Image, t
             for name, container in zip(names, containers, strict=True)
         ]
         with serving(nodes, client=containers[1]):
+            containers[0].output("sh", "-euc", "\n".join(_documented_in_a_pod("Kubernetes")))
+            as_node = ("--cert", "/etc/ostraka/certs/tls.crt", "--key", "/etc/ostraka/certs/tls.key")
+            assert containers[0].run("ostraka", *as_node, "get", "greeting").returncode != 0
+            assert containers[0].run(*_probe(pods, names[2])).returncode == 0
             assert containers[0].run(*_probe(pods, names[2], "livenessProbe")).returncode == 0
             assert containers[0].run(*READY_CHECK).returncode == 0
             members = json.loads(containers[0].output(*LIST_MEMBERS))["members"]
@@ -63,6 +68,19 @@ def test_its_pods_become_a_cluster_that_is_scraped_and_backed_up(image: Image, t
             job.output(*BACKUP_JOB["spec"]["containers"][0]["command"])
             assert "hello" in shell.output("sh", "-c", "ostraka backup query /backups/*.db 'select * from kv_text'")
             assert shell.output("ostraka", "get", "greeting") == "hello\n"
+
+            shell.output("ostraka", "user", "remove", "admin")
+            assert containers[0].run("ostraka", "user", "list").returncode != 0
+            ((secret, key),) = re.findall(r"create secret generic (\S+) --from-file (\S+)=", README)
+            pods.secrets.create(secret, key, "0123456789abcdef" * 4 + "\n")
+            for name, host in zip(names, hosts, strict=True):
+                pods.container(name, host)  # This updates the projected volume of the running pod.
+            (emergency,) = _documented_in_a_pod("Use an emergency token")
+
+            async def is_admitted() -> bool:
+                return "backup" in containers[0].run("sh", "-c", emergency).stdout
+
+            asyncio.run(until(is_admitted, "the node accepts the emergency token"))
 
 
 @pytest.mark.parametrize("template", [BACKUP_JOB, BACKUP_SHELL], ids=["job", "shell"])
@@ -145,10 +163,15 @@ def test_pods_without_volumes_stay_alive_and_form_no_second_cluster(image: Image
             assert containers[0].run(*_probe(pods, name)).returncode != 0
 
 
+def _documented_in_a_pod(heading: str) -> list[str]:
+    """Return the commands that a section of the README runs in the first pod."""
+    section = README.partition(f"# {heading}\n")[2].partition("\n#")[0]
+    return re.findall(r"^kubectl --namespace ostraka exec ostraka-0 -- (.*)$", section, re.MULTILINE)
+
+
 def _documented_config_map() -> dict[str, dict[str, str]]:
     """Return the ConfigMap that the README tells an operator to create after the first start."""
-    readme = (kubernetes.DIRECTORY.parent / "README.md").read_text()
-    ((name, key, value),) = re.findall(r"--namespace ostraka create configmap (\S+) --from-literal (\w+)=(\S+)", readme)
+    ((name, key, value),) = re.findall(r"--namespace ostraka create configmap (\S+) --from-literal (\w+)=(\S+)", README)
     return {name: {key: value}}
 
 

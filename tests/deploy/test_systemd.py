@@ -46,6 +46,7 @@ class Server:
     user: str
     configure: str
     """The step that differs: the one for n1."""
+    turn_on_access_control: str
 
 
 @pytest.mark.parametrize("unit", [systemd.FILE, systemd.BACKUP], ids=lambda unit: unit.name)
@@ -74,6 +75,13 @@ def test_servers_become_a_cluster_that_does_nothing_which_the_unit_forbids(tmp_p
         ]
         nodes[0] = replace(nodes[0], start=[*systemd.tracing(), *start])
         with serving(nodes, client):
+            client.output("sh", "-euc", f"cd /checkout; {server.turn_on_access_control}")
+            client.output("ostraka", "put", "shop/greeting", "hello")
+            assert "shop" in client.run("ostraka", "get", "greeting").stderr
+            client.output(*_ready(hosts[2].name))
+            own_files = ("--ca=/etc/ostraka/ca.crt", "--cert=/etc/ostraka/n1.crt", "--key=/etc/ostraka/n1.key")
+            emergency = ("/opt/ostraka/bin/ostraka", *own_files, "--token-file=/etc/ostraka/admin.token")
+            assert "backup" in nodes[0].container.output(*emergency, "--endpoints=db1", "user", "list")
             _back_up(server, tmp_path / "backup", hosts[1])
     assert systemd.refused(trace.read_text()) == []
 
@@ -94,7 +102,7 @@ def test_what_the_unit_forbids_is_found(call: str) -> None:
 
 def _set_up(directory: Path) -> Server:
     """By the commands of deploy/README.md."""
-    install, certs, configure, start = _documented_commands("Servers")
+    install, certs, configure, start, emergency_token, turn_on = _documented_commands("Servers")
     install_backup, _ = _documented_commands("Backups with systemd")
     assert start.startswith("systemctl "), "which only a running systemd obeys"
     layer = directory / "layer"
@@ -103,7 +111,7 @@ def _set_up(directory: Path) -> Server:
     checkout = Mount("/checkout", export(directory / "checkout"))
     machine = Container(layer, {**pip_settings(), "PATH": PATH}, mounts=[checkout], builds=True)
     machine.output("sh", "-euc", f"cd /checkout; {install}{certs}{install_backup}")
-    return Server(layer, checkout, _user(layer, systemd.FILE), configure)
+    return Server(layer, checkout, _user(layer, systemd.FILE), configure + emergency_token, turn_on)
 
 
 def _documented_commands(heading: str) -> list[str]:
