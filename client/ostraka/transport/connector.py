@@ -123,7 +123,7 @@ class Connector:
                 await loop.sock_connect(sock, target[1])
                 was_accepted, host = True, host_and_port(address)[0].partition("%")[0].removesuffix(".")
                 http2 = Http2(address, None if context is None else TlsSession(context, host))
-                made = Link(sock, http2, self._clock, target[1][0])
+                made = Link(sock, http2, self._clock, sock.getpeername()[0])
                 _, link = await loop.create_connection(lambda: made, sock=sock)
                 cause = await link.handshake()
                 return link if cause is None else _Failure(cause, was_accepted)
