@@ -291,7 +291,8 @@ def _limits(**limits: int | None) -> pb.PolicyChange.EditUser:
             continue
         if type(limit) is not int:
             raise TypeError(f"{name} must be an int, not {type(limit).__name__}")
-        if not 0 <= limit < 1 << (bits := 64 if name.endswith("_per_s") else 32):
+        bits = 64 if name.endswith("_per_s") else 32
+        if not 0 <= limit < 1 << bits:
             raise ValueError(f"{name} must be between 0 (unlimited) and 2**{bits} - 1; got {limit}")
         setattr(edit, name, limit)
     return edit
