@@ -251,7 +251,7 @@ class Unauthenticated(Permanent):
     what = "unauthenticated"
     remedy = (
         "Pass a valid token with token_file=, or with --token-file or OSTRAKA_TOKEN_FILE on the command line. An admin "
-        "creates one with `ostraka token create USER`."
+        "creates one with `ostraka token create USER`; `ostraka access --help` has the steps if you are locked out."
     )
 
 
@@ -259,7 +259,7 @@ class PermissionDenied(Permanent):
     """The client's user lacks a permission. The message names the user, the permission and the key range."""
 
     what = "permission denied"
-    remedy = "`ostraka access whoami` shows your permissions. An admin can add one with `ostraka role grant`."
+    remedy = "`ostraka access whoami` shows your user and its permissions."
 
 
 class TooLarge(Permanent):

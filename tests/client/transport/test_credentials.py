@@ -72,8 +72,13 @@ def test_a_token_is_never_indexed(length):
 
 
 def test_without_tls_no_call_sends_the_token_to_another_host(monkeypatch):
-    # The socket is connected to the test's server, but reports an address that is reserved for documentation.
-    monkeypatch.setattr(connector, "Link", lambda sock, http2, clock, peer: Link(sock, http2, clock, "192.0.2.7"))
+    class Remote(Link):
+        """Is connected to the test's server, but reports an address that is reserved for documentation."""
+
+        def __init__(self, sock, http2, clock, peer):
+            super().__init__(sock, http2, clock, "192.0.2.7")
+
+    monkeypatch.setattr(connector, "Link", Remote)
 
     async def main():
         async with recording_server() as (port, received):
