@@ -81,16 +81,13 @@ def test_without_tls_no_call_sends_the_token_to_another_host(monkeypatch):
     monkeypatch.setattr(connector, "Link", Remote)
 
     async def main():
-        async with recording_server() as (port, received):
-            async with aio.Client(f"127.0.0.1:{port}", token=TOKEN, timeout=60) as client:
-                for call in (
-                    lambda: client.get("k"),
-                    lambda: client.put("k", "v"),
-                    client.members,
-                    client.finish_upgrade,
-                ):
-                    with pytest.raises(Unauthenticated, match=r"not sent.*192\.0\.2\.7.*enable TLS"):
-                        await call()
+        async with (
+            recording_server() as (port, received),
+            aio.Client(f"127.0.0.1:{port}", token=TOKEN, timeout=60) as client,
+        ):
+            for call in (lambda: client.get("k"), lambda: client.put("k", "v"), client.members, client.finish_upgrade):
+                with pytest.raises(Unauthenticated, match=r"not sent.*192\.0\.2\.7.*enable TLS"):
+                    await call()
         assert received == []
 
     asyncio.run(main())
