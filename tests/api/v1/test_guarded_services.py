@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from random import Random
+from types import SimpleNamespace
 from typing import Any, cast
 
 import grpc
 import pytest
 
 from ostraka.v1.access_pb2 import READ, WRITE
+from ostraka.v1.cluster_pb2 import StatusRequest, StatusResponse
 from ostraka.v1.common_pb2 import OVERLOADED, PERMISSION_DENIED, UNAUTHENTICATED
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import PutRequest
@@ -18,9 +20,12 @@ from ostraka.v1.lease_pb2 import RenewRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, LocksRequest
 from ostraka.v1.watch_pb2 import WatchRequest
 from ostraka_server.access.guard import NODE, PUSH_BACK_S, acting_as
+from ostraka_server.access.policy import Policy
+from ostraka_server.api.v1.cluster_service import ClusterService
 from ostraka_server.api.v1.command_services import KvService, LeaseService, LockService
 from ostraka_server.api.v1.exchange_service import DENIAL_PAUSE_S, ExchangeService
 from ostraka_server.api.v1.watch_service import WatchService
+from ostraka_server.calls import errors
 from ostraka_server.config import Limits
 from tests.access.guarded_node import GuardedNode, put, watch
 from tests.api.loads import SteadyLoad
@@ -162,3 +167,15 @@ async def test_a_revocation_ends_observe_and_removes_a_waiter_from_the_queue(clo
     assert ([each.detail.reason for each in contexts], clock.now()) == ([PERMISSION_DENIED] * 2, 0)
     node.send(NODE, Command(release={"name": b"a/lock", "owner": 1}))
     assert node.send(NODE, Command(acquire={"name": b"a/lock", "owner": 2, "ttl_ms": 1000}))[0].acquire.token
+
+
+@virtual_time
+async def test_a_node_without_a_policy_reports_no_keys_in_its_status(clock: VirtualClock) -> None:
+    node = GuardedNode(clock)
+    full = {"version": "1", "locks": [{"name": b"lock"}], "transactions": [{"anchor": b"key"}]}
+    status: Any = SimpleNamespace(report=lambda with_samples: StatusResponse(**full))
+    service, node.source.policy = ClusterService(status, node.gateway), Policy()
+    with acting_as(node.caller(None)):
+        assert await service.Status(StatusRequest(), Context()) == StatusResponse(**full)
+        node.source.rejection = errors.loading()
+        assert await service.Status(StatusRequest(), Context()) == StatusResponse(version="1")

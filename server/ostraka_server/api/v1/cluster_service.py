@@ -18,6 +18,7 @@ from ostraka.v1.cluster_pb2_grpc import ClusterServicer
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.api.grpc.context import Context, abort, timeout_s
 from ostraka_server.calls import errors
+from ostraka_server.calls.caller import current_caller
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.cluster.node_changes import ChangeRequest
 from ostraka_server.gateway.gateway import Gateway
@@ -42,7 +43,11 @@ class ClusterService(ClusterServicer):
         self._gateway = gateway
 
     async def Status(self, request: pb.StatusRequest, context: Any) -> pb.StatusResponse:
-        return self._status.report(with_samples=request.samples)
+        report = self._status.report(with_samples=request.samples)
+        if current_caller().recheck() is not None:  # A node without a policy responds to anybody, but reveals no keys.
+            report.ClearField("transactions")
+            report.ClearField("locks")
+        return report
 
     async def Members(self, request: pb.MembersRequest, context: Any) -> pb.MembersResponse:
         if not (members := self._status.members):  # A client would replace its list of nodes with an empty one.
