@@ -11,12 +11,14 @@ from ostraka.transport import (
     CONFIGURE_PLACEMENT,
     DESCRIBE_CLUSTER,
     RECORD_BACKUP,
+    WRITE_SETTINGS,
     Method,
     TransportError,
 )
 from ostraka.v1.backup_pb2 import DescribeClusterRequest, RecordBackupRequest
 from ostraka.v1.cluster_pb2 import ConfigurePlacementRequest
 from ostraka.v1.common_pb2 import Reason
+from ostraka.v1.restore_pb2 import RestoreSettingsRequest
 from ostraka_server.cluster.upgrade import Upgrade
 from tests.simulation.stack.cluster import Cluster, run
 
@@ -26,6 +28,7 @@ REQUESTS: dict[Method[Any], Message] = {
     CONFIGURE_PLACEMENT: ConfigurePlacementRequest(paused=True),
     DESCRIBE_CLUSTER: DescribeClusterRequest(),
     RECORD_BACKUP: RecordBackupRequest(),
+    WRITE_SETTINGS: RestoreSettingsRequest(run=1),
 }
 
 

@@ -16,6 +16,7 @@ from threading import Thread
 import pytest
 from selenium.webdriver import Chrome
 from selenium.webdriver.common.by import By
+from selenium.webdriver.common.keys import Keys
 
 from ostraka.cli.dev.ports import HOST
 from tests.e2e.browser import browser
@@ -87,6 +88,43 @@ def test_the_page_fits_a_phone_and_tells_a_screen_reader_what_is_what(tmp_path: 
                 assert [each.accessible_name for each in regions if each.is_displayed()] == ["Shards"]
                 for column in page.find_elements(By.CSS_SELECTOR, ".scroll th"):
                     assert column.get_attribute("scope") == "col"
+
+    asyncio.run(look())
+
+
+def test_the_page_asks_for_a_token_and_keeps_it_to_itself(tmp_path: Path) -> None:
+    def enter(page: Chrome, token: str) -> None:
+        page.find_element(By.ID, "token").send_keys(token, Keys.ENTER)
+
+    async def look() -> None:
+        async with running(tmp_path / "cluster", size=1) as cluster, cluster.client(timeout=30) as anonymous:
+            await anonymous.access.grant("admins", "admin")
+            await anonymous.access.grant("monitors", "monitor")
+            created = {}
+            for user, roles in ("root", ["admins"]), (HARMFUL, ["monitors"]), ("shop", []):
+                await anonymous.access.add_user(user, roles=roles)
+                created[user] = await anonymous.access.create_token(user)
+            async with cluster.client(timeout=30, token=created["root"].token) as admin:
+                await admin.access.set_mode("on")
+                for path in "metrics", "healthz":
+                    with urllib.request.urlopen(address(cluster) + path) as response:
+                        assert b"shop" not in response.read()
+                with browser(tmp_path / "profile") as page:
+                    page.get(address(cluster))
+                    await until_shown(page, "Enter a token to see the status.")
+                    enter(page, created["shop"].token)
+                    await until_shown(page, "Access denied:")
+                    enter(page, created[HARMFUL].token)
+                    await until_shown(page, "Healthy")
+                    assert page.find_element(By.ID, "mode").text == "on"
+                    assert page.find_element(By.ID, "user").text == HARMFUL.encode("unicode_escape").decode()
+                    assert not page.find_elements(By.TAG_NAME, "img")
+                    assert (page.current_url, page.get_cookies()) == (address(cluster), [])
+                    kept = "return [localStorage.length, sessionStorage.length, byId('token').value]"
+                    assert page.execute_script(kept) == [0, 0, ""]
+                    await admin.access.revoke_token(created[HARMFUL].id)
+                    await until_shown(page, "has been revoked")
+                    assert not page.find_element(By.TAG_NAME, "main").is_displayed()
 
     asyncio.run(look())
 
