@@ -204,3 +204,25 @@ async def test_the_admin_token_file_may_appear_change_and_disappear(clock: Virtu
     path.write_text("")
     await clock.sleep(REREAD_S)
     assert node.reason(caller, put(b"k")) == UNAUTHENTICATED
+
+
+@virtual_time
+async def test_only_a_bare_position_is_exempt_from_read_and_it_reveals_nothing(clock: VirtualClock) -> None:
+    node = GuardedNode(clock)
+    for key in (b"b/1", b"b/2"):
+        node.send(NODE, put(key))
+    caller, count = node.caller("a"), {"key": b"b/", "range_end": b"b0", "count_only": True, "limit": 1}
+    position = {"range": {**count, "without_count": True}}
+    alone, in_txn = (node.send(caller, each)[0] for each in (Command(**position), Command(txn={"then": [position]})))
+    assert (alone.WhichOneof("result"), in_txn.WhichOneof("result")) == ("range", "txn")
+    for page in (alone.range, in_txn.txn.responses[0].range):
+        assert (list(page.kvs), page.count, page.more) == ([], 0, False)
+    get = {"get": {"key": b"b/1"}}
+    for txn in (
+        {"then": [{"range": count}]},
+        {"then": [get]},
+        {"then": [position, get]},
+        {"then": [position], "otherwise": [get]},
+        {"then": [position], "compares": [{"key": b"b/1", "version": 1, "operator": "EQUAL"}]},
+    ):
+        assert node.reason(caller, Command(txn=txn)) == PERMISSION_DENIED

@@ -14,6 +14,7 @@ from tests.client.virtual_time import VirtualClock
 
 EXCHANGE = "/ostraka.v1.Exchange/Exchange"
 GET = Command(get={"key": b"a/1"})
+POSITION = {"key": b"\0", "range_end": b"\0", "count_only": True, "without_count": True}
 RENEW = Command(renew={"leases": [7]})
 
 
@@ -59,14 +60,15 @@ async def test_bytes_are_limited_in_both_directions(clock: VirtualClock, command
     ("command", "operations"),
     [
         (
-            Command(range={"key": b"\0", "range_end": b"\0", "count_only": True, "without_count": True}),
+            Command(range=POSITION),
             POSITION_OPERATIONS,
         ),
         (Command(range={"key": b"\0", "count_only": True, "without_count": True}), 1),
+        (Command(txn={"then": [{"range": POSITION}]}), POSITION_OPERATIONS),
         (put(b"b/1"), 1),
         (put(b""), 1),
     ],
-    ids=["position", "ping", "denied", "invalid"],
+    ids=["position", "ping", "position in a txn", "denied", "invalid"],
 )
 @virtual_time
 async def test_the_cost_of_a_command(clock: VirtualClock, command: Command, operations: int) -> None:

@@ -17,7 +17,7 @@ from ostraka_server.access import denials
 from ostraka_server.access.audit import AuditLog
 from ostraka_server.access.credentials import AdminToken, Credentials
 from ostraka_server.access.permissions import METHODS, NEEDS, Audience, needs_of
-from ostraka_server.access.policy import Policy
+from ostraka_server.access.policy import LOCAL_ADMIN, Policy
 from ostraka_server.access.rate_limits import Usage, may_be_upkeep
 from ostraka_server.access.rights import Need, Rights
 from ostraka_server.access.shortcuts import shortcuts
@@ -31,9 +31,6 @@ from ostraka_server.commands.spec import CommandSpec
 from ostraka_server.commands.table import CHANGES
 
 __all__ = ["LOCAL_ADMIN", "NODE", "Caller", "ClientCaller", "Credentials", "Guard", "acting_as", "client_caller"]
-
-LOCAL_ADMIN: Final = "(admin token file)"
-"""The name under which the holder of a node's `access.admin_token_file` appears in logs and as the owner of leases."""
 
 PUSH_BACK_S: Final = 0.01
 """How long the node delays a client after a limit has rejected one of its requests."""
@@ -207,9 +204,9 @@ class ClientCaller(Caller):
         return Condition.UNAUTHENTICATED.reply(self._why) if self._identify() is None else None
 
     @property
-    def token_hash(self) -> bytes | None:
-        """The hash of the caller's token, or None if it has sent none that is usable."""
-        return self._read_credentials().token_hash or None
+    def token_hash(self) -> bytes:
+        """The hash of the caller's token. It is empty if it has sent none that is usable."""
+        return self._read_credentials().token_hash
 
     @property
     def certificate_names(self) -> Sequence[str]:

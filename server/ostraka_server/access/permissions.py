@@ -8,7 +8,7 @@ from typing import Any
 
 from ostraka.v1.access_pb2 import ADMIN, LOCK, MONITOR, READ, WRITE
 from ostraka.v1.exchange_pb2 import BatchRequest
-from ostraka.v1.kv_pb2 import RangeRequest
+from ostraka.v1.kv_pb2 import RangeRequest, TxnRequest
 from ostraka.v1.lock_pb2 import ReleaseRequest
 from ostraka_server.access.rights import Need
 from ostraka_server.commands.spans import KEYS, LOCKS
@@ -76,9 +76,16 @@ def needs_of(spec: CommandSpec[Any], request: Any) -> Iterable[Need | None]:
     return (None,) if rule is None else rule(spec, request)
 
 
-def is_position(request: RangeRequest) -> bool:
-    """Return whether a range read is the form that returns only revisions, and no keys, values or counts."""
-    return request.count_only and request.without_count
+def position_read(request: RangeRequest | TxnRequest) -> RangeRequest | None:
+    """Return the range read of a request that returns only revisions, and no keys, values or counts, or else None.
+
+    With several shards, the SDK sends that read as the only operation of a transaction.
+    """
+    if isinstance(request, TxnRequest):
+        if request.compares or request.otherwise or len(request.then) != 1:
+            return None
+        request = request.then[0].range
+    return request if request.count_only and request.without_count else None
 
 
 def _by_spans(spec: CommandSpec[Any], request: Any) -> Iterator[Need]:
@@ -93,8 +100,8 @@ def _by_spans(spec: CommandSpec[Any], request: Any) -> Iterator[Need]:
                 yield Need(WRITE, span.start, span.end)
 
 
-def _range(spec: CommandSpec[Any], request: RangeRequest) -> Iterable[Need]:
-    return () if is_position(request) else _by_spans(spec, request)
+def _unless_position(spec: CommandSpec[Any], request: RangeRequest | TxnRequest) -> Iterable[Need]:
+    return _by_spans(spec, request) if position_read(request) is None else ()
 
 
 def _release(spec: CommandSpec[Any], request: ReleaseRequest) -> Iterable[Need]:
@@ -114,9 +121,9 @@ def _nodes_only(spec: CommandSpec[Any], request: Any) -> Iterable[None]:
 
 
 _RULES: Mapping[Rule, str] = {
-    _by_spans: "get gets put puts update ttl delete txn txns changes leased_put fenced "
+    _by_spans: "get gets put puts update ttl delete txns changes leased_put fenced "
     "register close grant renew revoke leases acquire proclaim wait locks",
-    _range: "range",
+    _unless_position: "range txn",
     _release: "release",
     _batch: "batch",
     _admin: "compact token_floor hold describe_shard export_leases "

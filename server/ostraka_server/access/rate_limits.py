@@ -9,11 +9,11 @@ from google.protobuf.message import DecodeError
 
 from ostraka.v1.access_pb2 import UserLimits
 from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka_server.access.permissions import is_position
+from ostraka_server.access.permissions import position_read
 from ostraka_server.access.text import show
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.commands.spec import CommandSpec
-from ostraka_server.commands.table import BATCH, LEASES, RANGE, RELEASE, RENEW, REVOKE, WAIT
+from ostraka_server.commands.table import BATCH, LEASES, RANGE, RELEASE, RENEW, REVOKE, TXN, WAIT
 
 BURST_S = 1.0
 """An idle user may use the allowance of this many seconds immediately."""
@@ -114,7 +114,7 @@ class Usage:
 
     def take(self, spec: CommandSpec[Any], request: Any, operations: int, size_bytes: int, now: float) -> Reply | None:
         """Charge a request, or return the error that rejects it."""
-        if spec is RANGE and request.range_end and is_position(request):
+        if (spec is RANGE or spec is TXN) and (read := position_read(request)) is not None and read.range_end:
             operations = POSITION_OPERATIONS
         allowance = self.allowance_for(spec, request)
         if allowance.take(operations, size_bytes, now):
