@@ -24,6 +24,7 @@ LOADING = {"json.load", "json.loads", "tomllib.load", "tomllib.loads", "pickle.l
 
 OWN_BYTES = {
     "ostraka._calls.failover:_is_long_poll",
+    "api.v1.peer_calls:PeerContext.abort",
     "disk.log.format:unpack_name",
     "disk.store.blocks:Block.__init__",
     "calls.lease_responses:_fill_owner",
