@@ -91,6 +91,28 @@ def test_each_cut_has_its_own_settings(path):
         assert [backup.settings(cut) for cut in backup.cuts()] == history
 
 
+def test_a_lease_keeps_its_owner_and_gets_a_new_row_when_it_is_adopted(tmp_path):
+    path = tmp_path / "backup.db"
+    create(path, leases=[Lease(1, 900_000, 300_000), Lease(2, 900_000, 300_000, owner="Zo\u00eb\0")])
+    append(path, leases=[Lease(1, 900_000, 240_000, owner="ann"), Lease(2, 900_000, 240_000, owner="Zo\u00eb\0")])
+    with BackupReader(path) as backup:
+        owners = [{lease.id: lease.owner for lease in backup.leases(cut)} for cut in backup.cuts()]
+    assert owners == [{1: "", 2: "Zo\u00eb\0"}, {1: "ann", 2: "Zo\u00eb\0"}]
+    assert sql(path, "select count(*) from lease_versions") == [(3,)]
+    sql(path, "update lease_versions set owner = 'bob' where owner = 'ann'")
+    with pytest.raises(BackupDamaged):
+        verified_cuts(path)
+
+
+@pytest.mark.parametrize(
+    ("owners", "expected"),
+    [(["", "ann", ""], "ann"), (["ann", "ann"], "ann"), (["ann", "bob", "ann", ""], "(several users)")],
+)
+def test_copies_with_different_owners_go_to_none_of_them(tmp_path, owners, expected):
+    create(path := tmp_path / "backup.db", leases=[Lease(1, 900, 500, owner=owner) for owner in owners])
+    assert sql(path, "select owner from leases") == [(expected,)]
+
+
 def test_the_views_show_the_latest_cut_and_the_changes(original):
     assert sql(original, "select key, value, lease from kv_text order by key") == [
         ("orders/1", "paid", None),
@@ -101,7 +123,7 @@ def test_the_views_show_the_latest_cut_and_the_changes(original):
         (2, "put", "orders/1", "paid"),
         (3, "delete", "orders/2", None),
     ]
-    assert sql(original, "select * from leases") == [(str(HIGHEST_ID), 3_600_000, 900_000, 0)]
+    assert sql(original, "select * from leases") == [(str(HIGHEST_ID), 3_600_000, 900_000, 0, "")]
     assert sql(original, "select * from settings") == [("settings/a", b"2")]
 
 

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import json
 import lzma
+import time
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
 from ostraka import Client
+from ostraka.backup.model import Lease
 from ostraka.backup.schema import FORMAT
 from ostraka.testing import Cluster
 from tests.backup.files import create
@@ -20,6 +22,8 @@ from tests.e2e.commands import output
 HERE = Path(__file__).parent
 SETTINGS = {b"settings/example": b"\x00\xff"}
 SHARED_LEASE = 2**64 - 2
+OWNER = "checkout"
+"""The owner of the shared lease. The other leases have none."""
 HOUR_S = 3600
 
 
@@ -53,8 +57,11 @@ def _record(cluster: Cluster, path: Path) -> list[dict[str, Any]]:
         ostraka("backup", command, str(path))
         cuts.append(_observed(client))
 
-    create(seed := path.with_name("seed.db"), settings=SETTINGS)
-    ostraka("restore", str(seed))  # This gives the cluster its settings, and a second shard that starts at "m".
+    owned = Lease(SHARED_LEASE, 1000 * HOUR_S, 1000 * HOUR_S, owner=OWNER)
+    create(seed := path.with_name("seed.db"), leases=[owned], settings=SETTINGS, time_ms=int(1000 * time.time()))
+    ostraka(
+        "restore", str(seed)
+    )  # This gives the cluster its settings, an owned lease, and a shard that starts at "m".
     client.put_many({"orders/1": "new", "orders/2": "007", "empty": "", "größe": "ü", b"a\0b": b"\0", b"\xff": b"\xfe"})
     client.put("session", "active", ttl=HOUR_S)
     lease = client.lease(2 * HOUR_S, id=SHARED_LEASE)

@@ -29,6 +29,8 @@ def test_every_cut_has_what_its_cluster_returned(stored):
         for cut, expected in zip(backup.cuts(), cuts, strict=True):
             remaining_s = {str(lease.id): lease.remaining_ms / 1000 for lease in backup.leases(cut)}
             assert remaining_s == pytest.approx(expected["remaining_s"], abs=30)
+            owners = {lease.id: lease.owner for lease in backup.leases(cut)}
+            assert owners == {each: backups.OWNER if each == backups.SHARED_LEASE else "" for each in owners}
             assert cut.position.revisions == expected["revisions"]
             assert backup.settings(cut) == backups.SETTINGS
 
@@ -50,6 +52,7 @@ def test_a_stored_backup_can_be_restored(stored):
             await restore(client, backup, backup.cut(1), wall=SimpleNamespace(unix_ms=lambda: backup.latest.time_ms))
         assert [(*kv, (await client.read(kv.key)).lease) async for kv in client.range()] == cuts[0]["rows"]
         assert await client.ttl("session") == pytest.approx(backups.HOUR_S, abs=60)
+        assert {each.lease: each.owner for each in await client.leases()}[backups.SHARED_LEASE] == backups.OWNER
         assert (await source.describe(client)).settings == backups.SETTINGS
 
     run(scenario, size=1)

@@ -148,7 +148,10 @@ async def copy_lease_pages(
     async for page in pages:
         elapsed_ms = int(1000 * (client._clock.now() - taken_at))
         add(
-            [Lease(id_, ttl_ms, _earlier(left_ms, ttl_ms, elapsed_ms), of_key) for id_, ttl_ms, left_ms, of_key in page]
+            [
+                Lease(id_, ttl_ms, _earlier(left_ms, ttl_ms, elapsed_ms), of_key, owner)
+                for id_, ttl_ms, left_ms, of_key, owner in page
+            ]
         )
 
 

@@ -16,6 +16,8 @@ DEADLINE_TOLERANCE_MS: Final = 2_000
 """The amount by which a deadline may seem to move, because the leases are not listed at the instant of the cut."""
 RENEWAL_AGE_MAX_MS: Final = 60_000
 """A lease counts as kept alive only if it was renewed within this time, and within half of its TTL."""
+SEVERAL_OWNERS: Final = "(several users)"
+"""The owner of a lease whose copies belong to different users, so that none of them gets the keys of another."""
 
 _WAS_JUST_RENEWED: Final = (
     f"listed.ttl_ms - listed.remaining_ms BETWEEN 0 AND min(listed.ttl_ms / 2, {RENEWAL_AGE_MAX_MS})"
@@ -24,17 +26,21 @@ _WAS_JUST_RENEWED: Final = (
 
 def prepare(connection: sqlite3.Connection) -> None:
     """Create the temporary table in which the leases of a cut are collected."""
-    connection.execute("CREATE TEMP TABLE listed (lease TEXT PRIMARY KEY, ttl_ms, remaining_ms, of_key) WITHOUT ROWID")
+    connection.execute(
+        "CREATE TEMP TABLE listed (lease TEXT PRIMARY KEY, ttl_ms, remaining_ms, of_key, owner) WITHOUT ROWID"
+    )
 
 
-def stage(connection: sqlite3.Connection, leases: Iterable[tuple[int, int, int, bool]]) -> None:
+def stage(connection: sqlite3.Connection, leases: Iterable[tuple[int, int, int, bool, str]]) -> None:
     """Collect leases. Of the copies that several shards have of a lease, the one that expires last is kept."""
     connection.executemany(
-        """INSERT INTO listed VALUES (?, ?, ?, ?) ON CONFLICT (lease) DO UPDATE SET
+        f"""INSERT INTO listed VALUES (?, ?, ?, ?, ?) ON CONFLICT (lease) DO UPDATE SET
             ttl_ms = CASE WHEN excluded.remaining_ms > remaining_ms THEN excluded.ttl_ms ELSE ttl_ms END,
             remaining_ms = max(remaining_ms, excluded.remaining_ms),
-            of_key = of_key AND excluded.of_key""",
-        ((str(lease), ttl_ms, remaining_ms, +of_key) for lease, ttl_ms, remaining_ms, of_key in leases),
+            of_key = of_key AND excluded.of_key,
+            owner = CASE WHEN owner = '' THEN excluded.owner WHEN excluded.owner IN ('', owner) THEN owner
+                ELSE '{SEVERAL_OWNERS}' END""",
+        ((str(lease), ttl_ms, remaining_ms, +of_key, owner) for lease, ttl_ms, remaining_ms, of_key, owner in leases),
     )
 
 
@@ -45,7 +51,8 @@ def stage_unlisted(connection: sqlite3.Connection, new_rows: str) -> None:
     """
     for candidates in (f"{new_rows} AS c WHERE c.lease IS NOT NULL", "lease_versions AS c WHERE until_cut IS NULL"):
         connection.execute(
-            f"""INSERT OR IGNORE INTO listed SELECT c.lease, {UNLISTED_TTL_MS}, {UNLISTED_TTL_MS}, 0 FROM {candidates}
+            f"""INSERT OR IGNORE INTO listed SELECT c.lease, {UNLISTED_TTL_MS}, {UNLISTED_TTL_MS}, 0, ''
+            FROM {candidates}
             AND c.lease NOT IN (SELECT lease FROM listed) AND EXISTS (SELECT 1 FROM kv WHERE kv.lease = c.lease)"""
         )
 
@@ -56,7 +63,8 @@ def record(connection: sqlite3.Connection, cut: int, time_ms: int) -> None:
     connection.execute(
         f"""UPDATE lease_versions AS old SET until_cut = :cut WHERE until_cut IS NULL AND NOT EXISTS (
             SELECT 1 FROM listed
-            WHERE listed.lease = old.lease AND listed.ttl_ms = old.ttl_ms AND listed.of_key = old.of_key AND CASE
+            WHERE listed.lease = old.lease AND listed.ttl_ms = old.ttl_ms AND listed.of_key = old.of_key
+            AND listed.owner = old.owner AND CASE
                 WHEN expires_ms IS NULL THEN {_WAS_JUST_RENEWED}
                 ELSE expires_ms > :now AND abs(expires_ms - :now - remaining_ms) <= {DEADLINE_TOLERANCE_MS}
             END)""",
@@ -66,7 +74,7 @@ def record(connection: sqlite3.Connection, cut: int, time_ms: int) -> None:
     connection.execute(
         f"""INSERT INTO lease_versions SELECT lease, ttl_ms,
             CASE WHEN {_WAS_JUST_RENEWED} AND {has_row.format(":cut")} THEN NULL ELSE :now + max(remaining_ms, 1) END,
-            of_key, :cut, NULL
+            of_key, owner, :cut, NULL
         FROM listed WHERE NOT {has_row.format("NULL")}""",
         parameters,
     )

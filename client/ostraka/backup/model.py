@@ -31,6 +31,8 @@ class Lease(NamedTuple):
     remaining_ms: int
     of_key: bool = False
     """Whether the lease was created as the TTL of a key. Such a lease ends with its last key."""
+    owner: str = ""
+    """The user who owns the lease, or empty if it has no owner."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

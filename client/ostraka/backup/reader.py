@@ -308,8 +308,10 @@ def page_of(connection: sqlite3.Connection, select: str, parameters: dict[str, A
 
 
 def _lease(row: RowFields, cut: Cut) -> Lease:
-    _, _, ttl_ms, expires_ms, of_key, lease = row
-    return Lease(lease, ttl_ms, expires_ms - cut.time_ms if expires_ms else ttl_ms, bool(of_key))
+    _, owner, ttl_ms, expires_ms, of_key, lease = row
+    return Lease(
+        lease, ttl_ms, expires_ms - cut.time_ms if expires_ms else ttl_ms, bool(of_key), owner.decode(errors="replace")
+    )
 
 
 def _temporary_directory(resources: ExitStack) -> Path:

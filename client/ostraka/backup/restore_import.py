@@ -23,7 +23,10 @@ IN_FLIGHT_MAX: Final = 4
 """The number of concurrent imports. With several, the client, the disks and the replicas all work at the same time."""
 
 _ROW_BYTES: Final = 100
-"""An upper bound on the encoded size of a row and its lease, apart from the key and the value."""
+"""An upper bound on the encoded size of a row and its lease, apart from the key, the value and the owner."""
+
+_OWNER_BYTES: Final = 132
+"""An upper bound on the encoded size of a lease's owner."""
 
 
 async def import_cut(steps: Steps, run: int, backup: BackupReader, cut: Cut, advance: Callable[[int], None]) -> None:
@@ -82,7 +85,7 @@ class _Importer:
 
     async def add_leases(self, key: bytes, leases: Iterable[RestoredLease], batch_bytes: int) -> None:
         """Import leases, or links between their copies, into the shard of `key`."""
-        remaining, count = iter(leases), max(1, batch_bytes // (_ROW_BYTES + 2 * len(self.starts)))
+        remaining, count = iter(leases), max(1, batch_bytes // (_ROW_BYTES + _OWNER_BYTES + 2 * len(self.starts)))
         while batch := list(islice(remaining, count)):
             request = RestoreImportRequest(key=key, run=self._run, leases=batch)
             await self._steps.write(Command(restore_import=request), key)
@@ -93,11 +96,11 @@ class _LeaseTable:
 
     def __init__(self, leases: Iterable[Lease]) -> None:
         self._db = db = sqlite3.connect("")
-        db.execute("create table leases (id blob primary key, ttl_ms, remaining_ms, of_key) without rowid")
+        db.execute("create table leases (id blob primary key, ttl_ms, remaining_ms, of_key, owner) without rowid")
         db.execute("create table copies (lease, shard, primary key (lease, shard)) without rowid")
         db.execute("create index copies_by_shard on copies (shard, lease)")
-        fields = ((each.id.to_bytes(8), each.ttl_ms, each.remaining_ms, each.of_key) for each in leases)
-        db.executemany("insert into leases values (?, ?, ?, ?)", fields)
+        fields = ((each.id.to_bytes(8), each.ttl_ms, each.remaining_ms, each.of_key, each.owner) for each in leases)
+        db.executemany("insert into leases values (?, ?, ?, ?, ?)", fields)
 
     def close(self) -> None:
         self._db.close()
@@ -123,16 +126,18 @@ class _LeaseTable:
             yield link
 
 
-def _restored(lease: bytes, ttl_ms: int, remaining_ms: int, of_key: int) -> RestoredLease:
+def _restored(lease: bytes, ttl_ms: int, remaining_ms: int, of_key: int, owner: str) -> RestoredLease:
     """Build a lease's message. One that was about to expire is restored, and then expires with its keys."""
     remaining_ms = max(1, remaining_ms)
-    return RestoredLease(lease=int.from_bytes(lease), ttl_ms=ttl_ms, remaining_ms=remaining_ms, of_key=bool(of_key))
+    return RestoredLease(
+        lease=int.from_bytes(lease), ttl_ms=ttl_ms, remaining_ms=remaining_ms, of_key=bool(of_key), owner=owner
+    )
 
 
 def _batches(rows: Iterable[RowFields], bytes_max: int) -> Iterator[list[RowFields]]:
     batch, size = list[RowFields](), 0
     for row in rows:
-        row_bytes = _ROW_BYTES + len(row[0]) + len(row[1])
+        row_bytes = _ROW_BYTES + len(row[0]) + len(row[1]) + (_OWNER_BYTES if row[-1] else 0)
         if batch and size + row_bytes > bytes_max:
             yield batch
             batch, size = [], 0

@@ -53,7 +53,15 @@ _TABLES: Final[dict[str, dict[str, Any]]] = {
     "missing_ranges": {"cut": int, "start_key": bytes, "end_key": bytes},
     "kv": _ROW,
     "history": _ROW | {"until_cut": int},
-    "lease_versions": {"lease": str, "ttl_ms": int, "expires_ms": int, "of_key": int, "cut": int, "until_cut": int},
+    "lease_versions": {
+        "lease": str,
+        "ttl_ms": int,
+        "expires_ms": int,
+        "of_key": int,
+        "owner": str,
+        "cut": int,
+        "until_cut": int,
+    },
     "setting_versions": {"key": bytes, "value": bytes, "cut": int, "until_cut": int},
 }
 _PRIMARY_KEYS: Final = {"meta": "name", "cuts": "cut"}
@@ -80,7 +88,7 @@ UNION ALL SELECT until_cut, 'delete', {_TEXT_KEY}, NULL FROM history AS old
 WHERE NOT EXISTS (SELECT 1 FROM history WHERE key = old.key AND cut = old.until_cut)
   AND NOT EXISTS (SELECT 1 FROM kv WHERE key = old.key AND cut = old.until_cut)""",
     "leases": """SELECT lease, ttl_ms,
-  coalesce(expires_ms - (SELECT time_ms FROM cuts ORDER BY cut DESC LIMIT 1), ttl_ms) AS remaining_ms, of_key
+  coalesce(expires_ms - (SELECT time_ms FROM cuts ORDER BY cut DESC LIMIT 1), ttl_ms) AS remaining_ms, of_key, owner
 FROM lease_versions WHERE until_cut IS NULL""",
     "settings": "SELECT CAST(key AS TEXT) AS key, value FROM setting_versions WHERE until_cut IS NULL",
 }
@@ -118,7 +126,7 @@ def row_fields(stored: Iterable[Any]) -> list[RowFields]:
     return [(k, v, created, modified, n, int(lease) if lease else 0) for k, v, created, modified, n, lease in stored]
 
 
-LEASE_AS_ROW: Final = "x'', x'', ttl_ms, coalesce(expires_ms, 0), of_key, lease"
+LEASE_AS_ROW: Final = "x'', CAST(owner AS BLOB), ttl_ms, coalesce(expires_ms, 0), of_key, lease"
 SETTING_AS_ROW: Final = "key, value, 0, 0, 0, NULL"
 """Leases and settings are hashed as rows. These expressions select them in the order of the `ROW_COLUMNS`."""
 

@@ -55,8 +55,8 @@ DESCRIBE_NODE: Final = Method("/ostraka.v1.Backup/DescribeNode", pb.DescribeClus
 READ_REPLICA: Final = Method("/ostraka.v1.Backup/ReadReplica", pb.ReadReplicaResponse)
 READ_REPLICA_LEASES: Final = Method("/ostraka.v1.Backup/ReadReplicaLeases", pb.ExportLeasesResponse)
 
-LeaseFields = tuple[int, int, int, bool]
-"""A lease's id, its TTL and remaining time in milliseconds, and whether it was created as the TTL of a key."""
+LeaseFields = tuple[int, int, int, bool, str]
+"""A lease's id, its TTL and remaining time in milliseconds, whether it is the TTL of a key, and its owner."""
 
 Response = TypeVar("Response", bound=Message)
 
@@ -281,4 +281,4 @@ def _source(
 
 
 def _lease_fields(page: pb.ExportLeasesResponse) -> list[LeaseFields]:
-    return list(zip(page.leases, page.ttl_ms, page.remaining_ms, page.of_key, strict=True))
+    return list(zip(page.leases, page.ttl_ms, page.remaining_ms, page.of_key, page.owners, strict=True))

@@ -77,7 +77,7 @@ class _Writer:
             self._is_incomplete = True
             raise _Abandoned
 
-    def add_leases(self, leases: Iterable[tuple[int, int, int, bool]]) -> None:
+    def add_leases(self, leases: Iterable[tuple[int, int, int, bool, str]]) -> None:
         """Add some of the cut's leases, as `Lease` tuples. If an id repeats, the longest remaining time is kept."""
         with self._adding():
             lease_versions.stage(self._connection, leases)

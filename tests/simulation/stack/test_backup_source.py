@@ -204,8 +204,8 @@ def test_the_listing_has_every_lease_although_the_shard_is_split_between_its_pag
             listed += [lease async for page in pages for lease in page]
         expected = {(lease, 500_000, True) for lease in of_keys}
         expected |= {(shared.id, 300_000, False), (unused.id, 200_000, False)}
-        assert {(lease, ttl_ms, of_key) for lease, ttl_ms, _, of_key in listed} == expected
-        assert all(ttl_ms - 10_000 < remaining_ms <= ttl_ms for _, ttl_ms, remaining_ms, _ in listed)
+        assert {(lease, ttl_ms, of_key) for lease, ttl_ms, _, of_key, _ in listed} == expected
+        assert all(ttl_ms - 10_000 < remaining_ms <= ttl_ms for _, ttl_ms, remaining_ms, *_ in listed)
 
     run(scenario, size=1)
 

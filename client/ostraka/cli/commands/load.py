@@ -234,7 +234,7 @@ async def _is_source(client: Client, backup: BackupReader) -> bool:
 async def _granted_leases(client: Client) -> set[int]:
     """Return the ids of the cluster's leases, except the TTLs of keys. A put with a lease that has ended is slow."""
     try:
-        return {lease async for page in source.leases(client) for lease, _, _, of_key in page if not of_key}
+        return {lease async for page in source.leases(client) for lease, _, _, of_key, _ in page if not of_key}
     except (NotUpgraded, PermissionDenied):
         return {each.lease for each in await client.leases()}
 
