@@ -1,4 +1,4 @@
-"""What a client presents to identify itself, and the node's own admin token."""
+"""Parses the credentials of a client, and reads the node's own admin token."""
 
 from __future__ import annotations
 

@@ -46,7 +46,7 @@ _NO_RIGHTS: Final = Rights(())
 
 
 class _Identity:
-    """What is derived from one user in one version of the policy. All of the user's callers share it."""
+    """The rights and limits of one user in one version of the policy. The user's callers share them."""
 
     __slots__ = ("actor", "name", "rights", "shortcuts", "usage", "user")
 

@@ -23,7 +23,7 @@ from ostraka_server.access.guard import NODE, PUSH_BACK_S, acting_as
 from ostraka_server.access.policy import Policy
 from ostraka_server.api.v1.cluster_service import ClusterService
 from ostraka_server.api.v1.command_services import KvService, LeaseService, LockService
-from ostraka_server.api.v1.exchange_service import DENIAL_PAUSE_S, ExchangeService
+from ostraka_server.api.v1.exchange_service import DENIAL_PAUSE_PER_CALL_S, DENIAL_PAUSE_S, ExchangeService
 from ostraka_server.api.v1.watch_service import WatchService
 from ostraka_server.calls import errors
 from ostraka_server.config import Limits
@@ -85,6 +85,12 @@ async def test_a_stream_over_its_limit_is_paused_but_its_renewals_are_served(clo
     assert node.audit.rate_limited == 3
     await clock.sleep(2 * DENIAL_PAUSE_S)
     assert reasons(stream)[7] == 0
+    await stream.send(*[put(b"a/1")] * 1000, first_id=100)
+    await stream.send(renew, first_id=8)
+    await clock.sleep(1000 * DENIAL_PAUSE_PER_CALL_S)
+    assert 8 not in reasons(stream)
+    await clock.sleep(2 * DENIAL_PAUSE_S)
+    assert reasons(stream)[8] == 0
     await stream.stop()
 
 

@@ -55,10 +55,11 @@ Without the pause, an overloaded node would spend its time on rejections instead
 control passes the delay on to the client.
 """
 
-DENIAL_PAUSE_S = 0.01
+DENIAL_PAUSE_S, DENIAL_PAUSE_PER_CALL_S = 0.01, 0.00005
 """The same pause for a client that exceeds its user's rate limit or is no longer authenticated.
 
-It does not grow with the excess, because the renewals of the client's leases arrive on the same stream.
+It grows with the number of rejected calls, so that rejecting them takes about a tenth of the node's time at most. It is
+no longer than that requires, because the renewals of the client's leases arrive on the same stream.
 """
 
 RETIRE_AGE_FACTORS = 1.1, 1.2
@@ -152,8 +153,8 @@ class ExchangeService:
                     await self._clock.sleep(OVERLOAD_PAUSE_S)
                 else:
                     await self._intake.enter(len(frame.calls))
-                    if not stream.submit(frame):
-                        await self._clock.sleep(DENIAL_PAUSE_S)
+                    if rejected := stream.submit(frame):
+                        await self._clock.sleep(DENIAL_PAUSE_S + rejected * DENIAL_PAUSE_PER_CALL_S)
             await stream.drain()
         except asyncio.CancelledError:
             if stream.termination is None:
@@ -224,17 +225,19 @@ class _Stream:
         self._has_output = asyncio.Event()
         self._has_written = asyncio.Event()
 
-    def submit(self, frame: frames.ExchangeRequest) -> bool:
+    def submit(self, frame: frames.ExchangeRequest) -> int:
         """Submit the calls in one message (frame) of a client's stream, and cancel the calls that it lists.
 
-        Return False if the client exceeds its rate limit or is no longer authenticated.
+        Return the number of calls from the first one that found the client over its rate limit or unauthenticated.
         """
-        calls, rejection = iter(frame.calls), None
+        calls, rejected = iter(frame.calls), 0
         for call in calls:
             if not self._submit(call) and (rejection := self._caller.standing_rejection()) is not None:
-                self._reject_rest(calls, rejection)
+                rest = list(calls)
+                self._reject_rest(rest, rejection)
+                rejected = 1 + len(rest)
         self._cancel(frame.cancel)
-        return rejection is None
+        return rejected
 
     def _reject_rest(self, calls: Iterable[frames.Call], rejection: Reply) -> None:
         """Reject the remaining calls of a frame cheaply, except those to which the rejection may not apply."""
