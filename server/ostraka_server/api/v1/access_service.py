@@ -90,9 +90,7 @@ class AccessService(AccessServicer):
                 await abort(context, errors.invalid(f"{why}: name one of the users in `ostraka user list`").error)
             user = policy.users[request.user]
             rights = policy.rights(user)
-        return await self._respond(
-            context, await self._source.in_thread(partial(explain, policy, user, rights, request))
-        )
+        return await self._respond(context, explain(policy, user, rights, request))
 
     async def running(self, context: Context) -> PolicyEditor:
         """Return the editor, or end the RPC if the node does not serve yet, or not any more."""

@@ -1,0 +1,80 @@
+"""Key ranges and rights, compared with sets of keys, and the rendering of names and ranges."""
+
+from __future__ import annotations
+
+from itertools import product
+from random import Random
+
+import pytest
+
+from ostraka.v1.access_pb2 import ADMIN, LOCK, MONITOR, READ, WRITE
+from ostraka_server.access.rights import Grant, Need, Rights
+from ostraka_server.access.text import SHOWN_MAX, show
+
+BOUNDS = sorted(bytes(each) for length in range(3) for each in product(b"\0a\xff", repeat=length))
+KEYS = sorted({*BOUNDS, *(bound + b"\0" for bound in BOUNDS)})
+"""Any range between two bounds that is not empty contains one of these keys."""
+
+
+def random_grant(random: Random) -> Grant:
+    start, end = sorted(random.sample(BOUNDS, 2))
+    return Grant(random.choice((READ, WRITE)), start, b"" if random.random() < 0.15 else end)
+
+
+def keys_of(*grants: Grant) -> set[tuple[int, bytes]]:
+    return {(kind, key) for kind, start, end in grants for key in KEYS if start <= key and (not end or key < end)}
+
+
+def test_rights_cover_and_overlap_a_range_exactly_as_the_sets_of_keys_do() -> None:
+    for seed in range(300):
+        random = Random(seed)
+        grants = [random_grant(random) for _ in range(random.randrange(6))]
+        rights, granted = Rights(grants), keys_of(*grants)
+        assert keys_of(*(Grant(each.permission, each.start, each.end) for each in rights.grants())) == granted
+        for wanted in (random_grant(random) for _ in range(20)):
+            need = Need(wanted.permission, wanted.start, wanted.end or None)
+            assert rights.allows(need) == (keys_of(wanted) <= granted), seed
+            assert rights.overlaps(need) == bool(keys_of(wanted) & granted), seed
+
+
+def test_only_admin_includes_other_permissions() -> None:
+    for held, needed in product((READ, WRITE, LOCK, MONITOR, ADMIN), repeat=2):
+        assert Rights([Grant(held)]).allows(Need(needed)) == (held in (needed, ADMIN))
+
+
+@pytest.mark.parametrize(
+    ("start", "end", "is_allowed"),
+    [
+        (b"_recipes/queue/a%2Fjobs/counter", b"_recipes/queue/a%2Fjobs/counter\0", True),
+        (b"_recipes/rwlock/a%2F/", b"_recipes/rwlock/a%2F0", True),
+        (b"_recipes/queue/a%2Fjobs/", b"_recipes/queue/a%2Fjobs0\0", False),
+        (b"_recipes/queue/a%2Fjobs/", None, False),
+        (b"_recipes/queue/a/jobs/", b"_recipes/queue/a/jobs0", False),
+        (b"_recipes/queue/a%252Fjobs/", b"_recipes/queue/a%252Fjobs0", False),
+        (b"_recipes/other/a%2Fjobs/", b"_recipes/other/a%2Fjobs0", False),
+    ],
+)
+def test_a_grant_on_a_name_covers_only_the_recipes_of_that_name(start: bytes, end: bytes, is_allowed: bool) -> None:
+    rights = Rights([Grant(READ, b"a/", b"a0")])
+    assert rights.allows(Need(READ, start, end)) == is_allowed
+    assert not rights.allows(Need(WRITE, start, end))
+
+
+def test_any_name_or_key_is_shown_as_bounded_printable_ascii() -> None:
+    assert show('a"\\\n\x1b\x7f\u202e') == r'"a\"\\\n\x1b\x7f\u202e"'
+    assert show(b"\0\xff") == r'"\x00\xff"'
+    assert show("x" * 10_000) == f'"{"x" * SHOWN_MAX}"...'
+    for text in (show(chr(code)) for code in (*range(0x300), 0x2028, 0xD800, 0x10FFFF)):
+        assert text.isascii() and text.isprintable()
+
+
+def test_a_range_is_shown_in_its_simplest_form() -> None:
+    ranges = [(b"", None), (b"a", b"a\0"), (b"a/", b"a0"), (b"a", b"c"), (b"a", None)]
+    assert [show(Need(READ, *each)).removeprefix("read on ") for each in ranges] == [
+        "all keys",
+        'the key "a"',
+        'the prefix "a/"',
+        'the keys from "a" up to "c"',
+        'the keys from "a" on',
+    ]
+    assert show(Need(ADMIN)) == "admin"
