@@ -175,6 +175,10 @@ def test_a_confirmed_revocation_survives_a_power_loss_without_a_leader_of_the_sy
         assert not (await (await turn_on(cluster)).access.remove_user("shop")).unconfirmed_nodes
         for host in cluster.nodes:
             host.kill(power_loss=True)
+        for host in cluster.nodes:
+            await start(cluster, [host])
+            assert host.up.node.access.policy.version == 2, "the node needs no other node for that"
+            host.kill(power_loss=True)
         voters = cluster.voters(SYSTEM_GROUP)
         majority = [voters[0], *(host for host in cluster.nodes if host not in voters)]
         await start(cluster, majority[:2])
