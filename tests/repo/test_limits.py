@@ -11,6 +11,7 @@ from datetime import timedelta
 from ostraka.parsing.durations import duration
 from ostraka.parsing.numbers import size
 from ostraka.transport import connection
+from ostraka_server.access import changes, pages
 from ostraka_server.commands import txn_validation, validation
 from ostraka_server.config import Config
 from ostraka_server.gateway import routing
@@ -45,6 +46,11 @@ FIXED_LIMITS = {
     "SESSION_ANSWER_BYTES_MAX": sessions.SESSION_ANSWER_BYTES_MAX,
     "APPLICANTS_MAX": applicants.APPLICANTS_MAX,
     "CONCURRENT_MOVES_MAX": moves.CONCURRENT_MOVES_MAX,
+    "POLICY_BYTES_MAX": pages.POLICY_BYTES_MAX,
+    "NAME_BYTES_MAX": changes.NAME_BYTES_MAX,
+    "CREDENTIALS_MAX": changes.CREDENTIALS_MAX,
+    "USER_ROLES_MAX": changes.USER_ROLES_MAX,
+    "STEPS_MAX": changes.STEPS_MAX,
     "UNANSWERED_CALLS_MAX": connection.UNANSWERED_CALLS_MAX,
     "QUEUED_BYTES_MAX": connection.QUEUED_BYTES_MAX,
     "COMMAND_BYTES_MAX": connection.COMMAND_BYTES_MAX,
