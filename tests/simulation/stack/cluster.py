@@ -22,7 +22,7 @@ from typing import Any
 
 from ostraka.aio import Client
 from ostraka.v1.lock_pb2 import LockClient
-from ostraka_server.config import Address, Check, Config, History, Limits, Log, Member, Paxos, Placement, Store
+from ostraka_server.config import Access, Address, Check, Config, History, Limits, Log, Member, Paxos, Placement, Store
 from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
 from ostraka_server.membership.directory import State
 from ostraka_server.shard.group import Group
@@ -53,6 +53,7 @@ LOG = Log(segment_bytes=512 * KiB)
 PAXOS = Paxos(window_bytes=256 * KiB)
 HISTORY = History()
 CHECK = Check()
+ACCESS = Access()
 LIMITS = Limits(value_bytes_max=16 * KiB, request_bytes_max=64 * KiB, range_response_bytes_max=32 * KiB)
 
 logging.getLogger("ostraka").addHandler(logging.NullHandler())  # The nodes warn about faults that are intended.
@@ -73,6 +74,7 @@ def run(
     placement: Placement | None = None,
     zones: int = 0,
     check: Check = CHECK,
+    access: Access = ACCESS,
     older_releases: bool = False,
 ) -> Trace:
     """Start a cluster, wait until it serves, live through the scenario; what happened."""
@@ -82,7 +84,11 @@ def run(
     async def live() -> None:
         of = configs(size, store, limits, log, paxos, history, placement=placement, zones=zones)
         cluster = Cluster(
-            timeline, trace, seed, [replace(each, check=check) for each in of], older_releases=older_releases
+            timeline,
+            trace,
+            seed,
+            [replace(each, check=check, access=access) for each in of],
+            older_releases=older_releases,
         )
         try:
             await cluster.until(lambda: cluster.leader is not None and all(cluster.serving), FORMED_WITHIN_S)

@@ -246,7 +246,7 @@ class Aborted(grpc.aio.AbortError):
     """What `abort` raises in a handler."""
 
 
-def _error(code: grpc.StatusCode, message: str, metadata: Iterable[tuple[str, bytes]]) -> Error:
+def error_of(code: grpc.StatusCode, message: str, metadata: Iterable[tuple[str, bytes]]) -> Error:
     error = Error(code=code.value[0], message=message)
     for _, detail in metadata:
         error.detail.MergeFromString(detail)
@@ -301,7 +301,7 @@ class ExchangeContext(RpcContext):
         self._room.set()
 
     async def abort(self, code: grpc.StatusCode, message: str, metadata: Iterable[tuple[str, bytes]] = ()) -> None:
-        self._code, self._error = code, _error(code, message, metadata)
+        self._code, self._error = code, error_of(code, message, metadata)
         raise Aborted
 
     def _ended(self, task: asyncio.Task[None]) -> None:
@@ -337,7 +337,7 @@ class UnaryContext(RpcContext):
 
     async def abort(self, code: grpc.StatusCode, message: str, metadata: Iterable[tuple[str, bytes]] = ()) -> None:
         self._code = code
-        self.finish(_error(code, message, metadata))
+        self.finish(error_of(code, message, metadata))
         raise Aborted
 
     def finish(self, result: bytes | Error) -> None:

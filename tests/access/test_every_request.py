@@ -1,0 +1,276 @@
+"""Every RPC, command and option is denied without its permission, and allowed with exactly that permission.
+
+The RPCs come from a real node's gRPC servers, and the commands and fields from the descriptors. A new one fails these
+tests until it is in the permission table, in `request_fields.py` and, if it affects permissions, in `request_cases.py`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
+from itertools import count
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+from google.protobuf import text_format
+from google.protobuf.descriptor import Descriptor
+from google.protobuf.message import Message
+
+from ostraka.v1 import access_pb2 as access
+from ostraka.v1.common_pb2 import INVALID, PERMISSION_DENIED, UNAUTHENTICATED
+from ostraka.v1.exchange_pb2 import Command, Error
+from ostraka_server.access import permissions
+from ostraka_server.api.grpc.interceptor import Interceptor
+from ostraka_server.config import Address, Member
+from ostraka_server.node.endpoints import MachinePorts
+from ostraka_server.node.node import Node
+from ostraka_server.node.surroundings import this_machine
+from tests.access import request_cases as cases
+from tests.access.request_cases import Grant, Probe, messages_in
+from tests.access.request_fields import FIELDS, NEUTRAL, NODES, PUBLIC
+from tests.simulation.stack import cluster as simulated
+from tests.simulation.stack.access_setup import ROOT, as_user, change, is_denial, new_user, turn_on
+from tests.simulation.stack.cluster import Cluster, run
+from tests.simulation.stack.rpcs import EXCHANGE, call, method_at
+from tests.simulation.stack.streams import Credentials
+
+pytestmark = pytest.mark.simulation
+
+EVERYTHING_BUT_ADMIN = frozenset(map(Grant, (access.READ, access.WRITE, access.LOCK, access.MONITOR)))
+USERS_PER_CHANGE = 20
+
+
+@pytest.fixture(scope="module")
+def registered(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
+    """The paths of the RPCs that a real node registers on all of its gRPC ports."""
+    paths, add = set[str](), Interceptor.add_generic_rpc_handlers
+
+    def record(interceptor: Interceptor, services: Iterable[Any]) -> None:
+        services = tuple(services)
+        paths.update(path for service in services for path in service._method_handlers)
+        add(interceptor, services)
+
+    async def open_ports() -> None:
+        free = Address("127.0.0.1", 0)
+        (like,) = simulated.configs(1, simulated.STORE, simulated.LIMITS, simulated.LOG, simulated.PAXOS)
+        config = replace(
+            like,
+            data_dir=tmp_path_factory.mktemp("node"),
+            members=(Member("n1", free, free),),
+            reflection=True,
+            **{f"{use}_{port}": free for use in ("listen", "advertise") for port in ("client", "replica", "http")},
+        )
+        node = Node(config, this_machine(config, None))
+        node.stop()
+        await node.run(MachinePorts(node))
+
+    with patch.object(Interceptor, "add_generic_rpc_handlers", record):
+        asyncio.run(open_ports())
+    return sorted(paths)
+
+
+@pytest.fixture(scope="module")
+def guarded(registered: list[str]) -> list[str]:
+    return [path for path in registered if path not in PUBLIC]
+
+
+# The tables are complete
+
+
+def fields_in(messages: Iterable[Descriptor]) -> set[str]:
+    """Return the full names of the fields that a client can set in these messages, at any depth."""
+    found, waiting = set[str](), list(messages)
+    while waiting:
+        for field in waiting.pop().fields:
+            if field.full_name not in found and field.message_type and FIELDS.get(field.full_name) is not NODES:
+                waiting.append(field.message_type)
+            found.add(field.full_name)
+    return found
+
+
+def test_the_permission_table_lists_exactly_the_registered_rpcs(registered: list[str]) -> None:
+    assert set(permissions.METHODS) == set(registered)
+    assert {path for path, audience in permissions.METHODS.items() if audience is permissions.Audience.ANYONE} == PUBLIC
+
+
+def test_the_permission_table_lists_exactly_the_kinds_of_command() -> None:
+    assert set(permissions.COMMANDS) == {field.name for field in Command.DESCRIPTOR.oneofs_by_name["request"].fields}
+
+
+def test_every_request_field_is_reviewed(guarded: list[str]) -> None:
+    assert fields_in(method_at(path).input_type for path in guarded) == set(FIELDS)
+
+
+def test_the_probes_use_every_rpc_and_every_field(guarded: list[str]) -> None:
+    def used(probes: Iterable[Probe]) -> set[str]:
+        messages = (message for probe in probes for message in messages_in(probe.request))
+        return {field.full_name for message in messages for field, _ in message.ListFields()}
+
+    by_cases = used((*cases.probes(guarded), *cases.nested_probes(guarded)))
+    by_options = used(cases.option_probes(guarded))
+    unused = {name: effect for name, effect in FIELDS.items() if name not in by_cases and effect is not NODES}
+    assert [name for name, effect in unused.items() if effect not in NEUTRAL or name not in by_options] == []
+    assert {probe.path for probe in cases.probes(guarded)} == set(guarded)
+
+
+# The node enforces them
+
+
+def lacking(needs: frozenset[Grant]) -> Iterator[frozenset[Grant]]:
+    """Yield sets of grants that have everything except `admin` and one key at either boundary of one need."""
+    for permission, start, end in sorted(needs):
+        others = EVERYTHING_BUT_ADMIN - {Grant(permission)}
+        if permission in (access.MONITOR, access.ADMIN):
+            yield others
+            continue
+        last = end[:-1] if end.endswith(b"\0") else (end[:-1] + bytes((end[-1] - 1,)) if end else b"") + b"\xff" * 4
+        for key in sorted({start or b"\0", last}):
+            yield others | {Grant(permission, b"", key), Grant(permission, key + b"\0")}
+
+
+def is_batch(request: Any) -> bool:
+    """Return whether a request has several members, which the SDK resends separately after INVALID."""
+    lists = {"GetsRequest": "keys", "PutsRequest": "keys", "BatchRequest": "commands", "TxnsRequest": "txns"}
+    inner = (each for each in messages_in(request) if each.DESCRIPTOR.name in lists)
+    return any(len(getattr(each, lists[each.DESCRIPTOR.name])) > 1 for each in inner)
+
+
+def is_rejection(result: Any, reason: int) -> bool:
+    return isinstance(result, Error) and result.detail.reason == reason and result.detail.surely_not_done
+
+
+class Prober:
+    """Sends probes as users who have exactly the needed permissions or slightly too few, and collects the faults."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.faults: list[str] = []
+        self._cluster = cluster
+        self._users: dict[frozenset[Grant], Credentials] = {}
+        self._ids = count(1000)
+
+    async def prepare(self, probes: list[Probe]) -> None:
+        """Split the cluster into two shards, and create the users for these probes."""
+        await turn_on(self._cluster)
+        await self._cluster.client().split(cases.SPLIT_KEY)
+        wanted = dict.fromkeys(grants for probe in probes for grants in (probe.needs, *lacking(probe.needs)))
+        self._users = {grants: as_user(f"user{number}") for number, grants in enumerate(wanted)}
+        users = [
+            new_user(f"user{number}", [access.AccessGrant(**grant._asdict()) for grant in sorted(grants)])
+            for number, grants in enumerate(wanted)
+        ]
+        for first in range(0, len(users), USERS_PER_CHANGE):
+            await change(self._cluster, *(each for user in users[first : first + USERS_PER_CHANGE] for each in user))
+
+    async def expect_denied(self, probe: Probe, *, must_be_valid: bool) -> None:
+        """Validation comes first, so a request that is invalid for everybody does not have to be denied."""
+        expected = INVALID if is_batch(probe.request) else PERMISSION_DENIED
+        for grants in lacking(probe.needs):
+            result = await self._send(probe, self._users[grants])
+            if is_rejection(result, expected):
+                continue
+            may_be_invalid = not must_be_valid and is_rejection(result, INVALID)
+            if not may_be_invalid or not is_rejection(await self._send(probe, self._users[probe.needs]), INVALID):
+                self._report(probe, f"is not denied with {sorted(grants - EVERYTHING_BUT_ADMIN)}", result)
+
+    async def expect_unauthenticated(self, probe: Probe, credentials: Credentials, who: str) -> None:
+        result = await self._send(probe, credentials)
+        if not is_rejection(result, UNAUTHENTICATED):
+            self._report(probe, f"is not denied {who}", result)
+
+    async def expect_allowed(self, probe: Probe, *, must_be_valid: bool) -> None:
+        result = await self._send(probe, self._users[probe.needs])
+        if is_denial(result) or (must_be_valid and isinstance(result, Error) and result.detail.reason == INVALID):
+            self._report(probe, f"is rejected with {sorted(probe.needs)}", result)
+
+    def revisions(self) -> list[int]:
+        return [self._cluster.groups(number)[0].machine.revision for number in self._cluster.group_numbers]
+
+    async def _send(self, probe: Probe, credentials: Credentials) -> Any:
+        request, unused = cases.copy_of(probe.request), next(self._ids)
+        for message in messages_in(request):
+            for field, value in message.ListFields():
+                if value == cases.NEW_ID:
+                    setattr(message, field.name, unused)
+        followers = self._cluster.followers
+        return await call((followers or self._cluster.nodes)[0], probe.path, request, credentials, timeout_s=0.5)
+
+    def _report(self, probe: Probe, what: str, result: Message) -> None:
+        request, response = (text_format.MessageToString(each, as_one_line=True) for each in (probe.request, result))
+        self.faults.append(f"{probe.path} {{{request}}} {what}: {response}")
+
+
+def check(probes: Iterable[Probe], *, size: int, allowed: Callable[[Probe], bool], valid: bool) -> None:
+    """Check that each probe is denied without effect, and then that those which `allowed` selects are admitted."""
+    probes = list(probes)
+
+    async def scenario(cluster: Cluster) -> None:
+        prober = Prober(cluster)
+        await prober.prepare(probes)
+        await cluster.sleep(3.0)
+        before = prober.revisions()
+        for probe in probes:
+            await prober.expect_denied(probe, must_be_valid=valid)
+        await cluster.sleep(1.0)
+        after = prober.revisions()
+        for probe in filter(allowed, probes):
+            await prober.expect_allowed(probe, must_be_valid=valid and probe.needs != cases.ADMIN)
+        assert not prober.faults, "\n".join(prober.faults)
+        assert after == before
+
+    run(scenario, size=size)
+
+
+def test_each_request_needs_exactly_its_permissions_at_a_follower(guarded: list[str]) -> None:
+    check(cases.probes(guarded), size=3, allowed=lambda probe: True, valid=True)
+
+
+def test_each_request_needs_the_same_permissions_when_it_is_nested_fenced_or_batched(guarded: list[str]) -> None:
+    check(cases.nested_probes(guarded), size=1, allowed=lambda probe: True, valid=True)
+
+
+def test_no_other_option_changes_the_permissions(guarded: list[str]) -> None:
+    """An admin does not send the generated options, because they would reconfigure the cluster."""
+    check(cases.option_probes(guarded), size=1, allowed=lambda probe: probe.needs != cases.ADMIN, valid=False)
+
+
+def test_every_request_needs_valid_credentials(guarded: list[str]) -> None:
+    strangers = {
+        "without credentials": Credentials(),
+        "with an unknown token": as_user("stranger"),
+        "with an unknown token and an admin's certificate": as_user("stranger")._replace(certificate=("root",)),
+        "with a node's name in the certificate": Credentials(certificate=("n1",)),
+    }
+
+    async def scenario(cluster: Cluster) -> None:
+        prober = Prober(cluster)
+        await turn_on(cluster)
+        for probe in cases.probes(guarded):
+            for who, credentials in strangers.items():
+                await prober.expect_unauthenticated(probe, credentials, who)
+        assert not prober.faults, "\n".join(prober.faults)
+
+    run(scenario, size=1)
+
+
+@pytest.mark.parametrize("mode", access.AccessMode.keys())
+def test_no_client_can_send_a_step_of_two_phase_commit(mode: str) -> None:
+    fields = {"attempt": {"group": 1, "round": 1, "replica": 1, "number": 1, "anchor": b"a"}}
+    steps = [name.rpartition(".")[2] for name, effect in FIELDS.items() if effect is NODES]
+    commands = [Command(**{step: {"attempts": [*fields.values()]} if step == "forget" else fields}) for step in steps]
+    batches = [Command(batch={"commands": [command]}) for command in commands]
+    callers = ROOT, ROOT._replace(certificate=("n1",)), Credentials(certificate=("n1",)), Credentials()
+
+    async def scenario(cluster: Cluster) -> None:
+        await turn_on(cluster)
+        await change(cluster, access.PolicyChange(set_mode=mode))
+        for command in (*commands, *batches):
+            for request in (cases.on_stream(command), cases.on_stream(command, forwarded=True)):
+                for credentials in callers:
+                    result = await call(cluster.must_lead, EXCHANGE, request, credentials)
+                    assert is_denial(result) or is_rejection(result, INVALID), result
+                    assert is_denial(result) or command in batches or "internal to the cluster" in result.message
+
+    assert "resolve" in steps
+    run(scenario, size=1)
