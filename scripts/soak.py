@@ -99,6 +99,7 @@ PARTS = (
     _simulation("watches", "seeds", 500),
     _simulation("recipes", "seeds", 100),
     _simulation("spread", "seeds", 500),
+    _simulation("access", "seeds", 200),
     Part(
         "moments",
         "tests.simulation.stack.sweep",

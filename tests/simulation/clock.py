@@ -46,6 +46,8 @@ class WallClock:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._off_s = 0.0
+        self.changes = 0
+        """How often the clock was set."""
 
     def unix_ms(self) -> int:
         return BEGIN_MS + int((self._clock.now() + self._off_s) * 1000)
@@ -53,3 +55,4 @@ class WallClock:
     def put(self, seconds: float) -> None:
         """Show so much more, or less, from now on."""
         self._off_s += seconds
+        self.changes += 1

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from tests.simulation.protocol.tier import ProtocolTier
+from tests.simulation.stack.access_tier import AccessTier
 from tests.simulation.stack.members_tier import MembersTier
 from tests.simulation.stack.placement_tier import PlacementTier
 from tests.simulation.stack.recipes.tier import RecipesTier
@@ -28,6 +29,7 @@ TIERS: dict[str, Tier[Any]] = {
         PlacementTier(),
         Withholding(RecipesTier()),
         SpreadTier(),
+        AccessTier(),
     )
 }
 

@@ -12,6 +12,7 @@ from dataclasses import replace
 from ostraka_server.paxos.messages import Accepted, Prepare, Promise
 from tests.simulation.faults import Fault
 from tests.simulation.mutants import (
+    admitting,
     agreeing,
     committing,
     coordinating,
@@ -89,6 +90,11 @@ def _counting(bug: Callable[[], Patches]) -> Mutant:
 def _watching(bug: Callable[[], Patches], *faults: Fault) -> Mutant:
     """A bug that only watchers and caches notice."""
     return Mutant(frozenset(("C7",)), bug, frozenset(faults), None, "watches")
+
+
+def _admitting(invariants: str, bug: Callable[[], Patches], *faults: Fault) -> Mutant:
+    """A bug in access control."""
+    return Mutant(frozenset(invariants.split()), bug, frozenset(faults), None, "access")
 
 
 def _recipe(invariants: str, bug: Callable[[], Patches], *faults: Fault) -> Mutant:
@@ -263,6 +269,13 @@ MUTANTS: dict[str, Mutant] = {
     "barrier timeout ignores pass": _recipe("R5", coordinating.barrier_timeout_ignores_pass),
     "ack ignores owner": _recipe("Q3", queueing.ack_ignores_owner),
     "release deletes job": _recipe("Q1", queueing.release_deletes_job),
+    "confirmed before durable": _admitting("U1 U2 U4", admitting.confirmed_before_durable, Fault.CRASH_ALL),
+    "silent nodes confirm": _admitting("U1 U2 U4", admitting.silent_nodes_confirm, Fault.PARTITION),
+    "long poll not rechecked": _admitting("U2 U3", admitting.long_poll_not_rechecked),
+    "stream keeps identity": _admitting("U1 U2 U3", admitting.stream_keeps_identity),
+    "expiry ignored on streams": _admitting("U3", admitting.expiry_ignored_on_streams),
+    "rights outlive their role": _admitting("U1 U2", admitting.rights_outlive_their_role),
+    "unknown policy is off": _admitting("U1 U2 U3 U4", admitting.unknown_policy_is_off, Fault.LOST_STORE),
 }
 """Of each tier, first those of the table of goals, by its numbers."""
 

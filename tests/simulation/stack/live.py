@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from typing import Any
@@ -56,7 +56,15 @@ STABLE_AFTER_MS = 0, 500, 2000
 class Run:
     """One per plan."""
 
-    def __init__(self, plan: StackPlan, recorder: Recorder | None = None, load: Callable[..., Any] = Load) -> None:
+    def __init__(
+        self,
+        plan: StackPlan,
+        recorder: Recorder | None = None,
+        load: Callable[..., Any] = Load,
+        prepare: Callable[[Cluster], Awaitable[None]] | None = None,
+    ) -> None:
+        """`prepare` runs once the cluster is formed, before the load and the faults begin."""
+        self._prepare = prepare
         self.plan = plan
         self._load = load
         self._nodes: NodesResponse | None = None
@@ -94,6 +102,8 @@ class Run:
         cluster.has_old_sdks = plan.has_old_sdks
         try:
             await self._must("the cluster is formed", 20.0, lambda: all(cluster.serving))
+            if self._prepare is not None:
+                await self._prepare(cluster)
             await self._suffer()
         finally:
             cluster.end()

@@ -1,0 +1,73 @@
+"""Bugs in access control."""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest.mock import patch
+
+from ostraka_server.access.freshness import Freshness
+from ostraka_server.access.guard import ClientCaller
+from ostraka_server.access.policy import Policy
+from ostraka_server.access.source import PolicySource
+from tests.simulation.mutants.mutant import Patches
+
+
+def confirmed_before_durable() -> Patches:
+    """A node confirms the version that it enforces without saving it or syncing its store."""
+
+    async def confirm(self: PolicySource) -> None:
+        if self._confirmed < self.policy.version:
+            self._confirmed = self.policy.version
+            self._note_progress()
+            self._send_report()
+
+    yield patch.object(PolicySource, "_confirm", confirm)
+
+
+def silent_nodes_confirm() -> Patches:
+    """A node that is not connected counts as having confirmed every version."""
+    original = PolicySource._has_confirmed
+
+    def has_confirmed(self: PolicySource, node: Any, version: int) -> bool:
+        return original(self, node, version) or not self._is_connected(node)
+
+    yield patch.object(PolicySource, "_has_confirmed", has_confirmed)
+
+
+def long_poll_not_rechecked() -> Patches:
+    """A long poll that was admitted is answered, whatever has happened to its caller's permissions."""
+    yield patch.object(ClientCaller, "recheck", lambda self, spec=None, request=None: None)
+
+
+def stream_keeps_identity() -> Patches:
+    """The caller of a stream is identified only once."""
+    original = ClientCaller._identify
+    yield patch.object(ClientCaller, "_identify", lambda self: self._identity or original(self))
+
+
+def expiry_ignored_on_streams() -> Patches:
+    """A caller is identified again when the policy changes, but not when its token expires."""
+    original = ClientCaller._identify
+
+    def identify(self: ClientCaller) -> Any:
+        self._expires_ms = 0
+        return original(self)
+
+    yield patch.object(ClientCaller, "_identify", identify)
+
+
+def rights_outlive_their_role() -> Patches:
+    """The rights that were computed from a role are reused after the role has changed."""
+    original = Policy.successor
+
+    def successor(self: Policy, *changes: Any) -> Policy:
+        new = original(self, *changes)
+        new._rights.update(self._rights)
+        return new
+
+    yield patch.object(Policy, "successor", successor)
+
+
+def unknown_policy_is_off() -> Patches:
+    """A node is never too stale, so it serves clients before it has read the policy."""
+    yield patch.object(Freshness, "judge", lambda self, others, now: ("", float("inf")))

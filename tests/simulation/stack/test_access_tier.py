@@ -1,0 +1,44 @@
+"""Seeds of the `access` tier pass, are repeatable, and reach the paths that the tier is meant to test."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from tests.simulation.faults import Fault
+from tests.simulation.stack.access_load import EXPIRY, REVOCATIONS
+from tests.simulation.stack.access_tier import AccessTier
+from tests.simulation.stack.elsewhere import digest_elsewhere
+from tests.simulation.tier import Outcome
+
+pytestmark = pytest.mark.simulation
+
+TIER = AccessTier()
+SEEDS = 2, 5, 8
+PATHS = (
+    *REVOCATIONS, EXPIRY, "admitted", "event sent", "denied after a revocation", "denied after an expiry",
+    "change with unconfirmed nodes", "crash after a revocation", Fault.SPLIT, Fault.MEMBERSHIP,
+)  # fmt: skip
+
+
+def run(seed: int) -> Outcome:
+    """Return the outcome of a run that passes."""
+    outcome = TIER.run(TIER.draw(seed))
+    assert outcome.failure is None, outcome.failure.detail
+    return outcome
+
+
+def digest(seed: int) -> str:
+    return run(seed).digest
+
+
+def test_seeds_pass_reach_every_path_and_are_the_same_in_another_process() -> None:
+    outcomes = [run(seed) for seed in SEEDS]
+    counts = sum((outcome.counts for outcome in outcomes), Counter[str]())
+    assert [path for path in PATHS if not counts[path]] == []
+    assert digest_elsewhere(__name__, SEEDS[0], "4711") == outcomes[0].digest
+
+
+def test_the_plans_include_every_fault_class() -> None:
+    assert frozenset().union(*(TIER.draw(seed).faults for seed in range(200))) == TIER.faults
