@@ -24,6 +24,9 @@ LOADING = {"json.load", "json.loads", "tomllib.load", "tomllib.loads", "pickle.l
 
 OWN_BYTES = {
     "ostraka._calls.failover:_is_long_poll",
+    "access.editor:PolicyEditor._refresh",
+    "access.source:PolicySource.load",
+    "api.v1.exchange_service:_Stream._withhold_denied_polls",
     "api.v1.peer_calls:PeerContext.abort",
     "disk.log.format:unpack_name",
     "disk.store.blocks:Block.__init__",
