@@ -20,7 +20,7 @@ from ostraka._leases.keepalive import LeaseKeeper
 from ostraka._leases.protocol import FIRST_KEY, LeaseProtocol
 from ostraka._leases.validity import HeldLease, PendingTtl
 from ostraka.clock import Clock
-from ostraka.errors import DeadlineExceeded, OutcomeUnknown
+from ostraka.errors import DeadlineExceeded, OutcomeUnknown, PermissionDenied
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest
 
@@ -57,7 +57,21 @@ class LeaseCall:
         return min(each for each in lefts if each is not None)
 
     async def revoke(self, held: HeldLease) -> bool:
-        """Revoke the lease in every shard, and return whether it existed in any."""
+        """Revoke the lease in every shard, and return whether it existed in any.
+
+        A lease that was granted while access control was off has no owner until it is renewed, and only an admin may
+        revoke it. If this client has granted such a lease, it takes ownership with a renewal that adds no time.
+        """
+        try:
+            return await self._revoke(held)
+        except PermissionDenied:
+            if not held.renewed_at:
+                raise
+        for key in [copy.key for copy in held.copies()]:
+            await self._shards.write(Command(renew=RenewRequest(key=key, leases=[held.id], add=True)), key)
+        return await self._revoke(held)
+
+    async def _revoke(self, held: HeldLease) -> bool:
         keys = [copy.key for copy in held.copies()]
         responses = await self._protocol.revoke(held.id, keys, lambda key: self._keeper.extend(held, [key]))
         return any(response.revoked for response in responses)

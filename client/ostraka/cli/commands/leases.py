@@ -84,14 +84,16 @@ def list_(session: Session) -> None:
     if session.json:
         write_json({"leases": [as_json(each) | {"lease": str(each.lease)} for each in found]})
         return
+    has_owners = any(each.owner for each in found)
     rows = [
         (
             str(each.lease),
             f"{each.ttl_ms / 1000:g} s",
             seconds(each.remaining_ms),
+            *[printable(each.owner.encode())] * has_owners,
             printable(each.lock) if each.lock else "",
             " ".join(map(printable, each.keys[:3])) + (f" and {each.key_count - 3} more" if each.key_count > 3 else ""),
         )
         for each in found
     ]
-    write_table(("LEASE", "TTL", "LEFT", "LOCK", "KEYS"), rows, breakable=("LOCK", "KEYS"))
+    write_table(("LEASE", "TTL", "LEFT", *["OWNER"] * has_owners, "LOCK", "KEYS"), rows, breakable=("LOCK", "KEYS"))
