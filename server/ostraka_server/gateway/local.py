@@ -34,6 +34,8 @@ class LocalReplicas:
         """
         self.table = table
         self.groups = groups
+        self.check_stamped: Callable[[Group, Call], Reply | None] = lambda group, call: None
+        """Returns the error for a write that is stamped with a user and must not be proposed, or None."""
         self._write_rejection = write_rejection
         self._watched: dict[int, Group] = {}
         self._reported: dict[int, ShardDescriptor] = {}
@@ -88,6 +90,8 @@ class LocalReplicas:
         level = group.machine.level
         if level < HIGHEST and (feature := missing_feature(call, level)) is not None:
             return errors.needs_upgrade(feature.description, feature.level)
+        if not call.is_read and call.parsed.HasField("actor") and (denial := self.check_stamped(group, call)):
+            return denial
         if not call.spec.internal:
             return None if call.is_read else self._write_rejection()
         # Nodes create the steps of two-phase commit, so `request_bytes_max` has not limited their size.

@@ -17,6 +17,7 @@ from ostraka.clock import Clock
 from ostraka_server.access.audit import AuditLog
 from ostraka_server.access.editor import PolicyEditor
 from ostraka_server.access.guard import Guard
+from ostraka_server.access.leases import LeaseScreen
 from ostraka_server.access.source import PolicySource
 from ostraka_server.api.v1.peer_calls import PeerCalls
 from ostraka_server.api.v1.services import Services
@@ -157,6 +158,7 @@ class Node:
         clock, clients = self.surroundings.clock, self.surroundings.clients
         config, roster, board = self.config, self.roster, self.board
         addresses, levels = roster.client_addresses, self.handshake.levels
+        replicas.local.check_stamped = LeaseScreen(replicas.groups, self.audit).check
         return Serving(
             replicas=replicas,
             transactions=open_gateway(
