@@ -20,6 +20,7 @@ from ostraka.v1.cluster_pb2 import ConfigurePlacementRequest
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.restore_pb2 import RestoreSettingsRequest
 from ostraka_server.cluster.upgrade import Upgrade
+from ostraka_server.levels import HIGHEST
 from tests.simulation.stack.cluster import Cluster, run
 
 pytestmark = pytest.mark.simulation
@@ -65,3 +66,18 @@ def test_a_cluster_that_older_releases_have_formed_still_needs_the_upgrade() -> 
             assert await reasons(cluster, method) == {"NOT_UPGRADED"}
 
     run(scenario, older_releases=True)
+
+
+def test_a_restart_does_not_leave_a_group_behind_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.until(lambda: all(group.machine.level == HIGHEST for group in cluster.groups(1)), 5.0)
+        for host in cluster.nodes:
+            host.kill()
+        monkeypatch.undo()
+        for host in cluster.nodes:
+            host.start()
+        await cluster.until(lambda: [group.machine.level for group in cluster.groups(0)] == [HIGHEST] * 3, 10.0)
+
+    raise_if_due = Upgrade._raise_if_due
+    monkeypatch.setattr(Upgrade, "_raise_if_due", lambda self, group: group.id and raise_if_due(self, group))
+    run(scenario)

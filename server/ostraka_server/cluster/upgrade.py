@@ -2,8 +2,9 @@
 
 1. A leader raises its group to the highest level that all admitted nodes support, and only while all of them are
    connected. A node that an operator has excluded with `--without` does not count while it is not connected.
-2. It does so immediately if the cluster was formed by nodes that supported the level, or if an operator has run
-   `ostraka upgrade --finish`. Otherwise it waits until all nodes have supported it for `upgrade.finish_after_ms`.
+2. It does so immediately if the cluster was formed by nodes that supported the level, if an operator has run
+   `ostraka upgrade --finish`, or if another group already has the level. Otherwise it waits until all nodes have
+   supported it for `upgrade.finish_after_ms`.
 3. Raising the level is final. From then on, a release that does not support the level cannot take part.
 """
 
@@ -125,10 +126,9 @@ class Upgrade:
     def rejection(self, what: str, level: int) -> Reply:
         """Return the error for a request that needs a feature level that its group has not reached.
 
-        The request may be retried if the groups are being raised to that level without any further action, because the
-        cluster was formed at that level or an operator has finished the upgrade.
+        The request may be retried if the groups are being raised to that level without any further action.
         """
-        if max(self._levels.formed_with, self._levels.asked) < level:
+        if self._decided_level < level:
             return errors.needs_upgrade(what, level)
         obstacles = f" ({'; '.join(missing)})" if (missing := self.missing) else ""
         return Condition.FORMING.reply(
@@ -143,6 +143,11 @@ class Upgrade:
             return missing
         left = self._due_at - self._clock.now()
         return ["`ostraka upgrade --finish`" + ("" if left == inf else f", or {max(0.0, left):.0f} s")]
+
+    @property
+    def _decided_level(self) -> int:
+        """The level to which all groups are raised without delay. Once one group has a level, no downgrade is left."""
+        return max(self._levels.formed_with, self._levels.asked, self._levels.cluster)
 
     @property
     def _admitted(self) -> list[str]:
@@ -180,13 +185,12 @@ class Upgrade:
     def _raise_if_due(self, group: Group) -> None:
         """Raise the feature level of a group that this node leads, if all nodes are connected and support the level.
 
-        This waits for `upgrade.finish_after_ms`, unless the cluster was formed at that level or an operator has
-        finished the upgrade.
+        This waits for `upgrade.finish_after_ms`, unless the cluster has already decided on that level.
         """
         level = min(known.level for known in self._known)
         if level <= group.machine.level or not group.replica.serving:
             return
-        if level > max(self._levels.formed_with, self._levels.asked) and self._clock.now() < self._due_at:
+        if level > self._decided_level and self._clock.now() < self._due_at:
             return
         if all(map(self._is_connected, self._nodes)) and group.proposer.raise_level(level):
             log.info("raising the feature level", extra=fields(group=group.id, to=level))

@@ -48,7 +48,7 @@ class Certificates:
 def replica_port_problem(config: Config) -> str:
     """Return why somebody other than a node could use this node's replica port, with the remedy, or else "".
 
-    Whoever can use that port bypasses access control. This reads the CA files.
+    Any process that can use that port bypasses access control. This reads the CA files.
     """
     if config.tls.cert is not None:
         return shared_ca_problem(config.tls)
