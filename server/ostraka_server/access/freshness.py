@@ -1,6 +1,6 @@
 """Decides whether a node's policy is too stale to serve clients, and which nodes have confirmed it. It does no I/O.
 
-Nodes tell each other the newest version that they know of, in every Hello and every report. Each node saves that
+Nodes send each other the newest version that they know of, in every Hello and every report. Each node saves that
 version in `access.json`, so it knows that access control is on even before it has read its store, or without one.
 """
 
@@ -17,7 +17,7 @@ from ostraka.v1.access_pb2 import ACCESS_OFF, ACCESS_ON, AccessMode
 from ostraka_server.membership.directory import NodeId
 
 BEHIND_S_MAX: Final = 5.0
-"""How long a running node may go on enforcing a version after it has learned of a newer one."""
+"""How long a running node may continue to enforce a version after it has learned of a newer one."""
 
 _AWAITED_MAX: Final = 64
 
@@ -53,7 +53,7 @@ class _Heard(NamedTuple):
 
 
 class Freshness:
-    """What one process knows about the versions of the policy and about the other nodes."""
+    """Tracks the known versions of the policy, and the contact with the other nodes."""
 
     def __init__(self, saved: Stamp | None, silence_s_max: float) -> None:
         """Start from the version that the node has saved. None means that the file is damaged."""

@@ -178,7 +178,7 @@ class PolicySource:
         return node.id == self._roster.own.id or (is_recent and self._peers.hears(node.name))
 
     async def _confirm(self) -> None:
-        """Save the newest known version, sync the store, and tell the other nodes. A full disk only delays this."""
+        """Save the newest known version, sync the store, and notify the other nodes. A full disk only delays this."""
         assert self._system is not None
         version, slot, newest = self.policy.version, self._slot, self.newest
         if self._saved != newest and not self._freshness.is_unsure:
