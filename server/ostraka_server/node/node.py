@@ -120,10 +120,7 @@ class Node:
         )
         self.remote = LegacyAdapter(self.peers, self.handshake, clients, addresses, clock, surroundings.random)
         self.links = Links(config.node, book.addresses, surroundings.wall.unix_ms(), self.peers, clock)
-        self.access = PolicySource(config, self.roster, self.peers, self.links, surroundings.storage, clock)
-        self.handshake.contributors.append(self.access.add_to)
-        self.handshake.hello_listeners.append(self.access.receive)
-        self.peers.report_listeners.append(self.access.receive)
+        self.access = self._policy_source()
         self._samples = CallSamples(self.gateway.tally, clock, surroundings.cpu_seconds)
         self.status = NodeStatus(
             config,
@@ -142,16 +139,27 @@ class Node:
         self.services = Services(
             self.gateway, self.status, self.load, config.limits, clock, surroundings.random, self.access, self.audit
         )
-        self.rpcs = PeerTransport(
+        self.rpcs: PeerTransport = self._peer_transport()
+        """Carries the unary RPCs between this node and the others."""
+
+    def _policy_source(self) -> PolicySource:
+        storage, clock = self.surroundings.storage, self.surroundings.clock
+        source = PolicySource(self.config, self.roster, self.peers, self.links, storage, clock)
+        self.handshake.contributors.append(source.add_to)
+        self.handshake.hello_listeners.append(source.receive)
+        self.peers.report_listeners.append(source.receive)
+        return source
+
+    def _peer_transport(self) -> PeerTransport:
+        return PeerTransport(
             self.peers,
-            PeerCalls(self.services, clock).execute,
-            clients,
-            addresses=addresses,
+            PeerCalls(self.services, self.surroundings.clock).execute,
+            self.surroundings.clients,
+            addresses=self.roster.client_addresses,
             levels=self.handshake.levels,
             relays=self.links.relays,
-            clock=clock,
+            clock=self.surroundings.clock,
         )
-        """Carries the unary RPCs between this node and the others."""
 
     def _assemble(self, replicas: Replicas) -> Serving:
         """Construct the components that need the cluster ID or the open replicas, and start accepting requests."""
