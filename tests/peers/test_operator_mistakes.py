@@ -8,9 +8,9 @@ from dataclasses import replace
 
 import pytest
 
-from ostraka.cli.commands.status import survey
 from ostraka.cli.health import Health
 from ostraka.cli.node_status import request_with_shards
+from ostraka.cli.survey import survey
 from ostraka.errors import ChangeRejected
 from ostraka_server.config import Address, Member
 from ostraka_server.status.overview import Overview

@@ -1,4 +1,4 @@
-"""The network layer with which the SDK calls nodes, and with which nodes call each other's client ports.
+"""The network layer with which the SDK calls nodes. Nodes use it only where the replica connections do not serve.
 
 - This module defines the interfaces `Transport` and `Stream`, and the method names that both ends use.
 - `ostraka.transport.grpc` implements the transport. Tests and the simulator have their own transports.

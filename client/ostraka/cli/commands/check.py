@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING
 import click
 
 from ostraka._check import ShardCheck, check_shards
-from ostraka.cli.commands.status import survey
 from ostraka.cli.exits import Exit
 from ostraka.cli.formats.records import text_field
 from ostraka.cli.output.console import printable, write_json, write_table, write_text
 from ostraka.cli.output.progress import status_display
 from ostraka.cli.session import Session, pass_session
+from ostraka.cli.survey import survey
 from ostraka.errors import OstrakaError
 from ostraka.v1.check_pb2 import ComparedReplica
 

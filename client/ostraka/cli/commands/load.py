@@ -19,8 +19,8 @@ from ostraka.backup.database import MAGIC
 from ostraka.backup.model import Cut, timestamp
 from ostraka.backup.reader import BackupReader
 from ostraka.cli.backup_input import cut_options, selected_cut, verify_with_progress, warn_if_stale
+from ostraka.cli.backup_records import backup_records, require_prefix
 from ostraka.cli.formats import token_floor
-from ostraka.cli.formats.backup_records import backup_records, require_prefix
 from ostraka.cli.formats.encoding import Input, starts_with
 from ostraka.cli.formats.reader import Format, Record, read_records
 from ostraka.cli.formats.records import BadFile

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
@@ -10,13 +9,13 @@ import click
 
 from ostraka.cli.exits import Exit
 from ostraka.cli.health import SYSTEM_GROUP, Health, Survey, Verdict
-from ostraka.cli.node_status import request_each, request_states
 from ostraka.cli.output.console import printable, write_json, write_table, write_text
 from ostraka.cli.output.messages import as_json
 from ostraka.cli.output.nodes import by_name, has_only_voters, nodes_json, notes
 from ostraka.cli.output.phrases import duration, numbers
 from ostraka.cli.parameters import Seconds
 from ostraka.cli.session import Session, pass_session
+from ostraka.cli.survey import survey
 from ostraka.clock import BootClock, Clock
 from ostraka.errors import OstrakaError, PermissionDenied, Retryable, Unauthenticated
 
@@ -133,25 +132,6 @@ def health(session: Session, wait: float) -> Exit:
     )
     write_json(_verdict_json(verdict)) if session.json else write_text(_verdict_text(verdict))
     return EXITS[verdict.health]
-
-
-async def survey(client: Client, timeout: Callable[[], float], known: MembersResponse | None = None) -> Survey:
-    """Request the cluster's member list and each member's status. `timeout` returns the timeout of the next request.
-
-    The request for the list can time out at a frozen node although other nodes would respond. The list `known`, from an
-    earlier survey, is then used instead.
-    """
-    try:
-        members = await client.members(timeout=timeout())
-    except Retryable:
-        if known is None:
-            raise
-        members = known
-    seconds = timeout()
-    nodes, report = await asyncio.gather(
-        request_each(client, members.members, seconds), request_states(client, seconds)
-    )
-    return Survey(members, nodes, report)
 
 
 async def check(
