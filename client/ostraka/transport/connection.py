@@ -348,6 +348,9 @@ class Connection:
         while not self._retiring:
             await self._clock.sleep(TOKEN_CHECK_S)
             self._retire_if_outdated()
+        if self.loan is not None:  # A thread may have a call in flight, which the event loop must adopt first.
+            self.loan.recall()
+            await self._clock.sleep(TOKEN_CHECK_S)
         self._end_if_retired()
 
     async def _write(self, stream: Stream) -> None:

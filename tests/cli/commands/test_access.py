@@ -163,6 +163,19 @@ def test_the_test_kit_works_with_access_control_across_a_restart_and_a_reset(clu
     assert (anonymous.get("shop/n"), list(anonymous.access.policy().users)) == (None, [])
 
 
+@pytest.mark.e2e
+def test_a_blocking_client_follows_its_token_file(cluster, tmp_path):
+    (file := tmp_path / "shop.token").write_text(cluster.add_user("shop", prefix="shop/"))
+    shop, access = cluster.client(token_file=file, timeout=60), cluster.client(timeout=60).access
+    for first in (1, 6, 11):
+        assert [shop.increment("shop/n") for _ in range(5)] == list(range(first, first + 5))
+        old, created = tokens.id_of(file.read_text()), access.create_token("shop")
+        file.write_text(created.token)
+        assert access.revoke_token(old).changed
+        assert created.token not in f"{created} {created.token!r} {shop}"
+    assert not any(each.ejections for each in shop.balancer.snapshot())
+
+
 @pytest.mark.parametrize(("late", "code"), [(["n3"], 0), (["n2", "n3"], 5)])
 def test_a_change_names_unconfirmed_nodes_and_fails_without_a_majority(capfdbinary, late, code):
     class Lagging(FakeCluster):

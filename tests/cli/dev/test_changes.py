@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import signal
 import socket
 from pathlib import Path
 
 import pytest
 
+from ostraka import tokens
 from ostraka.cli.commands import dev
 from ostraka.cli.dev.control import PIPE, Request, is_listening, listening, receive, send
 from ostraka.cli.dev.files import ClusterFiles
@@ -32,6 +34,18 @@ def files(tmp_path: Path) -> ClusterFiles:
 
 def write_pids(files: ClusterFiles) -> None:
     files.write_pids({node.name: None for node in files.nodes})
+
+
+def test_every_node_accepts_an_admin_token_that_survives_a_restart(files: ClusterFiles) -> None:
+    file = Path(json.loads((files.data_dir / "cluster.json").read_text())["admin_token_file"])
+    token = tokens.read(file)
+    files.add("n4")
+    files.write()
+    assert {Config.from_sources(node.config_file, {}, {}).access.admin_token_file for node in files.nodes} == {file}
+    assert (tokens.read(file), file.stat().st_mode & 0o777) == (token, 0o600)
+    assert dev.environment({"OSTRAKA_TOKEN": token, "OSTRAKA_TOKEN_FILE": "f", "HOME": "h"}, files.nodes) == {
+        "HOME": "h"
+    }
 
 
 def running(*nodes: str) -> Supervisor:
