@@ -219,7 +219,7 @@ class Access:
             prefix: All keys and lock names that start with this. An empty prefix means all of them.
             timeout: The time limit in seconds.
         """
-        return await self._apply(pb.PolicyChange(grant=_role(role, permissions, key, end, prefix)), timeout)
+        return await self._apply(pb.PolicyChange(grant=role_with(role, permissions, key, end, prefix)), timeout)
 
     @traced("revoke")
     async def revoke(
@@ -233,7 +233,7 @@ class Access:
         timeout: Duration | None = None,
     ) -> pb.ChangePolicyResponse:
         """Remove permissions from a role. The arguments are those of `grant`, and a larger grant keeps its rest."""
-        return await self._apply(pb.PolicyChange(revoke=_role(role, permissions, key, end, prefix)), timeout)
+        return await self._apply(pb.PolicyChange(revoke=role_with(role, permissions, key, end, prefix)), timeout)
 
     @traced("remove_role")
     async def remove_role(self, name: str, *, timeout: Duration | None = None) -> pb.ChangePolicyResponse:
@@ -298,7 +298,7 @@ def _limits(**limits: int | None) -> pb.PolicyChange.EditUser:
     return edit
 
 
-def _role(name: str, permissions: Names, key: Bytes | None, end: Bytes | None, prefix: Bytes | None) -> pb.Role:
+def role_with(name: str, permissions: Names, key: Bytes | None, end: Bytes | None, prefix: Bytes | None) -> pb.Role:
     """Return a role that has these permissions on these keys. Raises ValueError."""
     role, span = pb.Role(name=_name(name)), _span(key, end, prefix)
     for word in (word.strip() for text in _names(permissions) for word in text.split(",")):

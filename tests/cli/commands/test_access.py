@@ -14,7 +14,7 @@ from ostraka import aio, tokens
 from ostraka.cli.app import run
 from ostraka.cli.session import Session
 from ostraka.testing import Cluster
-from ostraka.v1.access_pb2 import ChangePolicyResponse
+from ostraka.v1.access_pb2 import ChangePolicyResponse, GetPolicyResponse
 from tests.cli.fakes import Outcome
 from tests.client.fake_cluster import FakeCluster
 
@@ -71,7 +71,7 @@ def test_the_error_of_turning_access_on_leads_to_a_working_setup(command, tmp_pa
 
 @pytest.mark.e2e
 def test_users_roles_and_tokens_are_changed_and_shown(command, tmp_path, monkeypatch):
-    command("role grant shop read,write --prefix orders/")
+    assert "granted read,write on prefix 'orders/' to" in command("role grant shop read,write --prefix orders/")[0]
     command("role revoke shop write --prefix orders/")
     command("role grant shop lock door")
     command("user add checkout --role shop --rate 5000/s --bandwidth 1MiB/s --certificate a.example")
@@ -139,7 +139,7 @@ def test_a_user_with_one_prefix_dumps_and_loads_it_and_learns_what_it_lacks(clus
     shop.delete(prefix="shop/")
     assert "token floor" in command("load shop.jsonl")[1]
     assert [row.value for row in shop.range(prefix="shop/")] == [b"1", b"2"]
-    for line in ("ping", "members", "shards", "access status", "access whoami", "lease list", "locks --prefix shop/"):
+    for line in ("ping", "members", "shards", "access status", "access whoami", "lease list", "locks shop/"):
         command(line)
     for line in ("status", "health", "health --wait 60", "txns", "upgrade"):
         out, err = command(line, 4)
@@ -189,6 +189,16 @@ def test_a_change_names_unconfirmed_nodes_and_fails_without_a_majority(capfdbina
     outcome = Outcome(run(["token", "create", "shop"], session), *capfdbinary.readouterr())
     assert (outcome.code, bool(outcome.out)) == (code, not code)
     assert ", ".join(late).encode() in outcome.err
+
+
+def test_the_status_warns_if_a_recovery_has_lost_changes(capfdbinary):
+    class Recovered(FakeCluster):
+        async def unary(self, address, method, request, timeout):
+            return GetPolicyResponse(changes_lost=True).SerializeToString()
+
+    session = Session(connect=lambda *_: aio.Client("a1:1", _transport=Recovered(), timeout=60))
+    assert run(["access", "status"], session) == 0
+    assert b"revoked tokens may be valid again" in capfdbinary.readouterr().out
 
 
 @pytest.mark.parametrize(

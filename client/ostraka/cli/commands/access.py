@@ -107,10 +107,14 @@ def status(session: Session) -> None:
         admins = [user.name for user in found.users if powerful.intersection(user.roles)]
         unconfirmed = list(found.unconfirmed_nodes)
         document |= {"version": found.version, "users": len(found.users), "roles": len(found.roles)}
-        document |= {"admins": admins, "unconfirmed_nodes": unconfirmed}
+        document |= {"admins": admins, "unconfirmed_nodes": unconfirmed, "changes_lost": found.changes_lost}
         confirmed = f"not confirmed by {output.listed(unconfirmed)}" if unconfirmed else "confirmed by all nodes"
         lines.append(f"{counted(len(found.users), 'user')}, {counted(len(found.roles), 'role')}")
         lines += [f"admins: {output.listed(admins)}", f"access version {found.version}, {confirmed}"]
+        if found.changes_lost:
+            lines.append(
+                "warning: a recovery has lost changes, so revoked tokens may be valid again. Review the users and roles."
+            )
         if not admins and mode != "on":
             lines += ["", FIRST_ADMIN]
     write_json(document) if session.json else write_text("\n".join([*lines, ""]))

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import click
 
-from ostraka.cli.access_requests import EXIT_CODES, key_options, keys_of, named, report, request
+from ostraka.cli.access_requests import EXIT_CODES, Keys, key_options, keys_of, named, report, request
 from ostraka.cli.exits import Exit
 from ostraka.cli.output.access import grant_json, grant_lines, listed, permission_lines, shown
 from ostraka.cli.output.console import write_json, write_table, write_text
@@ -56,7 +56,8 @@ def grant(
     """
     keys = keys_of(key, range_end, prefix)
     change = request(session, lambda access: access.grant(name, permissions, **keys))
-    report(session, change, f"granted to role '{shown(name)}'", f"role '{shown(name)}' already has these permissions")
+    what = _described(name, permissions, keys)
+    report(session, change, f"granted {what} to role '{shown(name)}'", f"role '{shown(name)}' already has {what}")
 
 
 @role.command()
@@ -79,7 +80,8 @@ def revoke(
     """
     keys = keys_of(key, range_end, prefix)
     change = request(session, lambda access: access.revoke(name, permissions, **keys))
-    report(session, change, f"revoked from role '{shown(name)}'", f"role '{shown(name)}' has none of these permissions")
+    what = _described(name, permissions, keys)
+    report(session, change, f"revoked {what} from role '{shown(name)}'", f"role '{shown(name)}' does not have {what}")
 
 
 @role.command()
@@ -139,6 +141,12 @@ def show(session: Session, name: str) -> None:
         write_json(_role_json(found, users))
     else:
         write_text("\n".join([f"role: {shown(name)}", f"users: {listed(users)}", *permission_lines(found.grants), ""]))
+
+
+def _described(name: str, permissions: str, keys: Keys) -> str:
+    from ostraka.access import role_with  # This import is too slow for --help.
+
+    return "; ".join(grant_lines(role_with(name, permissions, **keys).grants))
 
 
 def _users_by_role(policy: GetPolicyResponse) -> dict[str, list[str]]:
