@@ -12,8 +12,9 @@ from __future__ import annotations
 
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from functools import partial
 from types import TracebackType
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar, cast, overload
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
 
 from ostraka._calls.batcher import Batcher
 from ostraka._calls.caller import Caller
@@ -40,10 +41,11 @@ from ostraka._routing.endpoints import (
     tls_of,
 )
 from ostraka._routing.nodes import Nodes
-from ostraka._routing.policies import Balancer, policy, with_weights
+from ostraka._routing.policies import Balancer, Name, policy, with_weights
 from ostraka._routing.router import Router
 from ostraka._transactional import decorate
 from ostraka.access import Access
+from ostraka.balancing import Policy
 from ostraka.cache import Cache
 from ostraka.clock import BootClock, Clock
 from ostraka.election import Election
@@ -57,7 +59,7 @@ from ostraka.recipes.semaphore import Semaphore
 from ostraka.tokens import Secret
 from ostraka.transactions import Attempts, RetryQueue, Transaction
 from ostraka.transport import Transport, process
-from ostraka.transport.credentials import TokenTransport, WithToken, token_source
+from ostraka.transport.credentials import WithToken, with_token
 from ostraka.transport.grpc import GrpcTransport
 from ostraka.watches import Subscription, Watch
 
@@ -152,27 +154,16 @@ class Client(KeyClient, RecipeFactories, ClientFactories):
             ValueError: An argument or a file is invalid, or two arguments contradict each other.
         """
         endpoints = endpoints if endpoints is None or isinstance(endpoints, str) else tuple(endpoints)
-        seeds = endpoints_of(endpoints, host, port)
+        seeds, (named, by_address) = endpoints_of(endpoints, host, port), with_weights(balancer, weights)
         self._name = ", ".join(seeds)
-        named, by_address = with_weights(balancer, weights)
         clock = BootClock() if _clock is None else _clock
-        transport = GrpcTransport(tls=tls_of(endpoints, ca, cert, key)) if _transport is None else _transport
         token = Secret(token) if isinstance(token, str) else token
-        if (source := token_source(token, token_file)) is not None:
-            transport = WithToken(cast(TokenTransport, transport), source)
-        has_credentials = source is not None or bool(cert)
-        # `rng` would generate the same ids in every process that is forked before the first call.
-        rng, self._ids = (random.Random(), random.SystemRandom()) if _random is None else (_random, _random)
-
-        def new_caller() -> Caller:
-            chosen = policy(named, rng, zone)
-            nodes = Nodes(seeds, chosen, rng, weights=by_address, zone=zone, stay_in_zone=stay_in_zone)
-            router, is_builtin = Router(nodes, rng), isinstance(named, str)
-            return Caller(
-                router, transport, clock, hedge=hedge, reads_directly=is_builtin, has_credentials=has_credentials
-            )
-
-        self._rng, self._new_caller = rng, new_caller
+        transport = GrpcTransport(tls=tls_of(endpoints, ca, cert, key)) if _transport is None else _transport
+        transport = with_token(transport, token, token_file)
+        # `_rng` would generate the same ids in every process that is forked before the first call.
+        self._rng, self._ids = (random.Random(), random.SystemRandom()) if _random is None else (_random, _random)
+        nodes = partial(Nodes, seeds, weights=by_address, zone=zone, stay_in_zone=stay_in_zone)
+        self._new_caller = partial(_new_caller, nodes, named, zone, self._rng, transport, clock, hedge, bool(cert))
         self._start(clock, seconds_of(timeout))
         self._leasing = Leasing(self._caller, self._batcher, clock, self._ids, self._timeout)
         process.restart_after_fork(self)
@@ -454,3 +445,19 @@ class Client(KeyClient, RecipeFactories, ClientFactories):
 
     def _attempts(self, fence: Fence | Iterable[Fence] | None, timeout: Duration | None) -> Attempts:
         return Attempts(self, self._retry_queue, self._clock, fence, self._seconds(timeout))
+
+
+def _new_caller(
+    nodes: Callable[[Policy, random.Random], Nodes],
+    balancer: Name | Policy,
+    zone: str,
+    rng: random.Random,
+    transport: Transport,
+    clock: Clock,
+    hedge: bool,
+    has_certificate: bool,
+) -> Caller:
+    """Create the object that routes and sends a client's calls in one process."""
+    router, is_builtin = Router(nodes(policy(balancer, rng, zone), rng), rng), isinstance(balancer, str)
+    has_credentials = has_certificate or isinstance(transport, WithToken)
+    return Caller(router, transport, clock, hedge=hedge, reads_directly=is_builtin, has_credentials=has_credentials)

@@ -11,12 +11,12 @@ from __future__ import annotations
 import logging
 import os
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final, Protocol, cast
 
 from ostraka import tokens
 from ostraka.errors import Status, to_wire
 from ostraka.tokens import Secret
-from ostraka.transport import Stream, TransportError
+from ostraka.transport import Stream, Transport, TransportError
 from ostraka.transport.loan import Lendable, Loan
 from ostraka.v1.common_pb2 import OVERLOADED
 from ostraka.v1.exchange_pb2 import Error
@@ -97,6 +97,12 @@ class WithToken:
 
     async def close(self) -> None:
         await self._transport.close()
+
+
+def with_token(transport: Transport, token: str | None, file: str | os.PathLike[str] | None) -> Transport:
+    """Return a transport that sends the token of a client's arguments, if there is one. It must support tokens."""
+    source = token_source(token, file)
+    return transport if source is None else WithToken(cast(TokenTransport, transport), source)
 
 
 class TokenStream:

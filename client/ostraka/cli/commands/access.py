@@ -113,7 +113,7 @@ def status(session: Session) -> None:
         lines += [f"admins: {output.listed(admins)}", f"access version {found.version}, {confirmed}"]
         if found.changes_lost:
             lines.append(
-                "warning: a recovery has lost changes, so revoked tokens may be valid again. Review the users and roles."
+                "warning: a recovery has lost changes, so revoked tokens may be valid again; review all users and roles"
             )
         if not admins and mode != "on":
             lines += ["", FIRST_ADMIN]
