@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from itertools import count
+from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+import grpc
 import pytest
 from google.protobuf import text_format
 from google.protobuf.descriptor import Descriptor
@@ -20,9 +23,10 @@ from google.protobuf.message import Message
 
 from ostraka.v1 import access_pb2 as access
 from ostraka.v1.common_pb2 import INVALID, PERMISSION_DENIED, UNAUTHENTICATED
-from ostraka.v1.exchange_pb2 import Command, Error
+from ostraka.v1.exchange_pb2 import Command, Error, ExchangeResponse
 from ostraka_server.access import permissions
 from ostraka_server.api.grpc.interceptor import Interceptor
+from ostraka_server.api.grpc.server import listen as grpc_listen
 from ostraka_server.config import Address, Member
 from ostraka_server.node.endpoints import MachinePorts
 from ostraka_server.node.node import Node
@@ -31,15 +35,25 @@ from tests.access import request_cases as cases
 from tests.access.request_cases import Grant, Probe, messages_in
 from tests.access.request_fields import FIELDS, NEUTRAL, NODES, PUBLIC
 from tests.simulation.stack import cluster as simulated
-from tests.simulation.stack.access_setup import ROOT, as_user, change, is_denial, new_user, turn_on
+from tests.simulation.stack.access_setup import CHANGE_POLICY, ROOT, as_user, change, is_denial, new_user, turn_on
 from tests.simulation.stack.cluster import Cluster, run
 from tests.simulation.stack.rpcs import EXCHANGE, call, method_at
-from tests.simulation.stack.streams import Credentials
+from tests.simulation.stack.streams import Credentials, RpcContext
 
 pytestmark = pytest.mark.simulation
 
 EVERYTHING_BUT_ADMIN = frozenset(map(Grant, (access.READ, access.WRITE, access.LOCK, access.MONITOR)))
 USERS_PER_CHANGE = 20
+REAL_WAIT_S = 60.0
+
+
+def real_node(directory: Path) -> Node:
+    """Return a cluster of one node that uses the real disk and clock, and free loopback ports."""
+    free = Address("127.0.0.1", 0)
+    (like,) = simulated.configs(1, simulated.STORE, simulated.LIMITS, simulated.LOG, simulated.PAXOS)
+    addresses = {f"{use}_{port}": free for use in ("listen", "advertise") for port in ("client", "replica", "http")}
+    config = replace(like, data_dir=directory, members=(Member("n1", free, free),), reflection=True, **addresses)
+    return Node(config, this_machine(config, None))
 
 
 @pytest.fixture(scope="module")
@@ -53,16 +67,7 @@ def registered(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
         add(interceptor, services)
 
     async def open_ports() -> None:
-        free = Address("127.0.0.1", 0)
-        (like,) = simulated.configs(1, simulated.STORE, simulated.LIMITS, simulated.LOG, simulated.PAXOS)
-        config = replace(
-            like,
-            data_dir=tmp_path_factory.mktemp("node"),
-            members=(Member("n1", free, free),),
-            reflection=True,
-            **{f"{use}_{port}": free for use in ("listen", "advertise") for port in ("client", "replica", "http")},
-        )
-        node = Node(config, this_machine(config, None))
+        node = real_node(tmp_path_factory.mktemp("node"))
         node.stop()
         await node.run(MachinePorts(node))
 
@@ -252,6 +257,54 @@ def test_every_request_needs_valid_credentials(guarded: list[str]) -> None:
         assert not prober.faults, "\n".join(prober.faults)
 
     run(scenario, size=1)
+
+
+def test_a_real_grpc_server_denies_every_rpc_to_strangers_and_to_users_without_roles(
+    guarded: list[str], tmp_path: Path
+) -> None:
+    addresses = asyncio.Queue[Address]()
+    changes = [*new_user("root", [access.AccessGrant(permission=access.ADMIN)]), *new_user("nobody", [])]
+    enable = access.ChangePolicyRequest(changes=[*changes, {"set_mode": access.ACCESS_ON}])
+
+    def listen(*arguments: Any) -> Address:
+        addresses.put_nowait(address := grpc_listen(*arguments))
+        return address
+
+    async def status_of(channel: Any, path: str, request: Message, credentials: Credentials) -> grpc.StatusCode:
+        metadata = RpcContext(credentials).invocation_metadata()
+        rpc = channel.unary_stream(path)(
+            request.SerializeToString(), metadata=metadata, wait_for_ready=True, timeout=REAL_WAIT_S
+        )
+        if path == EXCHANGE and credentials.token:
+            (reply,) = ExchangeResponse.FromString(await rpc.read()).replies
+            return next(code for code in grpc.StatusCode if code.value[0] == reply.error.code)
+        with suppress(grpc.aio.AioRpcError):
+            await rpc.read()
+        return await rpc.code()
+
+    async def scenario() -> None:
+        node = real_node(tmp_path)
+        clock = node.surroundings.clock
+        deadline = clock.now() + REAL_WAIT_S
+        running = asyncio.create_task(node.run(MachinePorts(node)))
+        try:
+            async with grpc.aio.insecure_channel(str(await addresses.get())) as channel:
+                while await status_of(channel, CHANGE_POLICY, enable, ROOT) is not grpc.StatusCode.OK:
+                    assert clock.now() < deadline, "access control was not turned on"
+                    await clock.sleep(0.05)
+                for path, request, needs in {probe.path: probe for probe in cases.probes(guarded)}.values():
+                    assert await status_of(channel, path, request, Credentials()) is grpc.StatusCode.UNAUTHENTICATED, (
+                        path
+                    )
+                    if needs:
+                        status = await status_of(channel, path, request, as_user("nobody"))
+                        assert status is grpc.StatusCode.PERMISSION_DENIED, path
+        finally:
+            node.stop()
+            await running
+
+    with patch("ostraka_server.node.endpoints.listen", listen):
+        asyncio.run(scenario())
 
 
 @pytest.mark.parametrize("mode", access.AccessMode.keys())

@@ -269,7 +269,7 @@ MUTANTS: dict[str, Mutant] = {
     "barrier timeout ignores pass": _recipe("R5", coordinating.barrier_timeout_ignores_pass),
     "ack ignores owner": _recipe("Q3", queueing.ack_ignores_owner),
     "release deletes job": _recipe("Q1", queueing.release_deletes_job),
-    "confirmed before durable": _admitting("U1 U2 U4", admitting.confirmed_before_durable, Fault.CRASH_ALL),
+    "confirmed before durable": _admitting("U1 U2 U3 U4", admitting.confirmed_before_durable, Fault.CRASH_ALL),
     "silent nodes confirm": _admitting("U1 U2 U4", admitting.silent_nodes_confirm, Fault.PARTITION),
     "long poll not rechecked": _admitting("U2 U3", admitting.long_poll_not_rechecked),
     "stream keeps identity": _admitting("U1 U2 U3", admitting.stream_keeps_identity),

@@ -14,7 +14,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import count
+from itertools import cycle
 from math import inf
 from random import Random
 from typing import Any
@@ -180,8 +180,10 @@ class AccessLoad:
 
     async def _operate(self, random: Random) -> None:
         cluster = self._cluster
-        for name in map("user{}".format, count()):
-            fate = random.choice((*REVOCATIONS, EXPIRY, EXPIRY))
+        fates = [*REVOCATIONS, EXPIRY, EXPIRY]
+        random.shuffle(fates)
+        for number, fate in enumerate(cycle(fates)):
+            name = f"user{number}"
             ttl_ms = random.randint(1000, 2500) if fate == EXPIRY else 0
             wall_changes = {host: host.wall.changes for host in cluster.nodes}
             user = User(name, fate, await self._change(random, new_user(name, GRANTS, ttl_ms)), wall_changes)

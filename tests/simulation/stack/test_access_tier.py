@@ -7,6 +7,7 @@ from collections import Counter
 import pytest
 
 from tests.simulation.faults import Fault
+from tests.simulation.mutants.registry import MUTANTS
 from tests.simulation.stack.access_load import EXPIRY, REVOCATIONS
 from tests.simulation.stack.access_tier import AccessTier
 from tests.simulation.stack.elsewhere import digest_elsewhere
@@ -15,7 +16,7 @@ from tests.simulation.tier import Outcome
 pytestmark = pytest.mark.simulation
 
 TIER = AccessTier()
-SEEDS = 2, 5, 8
+SEEDS = 0, 7, 8
 PATHS = (
     *REVOCATIONS, EXPIRY, "admitted", "event sent", "denied after a revocation", "denied after an expiry",
     "change with unconfirmed nodes", "crash after a revocation", Fault.SPLIT, Fault.MEMBERSHIP,
@@ -38,6 +39,14 @@ def test_seeds_pass_reach_every_path_and_are_the_same_in_another_process() -> No
     counts = sum((outcome.counts for outcome in outcomes), Counter[str]())
     assert [path for path in PATHS if not counts[path]] == []
     assert digest_elsewhere(__name__, SEEDS[0], "4711") == outcomes[0].digest
+
+
+@pytest.mark.parametrize("name", ["confirmed before durable", "long poll not rechecked"])
+def test_the_checker_detects_a_seeded_bug(name: str) -> None:
+    mutant = MUTANTS[name]
+    with mutant.alive():
+        failures = (TIER.run(TIER.draw(seed, mutant.faults)).failure for seed in range(20))
+        assert next(filter(None, failures)).invariant in mutant.invariants
 
 
 def test_the_plans_include_every_fault_class() -> None:
