@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from ostraka.cli.commands.locks import elect, lock
+from ostraka.v1.lease_pb2 import LeaseInfo
 from ostraka.v1.lock_pb2 import LockClient, LockInfo, LockOwner
 from tests.cli.fakes import FakeClient, Runner
 
@@ -148,3 +149,15 @@ def test_a_holder_without_details_is_not_listed_with_pid_0(
 
     client.locks = locks
     assert ostraka("locks").out.splitlines()[1].split()[:2] == [b"door", shown]
+
+
+def test_the_list_of_leases_shows_owners_only_if_there_are_any(shell, monkeypatch):
+    async def listing(client):
+        return [LeaseInfo(lease=7, ttl_ms=1000, remaining_ms=500, owner=owner)]
+
+    monkeypatch.setattr(type(shell.client), "leases", listing)
+    owner = ""
+    assert b"OWNER" not in shell("lease list").out
+    owner = "shop\x1b"
+    shown = shell("lease list").out
+    assert b"OWNER" in shown and b"shop" in shown and b"\x1b" not in shown
