@@ -16,19 +16,23 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
 from ostraka.v1.access_pb2 import LOCK, READ, WRITE, AccessGrant
 from ostraka.v1.exchange_pb2 import Command, Error, Reply
+from ostraka.v1.kv_pb2 import TxnRequest
+from ostraka_server.commands.table import request_in
 from tests.access.request_fields import FIELDS, NESTS
 from tests.simulation.stack.access_setup import ROOT, as_user, new_user, turn_on
-from tests.simulation.stack.cluster import Cluster, run
+from tests.simulation.stack.cluster import LIMITS, Cluster, run
 from tests.simulation.stack.rpcs import execute
 
 pytestmark = pytest.mark.simulation
 
-COMMANDS = 800
+COMMANDS = 1200
 RANGES = {READ: (b"d", b"p"), WRITE: (b"h", b"t"), LOCK: (b"f", b"n")}
 KEYS = [b"\0", b"a", b"c\xff", b"d", b"e", b"f", b"g\xff", b"h", b"i", b"j", b"k", b"m", b"n", b"o\xff"]
 KEYS += b"p", b"s", b"t", b"z"
 USABLE = [b"h", b"i", b"j", b"k", b"m"]
 """The user has every permission on these keys."""
+BORDERLINE = [b"\0", b"e", b"p", b"s", b"z"]
+"""The user may only read or only write these keys, or a range that ends at them has such keys."""
 SPLIT_KEY = b"k"
 LEASE, OWNER = 1, 2
 """The ids of another user's lease, and of the lease with which that user holds the shared lock `i`."""
@@ -42,13 +46,22 @@ def has(permission: int, key: bytes) -> bool:
 
 
 class Generator:
-    """Random commands, most of which are valid."""
+    """Random valid commands. Half of them are transactions, which have the most ways to reach a key."""
 
     def __init__(self, seed: int) -> None:
         self._random = Random(seed)
 
     def command(self) -> Command:
-        return Command(**self._fields(Command.DESCRIPTOR, depth=0))
+        is_transaction = self._random.random() < 0.5
+        while True:
+            fields = (
+                {"txn": self._fields(TxnRequest.DESCRIPTOR, 1)}
+                if is_transaction
+                else self._fields(Command.DESCRIPTOR, 0)
+            )
+            spec, request = request_in(command := Command(**fields))
+            if spec.validate(request, LIMITS) is None:
+                return command
 
     def _fields(self, message: Descriptor, depth: int) -> dict[str, Any]:
         random, chosen = self._random, []
@@ -57,12 +70,12 @@ class Generator:
             chosen.append(random.choice(members))
         for field in message.fields:
             is_usual = field.name in USUALLY_SET or (field.name == "ttl_ms" and message.name[0] in "AG")
-            chance = 0.95 if is_usual else 0.4 if field.name in ("range_end", "prev_kv", "compares") else 0.12
+            chance = 0.95 if is_usual else 0.5 if field.name in ("range_end", "prev_kv") else 0.15
             is_session = message is Command.DESCRIPTOR and field.message_type is None
             if field.containing_oneof is None and not is_session and random.random() < chance:
                 chosen.append(field)
         fields = {
-            field.name: [self._value(field, depth) for _ in range(random.randint(1, 2))]
+            field.name: [self._value(field, depth) for _ in range(random.choice((1, 1, 1, 2)))]
             if field.is_repeated
             else self._value(field, depth)
             for field in chosen
@@ -81,7 +94,7 @@ class Generator:
         if field.enum_type is not None:
             return random.choice(field.enum_type.values).number
         if field.type == field.TYPE_BYTES:
-            return random.choice((b"1", b"5") if field.name == "value" else USABLE if random.random() < 0.6 else KEYS)
+            return random.choice((b"1", b"5") if field.name == "value" else random.choice((USABLE, BORDERLINE, KEYS)))
         if field.type == field.TYPE_STRING:
             return "other"
         if field.name == "ttl_ms":
@@ -125,6 +138,8 @@ async def protected_state(cluster: Cluster) -> object:
 def responses(seed: int, world: int) -> list[tuple[Command, Any]]:
     """Send the commands of a seed, check that they change nothing that is protected, and return the responses."""
     results, generator = [], Generator(seed)
+    write_only = [key for key in KEYS if has(WRITE, key) and not has(READ, key)]
+    secrets = {"keys": write_only, "values": [b"%d" % (3 + 4 * world)] * len(write_only)}
 
     async def scenario(cluster: Cluster) -> None:
         grants = [AccessGrant(permission=each, start=start, end=end) for each, (start, end) in RANGES.items()]
@@ -135,6 +150,8 @@ def responses(seed: int, world: int) -> list[tuple[Command, Any]]:
         await populate(cluster, world)
         before = await protected_state(cluster)
         for number in range(COMMANDS):
+            if number % 10 == 0:  # The user soon overwrites these keys, which removes their differences.
+                await execute(cluster.nodes[0], Command(puts=secrets), as_user("other"))
             command = generator.command()
             result = await execute(cluster.nodes[0], command, as_user("user"), timeout_ms=100)
             results.append((command, result))
