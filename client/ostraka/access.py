@@ -154,7 +154,7 @@ class Access:
         watches: int | None = None,
         timeout: Duration | None = None,
     ) -> pb.ChangePolicyResponse:
-        """Create a user. If it exists, add these roles and certificates to it, and set these limits.
+        """Create a user. Raises ChangeRejected if it exists, unless it has exactly these settings.
 
         Args:
             name: The name of the user.
@@ -164,7 +164,7 @@ class Access:
             timeout: The time limit in seconds.
         """
         edit = _limits(operations_per_s=operations_per_s, bytes_per_s=bytes_per_s, streams=streams, watches=watches)
-        edit.name = _name(name)
+        edit.name, edit.must_be_new = _name(name), True
         edit.add_roles.extend(_names(roles))
         edit.add_certificates.extend(_names(certificates))
         return await self._apply(pb.PolicyChange(edit_user=edit), timeout)

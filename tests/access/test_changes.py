@@ -46,6 +46,7 @@ class Model:
         self.roles: dict[str, set[tuple[int, bytes]]] = {}
         self.users: dict[str, set[str]] = {}
         self.owners: dict[str | bytes, str] = {}
+        self.removed_by_request: set[str | None] = set()
 
     def apply(self, change: dict[str, Any]) -> bool:
         ((kind, value),) = change.items()
@@ -66,7 +67,8 @@ class Model:
         self.users[name] = self.users.get(name, set()) - {*edit["remove_roles"]} | {*edit["add_roles"]}
         self.owners = {k: v for k, v in self.owners.items() if not (v == name and k in edit["remove_certificates"])}
         is_free = all(self.owners.setdefault(each, name) == name for each in edit["add_certificates"])
-        return is_free and {*edit["add_roles"]} <= self.roles.keys()
+        are_known = {*edit["remove_roles"]} <= self.roles.keys() | self.removed_by_request
+        return is_free and are_known and {*edit["add_roles"]} <= self.roles.keys()
 
     def remove_user(self, name: str) -> None:
         self.users.pop(name, None)
@@ -112,6 +114,7 @@ def test_random_changes_match_the_model_on_the_leader_and_on_a_lagging_replica(
         random, model, stored, lagging = Random(seed), Model(), StoredPolicy(), StoredPolicy()
         for _ in range(60):
             changes, expected = [random_change(random) for _ in range(random.randint(1, 4))], deepcopy(model)
+            expected.removed_by_request = {each.get("remove_role") for each in changes}
             if not all(map(expected.apply, changes)):
                 with pytest.raises(ChangeError):
                     commit(stored, *changes)

@@ -1,7 +1,7 @@
 """Sends the requests of the commands `user`, `role`, `token` and `access`, and reports the result of a change.
 
-Each command sends its first request to a configured endpoint, and almost all send only one. They therefore work with
-the token in `access.admin_token_file`, which only one node may accept.
+Each `request` uses a new client, which sends it to a configured endpoint. The commands therefore work with the
+token in `access.admin_token_file`, which only one node may accept.
 """
 
 from __future__ import annotations
@@ -85,6 +85,11 @@ def report(session: Session, change: ChangePolicyResponse, done: str, unchanged:
     else:
         write_text(f"{done if change.changed else unchanged}\n")
     warn_of_unconfirmed(change)
+
+
+def warn(text: str) -> None:
+    """Print a warning on standard error."""
+    click.echo(f"warning: {text}", err=True)
 
 
 def change_json(change: ChangePolicyResponse) -> dict[str, object]:

@@ -364,6 +364,7 @@ class PolicyChange(_message.Message):
         BYTES_PER_S_FIELD_NUMBER: _builtins.int
         STREAMS_FIELD_NUMBER: _builtins.int
         WATCHES_FIELD_NUMBER: _builtins.int
+        MUST_BE_NEW_FIELD_NUMBER: _builtins.int
         name: _builtins.str
         must_exist: _builtins.bool
         """Fails instead of creating the user."""
@@ -372,10 +373,14 @@ class PolicyChange(_message.Message):
         bytes_per_s: _builtins.int
         streams: _builtins.int
         watches: _builtins.int
+        must_be_new: _builtins.bool
+        """Fails if the user exists, unless it has exactly these roles, certificate names and limits."""
         @_builtins.property
         def add_roles(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
         @_builtins.property
-        def remove_roles(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+        def remove_roles(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+            """Each of these roles must exist, or be removed by the same request. The user need not have it."""
+
         @_builtins.property
         def add_certificates(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
         @_builtins.property
@@ -393,10 +398,11 @@ class PolicyChange(_message.Message):
             bytes_per_s: _builtins.int | None = ...,
             streams: _builtins.int | None = ...,
             watches: _builtins.int | None = ...,
+            must_be_new: _builtins.bool = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["_bytes_per_s", b"_bytes_per_s", "_operations_per_s", b"_operations_per_s", "_streams", b"_streams", "_watches", b"_watches", "bytes_per_s", b"bytes_per_s", "operations_per_s", b"operations_per_s", "streams", b"streams", "watches", b"watches"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["_bytes_per_s", b"_bytes_per_s", "_operations_per_s", b"_operations_per_s", "_streams", b"_streams", "_watches", b"_watches", "add_certificates", b"add_certificates", "add_roles", b"add_roles", "bytes_per_s", b"bytes_per_s", "must_exist", b"must_exist", "name", b"name", "operations_per_s", b"operations_per_s", "remove_certificates", b"remove_certificates", "remove_roles", b"remove_roles", "streams", b"streams", "watches", b"watches"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["_bytes_per_s", b"_bytes_per_s", "_operations_per_s", b"_operations_per_s", "_streams", b"_streams", "_watches", b"_watches", "add_certificates", b"add_certificates", "add_roles", b"add_roles", "bytes_per_s", b"bytes_per_s", "must_be_new", b"must_be_new", "must_exist", b"must_exist", "name", b"name", "operations_per_s", b"operations_per_s", "remove_certificates", b"remove_certificates", "remove_roles", b"remove_roles", "streams", b"streams", "watches", b"watches"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         _WhichOneofReturnType__bytes_per_s: _TypeAlias = _typing.Literal["bytes_per_s"]  # noqa: Y015
         _WhichOneofArgType__bytes_per_s: _TypeAlias = _typing.Literal["_bytes_per_s", b"_bytes_per_s"]  # noqa: Y015

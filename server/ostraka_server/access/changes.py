@@ -73,11 +73,15 @@ class Draft:
         """Apply the changes of one request in order. Raises ChangeError."""
         if sum(max(1, len(each.grant.grants), len(each.revoke.grants)) for each in changes) > STEPS_MAX:
             raise ChangeError(f"a request may have {STEPS_MAX} changes and grants: divide it", Condition.TOO_LARGE)
+        removed_roles = {each.remove_role for each in changes}  # They no longer exist when the request is repeated.
         for change in changes:
             match change.WhichOneof("change"):
                 case "set_mode":
                     self.set_mode(change.set_mode)
                 case "edit_user":
+                    for role in change.edit_user.remove_roles:
+                        if role not in removed_roles and not self._has_role(role):
+                            raise rejected(f"there is no role {show(role)} to remove: see `ostraka role list`")
                     self._edit_user(change.edit_user)
                 case "remove_user":
                     self._remove_user(_name("user", change.remove_user))
@@ -134,6 +138,8 @@ class Draft:
         name = _name("user", edit.name)
         if name == LOCAL_ADMIN:
             raise ChangeError(f"the name {show(name)} is reserved: choose another one")
+        if edit.must_be_new and (found := self._user(name)) is not None and not _is_as_requested(found, edit):
+            raise rejected(f"user {show(name)} already exists with other settings: change it with `ostraka user edit`")
         if not edit.must_exist and self._user(name) is None:
             self.users[name] = User(name=name)
         user = self._existing_user(name)
@@ -301,6 +307,12 @@ def is_admin(policy: Policy, author: ChangeAuthor, now_ms: int) -> bool:
         return found is not None and not has_expired(found[1], now_ms) and _has_admin(policy, found[0])
     user = policy.with_certificate(author.certificate_names)
     return user is not None and _has_admin(policy, user)
+
+
+def _is_as_requested(user: User, edit: PolicyChange.EditUser) -> bool:
+    """Return whether a user is what `edit` would create, apart from its tokens."""
+    has_limits = all(getattr(user.limits, limit) == getattr(edit, limit) for limit in _LIMITS)
+    return has_limits and {*user.roles} == {*edit.add_roles} and {*user.certificates} == {*edit.add_certificates}
 
 
 def _has_admin(policy: Policy, user: User) -> bool:

@@ -221,3 +221,41 @@ def test_invalid_arguments_are_rejected_before_anything_is_sent(capfdbinary, lin
     session = Session(connect=lambda *_: aio.Client("a1:1", _transport=nodes))
     assert (run(line.split(), session), nodes.refreshes) == (2, 0)
     assert cause.encode() in capfdbinary.readouterr().err
+
+
+@pytest.mark.e2e
+def test_a_revoke_says_what_remains_and_rejects_a_mistaken_prefix(command):
+    command("role grant shop read,write --prefix shop/")
+    for keys in ("--prefix 'shop/*'", "'shop/*'", "shop/"):
+        assert "--prefix 'shop/'" in command(f"role revoke shop write {keys}", 2)[1]
+    assert "  read,write on prefix 'shop/'\n" in command("role show shop")[0]
+    out, err = command("role revoke shop write --prefix shpo/")
+    assert "still has write on prefix 'shop/'" in out and "warning: role 'shop' had no write" in err
+    out, err = command("role revoke shop write,lock --prefix shop/a")
+    assert "still has write on keys from 'shop/' before 'shop/a'" in out and "had no lock" in err
+    assert "no write permission left" in command("role revoke shop write --prefix shop/")[0]
+    for keys in ("--prefix 'shop/*'", "shop/"):
+        assert "--prefix 'shop/'" in command(f"role grant shop lock {keys}")[1]
+        assert command(f"role revoke shop lock {keys}")[1] == ""
+
+
+@pytest.mark.e2e
+def test_mistaken_changes_of_a_user_do_not_look_like_success(command):
+    for line in ("role grant shop monitor", "role grant pay monitor", *["user add shop --role shop --rate 5"] * 2):
+        command(line)
+    for options in ("--role pay", "--role shop", "--role shop --rate 5 --certificate c", ""):
+        assert "ostraka user edit" in command(f"user add shop {options}", 4)[1]
+    assert 'no role "shpo"' in command("user edit shop --add-role pay --remove-role shpo", 4)[1]
+    assert "did not have the role 'pay'" in command("user edit shop --remove-role pay")[1]
+    assert "did not have the certificate name 'c'" in command("user edit shop --remove-certificate c --rate 1")[1]
+    assert command("user edit shop --remove-role shop")[1] == ""
+
+
+@pytest.mark.e2e
+def test_names_with_surrounding_whitespace_are_quoted(command):
+    for line in ("role grant ' r' monitor", "user add 'u ' --role ' r'", "token create 'u '"):
+        command(line)
+    for line in ("user list", "role list", "user show 'u '", "role show ' r'"):
+        out = command(line)[0]
+        assert "'u '" in out and "' r'" in out, line
+    assert "'u '" in command("token list")[0]

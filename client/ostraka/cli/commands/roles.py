@@ -6,12 +6,24 @@ from collections.abc import Sequence
 
 import click
 
-from ostraka.cli.access_requests import EXIT_CODES, Keys, key_options, keys_of, named, report, request
+from ostraka.cli.access_requests import (
+    EXIT_CODES,
+    Keys,
+    change_json,
+    key_options,
+    keys_of,
+    named,
+    report,
+    request,
+    warn,
+    warn_of_unconfirmed,
+)
 from ostraka.cli.exits import Exit
-from ostraka.cli.output.access import grant_json, grant_lines, listed, permission_lines, shown
+from ostraka.cli.grant_checks import likely_mistake, overlaps, remainder
+from ostraka.cli.output.access import bare, grant_json, grant_lines, listed, permission_lines, permission_of, shown
 from ostraka.cli.output.console import write_json, write_table, write_text
 from ostraka.cli.session import Session, pass_session
-from ostraka.v1.access_pb2 import GetPolicyResponse, Role
+from ostraka.v1.access_pb2 import ADMIN, AccessGrant, GetPolicyResponse, Role
 
 
 @click.group(epilog=EXIT_CODES)
@@ -55,8 +67,11 @@ def grant(
       ostraka role grant dashboards monitor
     """
     keys = keys_of(key, range_end, prefix)
+    what = "; ".join(grant_lines(_requested(name, permissions, keys)))
+    mistake = likely_mistake(keys, () if key is None else _grants_of(session, name))
     change = request(session, lambda access: access.grant(name, permissions, **keys))
-    what = _described(name, permissions, keys)
+    if mistake is not None:
+        warn(mistake)
     report(session, change, f"granted {what} to role '{shown(name)}'", f"role '{shown(name)}' already has {what}")
 
 
@@ -71,7 +86,10 @@ def revoke(
     """Remove PERMISSIONS from ROLE.
 
     The arguments are those of `ostraka role grant`. If the role has a permission on a larger range, it keeps the rest
-    of that range. A user keeps a permission that another of its roles grants.
+    of that range, and the command prints what remains. A user keeps a permission that another of its roles grants.
+
+    The command refuses to cut a likely mistake out of a larger grant: a key or prefix that ends in `*`, or a single
+    key that is the prefix of the grant. It warns if the role did not have the permission.
 
     \b
     Examples:
@@ -79,9 +97,26 @@ def revoke(
       ostraka role revoke dashboards monitor
     """
     keys = keys_of(key, range_end, prefix)
+    cuts, before = _requested(name, permissions, keys), _grants_of(session, name)
+    divided = [each for each in before for cut in cuts if overlaps(each, cut) and any(remainder([each], cut))]
+    if (mistake := likely_mistake(keys, divided)) is not None and divided:
+        raise click.UsageError(f"nothing was revoked, because {mistake}")
     change = request(session, lambda access: access.revoke(name, permissions, **keys))
-    what = _described(name, permissions, keys)
-    report(session, change, f"revoked {what} from role '{shown(name)}'", f"role '{shown(name)}' does not have {what}")
+    what, subject = "; ".join(grant_lines(cuts)), f"role '{shown(name)}'"
+    left = [each for cut in cuts for each in remainder(before, cut)]
+    rest = "".join(f"\n{subject} still has {line}" for line in grant_lines(left))
+    for cut in cuts:
+        if all(each.permission != cut.permission for each in left):
+            rest += f"\n{subject} has no {permission_of(cut)} permission left"
+        if not any(overlaps(each, cut) for each in before):
+            warn(f"{subject} had no {grant_lines([cut])[0]}; check the spelling unless you are repeating the command")
+    if all(cut.permission != ADMIN for cut in cuts) and any(each.permission == ADMIN for each in before):
+        warn(f"{subject} has the permission admin, which includes all others")
+    if session.json:
+        write_json(change_json(change) | {"remaining": [grant_json(each) for each in left]})
+        warn_of_unconfirmed(change)
+    else:
+        report(session, change, f"revoked {what} from {subject}{rest}", f"nothing was revoked{rest}")
 
 
 @role.command()
@@ -116,7 +151,7 @@ def list_(session: Session) -> None:
         write_json({"roles": [_role_json(each, users[each.name]) for each in policy.roles]})
         return
     rows = [
-        (shown(each.name), listed(users[each.name]), "; ".join(grant_lines(each.grants)) or "none")
+        (bare(each.name), listed(users[each.name]), "; ".join(grant_lines(each.grants)) or "none")
         for each in policy.roles
     ]
     write_table(("ROLE", "USERS", "PERMISSIONS"), rows)
@@ -140,13 +175,21 @@ def show(session: Session, name: str) -> None:
     if session.json:
         write_json(_role_json(found, users))
     else:
-        write_text("\n".join([f"role: {shown(name)}", f"users: {listed(users)}", *permission_lines(found.grants), ""]))
+        write_text("\n".join([f"role: {bare(name)}", f"users: {listed(users)}", *permission_lines(found.grants), ""]))
 
 
-def _described(name: str, permissions: str, keys: Keys) -> str:
+def _grants_of(session: Session, name: str) -> list[AccessGrant]:
+    roles = request(session, lambda access: access.policy()).roles
+    return [grant for each in roles if each.name == name for grant in each.grants]
+
+
+def _requested(name: str, permissions: str, keys: Keys) -> Sequence[AccessGrant]:
     from ostraka.access import role_with  # This import is too slow for --help.
 
-    return "; ".join(grant_lines(role_with(name, permissions, **keys).grants))
+    try:
+        return role_with(name, permissions, **keys).grants
+    except ValueError as error:
+        raise click.UsageError(shown(str(error))) from None
 
 
 def _users_by_role(policy: GetPolicyResponse) -> dict[str, list[str]]:

@@ -15,7 +15,7 @@ from ostraka._atomic_file import replacing
 from ostraka._routing.endpoints import token_path
 from ostraka.cli.access_requests import EXIT_CODES, change_json, named, report, request, warn_of_unconfirmed
 from ostraka.cli.exits import Exit
-from ostraka.cli.output.access import shown, time_of, token_id, token_json
+from ostraka.cli.output.access import bare, shown, time_of, token_id, token_json
 from ostraka.cli.output.console import write, write_json, write_table
 from ostraka.cli.output.files import is_stream
 from ostraka.cli.parameters import PathType, Seconds, as_bad_parameter
@@ -111,7 +111,7 @@ def list_(session: Session, user: str | None) -> None:
         write_json({"tokens": [{"user": owner, **token_json(each)} for owner, each in found]})
         return
     rows = [
-        (token_id(each), shown(owner), time_of(each.created_unix_ms), _expiry(each), shown(each.label))
+        (token_id(each), bare(owner), time_of(each.created_unix_ms), _expiry(each), shown(each.label))
         for owner, each in found
     ]
     write_table(("ID", "USER", "CREATED", "EXPIRES", "LABEL"), rows, breakable=("USER", "LABEL"))

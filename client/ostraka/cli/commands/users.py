@@ -8,9 +8,9 @@ from typing import Any
 
 import click
 
-from ostraka.cli.access_requests import EXIT_CODES, named, report, request
+from ostraka.cli.access_requests import EXIT_CODES, named, report, request, warn
 from ostraka.cli.exits import Exit
-from ostraka.cli.output.access import grant_json, limits_of, listed, shown, user_json, user_lines
+from ostraka.cli.output.access import bare, grant_json, limits_of, listed, shown, user_json, user_lines
 from ostraka.cli.output.console import write_json, write_table, write_text
 from ostraka.cli.parameters import as_bad_parameter, stacked
 from ostraka.cli.session import Session, pass_session
@@ -83,7 +83,8 @@ def user() -> None:
 def add(session: Session, name: str, roles: Names, certificates: Names, **limits: Any) -> None:
     """Create the user NAME.
 
-    If the user exists, the roles and certificates are added to it, so the command can be repeated safely.
+    The command fails if the user exists, unless it has exactly these settings, so it can be repeated safely. Use
+    `ostraka user edit` to change a user.
 
     \b
     Examples:
@@ -116,7 +117,16 @@ def edit(session: Session, name: str, **edits: Any) -> None:
     """
     if all(value in (None, ()) for value in edits.values()):
         raise click.UsageError("nothing to change: specify an option such as --add-role or --rate")
+    removes = edits["remove_roles"] or edits["remove_certificates"]
+    before = request(session, lambda access: access.policy()).users if removes else ()
     change = request(session, lambda access: access.edit_user(name, **edits))
+    for found in (each for each in before if each.name == name):
+        for kind, removed, had in (
+            ("role", edits["remove_roles"], found.roles),
+            ("certificate name", edits["remove_certificates"], found.certificates),
+        ):
+            for absent in sorted({*removed}.difference(had)):
+                warn(f"user '{shown(name)}' did not have the {kind} '{shown(absent)}'; it had: {listed(had)}")
     report(session, change, f"saved user '{shown(name)}'", f"user '{shown(name)}' already has these settings")
 
 
@@ -151,7 +161,7 @@ def list_(session: Session) -> None:
         write_json({"users": [user_json(each) for each in users]})
         return
     rows = [
-        (shown(each.name), listed(each.roles), listed(each.certificates), len(each.tokens), limits_of(each))
+        (bare(each.name), listed(each.roles), listed(each.certificates), len(each.tokens), limits_of(each))
         for each in users
     ]
     write_table(("USER", "ROLES", "CERTIFICATES", "TOKENS", "LIMITS"), rows)

@@ -20,9 +20,15 @@ def shown(name: str) -> str:
     return printable(name.encode(errors="backslashreplace"))
 
 
+def bare(name: str) -> str:
+    """Return a name for use outside quotes. It is quoted if it could otherwise be mistaken for another name."""
+    text = shown(name)
+    return f"'{text}'" if text != text.strip() or text.startswith("'") or "," in text else text
+
+
 def listed(names: Iterable[str]) -> str:
     """Return names separated by commas, or "none"."""
-    return ", ".join(map(shown, names)) or "none"
+    return ", ".join(map(bare, names)) or "none"
 
 
 def mode_of(mode: pb.AccessMode.ValueType) -> str:
@@ -78,7 +84,7 @@ def limits_of(user: pb.User) -> str:
 def user_lines(user: pb.User, grants: Iterable[pb.AccessGrant]) -> list[str]:
     """Describe a user and its permissions."""
     return [
-        f"user: {shown(user.name)}",
+        f"user: {bare(user.name)}",
         f"roles: {listed(user.roles)}",
         f"certificates: {listed(user.certificates)}",
         f"tokens: {listed(map(token_id, user.tokens))}",
