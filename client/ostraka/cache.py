@@ -20,7 +20,6 @@ from ostraka._feed.feed import Batch, Feed, InitialPage
 from ostraka.errors import (
     ClientClosed,
     Compacted,
-    DeadlineExceeded,
     FutureRevision,
     OstrakaError,
     PermissionDenied,
@@ -96,7 +95,8 @@ class Mirror:
         try:
             while not self._has_reached(goal, reader.cluster):
                 if clock.now() >= deadline:
-                    raise DeadlineExceeded(f"{self.name} did not catch up with the cluster within {seconds:g} s")
+                    why = f"{self.name} did not catch up with the cluster within {seconds:g} s"
+                    raise self._watching.caller.timed_out(why)
                 changed.clear()
                 await changed.wait()
         finally:
@@ -150,7 +150,8 @@ class Mirror:
         while True:
             await feed.wait(self._watching.clock.now() + self._timeout)
             if not (pages := feed.take()):
-                raise DeadlineExceeded(f"{self.name} could not be loaded: no response within {self._timeout:g} s")
+                why = f"{self.name} could not be loaded: no response within {self._timeout:g} s"
+                raise self._watching.caller.timed_out(why)
             for page in pages:
                 _apply(page.events, entries)
                 if isinstance(page, InitialPage) and page.is_last:

@@ -178,6 +178,11 @@ class _NoLeaderTimeout(NoLeader, DeadlineExceeded):
     """A call timed out while its shard had no leader. It can be caught as `NoLeader` or as `DeadlineExceeded`."""
 
 
+@_shown_as_base
+class _OverloadedTimeout(Overloaded, DeadlineExceeded):
+    """A call timed out while a limit delayed its user. It can be caught as `Overloaded` or as `DeadlineExceeded`."""
+
+
 class ConnectionLost(Retryable):
     """No node could be reached, or the connection broke before a read got its response."""
 
@@ -360,10 +365,10 @@ class Fenced(Permanent):
 
 
 class NoSuchLease(Permanent):
-    """The lease was never granted, or has ended."""
+    """The lease was never granted, has ended, or belongs to another user."""
 
     what = "no such lease"
-    remedy = "Grant a new lease, and put its keys again."
+    remedy = "Put the keys again with a live lease of your own."
     refusal = True
 
 

@@ -40,7 +40,6 @@ from ostraka.clock import Clock
 from ostraka.errors import (
     AnswerLost,
     ConnectionLost,
-    DeadlineExceeded,
     InvalidRequest,
     NotUpgraded,
     OstrakaError,
@@ -138,7 +137,7 @@ class Batcher:
             if (response := await self._txns.call((key, command), key, timeout)) is not None:
                 return response
             if (timeout := deadline - self._clock.now()) <= 0:
-                raise DeadlineExceeded(
+                raise self._caller.timed_out(
                     "the transaction could not run in a batch, and no time was left to send it again"
                 )
         return (await self._writer.write(command, key or SMALLEST_KEY, timeout)).txn

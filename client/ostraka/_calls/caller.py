@@ -31,6 +31,7 @@ from ostraka.errors import (
     OutcomeUnknown,
     Retryable,
     Status,
+    _OverloadedTimeout,
     from_wire,
     to_wire,
 )
@@ -38,13 +39,15 @@ from ostraka.transport import MEMBERS, Method, Transport, TransportError, proces
 from ostraka.transport.connection import Connection, ConnectionPool, Pending
 from ostraka.transport.identity import OneCluster, OtherCluster
 from ostraka.v1.cluster_pb2 import MembersRequest, MembersResponse, SplitRequest, TransferLeaderRequest
-from ostraka.v1.common_pb2 import DEADLINE, NO_LEADER, OVERLOADED, SHUTTING_DOWN
+from ostraka.v1.common_pb2 import DEADLINE, NO_LEADER, OVERLOADED, SHUTTING_DOWN, ErrorDetail
 from ostraka.v1.exchange_pb2 import Error, Reply
 
 REFRESH_POLL_S: Final = 0.01
 """The interval at which a call that waits for a refresh checks whether it has finished."""
 UNREACHABLE_WARNING_S: Final = 1.0
 """A call that has reached no node for this time logs a warning, and keeps trying."""
+LIMITED_RECENTLY_S: Final = 1.0
+"""A timeout is attributed to a user's limit if that limit still delayed a request this long before."""
 
 _HEDGED_CHECKS: Final = LONG_OVERDUE_S, RECHECK_S
 """A read is checked for a failed node only late, because hedging usually completes it first."""
@@ -224,6 +227,16 @@ class Caller:
     def is_unused(self) -> bool:
         """Whether no call has been made."""
         return self._loop is None
+
+    def timed_out(self, why: str, detail: ErrorDetail | None = None) -> DeadlineExceeded:
+        """Return the exception for a timeout. If a limit was delaying the user, it is an `Overloaded` that names it.
+
+        A call of several requests can spend its time on rejections of other requests than the one that times out.
+        """
+        overload = self.router.overload
+        if self.has_credentials and overload is not None and self._clock.now() <= overload[0] + LIMITED_RECENTLY_S:
+            return _OverloadedTimeout(f"{why}; {overload[1].why}", detail=overload[1].detail)
+        return DeadlineExceeded(why, detail=detail)
 
     def disown(self) -> None:
         """Reject all further calls, because the process was forked and the connections belong to its parent."""
@@ -493,6 +506,8 @@ class Caller:
             raise ClientClosed("close() was called during the call")
         if isinstance(step, DeadlineExceeded) and failures.has_cause:
             raise failures.as_timeout(timeout, self._nodes.unreachable)
+        if type(step) is DeadlineExceeded:
+            step = self.timed_out(step.why, step.detail)
         if isinstance(step, OstrakaError):
             try:
                 raise step

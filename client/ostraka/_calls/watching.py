@@ -16,7 +16,7 @@ from typing import Final
 from ostraka._calls.caller import Caller
 from ostraka._feed.feed import CLUSTER_REPLACED
 from ostraka.clock import Clock
-from ostraka.errors import Compacted, OstrakaError, Retryable, _ChangesCompacted
+from ostraka.errors import Compacted, OstrakaError, PermissionDenied, Retryable, _ChangesCompacted
 from ostraka.v1.exchange_pb2 import Command, Reply
 
 LONG_POLL_S: Final = 40.0
@@ -45,9 +45,11 @@ class WatchSource:
         while True:
             attempt += 1
             try:
-                reply = await (self._poll(command, attempt) if key else self.call(command))
+                reply = await (self._poll(command, attempt) if key else self._call(command))
             except Compacted as error:
                 raise _ChangesCompacted(error.why, detail=error.detail) from None
+            except PermissionDenied as error:
+                raise self._denied(error) from None
             except Retryable as error:
                 if not self._failing:
                     _logger.warning("%s is interrupted, and will continue where it stopped: %s", self._name, error)
@@ -59,6 +61,16 @@ class WatchSource:
                 return reply
 
     async def call(self, command: Command) -> Reply:
+        try:
+            return await self._call(command)
+        except PermissionDenied as error:
+            raise self._denied(error) from None
+
+    def _denied(self, error: PermissionDenied) -> PermissionDenied:
+        """Name the whole watch in a denial, because a node sees only the part of its range that is in one shard."""
+        return PermissionDenied(f"{self._name} was denied: {error.why}", detail=error.detail)
+
+    async def _call(self, command: Command) -> Reply:
         data, timeout = command.SerializeToString(), self._timeout
         try:
             if key := command.changes.key:
@@ -85,7 +97,7 @@ class WatchSource:
         if key not in self._addresses:
             probe = Command(changes=request)
             probe.changes.until, probe.changes.from_key = request.after, b""
-            await self.call(probe)
+            await self._call(probe)
             self._recovered(key)
         self._check_cluster()
         data, address = command.SerializeToString(), self._addresses[key]

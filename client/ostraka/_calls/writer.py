@@ -193,13 +193,13 @@ class Writer:
             if may_cross_shards or not shards.isdisjoint(map(shard_of, own)):
                 await self._caller.pause(deadline, task)
         if self._clock.now() >= deadline:
-            raise DeadlineExceeded(_BLOCKED)
+            raise self._caller.timed_out(_BLOCKED)
 
     async def _fence_off(self, writes: Sequence[AbandonedWrite[Session]], current: Session, deadline: float) -> None:
         """Wait until the abandoned `writes` can no longer be applied after the next write of the session `current`."""
         while not all(session.take(_LOOP) and session.has_passed(sequence) for _, session, sequence in writes):
             if self._clock.now() + ABANDONED_POLL_S >= deadline:
-                raise DeadlineExceeded(_BLOCKED)
+                raise self._caller.timed_out(_BLOCKED)
             await self._clock.sleep(ABANDONED_POLL_S)
         for session, key in {session: key for key, session, _ in writes if session is not current}.items():
             command = self._no_op(key, session)
@@ -405,7 +405,7 @@ class Sessions:
             await self._caller.pause(registration.ends_by(deadline), registration.task)
             error = registration.error
             if not registration.task.done():
-                error = DeadlineExceeded(
+                error = self._caller.timed_out(
                     f"the client's write session could not be registered with the key's shard in {timeout:g} s"
                 )
             if error is not None and not (isinstance(error, Retryable) and registration.leaves_time_for(deadline)):
@@ -462,7 +462,9 @@ class Sessions:
                         self._spares.setdefault(number, []).append(other)
                     self._current[number] = session
                 return None
-        return DeadlineExceeded(f"the client's write session could not be registered: {why or 'no time was left'}")
+        return self._caller.timed_out(
+            f"the client's write session could not be registered: {why or 'no time was left'}"
+        )
 
     async def _close(self, session: Session) -> None:
         command = Command()

@@ -20,7 +20,7 @@ from ostraka._leases.keepalive import LeaseKeeper
 from ostraka._leases.protocol import FIRST_KEY, LeaseProtocol
 from ostraka._leases.validity import HeldLease, PendingTtl
 from ostraka.clock import Clock
-from ostraka.errors import DeadlineExceeded, OutcomeUnknown, PermissionDenied
+from ostraka.errors import OutcomeUnknown, PermissionDenied
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest
 
@@ -174,5 +174,5 @@ class _ClientShards:
             return self._timeout
         left = self._deadline - self._clock.now()
         if left <= 0:
-            raise DeadlineExceeded(f"not all shards of the lease responded within {self._timeout:g} s")
+            raise self._caller.timed_out(f"not all shards of the lease responded within {self._timeout:g} s")
         return floor(left * 10) / 10 or left

@@ -28,7 +28,7 @@ from ostraka._routing.failures import root_cause
 from ostraka._routing.nodes import Nodes
 from ostraka._routing.retries import BACKOFF_MAX_S, BACKOFF_THROTTLED_S, RetryBudget, backoff
 from ostraka.balancing import Endpoint
-from ostraka.errors import DeadlineExceeded, OstrakaError, Retryable, SessionExpired, Status, from_wire
+from ostraka.errors import DeadlineExceeded, OstrakaError, Overloaded, Retryable, SessionExpired, Status, from_wire
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.cluster_pb2 import Member, Shard
 from ostraka.v1.exchange_pb2 import Error
@@ -55,6 +55,8 @@ class Router:
     def __init__(self, nodes: Nodes, rng: random.Random) -> None:
         self.nodes = nodes
         self.budget = RetryBudget()
+        self.overload: tuple[float, Overloaded] | None = None
+        """The latest time until which a rejection for overload delays a request, and that rejection."""
         self.stale = True
         """Whether the client's list of nodes and shards may be out of date and needs a refresh."""
         self.layout_changes = 0
@@ -250,7 +252,10 @@ class Router:
             return fault
         detail = error.detail
         if detail.retry_after_ms:
-            return detail.retry_after_ms / 1000 * self._rng.uniform(1.0, 1.5)
+            wait_s = detail.retry_after_ms / 1000 * self._rng.uniform(1.0, 1.5)
+            if isinstance(fault, Overloaded) and (self.overload is None or self.overload[0] < now + wait_s):
+                self.overload = now + wait_s, fault
+            return wait_s
         hinted = detail.leader_address not in ("", address) and not self.nodes.is_ejected(detail.leader_address)
         if hinted and attempt <= IMMEDIATE_REDIRECTS_MAX:
             return 0.0

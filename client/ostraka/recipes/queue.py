@@ -22,7 +22,7 @@ from ostraka._calls.scan import PAGE_KEYS
 from ostraka._codec import Bytes, Duration, Fence, as_bytes, prefix_end, seconds_of, ttl_of
 from ostraka._leases.lease import logging_failure
 from ostraka._leases.waits import Waits
-from ostraka.errors import AnswerLost, DeadlineExceeded, OutcomeUnknown, Retryable
+from ostraka.errors import AnswerLost, OutcomeUnknown, Retryable
 from ostraka.recipes.queue_claims import CLAIM, Claim, Keys, QueueClient
 from ostraka.recipes.queue_dispatcher import Dispatcher
 from ostraka.transport import process
@@ -86,7 +86,7 @@ class Queue:
         except (OutcomeUnknown, AnswerLost) as error:  # An unused id is harmless.
             raise Retryable(f"{self._keys} did not assign an id to the job: {error.why}") from error
         if (remaining := deadline - clock.now()) <= 0:
-            raise DeadlineExceeded(f"{self._keys} did not assign an id to the job in time")
+            raise client._watching.caller.timed_out(f"{self._keys} did not assign an id to the job in time")
         await client.put(self._keys.job(job_id), raw, fence=fence, timeout=remaining)
         return job_id
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from ostraka._leases.lease import RETRY_PAUSE_S
-from ostraka.errors import Compacted, DeadlineExceeded, OstrakaError, QueueEmpty, Retryable
+from ostraka.errors import Compacted, OstrakaError, QueueEmpty, Retryable
 from ostraka.position import Position
 from ostraka.recipes.queue_claims import CLAIM, Claim, Keys, QueueClient, claim_first
 from ostraka.recipes.queue_head import Head
@@ -88,7 +88,8 @@ class Dispatcher:
                     await self._stop_watching()
         leasing.check_open()
         if not taker.result.done():
-            raise self._failure.again() if self._failure else DeadlineExceeded(f"{self._keys} did not respond in time")
+            why = f"{self._keys} did not respond in time"
+            raise self._failure.again() if self._failure else self._watching.caller.timed_out(why)
         if isinstance(result := taker.result.result(), Exception):
             raise result
         return result

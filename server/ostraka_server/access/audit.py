@@ -16,7 +16,8 @@ from typing import Final
 
 from ostraka.clock import Clock
 from ostraka.v1.access_pb2 import LOCK, READ, WRITE, Permission
-from ostraka_server.access.rights import Need
+from ostraka_server.access.rights import Need, recipe_of
+from ostraka_server.access.text import operation_name
 from ostraka_server.logging_setup import Field, fields
 
 WINDOW_S: Final = 60.0
@@ -82,7 +83,7 @@ class AuditLog:
         self.denials[enforced] += 1
         if self._admit(Kind.DENIAL, user, operation):
             event = "denied a request" if enforced else "would deny a request"
-            _write(logging.WARNING, event, user=user, peer=peer, operation=operation, **_describe(need))
+            _write(logging.WARNING, event, user=user, peer=peer, operation=operation_name(operation), **_describe(need))
 
     def unauthenticated(self, peer: str, operation: str, why: str, *, enforced: bool, user: str = "") -> None:
         """Record that a caller has no valid credentials. `why` must not quote them. `user` owns an expired token."""
@@ -91,13 +92,20 @@ class AuditLog:
         source = host if host in hosts or len(hosts) < HOSTS_MAX else _OTHER_HOSTS
         if self._admit(Kind.AUTHENTICATION, source, operation):
             event = "authentication failed" if enforced else "authentication would fail"
-            _write(logging.WARNING, event, user=user or None, peer=peer, operation=operation, why=why)
+            _write(logging.WARNING, event, user=user or None, peer=peer, operation=operation_name(operation), why=why)
 
     def admin(self, user: str, peer: str, operation: str, detail: str = "") -> None:
         """Record that an admin operation was admitted. `detail` names what it affects, such as a user or a range."""
         self.admin_operations += 1
         if self._admit(Kind.ADMIN, user, operation):
-            _write(logging.INFO, "admin operation", user=user, peer=peer, operation=operation, detail=detail or None)
+            _write(
+                logging.INFO,
+                "admin operation",
+                user=user,
+                peer=peer,
+                operation=operation_name(operation),
+                detail=detail or None,
+            )
 
     def report_dropped(self) -> None:
         """Log how many records each source has lost, and start a new window. Also call this when the node stops."""
@@ -135,6 +143,8 @@ def _describe(need: Need | None) -> dict[str, Field]:
     described: dict[str, Field] = {"permission": Permission.Name(need.permission).lower()}
     if need.permission in (READ, WRITE, LOCK):
         described |= {"start": _key(need.start), "end": None if need.end is None else _key(need.end)}
+    if (recipe := recipe_of(need)) is not None:
+        described[recipe[0]] = _key(recipe[1])
     return described
 
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.access.rights import Need
-from ostraka_server.access.text import show
+from ostraka_server.access.rights import Need, recipe_of
+from ostraka_server.access.text import operation_name, show
 from ostraka_server.calls.conditions import Condition
 
 
@@ -20,6 +20,11 @@ def denied(user: str, operation: str, need: Need | None, *, is_batch: bool = Fal
         return Condition.BATCH_DENIED.reply(
             f"{problem}, which a request in this batch needs: send each request separately"
         )
+    if recipe_of(need) is not None:  # The user has called the recipe, and not the command.
+        return Condition.PERMISSION_DENIED.reply(
+            f"{problem}: ask an admin to grant read, write and lock on that name with `ostraka role grant`"
+        )
+    request = operation if operation.startswith("/") else f"this {operation_name(operation)}"
     return Condition.PERMISSION_DENIED.reply(
-        f"{problem}, which {operation} needs: ask an admin to grant it with `ostraka role grant`"
+        f"{problem}, which {request} needs: ask an admin to grant it with `ostraka role grant`"
     )

@@ -11,6 +11,7 @@ from typing import Any
 
 from ostraka.v1.exchange_pb2 import Actor, Reply
 from ostraka_server.access.audit import AuditLog
+from ostraka_server.access.text import operation_name
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.conditions import Condition
@@ -53,7 +54,8 @@ class LeaseScreen:
         return bool(owners) and user not in owners
 
     def _log(self, actor: Actor, spec: CommandSpec[Any]) -> None:
-        self._audit.denied(actor.user, "", f"{spec.name} with another user's lease", None, enforced=actor.enforced)
+        operation = f"{operation_name(spec.name)} with another user's lease"
+        self._audit.denied(actor.user, "", operation, None, enforced=actor.enforced)
 
 
 def _named(spec: CommandSpec[Any], request: Any) -> Iterable[int]:

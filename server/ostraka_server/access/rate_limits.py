@@ -19,7 +19,10 @@ BURST_S = 1.0
 """An idle user may use the allowance of this many seconds immediately."""
 
 POSITION_OPERATIONS = 20
-"""The number of operations that reading the position of a range counts as, because it blocks writers."""
+"""The number of operations that reading the position of a range counts as, because it blocks writers.
+
+It counts as at most half of the limit per second, or the requests that follow it in the same call would time out.
+"""
 
 UPKEEP_OPERATIONS_MIN, UPKEEP_BYTES_MIN = 100, 64 << 10
 """The lowest rates per second of the allowance for upkeep."""
@@ -115,7 +118,7 @@ class Usage:
     def take(self, spec: CommandSpec[Any], request: Any, operations: int, size_bytes: int, now: float) -> Reply | None:
         """Charge a request, or return the error that rejects it."""
         if (spec is RANGE or spec is TXN) and (read := position_read(request)) is not None and read.range_end:
-            operations = POSITION_OPERATIONS
+            operations = max(1, min(POSITION_OPERATIONS, self.bulk.operations.per_s // 2))
         allowance = self.allowance_for(spec, request)
         if allowance.take(operations, size_bytes, now):
             return None

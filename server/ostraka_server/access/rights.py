@@ -10,8 +10,8 @@ from urllib.parse import unquote_to_bytes
 
 from ostraka.v1.access_pb2 import ADMIN, AccessGrant, Permission
 
-_RECIPE = re.compile(rb"_recipes/(?:queue|semaphore|rwlock|barrier)/((?:[^%/]|%25|%2F)+)/")
-"""The prefix under which the SDK keeps the keys of one recipe, with its escaped name."""
+_RECIPE = re.compile(rb"_recipes/(queue|semaphore|rwlock|barrier)/((?:[^%/]|%25|%2F)+)/")
+"""The prefix under which the SDK keeps the keys of one recipe, with its kind and its escaped name."""
 
 
 class Need(NamedTuple):
@@ -100,10 +100,15 @@ class Rights:
         ]
 
 
-def _by_name(ranges: Ranges, need: Need) -> bool:
-    """Return whether `need` lies within the keys of one recipe whose name is in `ranges`."""
+def recipe_of(need: Need) -> tuple[str, bytes] | None:
+    """Return the kind and the name of the recipe within whose keys `need` lies, or None."""
     found = _RECIPE.match(need.start)
     if found is None or need.end is None or need.end > found[0][:-1] + b"0":  # "0" follows "/".
-        return False
-    name = unquote_to_bytes(found[1])
-    return ranges.covers(name, name + b"\0")
+        return None
+    return found[1].decode(), unquote_to_bytes(found[2])
+
+
+def _by_name(ranges: Ranges, need: Need) -> bool:
+    """Return whether `need` lies within the keys of one recipe whose name is in `ranges`."""
+    recipe = recipe_of(need)
+    return recipe is not None and ranges.covers(recipe[1], recipe[1] + b"\0")

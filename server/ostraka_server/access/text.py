@@ -2,29 +2,56 @@
 
 from __future__ import annotations
 
-from ostraka.v1.access_pb2 import ADMIN, MONITOR, Permission
-from ostraka_server.access.rights import Need
+from ostraka.v1.access_pb2 import ADMIN, LOCK, MONITOR, Permission
+from ostraka_server.access.rights import Need, recipe_of
 from ostraka_server.commands.bounds import after_prefix
 
 SHOWN_MAX = 128
 """The number of characters or bytes after which a name or a key is cut off."""
+
+OPERATIONS = {
+    "acquire": "lock request",
+    "changes": "watch",
+    "fenced": "fenced write",
+    "gets": "get",
+    "hold": "compaction hold",
+    "leased_put": "put with a lease",
+    "locks": "lock lookup",
+    "proclaim": "proclamation",
+    "puts": "put",
+    "release": "lock release",
+    "token_floor": "change of the token floor",
+    "txn": "transaction",
+    "txns": "transaction",
+    "wait": "lock wait",
+}
+"""The words of the documentation for the commands that have other names in the protocol."""
 
 
 def show(value: str | bytes | Need) -> str:
     """Return a name or a key in quotes, or a permission with its range, such as `write on the prefix "orders/"`."""
     if isinstance(value, Need):
         permission = Permission.Name(value.permission).lower()
-        return permission if value.permission in (MONITOR, ADMIN) else f"{permission} on {_range(*value[1:])}"
+        return permission if value.permission in (MONITOR, ADMIN) else f"{permission} on {_range(value)}"
     text = value[:SHOWN_MAX] if isinstance(value, str) else value[:SHOWN_MAX].decode("latin-1")
     escaped = text.encode("unicode_escape").decode("ascii").replace('"', '\\"')
     return f'"{escaped}"' + ("..." if len(value) > SHOWN_MAX else "")
 
 
-def _range(start: bytes, end: bytes | None) -> str:
+def operation_name(operation: str) -> str:
+    """Return the user's word for a kind of command. Any other text, such as the path of an RPC, is unchanged."""
+    return OPERATIONS.get(operation, operation)
+
+
+def _range(need: Need) -> str:
+    if (recipe := recipe_of(need)) is not None:
+        return f"the {recipe[0]} {show(recipe[1])}"
+    permission, start, end = need
+    noun = "lock" if permission == LOCK else "key"
     if end is None and start in (b"", b"\0"):
-        return "all keys"
+        return f"all {noun}s"
     if end == start + b"\0":
-        return f"the key {show(start)}"
+        return f"the {noun} {show(start)}"
     if end == after_prefix(start):
         return f"the prefix {show(start)}"
-    return f"the keys from {show(start)}" + (" on" if end is None else f" up to {show(end)}")
+    return f"the {noun}s from {show(start)}" + (" on" if end is None else f" up to {show(end)}")

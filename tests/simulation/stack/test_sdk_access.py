@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from ostraka import OutcomeUnknown, PermissionDenied, Unauthenticated, tokens
+from ostraka import DeadlineExceeded, NoSuchLease, OutcomeUnknown, Overloaded, PermissionDenied, Unauthenticated, tokens
 from ostraka.backup.hold import held_cut
 from tests.simulation.stack.cluster import Cluster, SimulatedClient, run
 
@@ -187,5 +187,52 @@ def test_a_rate_limit_delays_requests_but_fails_none():
         assert [await shop.increment("shop/n") for _ in range(60)] == list(range(1, 61))
         assert 3.0 < cluster.now - began < 12.0
         assert not any(each.ejections for each in shop.balancer.snapshot())
+
+    run(scenario)
+
+
+def test_a_low_rate_limit_lets_positions_through_and_is_named_in_timeouts():
+    async def scenario(cluster: Cluster) -> None:
+        admin, token = await secure(cluster)
+        await admin.split("shop/m")
+        shop = cluster.client(token=token, timeout=5)
+        async with shop.cache(prefix="shop/") as cache:
+            await admin.access.edit_user("shop", operations_per_s=2)
+            for _ in range(4):
+                await admin.put_many({"shop/a": "1", "shop/z": "2"})
+                await cache.sync()
+                await shop.position()
+            await admin.access.edit_user("shop", operations_per_s=0, bytes_per_s=1000)
+
+            async def use_up_the_allowance() -> None:
+                for _ in range(10):  # Each node has its own allowance.
+                    await admin.put("shop/a", bytes(15_000))
+                    await cache.sync()
+
+            with pytest.raises(Overloaded, match="limit of 1000 bytes per second") as caught:
+                await use_up_the_allowance()
+            assert "far away" not in str(caught.value)
+            assert isinstance(caught.value, DeadlineExceeded) and "did not catch up" in caught.value.why
+
+    run(scenario)
+
+
+def test_denials_use_the_words_of_the_user():
+    async def scenario(cluster: Cluster) -> None:
+        admin, token = await secure(cluster)
+        await admin.split("shop/m")
+        shop = cluster.client(token=token)
+        with pytest.raises(PermissionDenied, match='on the queue "pay/jobs": '):
+            await shop.queue("pay/jobs").put("job")
+        with pytest.raises(PermissionDenied, match='lock on the lock "pay/door"'):
+            await shop.lock("pay/door").acquire()
+        with pytest.raises(PermissionDenied, match=r"prefix b'pay/'.*which this watch needs"):
+            await shop.watch(prefix="pay/").__aenter__()
+        async with admin.lock("pay/door") as lock, admin.lease(ttl=30) as lease:
+            with pytest.raises(PermissionDenied, match="which this fenced write needs"):
+                await shop.put("shop/y", "1", fence=lock.fence)
+            with pytest.raises(NoSuchLease, match="belongs to another user") as caught:
+                await shop.put("shop/y", "1", lease=lease.id)
+            assert str(caught.value).count("Grant a new lease") == 1
 
     run(scenario)

@@ -138,7 +138,7 @@ class Lessor:
         """
         lease = self.leases.get(request.lease)
         if lease is None:
-            return no_such_lease(request.lease)
+            return no_such_lease(request.lease, has_owners=self.actor is not None and self.actor.enforced)
         if not may_use(self.actor, lease.owner):
             return not_the_owner(self._user, lease.id)
         size = deleted_bytes(request.put.key, request.put.value)
@@ -389,12 +389,14 @@ def position_of(lock: Lock, owner: int) -> int:
     return next(place for place, each in enumerate(lock.queue, 1) if each == owner)
 
 
-def no_such_lease(lease: int) -> Rejected:
-    """Build the error for a lease that was never granted or has ended."""
-    return Rejected(
-        common_pb2.NO_SUCH_LEASE,
-        f"lease {lease} does not exist: it was never granted, has expired or was revoked. Grant a new lease",
+def no_such_lease(lease: int, *, has_owners: bool = False) -> Rejected:
+    """Build the error for a lease that was never granted or has ended, or that may be another user's."""
+    problem = (
+        "is not available to this user: it belongs to another user, was never granted, has expired or was revoked"
+        if has_owners
+        else "does not exist: it was never granted, has expired or was revoked"
     )
+    return Rejected(common_pb2.NO_SUCH_LEASE, f"lease {lease} {problem}. Grant a new lease")
 
 
 _TOO_MANY_KEYS = Rejected(
