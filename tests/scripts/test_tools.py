@@ -1,4 +1,4 @@
-"""scripts/tools installs grpcurl from conda-forge only if it is missing, and works without a conda client."""
+"""scripts/tools installs grpcurl and etcd only if they are missing, and works without a conda client or apt-get."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ def checkout(tmp_path: Path) -> Path:
         (tmp_path / directory).mkdir(parents=True)
     shutil.copy(ROOT / "scripts" / "tools", tmp_path / "scripts")
     write_program(tmp_path / "scripts" / "apt-install")
+    write_program(tmp_path / "scripts" / "apt-extract")
     for name in ("bash", "cp", "dirname", "ln", "mkdir", "sort"):
         (tmp_path / "bin" / name).symlink_to(shutil.which(name))
     return tmp_path
@@ -59,3 +60,15 @@ def test_a_grpcurl_on_the_path_is_preferred(checkout: Path) -> None:
 
 def test_without_a_conda_client_the_script_succeeds_and_explains_the_options(checkout: Path) -> None:
     assert "Put grpcurl on the PATH" in run_tools(checkout).stderr
+
+
+def test_etcd_is_extracted_once(checkout: Path) -> None:
+    write_program(checkout / "scripts" / "apt-extract", 'echo "$@" >> calls; cp "$0" "$1/etcd"; cp "$0" "$1/etcdctl"')
+    run_tools(checkout)
+    run_tools(checkout)
+    assert (checkout / "calls").read_text() == ".venv/bin etcd-server etcd-client\n"
+
+
+def test_the_script_succeeds_if_etcd_cannot_be_downloaded(checkout: Path) -> None:
+    write_program(checkout / "scripts" / "apt-extract", "exit 1")
+    assert "etcd is not installed" in run_tools(checkout).stderr
