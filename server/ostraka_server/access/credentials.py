@@ -30,7 +30,7 @@ class Credentials:
     the client's address, for the audit log.
     """
 
-    __slots__ = ("certificate_names", "flaw", "peer", "token_hash")
+    __slots__ = ("certificate_names", "flaw", "is_private", "peer", "token_hash")
 
     def __init__(
         self,
@@ -40,7 +40,7 @@ class Credentials:
         is_private: bool = False,
         peer: str = "",
     ) -> None:
-        self.peer = peer
+        self.peer, self.is_private = peer, is_private
         self.certificate_names = () if authorization else certificate_names
         """It is empty if there is an `authorization` header, so that a bad token never falls back to a certificate."""
         self.token_hash = b""

@@ -15,7 +15,7 @@ from ostraka.v1.access_pb2 import ACCESS_ON, ADMIN, AccessGrant, User
 from ostraka.v1.exchange_pb2 import Actor, Reply
 from ostraka_server.access import denials
 from ostraka_server.access.audit import AuditLog
-from ostraka_server.access.credentials import AdminToken, Credentials
+from ostraka_server.access.credentials import SCHEME, AdminToken, Credentials
 from ostraka_server.access.permissions import METHODS, NEEDS, Audience, needs_of
 from ostraka_server.access.policy import LOCAL_ADMIN, Policy
 from ostraka_server.access.rate_limits import Usage, may_be_upkeep
@@ -221,6 +221,11 @@ class ClientCaller(Caller):
     @property
     def actor(self) -> Actor | None:
         return identity.actor if self._source.policy.mode and (identity := self._identify()) is not None else None
+
+    def with_token(self, token: str) -> ClientCaller:
+        """Return the caller that this client would be if it had sent `token` on the same connection."""
+        own = self._read_credentials()
+        return ClientCaller(self._guard, Credentials([SCHEME + token], is_private=own.is_private, peer=own.peer))
 
     def _read_credentials(self) -> Credentials:
         if not isinstance(self._credentials, Credentials):

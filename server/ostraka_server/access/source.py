@@ -274,9 +274,9 @@ class PolicySource:
 
 def exposure_of(config: Config) -> str:
     """Return why access control could be bypassed or overheard at a node with these settings, or ""."""
-    if config.listen_client in config.open_to_others:
+    if exposed := [str(each) for each in config.client_ports if each in config.open_to_others]:
         return (
-            f"clients would send their tokens to {config.listen_client} without TLS: set tls.cert, tls.key and tls.ca, "
+            f"clients would send their tokens to {', '.join(exposed)} without TLS: set tls.cert, tls.key and tls.ca, "
             "or listen on a loopback address"
         )
     return replica_port_problem(config)

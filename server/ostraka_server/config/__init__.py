@@ -26,6 +26,7 @@ from ostraka_server.config.sections import (
     REPLICATION_FACTORS,
     Access,
     Check,
+    Etcd,
     History,
     KiB,
     Limits,
@@ -46,6 +47,7 @@ __all__ = [
     "Check",
     "Config",
     "ConfigError",
+    "Etcd",
     "History",
     "Limits",
     "Log",
@@ -72,9 +74,13 @@ CLIENT, REPLICA, HTTP = Address("127.0.0.1", 7401), Address("127.0.0.1", REPLICA
 AS_LISTENED = Address("", 0)
 """Placeholder for an advertised address that is not set. `Config` replaces it with the listen address."""
 
+ADVERTISED = ("client", "replica", "http", "etcd", "etcd_http")
+"""The ports that have both a `listen_*` and an `advertise_*` setting."""
 
-def _listen(purpose: str) -> About:
-    return About(f"Address to listen on for {purpose}. Port 0 selects a free port.", parse=Address.parse)
+
+def _listen(purpose: str, default: str = "") -> About:
+    meaning = f"Address to listen on for {purpose}. Port 0 selects a free port."
+    return About(meaning, parse=Address.parse, default=default)
 
 
 def _advertise(listened: str) -> About:
@@ -133,6 +139,10 @@ class Config:
     advertise_replica: Annotated[Address, _advertise("listen_replica")] = AS_LISTENED
     listen_http: Annotated[Address, _listen("HTTP: /metrics, /healthz, /readyz and the status page")] = HTTP
     advertise_http: Annotated[Address, _advertise("listen_http")] = AS_LISTENED
+    listen_etcd: Annotated[Address | None, _listen("etcd's v3 API over gRPC", "off")] = None
+    advertise_etcd: Annotated[Address | None, _advertise("listen_etcd")] = AS_LISTENED
+    listen_etcd_http: Annotated[Address | None, _listen("etcd's v3 API as JSON over HTTP", "off")] = None
+    advertise_etcd_http: Annotated[Address | None, _advertise("listen_etcd_http")] = AS_LISTENED
     listen_channelz: Annotated[
         Address | None,
         About(
@@ -180,6 +190,7 @@ class Config:
     upgrade: Upgrade = Upgrade()
     tls: Tls = Tls()
     access: Access = Access()
+    etcd: Etcd = Etcd()
     limits: Limits = Limits()
     logging: Logging = Logging()
 
@@ -200,7 +211,7 @@ class Config:
         return tuple(settings_of(Config).values())
 
     def __post_init__(self) -> None:
-        for kind in ("client", "replica", "http"):
+        for kind in ADVERTISED:
             if getattr(self, f"advertise_{kind}") == AS_LISTENED:
                 object.__setattr__(self, f"advertise_{kind}", getattr(self, f"listen_{kind}"))
         problems = (
@@ -211,6 +222,11 @@ class Config:
         )
         for problem in (problem for of in problems for problem in of()):
             raise ConfigError(problem)
+
+    @property
+    def client_ports(self) -> list[Address]:
+        """The listen addresses at which clients send requests and credentials."""
+        return [each for each in (self.listen_client, self.listen_etcd, self.listen_etcd_http) if each is not None]
 
     @property
     def open_to_others(self) -> list[Address]:
@@ -225,8 +241,12 @@ class Config:
         return {name: address for name, address in settings.items() if address is not None}
 
     def _problems_of_addresses(self) -> Iterator[str]:
-        for kind in ("client", "replica", "http"):
-            advertised: Address = getattr(self, f"advertise_{kind}")
+        for kind in ADVERTISED:
+            advertised: Address | None = getattr(self, f"advertise_{kind}")
+            if advertised is None:
+                continue
+            if getattr(self, f"listen_{kind}") is None:
+                yield f"advertise_{kind} is set without listen_{kind}: set both, or neither"
             if is_wildcard(advertised.host):
                 yield (
                     f"cannot advertise the wildcard address {advertised}: "

@@ -406,3 +406,24 @@ class Access:
             high=365 * 24 * 3600 * 1000,
         ),
     ] = 60_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Etcd:
+    """Limits and timing of etcd's v3 API. They apply only if `listen_etcd` or `listen_etcd_http` is set."""
+
+    request_bytes_max: Annotated[
+        int, About("Maximum size of a request to etcd's API. The default equals etcd's.", low=KiB, high=64 * MiB)
+    ] = 1536 * KiB
+    response_bytes_max: Annotated[
+        int,
+        About(
+            "Maximum size of the response to a range read through etcd's API. A larger read fails, and is never "
+            "truncated.",
+            low=KiB,
+            high=1024 * MiB,
+        ),
+    ] = 64 * MiB
+    progress_interval_ms: Annotated[
+        int, About("Interval between the progress notifications of an idle etcd watch that asks for them.", low=100)
+    ] = 5_000

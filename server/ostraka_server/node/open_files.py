@@ -19,16 +19,18 @@ def raise_open_files_limit(config: Config) -> Config:
     """Raise the soft limit as far as `limits.connections_max` requires, and return the configuration to use.
 
     If the hard limit is too low, `connections_max` is reduced, because a node that runs out of file descriptors cannot
-    write its log and must stop.
+    write its log and must stop. Each port for clients accepts that many connections.
     """
-    wanted = config.limits.connections_max + RESERVED_FILES
+    ports = len(config.client_ports)
+    wanted = ports * config.limits.connections_max + RESERVED_FILES
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY or soft >= wanted:
         return config
     granted = _raise_soft_limit(soft, wanted if hard == resource.RLIM_INFINITY else min(wanted, hard), hard)
     if granted == wanted:
         return config
-    return replace(config, limits=replace(config.limits, connections_max=max(1, granted - RESERVED_FILES)))
+    connections_max = max(1, (granted - RESERVED_FILES) // ports)
+    return replace(config, limits=replace(config.limits, connections_max=connections_max))
 
 
 def _raise_soft_limit(soft: int, wanted: int, hard: int) -> int:

@@ -1362,6 +1362,8 @@ class Hello(_message.Message):
     ASKED_WITHOUT_FIELD_NUMBER: _builtins.int
     ACCESS_FIELD_NUMBER: _builtins.int
     ACCESS_EXPOSURE_FIELD_NUMBER: _builtins.int
+    ETCD_ADDRESS_FIELD_NUMBER: _builtins.int
+    ETCD_HTTP_ADDRESS_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     cluster_name: _builtins.str
     stage: Global___Stage.ValueType
@@ -1393,6 +1395,9 @@ class Hello(_message.Message):
     """Set by a pending node: its free disk space beyond the reserve, if that is known."""
     access_exposure: _builtins.str
     """Why access control could be bypassed or overheard at the sender, if it could."""
+    etcd_address: _builtins.str
+    """The advertised addresses of etcd's API over gRPC and over HTTP. Each is empty if the sender does not serve it."""
+    etcd_http_address: _builtins.str
     @_builtins.property
     def self(self) -> Global___Identity: ...
     @_builtins.property
@@ -1439,10 +1444,12 @@ class Hello(_message.Message):
         asked_without: _abc.Iterable[_builtins.str] | None = ...,
         access: Global___AccessState | None = ...,
         access_exposure: _builtins.str = ...,
+        etcd_address: _builtins.str = ...,
+        etcd_http_address: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "access", b"access", "free_bytes", b"free_bytes", "self", b"self"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "access", b"access", "access_exposure", b"access_exposure", "addresses", b"addresses", "asked_level", b"asked_level", "asked_without", b"asked_without", "client_address", b"client_address", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "directory", b"directory", "feature_level", b"feature_level", "format", b"format", "free_bytes", b"free_bytes", "http_address", b"http_address", "joins", b"joins", "members", b"members", "problem", b"problem", "receiver", b"receiver", "replica_address", b"replica_address", "seen", b"seen", "self", b"self", "sends_reports", b"sends_reports", "stage", b"stage", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "access", b"access", "access_exposure", b"access_exposure", "addresses", b"addresses", "asked_level", b"asked_level", "asked_without", b"asked_without", "client_address", b"client_address", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "directory", b"directory", "etcd_address", b"etcd_address", "etcd_http_address", b"etcd_http_address", "feature_level", b"feature_level", "format", b"format", "free_bytes", b"free_bytes", "http_address", b"http_address", "joins", b"joins", "members", b"members", "problem", b"problem", "receiver", b"receiver", "replica_address", b"replica_address", "seen", b"seen", "self", b"self", "sends_reports", b"sends_reports", "stage", b"stage", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__free_bytes: _TypeAlias = _typing.Literal["free_bytes"]  # noqa: Y015
     _WhichOneofArgType__free_bytes: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes"]  # noqa: Y015

@@ -41,10 +41,10 @@ class ClusterFiles:
 
     def add(self, name: str) -> Node:
         """Create the files of a new node. It gets free ports if its usual ones are in use."""
-        certs = self.nodes[0].certs
-        (node,) = plan_named([name], self.data_dir, self.base_port, certs)
+        certs, etcd = self.nodes[0].certs, bool(self.nodes[0].etcd_ports)
+        (node,) = plan_named([name], self.data_dir, self.base_port, certs, etcd=etcd)
         if in_use(node.ports):
-            (node,) = plan_named([name], self.data_dir, 0, certs)
+            (node,) = plan_named([name], self.data_dir, 0, certs, etcd=etcd)
         self._certify([node])
         self._change([*self.nodes, node])
         return node

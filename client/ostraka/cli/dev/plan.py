@@ -19,6 +19,9 @@ NAME = re.compile("n[1-9][0-9]?")
 """The names of nodes. Higher numbers would make their client ports collide with replica ports."""
 REPLICA_PORTS = 100  # Offset from the client ports.
 HTTP_PORTS = 2000
+ETCD_PORTS, ETCD_HTTP_PORTS = 200, 300
+ETCD_PREFIX = "etcd/"
+"""The prefix under which a new cluster stores the keys of etcd's API."""
 FACTORS = (1, 3, 5, 7)
 """The replication factors that a cluster accepts."""
 
@@ -34,6 +37,8 @@ class Node:
     http_port: int
     certs: Path | None = None
     """The directory that contains the cluster's certificates, or None without TLS."""
+    etcd_ports: tuple[int, ...] = ()
+    """The ports of etcd's API over gRPC and over HTTP. There are none if the node does not serve that API."""
 
     @property
     def endpoint(self) -> str:
@@ -41,8 +46,18 @@ class Node:
         return f"{HOST}:{self.client_port}"
 
     @property
-    def ports(self) -> tuple[int, int, int]:
-        return self.client_port, self.replica_port, self.http_port
+    def etcd_address(self) -> str | None:
+        """The address of etcd's API over gRPC, or None if the node does not serve it."""
+        return f"{HOST}:{self.etcd_ports[0]}" if self.etcd_ports else None
+
+    @property
+    def etcd_http_address(self) -> str | None:
+        """The address of etcd's API over HTTP, or None if the node does not serve it."""
+        return f"{HOST}:{self.etcd_ports[1]}" if self.etcd_ports else None
+
+    @property
+    def ports(self) -> tuple[int, ...]:
+        return self.client_port, self.replica_port, self.http_port, *self.etcd_ports
 
     @property
     def data(self) -> Path:
@@ -99,26 +114,38 @@ class Saved:
     has_tls: bool
 
 
-def plan(count: int, data_dir: Path, base_port: int, certs: Path | None = None) -> list[Node]:
+def plan(count: int, data_dir: Path, base_port: int, certs: Path | None = None, *, etcd: bool = False) -> list[Node]:
     """Plan `count` nodes, named n1, n2, ..., in `data_dir`."""
-    return plan_named([f"n{i}" for i in range(1, count + 1)], data_dir, base_port, certs)
+    return plan_named([f"n{i}" for i in range(1, count + 1)], data_dir, base_port, certs, etcd=etcd)
 
 
-def plan_named(names: Sequence[str], data_dir: Path, base_port: int, certs: Path | None = None) -> list[Node]:
+def port_offsets(*, etcd: bool) -> tuple[int, ...]:
+    """Return the distance of each port of a node from its client port, in the order of `Node.ports`."""
+    return 0, REPLICA_PORTS, HTTP_PORTS, *((ETCD_PORTS, ETCD_HTTP_PORTS) if etcd else ())
+
+
+def plan_named(
+    names: Sequence[str], data_dir: Path, base_port: int, certs: Path | None = None, *, etcd: bool = False
+) -> list[Node]:
     """Plan the nodes with these names in `data_dir`.
 
-    With base port P, node i uses the ports P+i, P+100+i and P+2000+i. If P is 0, free ports are chosen.
+    With base port P, node i uses the ports P+i, P+100+i and P+2000+i, and with `etcd` also P+200+i and P+300+i. If
+    P is 0, free ports are chosen.
     """
+    offsets = port_offsets(etcd=etcd)
     if not base_port:
-        return plan_on(names, data_dir, find_free(3 * len(names)), certs)
-    ports = [base_port + int(name[1:]) + offset for name in names for offset in (0, REPLICA_PORTS, HTTP_PORTS)]
+        return plan_on(names, data_dir, find_free(len(offsets) * len(names)), certs)
+    ports = [base_port + int(name[1:]) + offset for name in names for offset in offsets]
     return plan_on(names, data_dir, ports, certs)
 
 
 def plan_on(names: Sequence[str], data_dir: Path, ports: Sequence[int], certs: Path | None = None) -> list[Node]:
-    """Plan the nodes with these names in `data_dir`. Each node takes three consecutive items of `ports`."""
-    triples = zip(ports[0::3], ports[1::3], ports[2::3], strict=True)
-    return [Node(name, data_dir / name, *three, certs) for name, three in zip(names, triples, strict=True)]
+    """Plan the nodes with these names in `data_dir`. `ports` is the concatenation of their `Node.ports`."""
+    count, nodes = len(ports) // len(names), []
+    for number, name in enumerate(names):
+        client, replica, http, *etcd = ports[number * count : (number + 1) * count]
+        nodes.append(Node(name, data_dir / name, client, replica, http, certs, tuple(etcd)))
+    return nodes
 
 
 def next_name(names: Sequence[str], data_dir: Path) -> str:
@@ -131,6 +158,7 @@ def next_name(names: Sequence[str], data_dir: Path) -> str:
 
 def settings(node: Node, cluster: str) -> dict[str, str]:
     """Return the top-level settings in the node.toml of `node`, except for the member list."""
+    etcd = {"listen_etcd": node.etcd_address, "listen_etcd_http": node.etcd_http_address}
     return {
         "cluster": cluster,
         "node": node.name,
@@ -138,6 +166,7 @@ def settings(node: Node, cluster: str) -> dict[str, str]:
         "listen_client": node.endpoint,
         "listen_replica": f"{HOST}:{node.replica_port}",
         "listen_http": f"{HOST}:{node.http_port}",
+        **{key: address for key, address in etcd.items() if address},
     }
 
 
@@ -206,6 +235,8 @@ def write_cluster_json(
                 "client_address": node.endpoint,
                 "replica_address": f"{HOST}:{node.replica_port}",
                 "http_address": f"{HOST}:{node.http_port}",
+                "etcd_address": node.etcd_address,
+                "etcd_http_address": node.etcd_http_address,
                 "directory": str(node.directory),
             }
             for node in nodes

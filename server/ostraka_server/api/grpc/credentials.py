@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import lru_cache
 from ipaddress import IPv6Address, ip_address
 from typing import Any
@@ -14,8 +15,13 @@ _NAME_PROPERTIES = ("peer_dns", "x509_common_name")
 
 
 def credentials_of(context: Any) -> Credentials:
-    """Return the credentials of an RPC. The TLS session is examined only if the result depends on it."""
+    """Return the credentials of an RPC whose token is in the metadata `authorization`."""
     authorization = [value for key, value in context.invocation_metadata() or () if key == "authorization"]
+    return credentials_with(context, authorization)
+
+
+def credentials_with(context: Any, authorization: Sequence[str]) -> Credentials:
+    """Return the credentials of an RPC with these `authorization` values. TLS is examined only if it matters."""
     peer, is_loopback = _parse_peer(context.peer())
     if authorization and is_loopback:
         return Credentials(authorization, is_private=True, peer=peer)

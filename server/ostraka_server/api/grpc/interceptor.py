@@ -13,16 +13,16 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from functools import partial
-from typing import Any, TypeAlias, cast
+from typing import Any, NamedTuple, NoReturn, TypeAlias, cast
 
 import grpc
 from google.protobuf.message import DecodeError
 
 from ostraka.clock import Clock, next_turn
 from ostraka.v1.exchange_pb2 import Error
-from ostraka_server.access.guard import ClientCaller, Guard
+from ostraka_server.access.guard import ClientCaller, Credentials, Guard
 from ostraka_server.api.grpc.context import Context, abort, seconds_left
 from ostraka_server.api.grpc.credentials import credentials_of
 from ostraka_server.api.grpc.orca import Load, Trailers
@@ -45,6 +45,17 @@ _DEADLINE_SLACK_S = 0.1
 
 A client whose deadline passes cancels its RPC slightly before the deadline passes on the server.
 """
+
+
+class Conventions(NamedTuple):
+    """How the clients of a protocol present their credentials, and in which form they expect a rejection."""
+
+    credentials_of: Callable[[Context], Credentials]
+    abort: Callable[[Context, Error], Awaitable[NoReturn]]
+
+
+NATIVE = Conventions(credentials_of, abort)
+"""The conventions of `ostraka.v1`."""
 
 
 class MethodStats:
@@ -100,7 +111,13 @@ class Interceptor(grpc.GenericRpcHandler):
     """
 
     def __init__(
-        self, rpcs_max: int, clock: Clock, stats: RpcStats, load: Load | None = None, guard: Guard | None = None
+        self,
+        rpcs_max: int,
+        clock: Clock,
+        stats: RpcStats,
+        load: Load | None = None,
+        guard: Guard | None = None,
+        conventions: Conventions = NATIVE,
     ) -> None:
         """Create the dispatcher that counts, limits and checks the RPCs of one gRPC server.
 
@@ -108,6 +125,7 @@ class Interceptor(grpc.GenericRpcHandler):
         Without a `guard`, every RPC is allowed.
         """
         self.guard = guard
+        self.conventions = conventions
         self.rpcs_max = rpcs_max
         self.running = 0
         self.clock = clock
@@ -145,7 +163,7 @@ class Interceptor(grpc.GenericRpcHandler):
         async def coroutine(request: Any, context: Context) -> Any:
             with _Rpc(self, stats, context) as rpc:
                 if (error := rpc.admit(method, request)) is not None:
-                    await abort(context, error)
+                    await self.conventions.abort(context, error)
                 response = await inner(request, context)
                 if handler.request_streaming:
                     await next_turn()  # A cancellation first looks like the end of the stream, and is raised here.
@@ -156,7 +174,7 @@ class Interceptor(grpc.GenericRpcHandler):
         async def generator(request: Any, context: Context) -> AsyncIterator[Any]:
             with _Rpc(self, stats, context) as rpc:
                 if (error := rpc.admit(method, request)) is not None:
-                    await abort(context, error)
+                    await self.conventions.abort(context, error)
                 async for response in inner(request, context):
                     yield response
                     if rpc.caller is not None:  # A generator has no context of its own, and any task may resume it.
@@ -191,7 +209,8 @@ class _Rpc:
         """Make the client the current caller, and count the RPC as running or return the error that rejects it."""
         interceptor = self._interceptor
         if interceptor.guard is not None:
-            caller = self.caller = ClientCaller(interceptor.guard, partial(credentials_of, self._context))
+            credentials = partial(interceptor.conventions.credentials_of, self._context)
+            caller = self.caller = ClientCaller(interceptor.guard, credentials)
             set_caller(caller)
             if (rejection := caller.open(method, is_stream=self._stats.kind != "unary")) is not None:
                 return rejection.error

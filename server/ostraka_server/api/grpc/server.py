@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 import grpc
 
@@ -12,7 +12,7 @@ from ostraka.clock import BootClock, SystemWallClock
 from ostraka.tls import GrpcCredentials, MadeOfFiles, Pem, Tls
 from ostraka_server.access.guard import Guard
 from ostraka_server.api import PortTaken
-from ostraka_server.api.grpc.interceptor import Interceptor, RpcStats
+from ostraka_server.api.grpc.interceptor import NATIVE, Conventions, Interceptor, RpcStats
 from ostraka_server.api.grpc.orca import Load
 from ostraka_server.config import Address, Limits
 from ostraka_server.tls.certificates import Certificates
@@ -45,40 +45,43 @@ def new_server(
     stats: RpcStats | None = None,
     load: Load | None = None,
     guard: Guard | None = None,
+    *,
+    conventions: Conventions = NATIVE,
+    options: Mapping[str, int] | None = None,
 ) -> Server:
     """Return a server, without ports, for the services that `add` registers.
 
     Its RPCs are counted in `stats`, and reports from `load` go into the trailers of unary RPCs. Without a
-    `guard`, every RPC is allowed.
+    `guard`, every RPC is allowed. `options` replace the gRPC channel arguments that suit `ostraka.v1`.
     """
-    server = grpc.aio.server(
-        options=[
-            ("grpc.so_reuseport", 0),  # Otherwise a second node on the same port would silently get half of the RPCs.
-            ("grpc.max_receive_message_length", limits.request_bytes_max),
-            ("grpc.max_send_message_length", -1),  # The services limit the size of their responses.
-            ("grpc.max_concurrent_streams", limits.streams_per_connection_max),
-            # Admission control cannot see data in the flow-control window, so it holds only milliseconds of work.
-            ("grpc.http2.bdp_probe", 0),
-            ("grpc.http2.lookahead_bytes", AHEAD_BYTES_MAX),
-            ("grpc.max_metadata_size", METADATA_BYTES_MAX),
-            ("grpc.absolute_max_metadata_size", METADATA_BYTES_MAX),  # Otherwise larger metadata fails at random.
-            ("grpc.max_allowed_incoming_connections", limits.connections_max),
-            ("grpc.max_connection_idle_ms", limits.connection_idle_ms),
-            # At this age, with 10 % jitter, a connection stops accepting new RPCs. The Exchange service asks its
-            # clients to end their streams before the grace period is over.
-            ("grpc.max_connection_age_ms", limits.connection_age_ms),
-            ("grpc.max_connection_age_grace_ms", 2 * limits.connection_age_ms + limits.connection_age_grace_ms),
-            ("grpc.server_handshake_timeout_ms", HANDSHAKE_TIMEOUT_MS),
-            ("grpc.keepalive_time_ms", DEAD_AFTER_IDLE_MS),
-            # gRPC 1.76 applies only ping_timeout_ms, which defaults to a minute. The documented option is set to match.
-            ("grpc.http2.ping_timeout_ms", DEAD_UNANSWERED_MS),
-            ("grpc.keepalive_timeout_ms", DEAD_UNANSWERED_MS),
-            ("grpc.keepalive_permit_without_calls", 1),
-            ("grpc.http2.min_ping_interval_without_data_ms", PING_INTERVAL_MIN_MS),
-            ("grpc.http2.max_ping_strikes", PING_STRIKES_MAX),
-        ],
-    )
-    Interceptor(limits.rpcs_max, BootClock(), RpcStats() if stats is None else stats, load, guard).install(server, add)
+    defaults = [
+        ("grpc.so_reuseport", 0),  # Otherwise a second node on the same port would silently get half of the RPCs.
+        ("grpc.max_receive_message_length", limits.request_bytes_max),
+        ("grpc.max_send_message_length", -1),  # The services limit the size of their responses.
+        ("grpc.max_concurrent_streams", limits.streams_per_connection_max),
+        # Admission control cannot see data in the flow-control window, so it holds only milliseconds of work.
+        ("grpc.http2.bdp_probe", 0),
+        ("grpc.http2.lookahead_bytes", AHEAD_BYTES_MAX),
+        ("grpc.max_metadata_size", METADATA_BYTES_MAX),
+        ("grpc.absolute_max_metadata_size", METADATA_BYTES_MAX),  # Otherwise larger metadata fails at random.
+        ("grpc.max_allowed_incoming_connections", limits.connections_max),
+        ("grpc.max_connection_idle_ms", limits.connection_idle_ms),
+        # At this age, with 10 % jitter, a connection stops accepting new RPCs. The Exchange service asks its
+        # clients to end their streams before the grace period is over.
+        ("grpc.max_connection_age_ms", limits.connection_age_ms),
+        ("grpc.max_connection_age_grace_ms", 2 * limits.connection_age_ms + limits.connection_age_grace_ms),
+        ("grpc.server_handshake_timeout_ms", HANDSHAKE_TIMEOUT_MS),
+        ("grpc.keepalive_time_ms", DEAD_AFTER_IDLE_MS),
+        # gRPC 1.76 applies only ping_timeout_ms, which defaults to a minute. The documented option is set to match.
+        ("grpc.http2.ping_timeout_ms", DEAD_UNANSWERED_MS),
+        ("grpc.keepalive_timeout_ms", DEAD_UNANSWERED_MS),
+        ("grpc.keepalive_permit_without_calls", 1),
+        ("grpc.http2.min_ping_interval_without_data_ms", PING_INTERVAL_MIN_MS),
+        ("grpc.http2.max_ping_strikes", PING_STRIKES_MAX),
+    ]
+    server = grpc.aio.server(options=list({**dict(defaults), **(options or {})}.items()))
+    stats = RpcStats() if stats is None else stats
+    Interceptor(limits.rpcs_max, BootClock(), stats, load, guard, conventions).install(server, add)
     return server
 
 
