@@ -1,0 +1,104 @@
+"""The errors of etcd's API, and their translation from native error replies.
+
+etcd's clients recognize some errors by their exact text. `Known` is the only place that has those strings. Every other
+error keeps Ostraka's own message.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+
+from ostraka.errors import Status
+from ostraka.v1.common_pb2 import Reason
+from ostraka.v1.exchange_pb2 import Reply
+from ostraka_server.calls.conditions import Condition, is_overloaded
+
+
+class EtcdError(Exception):
+    """The failure of an RPC, with the status code and the message that its client receives."""
+
+    def __init__(self, code: Status, message: str, *, reply: Reply | None = None) -> None:
+        super().__init__(message)
+        self.code = code
+        self.message = message
+        self.reply = reply
+        """The native reply from which the error was translated, if any."""
+
+    @property
+    def reason(self) -> Reason.ValueType:
+        """The reason of the native error, or REASON_UNSPECIFIED if there was none."""
+        return Reason.REASON_UNSPECIFIED if self.reply is None else self.reply.error.detail.reason
+
+
+class Known(Enum):
+    """The errors whose text clients compare byte for byte. Each member has a status code and a message."""
+
+    EMPTY_KEY = Status.INVALID_ARGUMENT, "key is not provided"
+    KEY_NOT_FOUND = Status.INVALID_ARGUMENT, "key not found"
+    VALUE_PROVIDED = Status.INVALID_ARGUMENT, "value is provided"
+    LEASE_PROVIDED = Status.INVALID_ARGUMENT, "lease is provided"
+    TOO_MANY_OPERATIONS = Status.INVALID_ARGUMENT, "too many operations in txn request"
+    DUPLICATE_KEY = Status.INVALID_ARGUMENT, "duplicate key given in txn request"
+    INVALID_SORT_OPTION = Status.INVALID_ARGUMENT, "invalid sort option"
+    REQUEST_TOO_LARGE = Status.INVALID_ARGUMENT, "request is too large"
+    COMPACTED = Status.OUT_OF_RANGE, "mvcc: required revision has been compacted"
+    FUTURE_REVISION = Status.OUT_OF_RANGE, "mvcc: required revision is a future revision"
+    NO_SPACE = Status.RESOURCE_EXHAUSTED, "mvcc: database space exceeded"
+    TOO_MANY_REQUESTS = Status.RESOURCE_EXHAUSTED, "too many requests"
+
+    LEASE_NOT_FOUND = Status.NOT_FOUND, "requested lease not found"
+    LEASE_EXISTS = Status.FAILED_PRECONDITION, "lease already exists"
+    LEASE_TTL_TOO_LARGE = Status.OUT_OF_RANGE, "too large lease TTL"
+
+    AUTHENTICATION_FAILED = Status.INVALID_ARGUMENT, "authentication failed, invalid user ID or password"
+    AUTHENTICATION_OFF = Status.FAILED_PRECONDITION, "authentication is not enabled"
+    USER_EMPTY = Status.INVALID_ARGUMENT, "user name is empty"
+    INVALID_TOKEN = Status.UNAUTHENTICATED, "invalid auth token"
+    PERMISSION_DENIED = Status.PERMISSION_DENIED, "permission denied"
+
+    MEMBER_NOT_FOUND = Status.NOT_FOUND, "member not found"
+    NOT_LEADER = Status.FAILED_PRECONDITION, "not leader"
+    NO_LEADER = Status.UNAVAILABLE, "no leader"
+    STOPPED = Status.UNAVAILABLE, "server stopped"
+    TIMED_OUT = Status.UNAVAILABLE, "request timed out"
+    LEADER_FAILED = Status.UNAVAILABLE, "request timed out, possibly due to previous leader failure"
+
+    def __init__(self, code: Status, text: str) -> None:
+        self.code, self.message = code, f"etcdserver: {text}"
+
+    def error(self, reply: Reply | None = None) -> EtcdError:
+        """Return the exception to raise. `reply` is the native error that caused it."""
+        return EtcdError(self.code, self.message, reply=reply)
+
+
+_BY_REASON = {
+    Reason.COMPACTED: Known.COMPACTED,
+    Reason.FUTURE_REVISION: Known.FUTURE_REVISION,
+    Reason.NO_SUCH_LEASE: Known.LEASE_NOT_FOUND,
+    Reason.UNAUTHENTICATED: Known.INVALID_TOKEN,
+    Reason.PERMISSION_DENIED: Known.PERMISSION_DENIED,
+    Reason.OVERLOADED: Known.TOO_MANY_REQUESTS,
+    Reason.DEADLINE: Known.TIMED_OUT,
+    Reason.NO_LEADER: Known.NO_LEADER,
+    Reason.NOT_LEADER: Known.NO_LEADER,
+    Reason.SHUTTING_DOWN: Known.STOPPED,
+}
+
+
+def from_reply(reply: Reply) -> EtcdError:
+    """Translate a native error reply. An unknown outcome always has the code UNAVAILABLE."""
+    error, reason = reply.error, reply.error.detail.reason
+    if not error.detail.surely_not_done:
+        return (Known.TIMED_OUT if reason == Reason.DEADLINE else Known.LEADER_FAILED).error(reply)
+    if is_overloaded(reply) and error.detail.retry_after_ms == Condition.DISK_LOW.retry_after_ms:
+        return Known.NO_SPACE.error(reply)
+    if (known := _BY_REASON.get(reason)) is not None:
+        return known.error(reply)
+    return EtcdError(Status(error.code), error.message, reply=reply)
+
+
+def not_enabled() -> EtcdError:
+    """Build the error for a request to a node that does not know the prefix of etcd's key space."""
+    return EtcdError(
+        Status.FAILED_PRECONDITION, "the etcd API is not enabled in this cluster: run `ostraka etcd enable`"
+    )

@@ -1,0 +1,243 @@
+"""etcd's key space, which is a prefix in one shard, and the execution of native commands on behalf of etcd's RPCs."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+from hashlib import blake2b
+from math import inf
+from random import Random
+from typing import Any, NamedTuple, TypeVar
+
+from ostraka.clock import Clock
+from ostraka.errors import Status
+from ostraka.v1 import common_pb2
+from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.v1.kv_pb2 import RangeRequest
+from ostraka_server.api.etcd.errors import Known, from_reply, not_enabled
+from ostraka_server.calls.caller import Caller, current_caller
+from ostraka_server.calls.conditions import Condition, is_overloaded, is_timeout
+from ostraka_server.commands.bounds import FROM_KEY_ON, after_prefix
+from ostraka_server.commands.table import request_in
+from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.gateway.unary import execute
+from ostraka_server.wire import etcd_pb2 as etcd
+
+RETRY_DELAY_S = 0.05
+"""The mean delay before a retry, unless the error asks for a longer one."""
+
+LOWEST_KEY = b"\0"
+
+_T = TypeVar("_T")
+
+
+@dataclass(slots=True)
+class Rpc:
+    """What a service needs to know about the RPC that it serves."""
+
+    deadline: float = inf
+    """The client's deadline on the node's clock. Without one, each command has the node's default timeout."""
+    requires_leader: bool = False
+    """Whether the client prefers an error to waiting for an election (the metadata `hasleader`)."""
+    is_json: bool = False
+    when_sent: Callable[[Callable[[], None]], None] | None = None
+    """Registers a function to be called once the response has left the node, or the RPC has failed.
+
+    If this is None, a response counts as sent when the service returns it.
+    """
+
+
+class EtcdLimits(NamedTuple):
+    """The configured limits that the services enforce themselves."""
+
+    txn_operations_max: int = 128
+    request_bytes_max: int = 3 << 19
+    response_bytes_max: int = 64 << 20
+
+
+def member_id(node: str) -> int:
+    """Return the id under which etcd's API knows a node. It is positive as a signed number too."""
+    return int.from_bytes(blake2b(node.encode(), digest_size=8).digest()) >> 1 or 1
+
+
+def unsigned(lease: int) -> int:
+    """Convert etcd's signed id of a lease to the native id."""
+    return lease & ((1 << 64) - 1)
+
+
+def signed(lease: int) -> int:
+    """Convert the native id of a lease to etcd's signed id."""
+    return lease - (1 << 64) if lease >> 63 else lease
+
+
+class Keyspace:
+    """Translates keys, ranges and headers, and executes commands in the shard that holds etcd's keys."""
+
+    def __init__(
+        self,
+        gateway: Gateway,
+        *,
+        node: str,
+        prefix: Callable[[], bytes | None],
+        limits: EtcdLimits,
+        clock: Clock,
+        random: Random,
+    ) -> None:
+        """Create the key space of one node. `prefix` returns None until the API has been enabled."""
+        self.gateway = gateway
+        self.limits = limits
+        self.clock = clock
+        self.random = random
+        self.member_id = member_id(node)
+        self._find_prefix = prefix
+        self._prefix: bytes | None = None
+
+    # Keys
+
+    @property
+    def prefix(self) -> bytes:
+        """The prefix of all keys, which never changes. Raises EtcdError if this node does not know it yet."""
+        if self._prefix is None:
+            self._prefix = self._find_prefix()
+            if self._prefix is None:
+                raise not_enabled() if self.gateway.rejection is None else from_reply(self.gateway.rejection)
+        return self._prefix
+
+    @property
+    def routing_key(self) -> bytes:
+        """The native key that routes a command to the shard. It is etcd's lowest key."""
+        return self.prefix + LOWEST_KEY
+
+    @property
+    def shard(self) -> int:
+        """The number of the shard, which is also that of its group."""
+        return self.gateway.shard_of(self.routing_key)
+
+    def key(self, key: bytes) -> bytes:
+        """Return the native key of one of etcd's keys."""
+        return self.prefix + key
+
+    def range(self, key: bytes, range_end: bytes) -> tuple[bytes, bytes]:
+        """Return the native `key` and `range_end` of a range whose key is not empty.
+
+        An inverted range becomes the empty range that ends at its start.
+        """
+        prefix = self.prefix
+        if not range_end:
+            return prefix + key, b""
+        if range_end == FROM_KEY_ON:
+            return prefix + key, after_prefix(prefix) or FROM_KEY_ON
+        return prefix + key, prefix + max(key, range_end)
+
+    def strip(self, key: bytes) -> bytes:
+        """Return etcd's key for a native key that has the prefix."""
+        return key[len(self.prefix) :]
+
+    def contains(self, key: bytes) -> bool:
+        """Return whether a native key is visible through etcd's API."""
+        return key.startswith(self.prefix) and key != self.prefix
+
+    def fill_kv(self, to: etcd.KeyValue, kv: common_pb2.KeyValue) -> None:
+        """Copy a native key with its value and metadata into a response."""
+        to.key = kv.key[len(self.prefix) :]
+        to.value = kv.value
+        to.create_revision = kv.create_revision
+        to.mod_revision = kv.mod_revision
+        to.version = kv.version
+        if lease := kv.lease:
+            to.lease = signed(lease)
+
+    # Headers
+
+    def fill_header(self, to: etcd.ResponseHeader, header: common_pb2.ResponseHeader) -> None:
+        """Translate the header of a native response in place, which is faster than `header`."""
+        to.cluster_id = header.cluster
+        to.member_id = self.member_id
+        to.revision = header.revision
+        to.raft_term = header.ballot_round
+
+    def header(self, header: common_pb2.ResponseHeader) -> etcd.ResponseHeader:
+        """Translate the header of a native response."""
+        self.fill_header(translated := etcd.ResponseHeader(), header)
+        return translated
+
+    async def current_header(self, rpc: Rpc, *, serializable: bool = False) -> etcd.ResponseHeader:
+        """Return a header with the shard's current revision. This needs no permission on any key.
+
+        With `serializable`, it needs no leader either, and the revision may be stale.
+        """
+        strength = common_pb2.SERIALIZABLE if serializable else common_pb2.LINEARIZABLE
+        request = RangeRequest(key=self.routing_key, count_only=True, without_count=True, strength=strength)
+        return self.header((await self.execute(Command(range=request), rpc)).range.header)
+
+    # Execution
+
+    @property
+    def has_leader(self) -> bool:
+        """Whether this node knows a leader of the shard, or a node that may reach one."""
+        backend = self.gateway.backend
+        return backend is not None and backend.shards.has_route(self.shard)
+
+    def deadline(self, rpc: Rpc) -> float:
+        """Return the time by which work that starts now for this RPC must end."""
+        return self.clock.now() + self.gateway.default_timeout_ms / 1000 if rpc.deadline == inf else rpc.deadline
+
+    async def execute(
+        self, command: Command, rpc: Rpc, *, idempotent: bool = False, caller: Caller | None = None
+    ) -> Reply:
+        """Execute a command and return its successful reply, or raise EtcdError.
+
+        A read, or a write that is declared `idempotent`, is also retried after an unknown outcome. The default `caller`
+        is that of the running RPC.
+        """
+        attempt = partial(self._attempt, command, caller)
+        reply: Reply = await self.retry(attempt, rpc, idempotent=idempotent or _is_read(command))
+        return reply
+
+    async def _attempt(self, command: Command, caller: Caller | None, timeout_s: float) -> Reply:
+        return await execute(self.gateway, command, timeout_s, caller)
+
+    async def retry(self, attempt: Callable[[float], Awaitable[_T | Reply]], rpc: Rpc, *, idempotent: bool) -> _T:
+        """Call `attempt` with the remaining time until it returns something other than an error reply.
+
+        Raises EtcdError if the error is permanent, if the outcome is unknown and the request is not idempotent, or if
+        the deadline has passed.
+        """
+        deadline = self.deadline(rpc)
+        while True:
+            if rpc.requires_leader and not self.has_leader:
+                raise Known.NO_LEADER.error()
+            result: Any = await attempt(deadline - self.clock.now())
+            if type(result) is not Reply or not result.HasField("error"):
+                found: _T = result
+                return found
+            await self._wait_for_retry(result, deadline, idempotent=idempotent)
+
+    async def _wait_for_retry(self, reply: Reply, deadline: float, *, idempotent: bool) -> None:
+        """Return when a failed request should be sent again, or raise its error."""
+        detail, caller = reply.error.detail, current_caller()
+        if is_overloaded(reply):
+            # Requests that waited for a user's rate limit would use up the node's RPCs, so they fail immediately.
+            is_limited = caller.standing_rejection() is not None
+            if is_limited or detail.retry_after_ms != Condition.QUEUE_FULL.retry_after_ms:
+                await caller.push_back()
+                raise Known.TOO_MANY_REQUESTS.error(reply) if is_limited else from_reply(reply)
+        elif not _is_transient(reply) or not (detail.surely_not_done or idempotent):
+            raise from_reply(reply)
+        delay_s = max(RETRY_DELAY_S, detail.retry_after_ms / 1000) * self.random.uniform(0.5, 1.5)
+        if self.clock.now() + delay_s >= deadline:
+            raise from_reply(reply)
+        await self.clock.sleep(delay_s)
+
+
+def _is_read(command: Command) -> bool:
+    spec, request = request_in(command)
+    return spec.read_only(request)
+
+
+def _is_transient(reply: Reply) -> bool:
+    """Return whether the same node may be able to serve the request later."""
+    if reply.error.detail.reason == common_pb2.SHUTTING_DOWN:
+        return False
+    return reply.error.code in (Status.UNAVAILABLE, Status.ABORTED) or is_timeout(reply)
