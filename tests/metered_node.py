@@ -189,16 +189,7 @@ class MeteredNode:
         )
         self.rpcs = MethodStats("unary")
         self.metrics = Metrics()
-        metric_definitions.show_node(
-            self.metrics,
-            node=self.status,
-            gateway=self.gateway,
-            exchange=self.exchange,
-            peers=self.peers,
-            methods={"/ostraka.v1.KV/Get": self.rpcs},
-        )
-        metric_definitions.show_access(self.metrics, self.access, self.audit, SystemWallClock())
-        metric_definitions.show_certificates(self.metrics, cast(Certificates, Lasting()))
+        self._define_metrics()
         open_log(CONFIG, cluster_id(FORMED.members), storage, must_exist=False).close()
         self.replicas = Replicas(
             CONFIG,
@@ -215,6 +206,18 @@ class MeteredNode:
         asyncio.run(self.replicas.open())
         self.reserve = self.replicas.reserve
         self.group = self.replicas.groups[1]
+
+    def _define_metrics(self) -> None:
+        metric_definitions.show_node(
+            self.metrics,
+            node=self.status,
+            gateway=self.gateway,
+            exchange=self.exchange,
+            peers=self.peers,
+            methods={"/ostraka.v1.KV/Get": self.rpcs},
+        )
+        metric_definitions.show_access(self.metrics, self.access, self.audit, SystemWallClock())
+        metric_definitions.show_certificates(self.metrics, cast(Certificates, Lasting()))
 
     def serve(self) -> None:
         """Elect oneself."""

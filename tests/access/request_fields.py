@@ -140,7 +140,7 @@ _OSTRAKA_RESTRICTED: Mapping[str, str] = {
     "ChangeAuthor": "token_hash certificate_names is_local_admin",
     "PolicyChange": "set_mode edit_user remove_user grant revoke remove_role add_token remove_token",
     "PolicyChange.EditUser": "name must_exist add_roles remove_roles add_certificates remove_certificates "
-    "operations_per_s bytes_per_s streams watches",
+    "operations_per_s bytes_per_s streams watches must_be_new",
     "PolicyChange.AddToken": "user hash ttl_ms label",
     "Role": "name grants",
     "AccessGrant": "permission start end",
