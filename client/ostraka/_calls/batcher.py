@@ -21,6 +21,7 @@ Rules:
 7. Transactions are batched only after the nodes have reported that every shard accepts such batches. A rejection by an
    older node would cost a round trip, and would leave the batch in doubt if an earlier attempt had no response.
 8. A transaction that its batch has skipped had no effect. It is sent separately, which yields its result or its error.
+9. While a rate limit delays the user, every batch accumulates calls for `HOLD_S`, so that few requests are rejected.
 """
 
 from __future__ import annotations
@@ -330,6 +331,8 @@ class _Queue(Generic[Request, Result]):
             until = after.sent_at + min(HOLD_S, HOLD_SHARE * batch.timeout)
             if until > self._clock.now():
                 await self._caller.pause(until, after.task)
+        if self._caller.is_limited and self._filling.get(batch.lane) is batch:
+            await self._caller.pause(batch.deadline - batch.timeout + min(HOLD_S, HOLD_SHARE * batch.timeout))
         _remove(self._filling, batch)
         if not (calls := batch.waiting):
             return

@@ -46,6 +46,9 @@ REFRESH_POLL_S: Final = 0.01
 """The interval at which a call that waits for a refresh checks whether it has finished."""
 UNREACHABLE_WARNING_S: Final = 1.0
 """A call that has reached no node for this time logs a warning, and keeps trying."""
+LIMITED_REPLY_S: Final = 0.25
+"""A node delays its replies to a user over a limit, so a retry with less time left could have an unknown outcome."""
+
 LIMITED_RECENTLY_S: Final = 1.0
 """A timeout is attributed to a user's limit if that limit still delayed a request this long before."""
 
@@ -228,13 +231,18 @@ class Caller:
         """Whether no call has been made."""
         return self._loop is None
 
+    @property
+    def is_limited(self) -> bool:
+        """Whether a limit has recently delayed this client's user."""
+        overload = self.router.overload
+        return overload is not None and self.has_credentials and self._clock.now() <= overload[0] + LIMITED_RECENTLY_S
+
     def timed_out(self, why: str, detail: ErrorDetail | None = None) -> DeadlineExceeded:
         """Return the exception for a timeout. If a limit was delaying the user, it is an `Overloaded` that names it.
 
         A call of several requests can spend its time on rejections of other requests than the one that times out.
         """
-        overload = self.router.overload
-        if self.has_credentials and overload is not None and self._clock.now() <= overload[0] + LIMITED_RECENTLY_S:
+        if self.is_limited and (overload := self.router.overload) is not None:
             return _OverloadedTimeout(f"{why}; {overload[1].why}", detail=overload[1].detail)
         return DeadlineExceeded(why, detail=detail)
 
@@ -513,6 +521,9 @@ class Caller:
                 raise step
             finally:
                 del step  # The exception would otherwise form a reference cycle with this frame.
+        if error.detail.retry_after_ms and self.is_limited:
+            step += self.router.backoff(attempt)  # Otherwise all waiting calls would compete for each free slot.
+            deadline -= min(LIMITED_REPLY_S, timeout / 2)
         if now + step >= deadline and deadline - now > BACKOFF_MAX_S:
             step = (deadline - now) / 2  # Leave time for one more attempt.
         if now + step >= deadline:

@@ -259,6 +259,10 @@ class Router:
         hinted = detail.leader_address not in ("", address) and not self.nodes.is_ejected(detail.leader_address)
         if hinted and attempt <= IMMEDIATE_REDIRECTS_MAX:
             return 0.0
+        return self.backoff(attempt)
+
+    def backoff(self, attempt: int) -> float:
+        """Return the number of seconds to wait after this many tries, and charge the retry to the client's budget."""
         return backoff(self._rng, attempt, limit=BACKOFF_MAX_S if self.budget.spend() else BACKOFF_THROTTLED_S)
 
     def _learn(self, error: Error, address: str, key: bytes | None, now: float) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 
 import pytest
 
@@ -187,6 +188,24 @@ def test_a_rate_limit_delays_requests_but_fails_none():
         assert [await shop.increment("shop/n") for _ in range(60)] == list(range(1, 61))
         assert 3.0 < cluster.now - began < 12.0
         assert not any(each.ejections for each in shop.balancer.snapshot())
+
+    run(scenario)
+
+
+def test_ten_times_the_rate_limit_causes_no_retry_storm_and_no_unknown_outcome():
+    async def scenario(cluster: Cluster) -> None:
+        admin, token = await secure(cluster)
+        await admin.access.edit_user("shop", operations_per_s=500)
+        shop, requests, puts = cluster.client(token=token, timeout=1), Counter(), []
+        await shop.put("shop/a", "1")
+        send = shop._caller._send
+        shop._caller._send = lambda address, *rest, **flags: requests.update([address]) or send(address, *rest, **flags)
+        for step in range(2000):
+            puts += [asyncio.ensure_future(shop.put(f"shop/{step}/{each}", "v")) for each in range(5)]
+            await cluster.sleep(0.001)
+        results = Counter(type(each).__name__ for each in await asyncio.gather(*puts, return_exceptions=True))
+        assert results.keys() == {"PutResult", "Overloaded"} and 1000 < results["PutResult"] < 2300
+        assert len(requests) == 1 and requests.total() < 400
 
     run(scenario)
 
