@@ -25,7 +25,8 @@ VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["versi
 SDK = {"ostraka", "grpcio", "h2", "hpack", "hyperframe", "protobuf", "typing-extensions"}
 CLI = SDK | {"click", "rich", "markdown-it-py", "mdurl", "pygments"}
 GRPC_SERVICES = {"grpcio-channelz", "grpcio-health-checking", "grpcio-reflection"}
-NODE = CLI | GRPC_SERVICES | {"cffi", "cryptography", "prometheus-client", "pycparser", "sortedcontainers", "uvloop"}
+CRYPTOGRAPHY = {"cffi", "cryptography", "pycparser"}
+NODE = CLI | GRPC_SERVICES | CRYPTOGRAPHY | {"h11", "prometheus-client", "sortedcontainers", "uvloop"}
 
 WRONG_PROGRAM = """\
 from ostraka import Client

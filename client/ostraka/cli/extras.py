@@ -14,6 +14,7 @@ MODULES = {
         "grpc_channelz",
         "grpc_health",
         "grpc_reflection",
+        "h11",
         "prometheus_client",
         "sortedcontainers",
     ),
