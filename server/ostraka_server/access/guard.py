@@ -204,6 +204,12 @@ class ClientCaller(Caller):
         return Condition.UNAUTHENTICATED.reply(self._why) if self._identify() is None else None
 
     @property
+    def is_anonymous(self) -> bool:
+        """Whether the caller is not identified and has sent no token, not even an unusable one."""
+        credentials = self._read_credentials()
+        return not (credentials.token_hash or credentials.flaw) and self._identify() is None
+
+    @property
     def token_hash(self) -> bytes:
         """The hash of the caller's token. It is empty if it has sent none that is usable."""
         return self._read_credentials().token_hash

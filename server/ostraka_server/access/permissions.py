@@ -56,6 +56,22 @@ _SERVICES: Mapping[str, Mapping[Audience, str]] = {
     "ostraka.v1.Restore": {Audience.ADMINS: "WriteSettings"},
     "ostraka.v1.Check": {Audience.ADMINS: "HashRange CompareRange"},
     "ostraka.v1.Access": {Audience.USERS: "WhoAmI Explain", Audience.ADMINS: "GetPolicy ChangePolicy"},
+    # etcd's API. Its methods that only return UNIMPLEMENTED are open to all users.
+    "etcdserverpb.KV": {Audience.PER_COMMAND: "Range Put DeleteRange Txn Compact", Audience.USERS: "RangeStream"},
+    "etcdserverpb.Watch": {Audience.PER_COMMAND: "Watch"},
+    "etcdserverpb.Lease": {Audience.PER_COMMAND: "LeaseGrant LeaseRevoke LeaseKeepAlive LeaseTimeToLive LeaseLeases"},
+    "v3lockpb.Lock": {Audience.PER_COMMAND: "Lock Unlock"},
+    "v3electionpb.Election": {Audience.PER_COMMAND: "Campaign Proclaim Leader Observe Resign"},
+    "etcdserverpb.Cluster": {Audience.USERS: "MemberList MemberAdd MemberRemove MemberUpdate MemberPromote"},
+    "etcdserverpb.Maintenance": {
+        Audience.USERS: "Status Alarm Snapshot Downgrade",
+        Audience.ADMINS: "Defragment Hash HashKV MoveLeader",
+    },
+    "etcdserverpb.Auth": {
+        Audience.ANYONE: "Authenticate",
+        Audience.USERS: "AuthStatus AuthEnable AuthDisable UserAdd UserGet UserList UserDelete UserChangePassword "
+        "UserGrantRole UserRevokeRole RoleAdd RoleGet RoleList RoleDelete RoleGrantPermission RoleRevokePermission",
+    },
 }
 
 METHODS: Mapping[str, Audience] = {

@@ -424,6 +424,6 @@ class Etcd:
             high=1024 * MiB,
         ),
     ] = 64 * MiB
-    progress_interval_ms: Annotated[
+    progress_notify_ms: Annotated[
         int, About("Interval between the progress notifications of an idle etcd watch that asks for them.", low=100)
-    ] = 5_000
+    ] = 600_000

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from functools import partial
+from typing import TYPE_CHECKING
 
 from ostraka_server.api import PortTaken
 from ostraka_server.api.grpc.channelz import channelz_server
@@ -25,6 +26,9 @@ from ostraka_server.status.overview import Overview
 from ostraka_server.status.readiness import node_problems
 from ostraka_server.status.serving import Serving
 from ostraka_server.tls.certificates import Certificates
+
+if TYPE_CHECKING:
+    from ostraka_server.node.etcd_ports import EtcdPorts
 
 log = logging.getLogger("ostraka.node")
 
@@ -62,6 +66,11 @@ class MachinePorts:
         if config.status_page:
             handlers |= status_page(self._overview.document, node.guard, lambda: node.status.header.cluster != 0)
         self._http = HttpServer(handlers, clock, certificates.http if certificates else None)
+        self._etcd: EtcdPorts | None = None
+        if config.listen_etcd is not None or config.listen_etcd_http is not None:
+            from ostraka_server.node import etcd_ports  # A node without these ports does not load etcd's API.
+
+            self._etcd = etcd_ports.EtcdPorts(node, self._health, self._rpcs, certificates)
 
     async def open(self) -> None:
         config, load = self._node.config, LoadService(self._load, self._node.surroundings.clock)
@@ -72,6 +81,8 @@ class MachinePorts:
             )
             self._servers[name] = new_server(config.limits, add, self._rpcs, self._load, self._node.guard)
             bound[name] = listen(self._servers[name], address, f"listen_{name}", self._certificates)
+        if self._etcd is not None:  # The handshakes on the replica port advertise these addresses.
+            bound |= await self._etcd.open()
         try:
             bound["replica"] = await self._node.peers.listen(config.listen_replica)
         except OSError as error:
@@ -98,6 +109,8 @@ class MachinePorts:
         self._health.retire()
 
     async def close(self) -> None:
+        if self._etcd is not None:
+            await self._etcd.close()
         for server in self._servers.values():
             await server.stop(grace=1.0)
         self._http.close()

@@ -57,6 +57,7 @@ class Known(Enum):
     PERMISSION_DENIED = Status.PERMISSION_DENIED, "permission denied"
 
     MEMBER_NOT_FOUND = Status.NOT_FOUND, "member not found"
+    BAD_TRANSFEREE = Status.FAILED_PRECONDITION, "bad leader transferee"
     NOT_LEADER = Status.FAILED_PRECONDITION, "not leader"
     NO_LEADER = Status.UNAVAILABLE, "no leader"
     STOPPED = Status.UNAVAILABLE, "server stopped"

@@ -23,6 +23,11 @@ def code_name(code: int) -> str:
     return _GO_NAMES.get(code, "Unknown")
 
 
+def status_code(number: int) -> grpc.StatusCode:
+    """Return the status code with this number, or UNKNOWN if there is none."""
+    return _CODES.get(number, grpc.StatusCode.UNKNOWN)
+
+
 async def abort(context: Context, error: Error) -> NoReturn:
     """End the RPC with the status and message of `error`, and put its `ErrorDetail` into the trailing metadata.
 
@@ -30,7 +35,7 @@ async def abort(context: Context, error: Error) -> NoReturn:
     """
     await current_caller().push_back()
     detail = ((DETAIL_KEY, error.detail.SerializeToString()),)
-    await context.abort(_CODES.get(error.code, grpc.StatusCode.UNKNOWN), error.message, detail)
+    await context.abort(status_code(error.code), error.message, detail)
     raise AssertionError("context.abort() always raises")
 
 

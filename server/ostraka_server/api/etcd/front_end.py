@@ -1,0 +1,54 @@
+"""Constructs the services of etcd's API for one node. They know neither gRPC nor HTTP."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from ostraka.v1.common_pb2 import Reason
+from ostraka.v1.exchange_pb2 import Reply
+from ostraka_server.access.guard import Guard, client_caller
+from ostraka_server.api.etcd.alarms import AlarmService
+from ostraka_server.api.etcd.auth import AuthService
+from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply
+from ostraka_server.api.etcd.keyspace import Keyspace
+from ostraka_server.api.etcd.maintenance import MaintenanceService
+from ostraka_server.api.etcd.members import Members
+from ostraka_server.api.etcd.methods import Method, method_table
+from ostraka_server.config import Config
+from ostraka_server.consistency.checker import Checker
+from ostraka_server.membership.notices import NoticeBoard
+from ostraka_server.status.node_status import NodeStatus
+
+
+class EtcdApi:
+    """The methods of etcd's API, which both of its ports serve."""
+
+    def __init__(
+        self,
+        config: Config,
+        keyspace: Keyspace,
+        *,
+        status: NodeStatus,
+        board: NoticeBoard,
+        guard: Guard,
+        checker: Callable[[], Checker | None],
+    ) -> None:
+        """Create the services. `checker` returns None unless the node's replicas are running."""
+        self.keyspace = keyspace
+        self.members = Members(keyspace, status, board, has_tls=config.tls.cert is not None)
+        self.alarms = AlarmService(self.members, board)
+        maintenance = MaintenanceService(keyspace, self.members, self.alarms, status, checker)
+        auth = AuthService(guard, self.members)
+        self.methods = method_table(keyspace, config.etcd, self.members, maintenance, self.alarms, auth)
+
+    def check_enabled(self, method: Method) -> None:
+        """Raise EtcdError if this node cannot serve a supported method yet. Call this before `method.run`."""
+        if method.is_supported:
+            _ = self.keyspace.prefix
+
+
+def admission_error(rejection: Reply) -> EtcdError:
+    """Translate the error with which a port rejects an RPC of the current caller before running it."""
+    if rejection.error.detail.reason == Reason.UNAUTHENTICATED and (caller := client_caller()) and caller.is_anonymous:
+        return Known.USER_EMPTY.error(rejection)  # This error makes a client log in for the first time.
+    return from_reply(rejection)

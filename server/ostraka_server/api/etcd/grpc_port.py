@@ -1,0 +1,129 @@
+"""Serves the methods of etcd's API over gRPC."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable
+from contextlib import aclosing
+from functools import partial
+from math import inf
+from typing import Any, Final, NoReturn
+
+import grpc
+from google.protobuf.message import Message
+
+from ostraka.v1.exchange_pb2 import Error, Reply
+from ostraka_server.access.guard import Credentials, Guard
+from ostraka_server.api.etcd.auth import authorization_of
+from ostraka_server.api.etcd.errors import EtcdError, from_reply
+from ostraka_server.api.etcd.front_end import EtcdApi, admission_error
+from ostraka_server.api.etcd.keyspace import Rpc
+from ostraka_server.api.etcd.methods import Method
+from ostraka_server.api.grpc.context import Context, seconds_left, status_code
+from ostraka_server.api.grpc.credentials import credentials_with
+from ostraka_server.api.grpc.health import Health
+from ostraka_server.api.grpc.interceptor import Conventions, Handler, Malformed, RpcStats, lenient
+from ostraka_server.api.grpc.server import Server, new_server
+from ostraka_server.calls.caller import current_caller
+from ostraka_server.config import Config
+
+OVERHEAD_BYTES: Final = 512 << 10
+"""A request may exceed its limit by this much and still get etcd's error. gRPC itself rejects a larger one."""
+
+_UNLIMITED: Final = 2**31 - 1
+
+_OPTIONS: Final = {
+    # Several of etcd's clients do not resume their watches on a new connection, so a live one is never closed.
+    "grpc.max_connection_age_ms": _UNLIMITED,
+    "grpc.max_connection_age_grace_ms": _UNLIMITED,
+    "grpc.http2.max_ping_strikes": 0,
+    "grpc.keepalive_time_ms": 30_000,
+    "grpc.keepalive_timeout_ms": 20_000,
+    "grpc.http2.ping_timeout_ms": 20_000,
+}
+
+_REQUIRES_LEADER: Final = ("hasleader", "true")
+
+
+def etcd_server(config: Config, api: EtcdApi, health: Health, stats: RpcStats, guard: Guard) -> Server:
+    """Return a gRPC server, without ports, for etcd's methods and for health checks."""
+
+    def add(server: Server) -> None:
+        server.add_generic_rpc_handlers((*services_of(api), health.handler()))
+
+    options = _OPTIONS | {"grpc.max_receive_message_length": config.etcd.request_bytes_max + OVERHEAD_BYTES}
+    return new_server(config.limits, add, stats, None, guard, conventions=CONVENTIONS, options=options)
+
+
+def services_of(api: EtcdApi) -> list[grpc.GenericRpcHandler]:
+    """Return the handlers of etcd's gRPC services."""
+    services: defaultdict[str, dict[str, Handler]] = defaultdict(dict)
+    for method in api.methods:
+        _, service, name = method.path.split("/")
+        services[service][name] = _handler(api, method)
+    return [grpc.method_handlers_generic_handler(service, handlers) for service, handlers in services.items()]
+
+
+def _handler(api: EtcdApi, method: Method) -> Handler:
+    clock, run = api.keyspace.clock, method.run
+
+    def begin(context: Context) -> Rpc:
+        api.check_enabled(method)
+        left_s = seconds_left(context)
+        deadline = inf if left_s is None else clock.now() + left_s
+        requires_leader = _REQUIRES_LEADER in (context.invocation_metadata() or ())
+        return Rpc(deadline, requires_leader, when_sent=partial(_when_done, context))
+
+    async def unary(request: Any, context: Context) -> Any:
+        try:
+            return await run(request, begin(context))
+        except EtcdError as error:
+            await _fail(context, error)
+
+    async def stream(request: Any, context: Context) -> None:
+        try:  # gRPC would not close a generator whose RPC is cancelled during a write.
+            requests = _well_formed(request) if method.streams_requests else request
+            async with aclosing(run(requests, begin(context))) as responses:
+                async for response in responses:
+                    await context.write(response)
+        except EtcdError as error:
+            await _fail(context, error)
+
+    parse = method.request_type.FromString
+    if method.streams_requests:
+        return grpc.stream_stream_rpc_method_handler(stream, lenient(parse), _serialize)
+    if method.streams_responses:
+        return grpc.unary_stream_rpc_method_handler(stream, parse, _serialize)
+    return grpc.unary_unary_rpc_method_handler(unary, parse, _serialize)
+
+
+def _serialize(response: Message) -> bytes:
+    return response.SerializeToString()
+
+
+def _when_done(context: Context, callback: Callable[[], None]) -> None:
+    context.add_done_callback(lambda _: callback())  # type: ignore[arg-type]  # The type stubs expect a class.
+
+
+async def _well_formed(requests: AsyncIterator[Any]) -> AsyncIterator[Any]:
+    async for request in requests:
+        if isinstance(request, Malformed):
+            raise from_reply(Reply(error=request.error()))
+        yield request
+
+
+async def _fail(context: Context, error: EtcdError) -> NoReturn:
+    await current_caller().push_back()
+    await context.abort(status_code(error.code), error.message)
+    raise AssertionError("context.abort() always raises")
+
+
+async def _reject(context: Context, error: Error) -> NoReturn:
+    await _fail(context, admission_error(Reply(error=error)))
+
+
+def _credentials_of(context: Context) -> Credentials:
+    return credentials_with(context, authorization_of(context.invocation_metadata() or ()))
+
+
+CONVENTIONS: Final = Conventions(_credentials_of, _reject)

@@ -1,0 +1,146 @@
+"""etcd's Maintenance service, except for alarms. It describes the shard that holds etcd's keys."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from ostraka.v1.check_pb2 import HashRangeRequest, HashRangeResponse
+from ostraka.v1.cluster_pb2 import TransferLeaderRequest
+from ostraka.v1.common_pb2 import Reason
+from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.v1.kv_pb2 import RangeRequest
+from ostraka_server.api.etcd.alarms import AlarmService
+from ostraka_server.api.etcd.errors import EtcdError, Known
+from ostraka_server.api.etcd.keyspace import Keyspace, Rpc, member_id
+from ostraka_server.api.etcd.members import Members
+from ostraka_server.calls import errors
+from ostraka_server.calls.caller import NODE, acting_as
+from ostraka_server.consistency.checker import Checker
+from ostraka_server.status.node_status import NodeStatus
+from ostraka_server.wire import etcd_pb2 as etcd
+from ostraka_server.wire.membership_pb2 import Notice
+
+VERSION: Final = "3.5.13"
+"""The release of etcd whose API is served. kube-apiserver does not trust the progress requests of earlier ones."""
+
+REVISION_TIMEOUT_S: Final = 1.0
+"""How long `Status` waits for another node's replica to report its revision."""
+
+
+class MaintenanceService:
+    """Implements `etcdserverpb.Maintenance`. Every method also works on a node without a replica of the shard."""
+
+    def __init__(
+        self,
+        keyspace: Keyspace,
+        members: Members,
+        alarms: AlarmService,
+        status: NodeStatus,
+        checker: Callable[[], Checker | None],
+    ) -> None:
+        """Create the service. `checker` returns None unless the node's replicas are running."""
+        self._keyspace = keyspace
+        self._members = members
+        self._alarms = alarms
+        self._status = status
+        self._checker = checker
+        self._latest = etcd.ResponseHeader()
+
+    async def status(self, request: etcd.Empty, rpc: Rpc) -> etcd.StatusResponse:
+        """Describe this node's replica of the shard, or else the most advanced one. This needs no leader."""
+        header, shard = await self._header(rpc), self._keyspace.shard
+        serving, replicas = self._status.serving(), self._members.replicas()
+        leader = None if serving is None else serving.replicas.local.table.leader_of(shard)
+        replica = max(replicas.values(), key=lambda each: each.applied_slot, default=Notice())
+        if serving is not None and (hosted := serving.replicas.hosted.get(shard)) and hosted.group.serves_reads:
+            decided, applied = hosted.group.replica.decided_through, hosted.group.machine.applied_slot
+            replica = Notice(decided_through=decided, applied_slot=applied, store_bytes=hosted.store_bytes)
+        return etcd.StatusResponse(
+            header=header,
+            version=VERSION,
+            dbSize=replica.store_bytes,
+            dbSizeInUse=replica.store_bytes,
+            leader=member_id(leader) if leader else 0,
+            raftIndex=replica.decided_through,
+            raftAppliedIndex=replica.applied_slot,
+            raftTerm=header.raft_term,
+            errors=[*(() if leader else (Known.NO_LEADER.message,)), *self._alarms.descriptions()],
+        )
+
+    async def _header(self, rpc: Rpc) -> etcd.ResponseHeader:
+        """Return a header with the revision of any replica, or with the last known one if no replica responds."""
+        deadline = min(rpc.deadline, self._keyspace.clock.now() + REVISION_TIMEOUT_S)
+        try:
+            with acting_as(NODE):
+                found = await self._keyspace.current_header(replace(rpc, deadline=deadline), serializable=True)
+        except EtcdError as error:
+            if rpc.requires_leader or error.reason == Reason.SHUTTING_DOWN:
+                raise
+        else:
+            self._latest = max(found, self._latest, key=lambda header: header.revision)
+        return self._members.header(self._latest)
+
+    async def defragment(self, request: etcd.Empty, rpc: Rpc) -> etcd.HeaderResponse:
+        """Do nothing, because the store reuses its free pages without being asked."""
+        return etcd.HeaderResponse(header=await self._header(rpc))
+
+    async def hash(self, request: etcd.Empty, rpc: Rpc) -> etcd.HashResponse:
+        """Hash the current keys and values."""
+        value, _ = await self._hash_at(0, rpc)
+        return etcd.HashResponse(header=await self._header(rpc), hash=value)
+
+    async def hash_kv(self, request: etcd.HashKVRequest, rpc: Rpc) -> etcd.HashKVResponse:
+        """Hash the keys and values as of a revision. Replicas that agree return the same hash for the same revision."""
+        value, revision = await self._hash_at(max(request.revision, 0), rpc)
+        compacted = await self._compaction_revision(rpc)
+        return etcd.HashKVResponse(
+            header=await self._header(rpc), hash=value, compact_revision=compacted, hash_revision=revision
+        )
+
+    async def _hash_at(self, revision: int, rpc: Rpc) -> tuple[int, int]:
+        """Return the low 32 bits of the shard's row hash, and the revision at which it was computed."""
+        request, total = HashRangeRequest(shard=self._keyspace.shard, revision=revision, linearizable=True), 0
+        while True:
+            page = await self._keyspace.retry(partial(self._hash_page, request), rpc, idempotent=True)
+            total += int.from_bytes(page.hash)
+            if not page.more:
+                return total % (1 << 32), page.revision
+            request.start, request.revision = page.end, page.revision
+
+    async def _hash_page(self, request: HashRangeRequest, timeout_s: float) -> HashRangeResponse | Reply:
+        if (checker := self._checker()) is None:
+            return self._keyspace.gateway.rejection or errors.loading()
+        return await checker.nodes.hash(request, timeout_s)
+
+    async def _compaction_revision(self, rpc: Rpc) -> int:
+        """Return the revision up to which the history was compacted, or -1. A read of older history reports it."""
+        oldest = RangeRequest(key=self._keyspace.routing_key, revision=1, count_only=True)
+        try:
+            await self._keyspace.execute(Command(range=oldest), rpc, caller=NODE)
+        except EtcdError as error:
+            if error.reply is not None and error.reason == Reason.COMPACTED:
+                return error.reply.error.detail.compact_revision
+            if error.reason != Reason.FUTURE_REVISION:
+                raise
+        return -1
+
+    async def move_leader(self, request: etcd.MoveLeaderRequest, rpc: Rpc) -> etcd.HeaderResponse:
+        """Make a node the leader of the shard. Unlike in etcd, any node accepts the request."""
+        if (target := self._members.with_id(request.targetID)) is None:
+            raise Known.BAD_TRANSFEREE.error()
+        try:
+            await self._keyspace.retry(partial(self._transfer, target.name), rpc, idempotent=True)
+        except EtcdError as error:
+            if error.reason == Reason.NO_SUCH_NODE:
+                raise Known.BAD_TRANSFEREE.error(error.reply) from None
+            raise
+        return etcd.HeaderResponse(header=await self._header(rpc))
+
+    async def _transfer(self, node: str, timeout_s: float) -> object:
+        if (serving := self._status.serving()) is None:
+            return errors.loading()
+        request = TransferLeaderRequest(shard=self._keyspace.shard, node=node)
+        return await serving.control.admin.transfer_leader(request, timeout_s)

@@ -1,0 +1,101 @@
+"""The nodes of the cluster as etcd's clients see them, and what this node knows about the shard without a request."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from ostraka_server.api.etcd.errors import EtcdError
+from ostraka_server.api.etcd.keyspace import Keyspace, Rpc, member_id
+from ostraka_server.config import Address
+from ostraka_server.membership.directory import NodeId, NodeRecord
+from ostraka_server.membership.notices import NoticeBoard
+from ostraka_server.peers.hellos import dialable
+from ostraka_server.status.node_status import NodeStatus
+from ostraka_server.wire import etcd_pb2 as etcd
+from ostraka_server.wire.membership_pb2 import Notice
+from ostraka_server.wire.replica_pb2 import Hello
+
+
+class EtcdAddresses(NamedTuple):
+    """The addresses at which a node serves etcd's API. Each is None if its port is off or unknown."""
+
+    grpc: Address | None = None
+    http: Address | None = None
+
+
+class Members:
+    """Implements `MemberList`. Connect `add_to` and `receive` to the node's handshakes."""
+
+    def __init__(self, keyspace: Keyspace, status: NodeStatus, board: NoticeBoard, *, has_tls: bool) -> None:
+        self.own = EtcdAddresses()
+        """This node's advertised addresses. Set them before the first handshake."""
+        self._keyspace = keyspace
+        self._status = status
+        self._board = board
+        self._scheme = "https" if has_tls else "http"  # Nodes with and without TLS cannot form a cluster.
+        self._others: dict[NodeId, EtcdAddresses] = {}
+        self._term = 0
+
+    def add_to(self, hello: Hello) -> None:
+        """Advertise this node's addresses."""
+        hello.etcd_address, hello.etcd_http_address = (str(address or "") for address in self.own)
+
+    def receive(self, node: NodeRecord, hello: Hello) -> None:
+        """Record the addresses that another node advertises."""
+        self._others[node.id] = EtcdAddresses(dialable(hello.etcd_address), dialable(hello.etcd_http_address))
+
+    @property
+    def nodes(self) -> list[NodeRecord]:
+        """The admitted nodes, each name once."""
+        return list(self._status.roster.directory.occupants.values())
+
+    def with_id(self, member: int) -> NodeRecord | None:
+        """Return the node that has this member id, if there is one."""
+        return next((node for node in self.nodes if member_id(node.name) == member), None)
+
+    def replicas(self) -> dict[str, Notice]:
+        """Return the latest notice of each running replica of the shard, by the name of its node."""
+        shard = self._keyspace.shard
+        notices = ((node.name, self._board.of_replica(node.id, shard)) for node in self.nodes)
+        return {name: notice for name, notice in notices if notice is not None}
+
+    def header(self, known: etcd.ResponseHeader | None = None) -> etcd.ResponseHeader:
+        """Return a header without sending a request. Its revision is that of `known`, or else 0.
+
+        Its term is the highest that this node has learned of, so it never decreases.
+        """
+        known = known or etcd.ResponseHeader()
+        self._term = max(self._term, known.raft_term, self._current_term())
+        return etcd.ResponseHeader(
+            cluster_id=self._status.header.cluster,
+            member_id=self._keyspace.member_id,
+            revision=known.revision,
+            raft_term=self._term,
+        )
+
+    def _current_term(self) -> int:
+        """Return the round of the leader's ballot. A candidate's round may never appear in the header of a response."""
+        try:
+            group = self._status.groups.get(self._keyspace.shard)
+        except EtcdError:  # The API is not enabled.
+            return 0
+        if group is not None and group.serves_reads and group.leader_node:
+            return group.replica.ballot.round
+        return max((notice.round for notice in self.replicas().values() if notice.serving), default=0)
+
+    async def member_list(self, request: etcd.MemberListRequest, rpc: Rpc) -> etcd.MemberListResponse:
+        """List all nodes with their URLs for the protocol of this RPC. A node that does not serve it has none."""
+        known = await self._keyspace.current_header(rpc) if request.linearizable else None
+        response, roster = etcd.MemberListResponse(header=self.header(known)), self._status.roster
+        for node in self.nodes:
+            addresses = self.own if node.id == roster.own.id else self._others.get(node.id, EtcdAddresses())
+            response.members.add(
+                ID=member_id(node.name),
+                name=node.name,
+                peerURLs=self._urls(roster.contact(node).replica_address),
+                clientURLs=self._urls(addresses.http if rpc.is_json else addresses.grpc),
+            )
+        return response
+
+    def _urls(self, address: Address | str | None) -> list[str]:
+        return [f"{self._scheme}://{address}"] if address else []

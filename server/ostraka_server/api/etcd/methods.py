@@ -1,0 +1,113 @@
+"""The table of etcd's methods, from which the gRPC port and the JSON port are built.
+
+Every path also has an entry in `access/permissions.py`.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, Final, NoReturn
+
+from google.protobuf.message import Message
+
+from ostraka.errors import Status
+from ostraka_server.api.etcd.alarms import AlarmService
+from ostraka_server.api.etcd.auth import AuthService
+from ostraka_server.api.etcd.errors import EtcdError
+from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
+from ostraka_server.api.etcd.maintenance import MaintenanceService
+from ostraka_server.api.etcd.members import Members
+from ostraka_server.config import Etcd
+from ostraka_server.wire import etcd_pb2 as etcd
+
+
+@dataclass(frozen=True, slots=True)
+class Method:
+    """One method of etcd's API."""
+
+    path: str
+    """The gRPC path, such as `/etcdserverpb.KV/Range`."""
+    json_paths: tuple[str, ...]
+    """The paths in the JSON API, after `/v3/`."""
+    request_type: type[Message]
+    run: Callable[[Any, Rpc], Any]
+    """Takes the request, or an async iterator of requests. It is an async generator if the responses stream."""
+    streams_requests: bool = False
+    streams_responses: bool = False
+    is_supported: bool = True
+    """If false, `run` raises UNIMPLEMENTED. The method is then listed as unary, which suits any client."""
+
+
+def _row(
+    name: str, json_paths: str, request_type: type[Message], run: Callable[[Any, Rpc], Any], *, bidi: bool = False
+) -> Method:
+    """Describe a method. A `name` without a package is in `etcdserverpb`, and `json_paths` is separated by spaces."""
+    path = f"/{name}" if "." in name else f"/etcdserverpb.{name}"
+    return Method(path, tuple(json_paths.split()), request_type, run, bidi, inspect.isasyncgenfunction(run))
+
+
+def method_table(
+    keyspace: Keyspace,
+    settings: Etcd,
+    members: Members,
+    maintenance: MaintenanceService,
+    alarms: AlarmService,
+    auth: AuthService,
+) -> list[Method]:
+    """Return all methods of etcd 3.4 to 3.7. The services that need only the key space are constructed here."""
+    return [
+        _row("Cluster/MemberList", "cluster/member/list", etcd.MemberListRequest, members.member_list),
+        _row("Maintenance/Status", "maintenance/status", etcd.Empty, maintenance.status),
+        _row("Maintenance/Alarm", "maintenance/alarm", etcd.AlarmRequest, alarms.alarm),
+        _row("Maintenance/Defragment", "maintenance/defragment", etcd.Empty, maintenance.defragment),
+        _row("Maintenance/Hash", "maintenance/hash", etcd.Empty, maintenance.hash),
+        _row("Maintenance/HashKV", "maintenance/hashkv", etcd.HashKVRequest, maintenance.hash_kv),
+        _row(
+            "Maintenance/MoveLeader", "maintenance/transfer-leadership", etcd.MoveLeaderRequest, maintenance.move_leader
+        ),
+        _row("Auth/Authenticate", "auth/authenticate", etcd.AuthenticateRequest, auth.authenticate),
+        _row("Auth/AuthStatus", "auth/status", etcd.Empty, auth.status),
+        *_unsupported(),
+    ]
+
+
+_ALTERNATIVES: Final[Mapping[str, tuple[str, str]]] = {
+    "KV/RangeStream": ("", "call Range, or run `ostraka range`"),
+    "Cluster/MemberAdd": ("cluster/member/add", "run `ostraka node add`"),
+    "Cluster/MemberRemove": ("cluster/member/remove", "run `ostraka node remove`"),
+    "Cluster/MemberUpdate": ("cluster/member/update", "restart the node with `ostraka serve --advertise-replica`"),
+    "Cluster/MemberPromote": ("cluster/member/promote", "run `ostraka node add`, which also promotes the node"),
+    "Maintenance/Snapshot": ("maintenance/snapshot", "run `ostraka backup create`"),
+    "Maintenance/Downgrade": ("maintenance/downgrade", "see `ostraka upgrade --help`"),
+    "Auth/AuthEnable": ("auth/enable", "run `ostraka access on`"),
+    "Auth/AuthDisable": ("auth/disable", "run `ostraka access off`"),
+    "Auth/UserAdd": ("auth/user/add", "run `ostraka user add`"),
+    "Auth/UserGet": ("auth/user/get", "run `ostraka user show`"),
+    "Auth/UserList": ("auth/user/list", "run `ostraka user list`"),
+    "Auth/UserDelete": ("auth/user/delete", "run `ostraka user remove`"),
+    "Auth/UserChangePassword": ("auth/user/changepw", "run `ostraka token create`, and use the token as the password"),
+    "Auth/UserGrantRole": ("auth/user/grant", "run `ostraka user edit`"),
+    "Auth/UserRevokeRole": ("auth/user/revoke", "run `ostraka user edit`"),
+    "Auth/RoleAdd": ("auth/role/add", "run `ostraka role grant`, which also creates the role"),
+    "Auth/RoleGet": ("auth/role/get", "run `ostraka role show`"),
+    "Auth/RoleList": ("auth/role/list", "run `ostraka role list`"),
+    "Auth/RoleDelete": ("auth/role/delete", "run `ostraka role remove`"),
+    "Auth/RoleGrantPermission": ("auth/role/grant", "run `ostraka role grant`"),
+    "Auth/RoleRevokePermission": ("auth/role/revoke", "run `ostraka role revoke`"),
+}
+"""The JSON path of each method that is not served, and what to do instead."""
+
+
+def _unsupported() -> Iterator[Method]:
+    for name, (json_path, alternative) in _ALTERNATIVES.items():
+        run = _rejecting(f"Ostraka does not implement etcd's {name.partition('/')[2]}: {alternative}")
+        yield Method(f"/etcdserverpb.{name}", tuple(json_path.split()), etcd.Empty, run, is_supported=False)
+
+
+def _rejecting(message: str) -> Callable[[Any, Rpc], Any]:
+    async def reject(request: Any, rpc: Rpc) -> NoReturn:
+        raise EtcdError(Status.UNIMPLEMENTED, message)
+
+    return reject
