@@ -18,13 +18,25 @@ from ostraka._codec import SMALLEST_KEY, Bytes, Duration, as_bytes, check_revisi
 from ostraka._routing.endpoints import checked
 from ostraka.balancing import Balancing
 from ostraka.clock import Clock
-from ostraka.errors import Compacted, DeadlineExceeded, OstrakaError, OutcomeUnknown, Unsupported, _RpcNotUpgraded
+from ostraka.errors import (
+    ChangeRejected,
+    Compacted,
+    DeadlineExceeded,
+    OstrakaError,
+    OutcomeUnknown,
+    Unsupported,
+    _EtcdChangeRejected,
+    _RpcNotUpgraded,
+)
+from ostraka.etcd_prefix import DEFAULT_PREFIX
 from ostraka.parsing.numbers import TOKEN_FLOOR_LIMIT
 from ostraka.position import Position
 from ostraka.transport import (
     ADD_NODE,
     CONFIGURE_PLACEMENT,
     DRAIN_NODE,
+    ENABLE_ETCD,
+    ETCD_STATUS,
     FINISH_UPGRADE,
     MEMBERS,
     MOVE_REPLICA,
@@ -235,6 +247,40 @@ class AdminClient(process.Local):
                 if not request.key or self._clock.now() + RETRY_PAUSE_S > deadline:
                     raise
                 await self._caller.pause(self._clock.now() + RETRY_PAUSE_S)
+
+    @traced("enable_etcd")
+    async def enable_etcd(
+        self, prefix: Bytes = DEFAULT_PREFIX, *, timeout: Duration | None = None
+    ) -> cluster_pb2.EtcdStatusResponse:
+        """Enable etcd's API, and wait until the connected nodes serve it. The call is idempotent.
+
+        The prefix becomes a shard of its own that is never split. This cannot be undone.
+
+        Args:
+            prefix: The prefix under which etcd's keys are stored. It may be empty if the cluster has only one shard.
+            timeout: The time limit in seconds. The default is the client's.
+
+        Returns:
+            The prefix and its shard.
+
+        Raises:
+            ChangeRejected: The API is enabled on another prefix, or a shard starts inside this one.
+            NotUpgraded: The cluster is below feature level 10.
+            OutcomeUnknown: The call was interrupted. Repeat it.
+        """
+        request = cluster_pb2.EnableEtcdRequest(prefix=as_bytes(prefix))
+        deadline = self._clock.now() + self._seconds(timeout)
+        try:
+            return await self._record(ENABLE_ETCD, request, deadline, write=True, action="etcd's API")
+        except ChangeRejected as error:
+            raise _EtcdChangeRejected(error.why, detail=error.detail) from None
+
+    @traced("etcd_status")
+    async def etcd_status(self, *, timeout: Duration | None = None) -> cluster_pb2.EtcdStatusResponse:
+        """Return whether etcd's API is enabled, with its prefix and shard, as seen by the node that responds."""
+        request, seconds = cluster_pb2.EtcdStatusRequest(), self._seconds(timeout)
+        with _newer_rpc("etcd's API"):
+            return await self._caller.call_any(ETCD_STATUS, request, write=False, timeout=seconds)
 
     @traced("finish_upgrade")
     async def finish_upgrade(self, *, without: str | Iterable[str] = (), timeout: Duration | None = None) -> int:

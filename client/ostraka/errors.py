@@ -336,6 +336,13 @@ class _AccessChangeRejected(ChangeRejected):
     remedy = "Nothing was changed; `ostraka user list` and `ostraka role list` show the current state."
 
 
+@_shown_as_base
+class _EtcdChangeRejected(ChangeRejected):
+    """etcd's API cannot be enabled on this prefix, so the remedy differs."""
+
+    remedy = "`ostraka etcd status` and `ostraka shards` show the current state."
+
+
 class RestoreRejected(Permanent):
     """A backup cannot be restored, for example because the cluster is not empty. The message gives the remedy."""
 
@@ -464,6 +471,8 @@ TABLE: Final[tuple[tuple[pb.Reason.ValueType | None, Status | None, type[Ostraka
     (pb.NOT_UPGRADED, None, NotUpgraded),
     (pb.NO_SUCH_LEASE, None, NoSuchLease),
     (pb.NOT_A_COUNTER, None, NotACounter),
+    (pb.NO_SUCH_KEY, None, InvalidRequest),
+    (pb.LEASE_EXISTS, None, InvalidRequest),
     (pb.FENCED, None, Fenced),
     (pb.CLAIMED, Status.ABORTED, Aborted),
     (pb.CHANGE_REJECTED, None, ChangeRejected),

@@ -332,6 +332,8 @@ class Client(Wrapper[aio.Client], ClientFactories):
     shards = blocking_method(aio.Client.shards)
     transfer_leader = blocking_method(aio.Client.transfer_leader)
     split = blocking_method(aio.Client.split)
+    enable_etcd = blocking_method(aio.Client.enable_etcd)
+    etcd_status = blocking_method(aio.Client.etcd_status)
     finish_upgrade = blocking_method(aio.Client.finish_upgrade)
     nodes = blocking_method(aio.Client.nodes)
     add_node = _changing(aio.Client.add_node)

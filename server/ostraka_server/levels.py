@@ -42,6 +42,9 @@ class Level(IntEnum):
     ACCESS = 10
     """The access policy."""
 
+    ETCD = 10
+    """What etcd's API needs: pinned shards, grants that reject an existing id, and pages of a lease's keys."""
+
 
 SUPPORTED: Final = frozenset(Level)
 HIGHEST: Final = max(Level)

@@ -19,7 +19,7 @@ from tests import audit
 from tests.machine.commands import batch, delete, numbered, put, register
 from tests.machine.txn.test_staging import Shard, attempt, leased, resolve
 
-KEEP, SET, SET_IF_NONE, REMOVE = UpdateRequest.Expiry.values()
+KEEP, SET, SET_IF_NONE, REMOVE, ATTACH = UpdateRequest.Expiry.values()
 TTL_MS = 1000
 GRANT = Command(grant={"lease": 7, "ttl_ms": TTL_MS})
 

@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from ostraka import row_hash
+from ostraka import etcd_prefix, row_hash
 from ostraka._check import hash_shards
 from ostraka.backup.model import Cut, timestamp
 from ostraka.backup.reader import BackupReader
@@ -82,8 +82,8 @@ async def restore(
     Raises:
         BackupDamaged: The file is damaged. Nothing was changed.
         RestoreRejected: The cluster is not empty, is being restored from another backup, or has lower limits than the
-            backup needs; the backup is stale; the clock is earlier than the backup; or the backup's access policy
-            would lock out the client.
+            backup needs; it has another prefix for etcd's API, or is split inside the backup's; the backup is stale;
+            the clock is earlier than the backup; or the backup's access policy would lock out the client.
         RestoreIncomplete: The restore was interrupted after it had begun.
         OstrakaError: The cluster could not be reached, or is below feature level 10. Nothing was changed.
 
@@ -122,9 +122,10 @@ class _Restore:
         self._name = f"cut {cut.number} ({timestamp(cut.time_ms)}, hash {cut.row_hash >> 96:08x}) of cluster {source}"
 
     async def run(self, start: Callable[[], Start], *, split: bool) -> Restored:
-        steps = self._steps
+        steps, wanted = self._steps, self._backup.settings(self._cut).get(etcd_prefix.PREFIX_KEY)
         with _as_rejection():
-            shards = await steps.survey(*self._longest_key_and_value())
+            shards = await steps.survey(*self._longest_key_and_value(wanted))
+        prefix = await self._etcd_prefix(wanted, shards)
         closed = [shard for shard in shards if shard.closed]
         if not closed and not all(shard.empty for shard in shards):
             return await self._confirm_finished(shards)
@@ -141,9 +142,24 @@ class _Restore:
             await self._write_settings(run)
         with _as_incomplete(OstrakaError):
             if not is_verified:
-                await self._fill(run, split=split)
+                await self._fill(run, prefix, split=split)
             shards = await steps.write_everywhere("restore_finish", run=run, **start()._asdict())
         return self._result(shards, resumed=bool(closed))
+
+    async def _etcd_prefix(self, wanted: bytes | None, shards: Sequence[RestoreResponse]) -> bytes | None:
+        """Return the prefix of etcd's API that the restored cluster will have. `wanted` is that of the backup."""
+        status = await self._client.etcd_status()
+        if status.enabled and wanted not in (None, status.prefix):
+            raise RestoreRejected(
+                f"the backup has etcd's API on the prefix {wanted!r}, but the cluster has it on {status.prefix!r}, "
+                "which cannot be changed: restore into a new cluster, without enabling the API first"
+            )
+        if wanted is not None and (inside := [s.start for s in shards if etcd_prefix.is_inside(s.start, wanted)]):
+            raise RestoreRejected(
+                f"the backup has etcd's API on the prefix {wanted!r}, which must be in one shard, but a shard of the "
+                f"cluster starts at {inside[0]!r}: restore into a new cluster that is not split there"
+            )
+        return status.prefix if status.enabled else wanted
 
     async def _begin(self, run: int) -> None:
         """Close every shard, or none. Concurrent restores meet in the first shard, which admits only one."""
@@ -156,7 +172,7 @@ class _Restore:
                 raise
 
     async def _write_settings(self, run: int) -> None:
-        """Put the backup's access policy into effect before there is data to protect, or open the shards again."""
+        """Put the backup's access policy and etcd's prefix into effect before any data, or open the shards again."""
         with _as_incomplete(Retryable, OutcomeUnknown):
             try:
                 await self._steps.write_settings(run, self._backup.settings(self._cut))
@@ -164,9 +180,12 @@ class _Restore:
                 await self._steps.write_everywhere("restore_cancel", run=run)
                 raise RestoreRejected(error.why, detail=error.detail) from None
 
-    async def _fill(self, run: int, *, split: bool) -> None:
+    async def _fill(self, run: int, prefix: bytes | None, *, split: bool) -> None:
         cut = self._cut
-        if split and (starts := [shard.start for shard in cut.shards if shard.start]):
+        starts = [shard.start for shard in cut.shards if shard.start]
+        if prefix is not None:
+            starts = [key for key in starts if not etcd_prefix.is_inside(key, prefix)]
+        if split and starts:
             with self._progress("split", len(starts), "shards") as advance:
                 for key in starts:
                     await self._client.split(key, timeout=self._steps.timeout_s)
@@ -198,11 +217,14 @@ class _Restore:
         hashes = await hash_shards(self._client, advance)
         return row_hash.combine(*(shard.row_hash for shard in hashes)) == self._cut.row_hash
 
-    def _longest_key_and_value(self) -> tuple[int, int]:
+    def _longest_key_and_value(self, prefix: bytes | None) -> tuple[int, int]:
+        """Return the sizes that the limits must allow. Under etcd's prefix, every node accepts larger values."""
         key_bytes = value_bytes = 0
         for row in self._backup.rows(self._cut):
             if len(row[0]) > key_bytes or len(row[1]) > value_bytes:
-                key_bytes, value_bytes = max(key_bytes, len(row[0])), max(value_bytes, len(row[1]))
+                key_bytes = max(key_bytes, len(row[0]))
+                if prefix is None or not row[0].startswith(prefix) or len(row[1]) > etcd_prefix.VALUE_BYTES_MAX:
+                    value_bytes = max(value_bytes, len(row[1]))
         return key_bytes, value_bytes
 
     def _result(self, shards: Sequence[RestoreResponse], *, resumed: bool) -> Restored:

@@ -74,6 +74,7 @@ TOPICS = {
         "transfer-leader": "cluster:transfer_leader",
         "upgrade": "upgrade:upgrade",
         "recover": "recover:recover",
+        "etcd": "etcd:etcd",
     },
     "Control access": {
         "access": "access:access",

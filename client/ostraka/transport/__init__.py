@@ -27,6 +27,7 @@ from ostraka.v1.backup_pb2 import DescribeClusterResponse, RecordBackupResponse
 from ostraka.v1.check_pb2 import CompareRangeResponse, HashRangeResponse
 from ostraka.v1.cluster_pb2 import (
     ChangeResponse,
+    EtcdStatusResponse,
     FinishUpgradeResponse,
     MembersResponse,
     NodesResponse,
@@ -128,6 +129,8 @@ REMOVE_NODES: Final = Method("/ostraka.v1.Cluster/RemoveNodes", ChangeResponse)
 DRAIN_NODE: Final = Method("/ostraka.v1.Cluster/DrainNode", ChangeResponse)
 MOVE_REPLICA: Final = Method("/ostraka.v1.Cluster/MoveReplica", ChangeResponse)
 CONFIGURE_PLACEMENT: Final = Method("/ostraka.v1.Cluster/ConfigurePlacement", ChangeResponse)
+ENABLE_ETCD: Final = Method("/ostraka.v1.Cluster/EnableEtcd", EtcdStatusResponse)
+ETCD_STATUS: Final = Method("/ostraka.v1.Cluster/EtcdStatus", EtcdStatusResponse)
 HASH_RANGE: Final = Method("/ostraka.v1.Check/HashRange", HashRangeResponse)
 COMPARE_RANGE: Final = Method("/ostraka.v1.Check/CompareRange", CompareRangeResponse)
 DESCRIBE_CLUSTER: Final = Method("/ostraka.v1.Backup/Describe", DescribeClusterResponse)

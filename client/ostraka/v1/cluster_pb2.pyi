@@ -666,6 +666,80 @@ class SplitResponse(_message.Message):
 Global___SplitResponse: _TypeAlias = SplitResponse  # noqa: Y015
 
 @_typing.final
+class EnableEtcdRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PREFIX_FIELD_NUMBER: _builtins.int
+    FORWARDED_FIELD_NUMBER: _builtins.int
+    prefix: _builtins.bytes
+    """The prefix under which etcd's keys are stored. It may be empty only if the cluster has one shard."""
+    forwarded: _builtins.bool
+    """Set by a node that forwards the call. The receiver returns NOT_LEADER instead of forwarding it again."""
+    def __init__(
+        self,
+        *,
+        prefix: _builtins.bytes = ...,
+        forwarded: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["forwarded", b"forwarded", "prefix", b"prefix"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EnableEtcdRequest: _TypeAlias = EnableEtcdRequest  # noqa: Y015
+
+@_typing.final
+class EtcdStatusRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EtcdStatusRequest: _TypeAlias = EtcdStatusRequest  # noqa: Y015
+
+@_typing.final
+class EtcdStatusResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    ENABLED_FIELD_NUMBER: _builtins.int
+    PREFIX_FIELD_NUMBER: _builtins.int
+    SHARD_FIELD_NUMBER: _builtins.int
+    LEADER_NODE_FIELD_NUMBER: _builtins.int
+    enabled: _builtins.bool
+    """The remaining fields are set only if this is true."""
+    prefix: _builtins.bytes
+    shard: _builtins.int
+    """The shard that holds the prefix."""
+    leader_node: _builtins.str
+    """The leader of that shard, or empty if none is known."""
+    @_builtins.property
+    def header(self) -> _common_pb2.ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: _common_pb2.ResponseHeader | None = ...,
+        enabled: _builtins.bool = ...,
+        prefix: _builtins.bytes = ...,
+        shard: _builtins.int = ...,
+        leader_node: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["enabled", b"enabled", "header", b"header", "leader_node", b"leader_node", "prefix", b"prefix", "shard", b"shard"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EtcdStatusResponse: _TypeAlias = EtcdStatusResponse  # noqa: Y015
+
+@_typing.final
 class FinishUpgradeRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -100,6 +100,16 @@ class ClusterStub(object):
                 request_serializer=ostraka_dot_v1_dot_cluster__pb2.ConfigurePlacementRequest.SerializeToString,
                 response_deserializer=ostraka_dot_v1_dot_cluster__pb2.ChangeResponse.FromString,
                 _registered_method=True)
+        self.EnableEtcd = channel.unary_unary(
+                '/ostraka.v1.Cluster/EnableEtcd',
+                request_serializer=ostraka_dot_v1_dot_cluster__pb2.EnableEtcdRequest.SerializeToString,
+                response_deserializer=ostraka_dot_v1_dot_cluster__pb2.EtcdStatusResponse.FromString,
+                _registered_method=True)
+        self.EtcdStatus = channel.unary_unary(
+                '/ostraka.v1.Cluster/EtcdStatus',
+                request_serializer=ostraka_dot_v1_dot_cluster__pb2.EtcdStatusRequest.SerializeToString,
+                response_deserializer=ostraka_dot_v1_dot_cluster__pb2.EtcdStatusResponse.FromString,
+                _registered_method=True)
 
 
 class ClusterServicer(object):
@@ -204,6 +214,22 @@ class ClusterServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def EnableEtcd(self, request, context):
+        """Enables etcd's API on a key prefix: splits at both ends of the prefix, pins that shard so that it is never split,
+        and stores the prefix. It returns once that is done, and the connected nodes have the prefix. If it fails, repeat
+        it. The prefix cannot be changed afterwards.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def EtcdStatus(self, request, context):
+        """Returns whether etcd's API is enabled, and on which prefix.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ClusterServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -271,6 +297,16 @@ def add_ClusterServicer_to_server(servicer, server):
                     servicer.ConfigurePlacement,
                     request_deserializer=ostraka_dot_v1_dot_cluster__pb2.ConfigurePlacementRequest.FromString,
                     response_serializer=ostraka_dot_v1_dot_cluster__pb2.ChangeResponse.SerializeToString,
+            ),
+            'EnableEtcd': grpc.unary_unary_rpc_method_handler(
+                    servicer.EnableEtcd,
+                    request_deserializer=ostraka_dot_v1_dot_cluster__pb2.EnableEtcdRequest.FromString,
+                    response_serializer=ostraka_dot_v1_dot_cluster__pb2.EtcdStatusResponse.SerializeToString,
+            ),
+            'EtcdStatus': grpc.unary_unary_rpc_method_handler(
+                    servicer.EtcdStatus,
+                    request_deserializer=ostraka_dot_v1_dot_cluster__pb2.EtcdStatusRequest.FromString,
+                    response_serializer=ostraka_dot_v1_dot_cluster__pb2.EtcdStatusResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -625,6 +661,60 @@ class Cluster(object):
             '/ostraka.v1.Cluster/ConfigurePlacement',
             ostraka_dot_v1_dot_cluster__pb2.ConfigurePlacementRequest.SerializeToString,
             ostraka_dot_v1_dot_cluster__pb2.ChangeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def EnableEtcd(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/ostraka.v1.Cluster/EnableEtcd',
+            ostraka_dot_v1_dot_cluster__pb2.EnableEtcdRequest.SerializeToString,
+            ostraka_dot_v1_dot_cluster__pb2.EtcdStatusResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def EtcdStatus(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/ostraka.v1.Cluster/EtcdStatus',
+            ostraka_dot_v1_dot_cluster__pb2.EtcdStatusRequest.SerializeToString,
+            ostraka_dot_v1_dot_cluster__pb2.EtcdStatusResponse.FromString,
             options,
             channel_credentials,
             insecure,

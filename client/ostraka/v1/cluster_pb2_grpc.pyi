@@ -70,6 +70,13 @@ class ClusterStub:
     """Moves one replica of a shard to another node. Balancing then skips that shard for 1 hour."""
     ConfigurePlacement: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ConfigurePlacementRequest, _cluster_pb2.ChangeResponse]
     """Sets the replication factor, and pauses or resumes automatic placement."""
+    EnableEtcd: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.EnableEtcdRequest, _cluster_pb2.EtcdStatusResponse]
+    """Enables etcd's API on a key prefix: splits at both ends of the prefix, pins that shard so that it is never split,
+    and stores the prefix. It returns once that is done, and the connected nodes have the prefix. If it fails, repeat
+    it. The prefix cannot be changed afterwards.
+    """
+    EtcdStatus: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.EtcdStatusRequest, _cluster_pb2.EtcdStatusResponse]
+    """Returns whether etcd's API is enabled, and on which prefix."""
 
 @_typing.type_check_only
 class ClusterAsyncStub(ClusterStub):
@@ -113,6 +120,13 @@ class ClusterAsyncStub(ClusterStub):
     """Moves one replica of a shard to another node. Balancing then skips that shard for 1 hour."""
     ConfigurePlacement: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ConfigurePlacementRequest, _cluster_pb2.ChangeResponse]  # type: ignore[assignment]
     """Sets the replication factor, and pauses or resumes automatic placement."""
+    EnableEtcd: _aio.UnaryUnaryMultiCallable[_cluster_pb2.EnableEtcdRequest, _cluster_pb2.EtcdStatusResponse]  # type: ignore[assignment]
+    """Enables etcd's API on a key prefix: splits at both ends of the prefix, pins that shard so that it is never split,
+    and stores the prefix. It returns once that is done, and the connected nodes have the prefix. If it fails, repeat
+    it. The prefix cannot be changed afterwards.
+    """
+    EtcdStatus: _aio.UnaryUnaryMultiCallable[_cluster_pb2.EtcdStatusRequest, _cluster_pb2.EtcdStatusResponse]  # type: ignore[assignment]
+    """Returns whether etcd's API is enabled, and on which prefix."""
 
 class ClusterServicer(metaclass=_abc_1.ABCMeta):
     """Inspects and administers the cluster. The results reflect the view of the node that receives the call."""
@@ -231,5 +245,24 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.ChangeResponse, _abc.Awaitable[_cluster_pb2.ChangeResponse]]:
         """Sets the replication factor, and pauses or resumes automatic placement."""
+
+    @_abc_1.abstractmethod
+    def EnableEtcd(
+        self,
+        request: _cluster_pb2.EnableEtcdRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cluster_pb2.EtcdStatusResponse, _abc.Awaitable[_cluster_pb2.EtcdStatusResponse]]:
+        """Enables etcd's API on a key prefix: splits at both ends of the prefix, pins that shard so that it is never split,
+        and stores the prefix. It returns once that is done, and the connected nodes have the prefix. If it fails, repeat
+        it. The prefix cannot be changed afterwards.
+        """
+
+    @_abc_1.abstractmethod
+    def EtcdStatus(
+        self,
+        request: _cluster_pb2.EtcdStatusRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cluster_pb2.EtcdStatusResponse, _abc.Awaitable[_cluster_pb2.EtcdStatusResponse]]:
+        """Returns whether etcd's API is enabled, and on which prefix."""
 
 def add_ClusterServicer_to_server(servicer: ClusterServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -102,6 +102,10 @@ class _ReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Reason.ValueTy
     """Access control is on, and the credentials are missing, malformed, unknown or expired. Do not retry with them."""
     PERMISSION_DENIED: _Reason.ValueType  # 24
     """The user lacks a permission, which the message names together with the key range. Do not retry."""
+    NO_SUCH_KEY: _Reason.ValueType  # 25
+    """An update with `must_exist` did not find its key. Nothing was changed."""
+    LEASE_EXISTS: _Reason.ValueType  # 26
+    """A `create_lease` command named an id that is in use. Nothing was changed."""
 
 class Reason(_Reason, metaclass=_ReasonEnumTypeWrapper):
     """The cause of an error."""
@@ -155,6 +159,10 @@ UNAUTHENTICATED: Reason.ValueType  # 23
 """Access control is on, and the credentials are missing, malformed, unknown or expired. Do not retry with them."""
 PERMISSION_DENIED: Reason.ValueType  # 24
 """The user lacks a permission, which the message names together with the key range. Do not retry."""
+NO_SUCH_KEY: Reason.ValueType  # 25
+"""An update with `must_exist` did not find its key. Nothing was changed."""
+LEASE_EXISTS: Reason.ValueType  # 26
+"""A `create_lease` command named an id that is in use. Nothing was changed."""
 Global___Reason: _TypeAlias = Reason  # noqa: Y015
 
 @_typing.final

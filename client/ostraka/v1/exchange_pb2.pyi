@@ -147,6 +147,9 @@ class Command(_message.Message):
     RESTORE_IMPORT_FIELD_NUMBER: _builtins.int
     RESTORE_FINISH_FIELD_NUMBER: _builtins.int
     RESTORE_CANCEL_FIELD_NUMBER: _builtins.int
+    CREATE_LEASE_FIELD_NUMBER: _builtins.int
+    LEASE_KEYS_FIELD_NUMBER: _builtins.int
+    PIN_FIELD_NUMBER: _builtins.int
     client: _builtins.int
     """The id of a registered client (see the Session service), which makes a write take effect at most once however often
     it is sent. 0 means no session.
@@ -263,6 +266,16 @@ class Command(_message.Message):
     def restore_finish(self) -> _restore_pb2.RestoreFinishRequest: ...
     @_builtins.property
     def restore_cancel(self) -> _restore_pb2.RestoreCancelRequest: ...
+    @_builtins.property
+    def create_lease(self) -> _lease_pb2.GrantRequest:
+        """The same as `grant`, but it fails with LEASE_EXISTS if the id is in use. Its response is Reply.grant."""
+
+    @_builtins.property
+    def lease_keys(self) -> _lease_pb2.LeaseKeysRequest:
+        """Its response is Reply.leases."""
+
+    @_builtins.property
+    def pin(self) -> Global___PinRequest: ...
     def __init__(
         self,
         *,
@@ -311,12 +324,15 @@ class Command(_message.Message):
         restore_import: _restore_pb2.RestoreImportRequest | None = ...,
         restore_finish: _restore_pb2.RestoreFinishRequest | None = ...,
         restore_cancel: _restore_pb2.RestoreCancelRequest | None = ...,
+        create_lease: _lease_pb2.GrantRequest | None = ...,
+        lease_keys: _lease_pb2.LeaseKeysRequest | None = ...,
+        pin: Global___PinRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "actor", b"actor", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "describe_shard", b"describe_shard", "export_leases", b"export_leases", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "hold", b"hold", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "request", b"request", "resolve", b"resolve", "restore_begin", b"restore_begin", "restore_cancel", b"restore_cancel", "restore_finish", b"restore_finish", "restore_import", b"restore_import", "restore_state", b"restore_state", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update", "wait", b"wait"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "actor", b"actor", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "create_lease", b"create_lease", "delete", b"delete", "describe_shard", b"describe_shard", "export_leases", b"export_leases", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "hold", b"hold", "lease_keys", b"lease_keys", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "pin", b"pin", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "request", b"request", "resolve", b"resolve", "restore_begin", b"restore_begin", "restore_cancel", b"restore_cancel", "restore_finish", b"restore_finish", "restore_import", b"restore_import", "restore_state", b"restore_state", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "actor", b"actor", "answered_below", b"answered_below", "attempt", b"attempt", "batch", b"batch", "changes", b"changes", "client", b"client", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "describe_shard", b"describe_shard", "export_leases", b"export_leases", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "hold", b"hold", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "request", b"request", "resolve", b"resolve", "restore_begin", b"restore_begin", "restore_cancel", b"restore_cancel", "restore_finish", b"restore_finish", "restore_import", b"restore_import", "restore_state", b"restore_state", "revoke", b"revoke", "sequence", b"sequence", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update", "wait", b"wait"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "actor", b"actor", "answered_below", b"answered_below", "attempt", b"attempt", "batch", b"batch", "changes", b"changes", "client", b"client", "close", b"close", "commit", b"commit", "compact", b"compact", "create_lease", b"create_lease", "delete", b"delete", "describe_shard", b"describe_shard", "export_leases", b"export_leases", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "hold", b"hold", "lease_keys", b"lease_keys", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "pin", b"pin", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "request", b"request", "resolve", b"resolve", "restore_begin", b"restore_begin", "restore_cancel", b"restore_cancel", "restore_finish", b"restore_finish", "restore_import", b"restore_import", "restore_state", b"restore_state", "revoke", b"revoke", "sequence", b"sequence", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update", "wait", b"wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["get", "range", "put", "delete", "txn", "compact", "register", "close", "puts", "gets", "leased_put", "fenced", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "wait", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor", "changes", "txns", "update", "ttl", "hold", "describe_shard", "export_leases", "restore_state", "restore_begin", "restore_import", "restore_finish", "restore_cancel"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["get", "range", "put", "delete", "txn", "compact", "register", "close", "puts", "gets", "leased_put", "fenced", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "wait", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor", "changes", "txns", "update", "ttl", "hold", "describe_shard", "export_leases", "restore_state", "restore_begin", "restore_import", "restore_finish", "restore_cancel", "create_lease", "lease_keys", "pin"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
@@ -359,7 +375,7 @@ class BatchRequest(_message.Message):
 
     A batch may contain grant, renew, revoke, acquire, release and proclaim. It may also contain put, leased_put and
     delete of a single key, fenced or not, as long as they do not set `prev_kv`. From feature level 10 on, it may contain
-    an update that does not set `prev_kv`.
+    create_lease, and an update that does not set `prev_kv`.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -477,6 +493,58 @@ class TxnsResponse(_message.Message):
 Global___TxnsResponse: _TypeAlias = TxnsResponse  # noqa: Y015
 
 @_typing.final
+class PinRequest(_message.Message):
+    """Keeps a shard from being split. Nodes send it for Cluster.EnableEtcd, and it fails with INVALID unless the shard
+    holds exactly the keys in [key, end).
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
+    RELEASE_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    """The first key of the shard. For the first shard it is one zero byte."""
+    end: _builtins.bytes
+    """Empty means the end of the key space."""
+    release: _builtins.bool
+    """Removes the pin instead."""
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+        end: _builtins.bytes = ...,
+        release: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "key", b"key", "release", b"release"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PinRequest: _TypeAlias = PinRequest  # noqa: Y015
+
+@_typing.final
+class PinResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> _common_pb2.ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: _common_pb2.ResponseHeader | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PinResponse: _TypeAlias = PinResponse  # noqa: Y015
+
+@_typing.final
 class ExchangeResponse(_message.Message):
     """One frame from the node."""
 
@@ -549,6 +617,7 @@ class Reply(_message.Message):
     DESCRIBE_SHARD_FIELD_NUMBER: _builtins.int
     EXPORT_LEASES_FIELD_NUMBER: _builtins.int
     RESTORE_FIELD_NUMBER: _builtins.int
+    PIN_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """The id of the call."""
     @_builtins.property
@@ -615,6 +684,8 @@ class Reply(_message.Message):
     def export_leases(self) -> _backup_pb2.ExportLeasesResponse: ...
     @_builtins.property
     def restore(self) -> _restore_pb2.RestoreResponse: ...
+    @_builtins.property
+    def pin(self) -> Global___PinResponse: ...
     def __init__(
         self,
         *,
@@ -651,12 +722,13 @@ class Reply(_message.Message):
         describe_shard: _backup_pb2.DescribeShardResponse | None = ...,
         export_leases: _backup_pb2.ExportLeasesResponse | None = ...,
         restore: _restore_pb2.RestoreResponse | None = ...,
+        pin: Global___PinResponse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "describe_shard", b"describe_shard", "error", b"error", "export_leases", b"export_leases", "forget", b"forget", "get", b"get", "grant", b"grant", "hold", b"hold", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "resolve", b"resolve", "restore", b"restore", "result", b"result", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "describe_shard", b"describe_shard", "error", b"error", "export_leases", b"export_leases", "forget", b"forget", "get", b"get", "grant", b"grant", "hold", b"hold", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "pin", b"pin", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "resolve", b"resolve", "restore", b"restore", "result", b"result", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "describe_shard", b"describe_shard", "error", b"error", "export_leases", b"export_leases", "forget", b"forget", "get", b"get", "grant", b"grant", "hold", b"hold", "id", b"id", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "resolve", b"resolve", "restore", b"restore", "result", b"result", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "describe_shard", b"describe_shard", "error", b"error", "export_leases", b"export_leases", "forget", b"forget", "get", b"get", "grant", b"grant", "hold", b"hold", "id", b"id", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "pin", b"pin", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "resolve", b"resolve", "restore", b"restore", "result", b"result", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["error", "get", "range", "put", "delete", "txn", "compact", "register", "close", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor", "changes", "txns", "update", "ttl", "hold", "describe_shard", "export_leases", "restore"]  # noqa: Y015
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["error", "get", "range", "put", "delete", "txn", "compact", "register", "close", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor", "changes", "txns", "update", "ttl", "hold", "describe_shard", "export_leases", "restore", "pin"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
 

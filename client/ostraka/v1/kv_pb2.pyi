@@ -516,6 +516,8 @@ class UpdateRequest(_message.Message):
         """The same as SET if the key has no lease, and otherwise the same as KEEP."""
         REMOVE: UpdateRequest._Expiry.ValueType  # 3
         """The key becomes permanent."""
+        ATTACH: UpdateRequest._Expiry.ValueType  # 4
+        """The key is attached to `lease`, which must exist in the key's shard."""
 
     class Expiry(_Expiry, metaclass=_ExpiryEnumTypeWrapper):
         """What happens to the key's expiry. A new expiry is a lease of its own, which ends with the key."""
@@ -528,6 +530,8 @@ class UpdateRequest(_message.Message):
     """The same as SET if the key has no lease, and otherwise the same as KEEP."""
     REMOVE: UpdateRequest.Expiry.ValueType  # 3
     """The key becomes permanent."""
+    ATTACH: UpdateRequest.Expiry.ValueType  # 4
+    """The key is attached to `lease`, which must exist in the key's shard."""
 
     KEY_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
@@ -535,6 +539,8 @@ class UpdateRequest(_message.Message):
     EXPIRY_FIELD_NUMBER: _builtins.int
     TTL_MS_FIELD_NUMBER: _builtins.int
     PREV_KV_FIELD_NUMBER: _builtins.int
+    MUST_EXIST_FIELD_NUMBER: _builtins.int
+    LEASE_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     value: _builtins.bytes
     increment: _builtins.int
@@ -546,6 +552,10 @@ class UpdateRequest(_message.Message):
     """The time to live for SET and SET_IF_NONE, from 100 ms to 366 days. Otherwise it must be 0."""
     prev_kv: _builtins.bool
     """Returns the previous key and value in the response."""
+    must_exist: _builtins.bool
+    """Fails with NO_SUCH_KEY if the key does not exist. In a transaction, the whole transaction then fails."""
+    lease: _builtins.int
+    """The id of the lease for ATTACH. Otherwise it must be 0."""
     def __init__(
         self,
         *,
@@ -555,10 +565,12 @@ class UpdateRequest(_message.Message):
         expiry: Global___UpdateRequest.Expiry.ValueType = ...,
         ttl_ms: _builtins.int = ...,
         prev_kv: _builtins.bool = ...,
+        must_exist: _builtins.bool = ...,
+        lease: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "increment", b"increment", "value", b"value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "expiry", b"expiry", "increment", b"increment", "key", b"key", "prev_kv", b"prev_kv", "ttl_ms", b"ttl_ms", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "expiry", b"expiry", "increment", b"increment", "key", b"key", "lease", b"lease", "must_exist", b"must_exist", "prev_kv", b"prev_kv", "ttl_ms", b"ttl_ms", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_change: _TypeAlias = _typing.Literal["value", "increment"]  # noqa: Y015
     _WhichOneofArgType_change: _TypeAlias = _typing.Literal["change", b"change"]  # noqa: Y015
@@ -784,6 +796,7 @@ class Compare(_message.Message):
     LEASE_FIELD_NUMBER: _builtins.int
     HELD_FIELD_NUMBER: _builtins.int
     UNCHANGED_SINCE_FIELD_NUMBER: _builtins.int
+    SIGNED_LEASE_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     range_end: _builtins.bytes
     """The exclusive end of a range, as in RangeRequest. The condition must then be true for every key in the range. A
@@ -803,6 +816,8 @@ class Compare(_message.Message):
     """True if no key in the range was created, modified or deleted after this revision, apart from keys that were both
     created and deleted since. It is false if the revision cannot be read. The operator must be EQUAL.
     """
+    signed_lease: _builtins.int
+    """The same as `lease`, but ids are ordered as signed numbers, as in etcd. It needs feature level 10."""
     def __init__(
         self,
         *,
@@ -816,12 +831,13 @@ class Compare(_message.Message):
         lease: _builtins.int = ...,
         held: _builtins.int = ...,
         unchanged_since: _builtins.int = ...,
+        signed_lease: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["create_revision", b"create_revision", "held", b"held", "lease", b"lease", "mod_revision", b"mod_revision", "target", b"target", "unchanged_since", b"unchanged_since", "value", b"value", "version", b"version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["create_revision", b"create_revision", "held", b"held", "lease", b"lease", "mod_revision", b"mod_revision", "signed_lease", b"signed_lease", "target", b"target", "unchanged_since", b"unchanged_since", "value", b"value", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_revision", b"create_revision", "held", b"held", "key", b"key", "lease", b"lease", "mod_revision", b"mod_revision", "operator", b"operator", "range_end", b"range_end", "target", b"target", "unchanged_since", b"unchanged_since", "value", b"value", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_revision", b"create_revision", "held", b"held", "key", b"key", "lease", b"lease", "mod_revision", b"mod_revision", "operator", b"operator", "range_end", b"range_end", "signed_lease", b"signed_lease", "target", b"target", "unchanged_since", b"unchanged_since", "value", b"value", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_target: _TypeAlias = _typing.Literal["value", "version", "create_revision", "mod_revision", "lease", "held", "unchanged_since"]  # noqa: Y015
+    _WhichOneofReturnType_target: _TypeAlias = _typing.Literal["value", "version", "create_revision", "mod_revision", "lease", "held", "unchanged_since", "signed_lease"]  # noqa: Y015
     _WhichOneofArgType_target: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_target) -> _WhichOneofReturnType_target | None: ...
 

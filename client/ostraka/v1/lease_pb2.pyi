@@ -254,6 +254,39 @@ class LeasesRequest(_message.Message):
 Global___LeasesRequest: _TypeAlias = LeasesRequest  # noqa: Y015
 
 @_typing.final
+class LeaseKeysRequest(_message.Message):
+    """Lists all keys of one lease in one shard, in pages. Send it as a Command on an Exchange stream.
+
+    The response is a LeasesResponse with that lease, or without any if it does not exist. Its keys are in ascending
+    order, and `more` says that further keys follow.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    LEASE_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    """Any key of the shard to query."""
+    lease: _builtins.int
+    after: _builtins.bytes
+    """Returns only higher keys. Pass the last key of a page to get the next page."""
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+        lease: _builtins.int = ...,
+        after: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "key", b"key", "lease", b"lease"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LeaseKeysRequest: _TypeAlias = LeaseKeysRequest  # noqa: Y015
+
+@_typing.final
 class LeasesResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

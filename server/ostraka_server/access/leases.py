@@ -17,7 +17,17 @@ from ostraka_server.calls.call import Call
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.commands.spans import LEASES
 from ostraka_server.commands.spec import CommandSpec
-from ostraka_server.commands.table import ACQUIRE, FENCED, GRANT, LEASED_PUT, RELEASE, RENEW, REVOKE, request_in
+from ostraka_server.commands.table import (
+    ACQUIRE,
+    CREATE_LEASE,
+    FENCED,
+    GRANT,
+    LEASED_PUT,
+    RELEASE,
+    RENEW,
+    REVOKE,
+    request_in,
+)
 from ostraka_server.machine.lease.owners import not_the_owner
 from ostraka_server.shard.group import Group
 
@@ -71,6 +81,6 @@ def _created(spec: CommandSpec[Any], request: Any) -> int:
     """Return the id that a request has chosen for a lease that it may create, or 0."""
     if spec is FENCED:
         return _created(*request_in(request))
-    if spec is GRANT or (spec is LEASED_PUT and request.ttl_ms):
+    if spec is GRANT or spec is CREATE_LEASE or (spec is LEASED_PUT and request.ttl_ms):
         return int(request.lease)
     return int(request.owner) if spec is ACQUIRE else 0

@@ -46,10 +46,10 @@ _SERVICES: Mapping[str, Mapping[Audience, str]] = {
     },
     "ostraka.v1.Session": {Audience.PER_COMMAND: "Register Close"},
     "ostraka.v1.Cluster": {
-        Audience.USERS: "Members Shards",
+        Audience.USERS: "Members Shards EtcdStatus",
         Audience.MONITORS: "Status Nodes",
         Audience.ADMINS: "TransferLeader Split FinishUpgrade AddNode ReplaceNode RemoveNodes DrainNode MoveReplica "
-        "ConfigurePlacement",
+        "ConfigurePlacement EnableEtcd",
     },
     "ostraka.v1.Recovery": {Audience.ADMINS: "Recover Inspect ReadLog"},
     "ostraka.v1.Backup": {Audience.ADMINS: "Describe Record DescribeNode ReadReplica ReadReplicaLeases"},
@@ -138,11 +138,11 @@ def _nodes_only(spec: CommandSpec[Any], request: Any) -> Iterable[None]:
 
 _RULES: Mapping[Rule, str] = {
     _by_spans: "get gets put puts update ttl delete txns changes leased_put fenced "
-    "register close grant renew revoke leases acquire proclaim wait locks",
+    "register close grant create_lease renew revoke leases lease_keys acquire proclaim wait locks",
     _unless_position: "range txn",
     _release: "release",
     _batch: "batch",
-    _admin: "compact token_floor hold describe_shard export_leases "
+    _admin: "compact pin token_floor hold describe_shard export_leases "
     "restore_state restore_begin restore_import restore_finish restore_cancel",
     _nodes_only: "stage commit resolve outcome forget",
 }

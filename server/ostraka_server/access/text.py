@@ -12,9 +12,11 @@ SHOWN_MAX = 128
 OPERATIONS = {
     "acquire": "lock request",
     "changes": "watch",
+    "create_lease": "grant",
     "fenced": "fenced write",
     "gets": "get",
     "hold": "compaction hold",
+    "lease_keys": "lease lookup",
     "leased_put": "put with a lease",
     "locks": "lock lookup",
     "proclaim": "proclamation",

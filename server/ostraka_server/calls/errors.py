@@ -20,6 +20,8 @@ _REJECTIONS = {
     Reason.FUTURE_REVISION: Condition.FUTURE_REVISION,
     Reason.EXPIRED: Condition.SESSION_EXPIRED,
     Reason.NO_SUCH_LEASE: Condition.NO_SUCH_LEASE,
+    Reason.NO_SUCH_KEY: Condition.NO_SUCH_KEY,
+    Reason.LEASE_EXISTS: Condition.LEASE_EXISTS,
     Reason.FENCED: Condition.FENCED,
     Reason.NOT_A_COUNTER: Condition.NOT_A_COUNTER,
     Reason.PERMISSION_DENIED: Condition.PERMISSION_DENIED,
@@ -304,6 +306,14 @@ def no_shard_number(shard: int) -> Reply:
         f"shard {shard} cannot be split yet, because no number has been allocated for the new shard: check that "
         "the system group has a leader with free disk space and is at the latest feature level (see `ostraka "
         "upgrade`), then try again"
+    )
+
+
+def pinned(shard: int) -> Reply:
+    """Build the error for a split that would divide the keys of etcd's API."""
+    return invalid(
+        f"shard {shard} is pinned for etcd's API, whose keys must stay in one shard: split outside the prefix (see "
+        "`ostraka etcd status`), or repeat `ostraka etcd enable` with the same prefix if it was interrupted"
     )
 
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from itertools import islice
+from itertools import accumulate, islice
 from typing import Any
 
 from ostraka.v1.common_pb2 import ResponseHeader
@@ -15,12 +16,15 @@ from ostraka_server.calls.stamping import actor_of
 from ostraka_server.commands.spec import CommandSpec
 from ostraka_server.commands.table import (
     ACQUIRE,
+    CREATE_LEASE,
     DESCRIBE_SHARD,
     EXPORT_LEASES,
     GRANT,
     HOLD,
+    LEASE_KEYS,
     LEASES,
     LOCKS,
+    PIN,
     PROCLAIM,
     RELEASE,
     RENEW,
@@ -37,12 +41,16 @@ KEYS_MAX = 1000
 WAITERS_MAX = 100
 """The maximum numbers of leases or locks in a page, of keys listed per lease, and of waiters listed per lock."""
 
+KEY_PAGE_BYTES = 1 << 20
+"""The size after which a page of one lease's keys ends."""
+
 _NUMBERS: Mapping[CommandSpec[Any], Sequence[str]] = {
     GRANT: ("remaining_ms", "lease"),
     REVOKE: ("revoked", "deleted"),
     ACQUIRE: ("token", "remaining_ms", "position", "owner"),
     RELEASE: ("released",),
     PROCLAIM: (),
+    PIN: (),
 }
 """For each lease or lock command, the response fields that receive the numbers in its result, in order."""
 
@@ -58,6 +66,8 @@ def fill_numbers(reply: Reply, spec: CommandSpec[Any], request: Any, numbers: Se
         return reply.renew.header
     if spec is REVOKE:
         reply.revoke.shards.extend(numbers[2:])
+    if spec is CREATE_LEASE:
+        spec = GRANT
     names, response = _NUMBERS[spec], getattr(reply, spec.name)
     for name, number in zip(names, numbers, strict=False):
         setattr(response, name, number)
@@ -79,7 +89,18 @@ def _read_leases(reply: Reply, command: Command, machine: Machine, time_ms: int)
     page = list(islice(_visible_leases(machine.lessor.leases, command.leases, actor_of(command)), limit + 1))
     reply.leases.more = len(page) > limit
     for lease in page[:limit]:
-        _fill_lease(reply.leases.leases.add(), lease, time_ms)
+        _fill_lease(reply.leases.leases.add(), lease, islice(lease.keys, KEYS_MAX), time_ms)
+    return reply.leases.header
+
+
+def _read_lease_keys(reply: Reply, command: Command, machine: Machine, time_ms: int) -> ResponseHeader:
+    request = command.lease_keys
+    lease, after = machine.lessor.leases.get(request.lease), request.after
+    if lease is not None and may_manage(actor_of(command), lease.owner):
+        keys = sorted(key for key in lease.keys if key > after and machine.key_range.has(key))
+        count = bisect_left(list(accumulate(map(len, keys))), KEY_PAGE_BYTES) + 1
+        reply.leases.more = count < len(keys)
+        _fill_lease(reply.leases.leases.add(), lease, keys[:count], time_ms)
     return reply.leases.header
 
 
@@ -114,6 +135,7 @@ def _read_ttl(reply: Reply, command: Command, machine: Machine, time_ms: int) ->
 
 LEASE_READERS: Mapping[CommandSpec[Any], Callable[[Reply, Command, Machine, int], ResponseHeader]] = {
     LEASES: _read_leases,
+    LEASE_KEYS: _read_lease_keys,
     LOCKS: _read_locks,
     WAIT: _read_lock_status,
     TTL: _read_ttl,
@@ -131,10 +153,10 @@ def _limit(requested: int) -> int:
     return min(requested or PAGE_MAX, PAGE_MAX)
 
 
-def _fill_lease(info: LeaseInfo, lease: Lease, time_ms: int) -> None:
+def _fill_lease(info: LeaseInfo, lease: Lease, keys: Iterable[bytes], time_ms: int) -> None:
     info.lease, info.ttl_ms, info.lock, info.owner = lease.id, lease.ttl_ms, lease.lock, lease.owner
     info.remaining_ms = max(0, lease.deadline_ms - time_ms)
-    info.keys.extend(islice(lease.keys, KEYS_MAX))
+    info.keys.extend(keys)
     info.key_count = len(lease.keys)
 
 

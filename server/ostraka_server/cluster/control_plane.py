@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 
 from ostraka.clock import Clock
@@ -41,6 +42,7 @@ class ControlPlane:
         client_ports: Transport,
         roster: Roster,
         board: NoticeBoard,
+        etcd_prefix: Callable[[], bytes | None] = lambda: None,
     ) -> None:
         """Create the components.
 
@@ -52,7 +54,9 @@ class ControlPlane:
         """Returns this node's current view of all nodes and groups."""
         self.store = store = DirectoryStore(system, roster, clock)
         publisher = LayoutPublisher(system, replicas.local.table, clock)
-        self.splitter = Splitter(config, replicas.hosted, replicas.local.table, publisher.next_number, clock)
+        self.splitter = Splitter(
+            config, replicas.hosted, replicas.local.table, publisher.next_number, clock, etcd_prefix
+        )
         self.balancer = LeaderBalancer(
             replicas,
             OneCluster(clients, replicas.cluster),
@@ -77,16 +81,12 @@ class ControlPlane:
             clock=clock,
         )
 
-        # These run only while this node leads the system group.
         leader_tasks: list[Task] = [publisher.run, Placer(config.placement, store, roster, board, survey, clock).run]
         if config.placement.admit == "auto":
             leader_tasks.append(changes.admit_automatically)
-        self.tasks: list[Task] = [
-            store.run,
-            survey.run,
-            self.upgrade.run,
-            self.splitter.run,
-            self.balancer.run,
-            partial(run_while_leading, system, leader_tasks),
-        ]
+        self._survey, self._lead = survey, partial(run_while_leading, system, leader_tasks)
+
+    @property
+    def tasks(self) -> list[Task]:
         """The node runs these for as long as it serves. An exception in any of them stops the node."""
+        return [self.store.run, self._survey.run, self.upgrade.run, self.splitter.run, self.balancer.run, self._lead]

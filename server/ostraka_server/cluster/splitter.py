@@ -8,11 +8,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 from ostraka.clock import Clock, next_turn
+from ostraka.etcd_prefix import is_inside
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
+from ostraka_server.commands.bounds import after_prefix
 from ostraka_server.config import Config
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.gateway.routing import SHARDS_MAX, SYSTEM_GROUP, RoutingTable
@@ -48,16 +50,19 @@ class Splitter:
         table: RoutingTable,
         next_number: Callable[[int], int],
         clock: Clock,
+        etcd_prefix: Callable[[], bytes | None] = lambda: None,
     ) -> None:
         """Create the component that decides when to split a shard.
 
         `next_number` returns the number that is reserved for a group's next child shard, or 0 if there is none.
+        `etcd_prefix` returns the prefix of etcd's API, which no split may divide, or None.
         """
         self._config = config
         self._hosted = hosted
         self._table = table
         self._next_number = next_number
         self._clock = clock
+        self._etcd_prefix = etcd_prefix
         self._logged: dict[int, str] = {}
         """The reason why each group's last automatic split failed, so that it is logged only once."""
         self._splitting: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
@@ -72,6 +77,8 @@ class Splitter:
             return errors.no_leader(group)
         if at is not None and _begins_with(hosted.group.machine.key_range, at):
             return at
+        if hosted.group.machine.key_range.is_pinned:
+            return errors.pinned(group)
         result: Reply | bytes = errors.deadline(surely_not_done=True)
 
         async def attempt() -> None:
@@ -110,7 +117,7 @@ class Splitter:
     async def _split_if_needed(self, number: int, hosted: HostedGroup) -> bool:
         """Split the shard if the configuration calls for it, and return whether it was split."""
         key_range, limits, load = hosted.group.machine.key_range, self._config.split, hosted.load
-        wanted = [key for key in self._config.split_at if key_range.has(key) and not _begins_with(key_range, key)]
+        wanted = [key for key in self._boundaries() if key_range.has(key) and not _begins_with(key_range, key)]
         is_large = 0 < limits.above_bytes < hosted.present_bytes and hosted.reclaimer.is_done
         is_busy = 0 < limits.above_operations < load.writes_per_s + load.reads_per_s
         if (wanted or is_large or is_busy) and hosted.group.machine.level >= Level.SHARDS:
@@ -123,6 +130,13 @@ class Splitter:
                 log.warning("cannot split shard", extra=fields(group=number, why=why))
         return False
 
+    def _boundaries(self) -> Iterable[bytes]:
+        """Return the keys at which shards must start. A recovery may have lost a split at an end of etcd's prefix."""
+        if (prefix := self._etcd_prefix()) is None:
+            return self._config.split_at
+        keys = {*self._config.split_at, prefix, after_prefix(prefix) or b""}
+        return sorted(key for key in keys if key and not is_inside(key, prefix))
+
     def _check(self, hosted: HostedGroup, at: bytes | None) -> Reply | None:
         """Return the error that prevents the split, or None."""
         group = hosted.group
@@ -132,6 +146,9 @@ class Splitter:
             return errors.needs_upgrade("a split", Level.SHARDS)
         if at is not None and not group.machine.key_range.has(at):
             return errors.wrong_shard(f"shard {group.shard} no longer contains the key {at!r}: try again")
+        prefix = self._etcd_prefix()
+        if group.machine.key_range.is_pinned or (at is not None and prefix is not None and is_inside(at, prefix)):
+            return errors.pinned(group.shard)
         if at is not None and len(at) > (most := self._config.limits.key_bytes_max):
             return errors.too_large(f"the split key has {len(at)} bytes, but limits.key_bytes_max is {most}")
         if len(self._table.layout.shards) >= SHARDS_MAX:
@@ -150,11 +167,11 @@ class Splitter:
         if not group.proposer.split(number, at):
             return errors.no_leader(group.shard)
         log.info("splitting shard", extra=fields(group=group.id, new=number))
-        while group.leads and not any(child.group == number for child in key_range.children):
+        while group.leads and not (key_range.is_pinned or any(child.group == number for child in key_range.children)):
             await self._clock.sleep(POLL_S)
         child = next((child for child in key_range.children if child.group == number), None)
         if child is None:
-            return errors.split_interrupted(group.shard)
+            return errors.pinned(group.shard) if key_range.is_pinned else errors.split_interrupted(group.shard)
         if child.start != at:  # An earlier request had timed out with its entry in flight, and has used the number.
             return errors.wrong_shard(f"shard {group.shard} was split at another key in the meantime: try again")
         while self._table.leader_of(number) is None:

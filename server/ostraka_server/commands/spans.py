@@ -14,8 +14,8 @@ from ostraka.v1 import kv_pb2 as kv
 from ostraka.v1 import lock_pb2 as lock
 from ostraka.v1 import restore_pb2 as restore
 from ostraka.v1.backup_pb2 import DescribeShardRequest, ExportLeasesRequest, HoldRequest
-from ostraka.v1.exchange_pb2 import TxnsRequest
-from ostraka.v1.lease_pb2 import GrantRequest, LeasesRequest, RenewRequest, RevokeRequest
+from ostraka.v1.exchange_pb2 import PinRequest, TxnsRequest
+from ostraka.v1.lease_pb2 import GrantRequest, LeaseKeysRequest, LeasesRequest, RenewRequest, RevokeRequest
 from ostraka.v1.transaction_pb2 import CommitRequest, ForgetRequest, OutcomeRequest, Part, ResolveRequest, StageRequest
 from ostraka.v1.watch_pb2 import ChangesRequest
 from ostraka_server.commands.bounds import Bounds, after_prefix, enclosing, key_bounds
@@ -114,7 +114,9 @@ def of_leased_put(request: kv.LeasedPutRequest) -> Iterator[Span]:
 
 def of_update(request: kv.UpdateRequest) -> Iterator[Span]:
     """Yield the key of an update. The claim (intent) on a key also keeps its current lease from ending."""
-    return _if_named(KEYS, request.key, reads=True, writes=True, isolated=True)
+    if request.lease:
+        yield _single(LEASES, request.lease.to_bytes(8), reads=True, isolated=True)
+    yield from _if_named(KEYS, request.key, reads=True, writes=True, isolated=True)
 
 
 def of_delete(request: kv.DeleteRequest) -> Iterator[Span]:
@@ -190,6 +192,11 @@ def of_leases(request: LeasesRequest) -> Iterator[Span]:
         yield Span(LEASES, b"", None, reads=True)
 
 
+def of_lease_keys(request: LeaseKeysRequest) -> Iterator[Span]:
+    yield from _if_named(KEYS, request.key)
+    yield _single(LEASES, request.lease.to_bytes(8), reads=True)
+
+
 def of_lock(request: lock.AcquireRequest | lock.ReleaseRequest) -> Iterator[Span]:
     return _if_named(LOCKS, request.name, writes=True, isolated=True)
 
@@ -234,7 +241,7 @@ def locks_bounds(request: lock.LocksRequest) -> Bounds | None:
 # Backups
 
 
-def of_shard_key(request: HoldRequest | DescribeShardRequest) -> Iterator[Span]:
+def of_shard_key(request: HoldRequest | DescribeShardRequest | PinRequest) -> Iterator[Span]:
     """Yield the key that selects the shard of a request that accesses no keys, locks or leases."""
     return _if_named(KEYS, request.key)
 

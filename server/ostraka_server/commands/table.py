@@ -15,7 +15,7 @@ from ostraka.v1 import restore_pb2 as restore
 from ostraka.v1 import session_pb2 as session
 from ostraka.v1 import transaction_pb2 as transaction
 from ostraka.v1 import watch_pb2 as watch
-from ostraka.v1.exchange_pb2 import BatchRequest, Command, TxnsRequest
+from ostraka.v1.exchange_pb2 import BatchRequest, Command, PinRequest, TxnsRequest
 from ostraka_server.commands import restore_validation, spans, txn_validation, validation
 from ostraka_server.commands.bounds import Bounds, enclosing
 from ostraka_server.commands.results import Rejected
@@ -110,7 +110,7 @@ UPDATE = CommandSpec(
     spans=spans.of_update,
     custom_bounds=spans.key_only_bounds,
     custom_written_keys=lambda request: (request.key,),
-    uses_leases=lambda request: bool(request.ttl_ms),
+    uses_leases=lambda request: bool(request.ttl_ms or request.lease),
     check=validation.check_update,
     check_limits=validation.limit_put,
     level=Level.UPDATES,
@@ -188,6 +188,16 @@ _SESSION = _shared(
 )
 REGISTER = CommandSpec("register", session.RegisterRequest, **_SESSION)
 CLOSE = CommandSpec("close", session.CloseRequest, **_SESSION)
+PIN = CommandSpec(
+    "pin",
+    PinRequest,
+    spans=spans.of_shard_key,
+    check=validation.check_key,
+    check_limits=validation.limit_key,
+    level=Level.ETCD,
+    feature="etcd's API",
+    while_closed=True,
+)
 
 # Leases
 
@@ -211,6 +221,23 @@ RENEW = CommandSpec("renew", lease.RenewRequest, spans=spans.of_renew, check=val
 REVOKE = CommandSpec("revoke", lease.RevokeRequest, spans=spans.of_revoke, check=validation.check_lease, **_LEASE_WRITE)
 LEASES = CommandSpec(
     "leases", lease.LeasesRequest, spans=spans.of_leases, cross_shard=CrossShard.MERGE, read_only=always, **_LEASE
+)
+CREATE_LEASE = CommandSpec(
+    "create_lease",
+    lease.GrantRequest,
+    spans=spans.of_grant,
+    check=validation.check_grant,
+    counted_as="grant",
+    **_LEASE_WRITE | _shared(level=Level.ETCD, feature="a grant that rejects an existing lease"),
+)
+LEASE_KEYS = CommandSpec(
+    "lease_keys",
+    lease.LeaseKeysRequest,
+    spans=spans.of_lease_keys,
+    check=lambda request: validation.check_lease(request) or validation.check_key(request),
+    read_only=always,
+    counted_as="leases",
+    **_LEASE | _shared(level=Level.ETCD, feature="listing all keys of a lease"),
 )
 
 # Locks

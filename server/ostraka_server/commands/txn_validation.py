@@ -120,7 +120,7 @@ def uses_leases(request: TxnRequest) -> bool:
     """Return whether either branch of a transaction attaches a key to a lease or sets an expiry, at any depth."""
     for operation in request.then[:] + request.otherwise[:]:
         kind = operation.WhichOneof("request")
-        if kind == "leased_put" or (kind == "update" and operation.update.ttl_ms):
+        if kind == "leased_put" or (kind == "update" and (operation.update.ttl_ms or operation.update.lease)):
             return True
         if kind == "txn" and uses_leases(operation.txn):
             return True

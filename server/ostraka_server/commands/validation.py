@@ -14,7 +14,7 @@ from ostraka.v1 import common_pb2
 from ostraka.v1 import kv_pb2 as kv
 from ostraka.v1.common_pb2 import Strength
 from ostraka.v1.exchange_pb2 import TxnsRequest
-from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest, RevokeRequest
+from ostraka.v1.lease_pb2 import GrantRequest, LeaseKeysRequest, RenewRequest, RevokeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, FencedRequest, ProclaimRequest, ReleaseRequest, TokenFloorRequest
 from ostraka.v1.session_pb2 import CloseRequest, RegisterRequest
 from ostraka.v1.transaction_pb2 import Part
@@ -140,11 +140,13 @@ def check_puts(request: kv.PutsRequest) -> Rejected | None:
 def check_update(request: kv.UpdateRequest) -> Rejected | None:
     if has_valid_expiry(request):
         return None if request.key else check_key(request)
+    if request.lease or request.expiry == kv.UpdateRequest.ATTACH:
+        return invalid("lease and the expiry ATTACH belong together: set both or neither, and leave ttl_ms at 0")
     if request.expiry in EXPIRIES_WITH_TTL:
         return _check_ttl(request.ttl_ms)
     if request.expiry in EXPIRIES_WITHOUT_TTL:
         return invalid("ttl_ms is set, but expiry is KEEP or REMOVE: use SET or SET_IF_NONE, or leave ttl_ms at 0")
-    return invalid(f"expiry {request.expiry} is not a valid value: use KEEP, SET, SET_IF_NONE or REMOVE")
+    return invalid(f"expiry {request.expiry} is not a valid value: use KEEP, SET, SET_IF_NONE, REMOVE or ATTACH")
 
 
 def check_transaction(request: kv.TxnRequest) -> Rejected | None:
@@ -224,7 +226,7 @@ def check_fenced(request: FencedRequest) -> Rejected | None:
     )
 
 
-def check_lease(request: GrantRequest | RevokeRequest) -> Rejected | None:
+def check_lease(request: GrantRequest | RevokeRequest | LeaseKeysRequest) -> Rejected | None:
     return None if request.lease else invalid("lease must not be 0: pass a non-zero lease id")
 
 

@@ -8,7 +8,7 @@ is *parked*. The gateway never awaits; replies arrive through the call's callbac
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from math import inf
 from typing import NamedTuple, Protocol
 
@@ -22,6 +22,7 @@ from ostraka_server.calls.call import Call
 from ostraka_server.calls.caller import NODE, Caller, current_caller
 from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.calls.request_levels import has_unknown_fields
+from ostraka_server.commands.prefix_limits import validate
 from ostraka_server.commands.spec import CrossShard, Routing
 from ostraka_server.commands.table import CHANGES, OUTCOME, RANGE
 from ostraka_server.commands.validation import Limits
@@ -88,13 +89,16 @@ class Backend(NamedTuple):
 class Gateway:
     """The entry point for all calls of one node. It rejects every call before `open` and after `close`."""
 
-    def __init__(self, *, node: str, limits: CallLimits, clock: Clock) -> None:
+    def __init__(
+        self, *, node: str, limits: CallLimits, clock: Clock, etcd_prefix: Callable[[], bytes | None] = lambda: None
+    ) -> None:
         self.rejection: Reply | None = errors.not_ready("the other nodes")
         """The reply to every new call, or None while the node accepts calls."""
         self.backend: Backend | None = None
         self.tally = Tally()
         self._node = node
         self._limits = limits
+        self._etcd_prefix = etcd_prefix
         self._clock = clock
         self._admission = Admission(limits, clock.now())
         self._admitted: dict[Call, int] = {}
@@ -205,7 +209,7 @@ class Gateway:
         call.is_shared |= shared
         if call.is_local_read or (prefers_other_node and call.spec.any_replica):
             self._limit_wait(call, call.received_at)
-        if (problem := call.spec.validate(call.request, self._limits)) is not None:
+        if (problem := validate(call.spec, call.request, self._limits, self._etcd_prefix)) is not None:
             rejection = caller.admit_invalid(len(command)) or (
                 errors.newer_request(self._node) if has_unknown_fields(call.parsed) else errors.rejected(problem)
             )

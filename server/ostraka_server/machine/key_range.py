@@ -7,6 +7,7 @@ after that entry, with the same history, sessions, leases and locks.
 Rule 3. With the next entry, each shard drops the other's leases and locks (`Lessor.finish_split`). The other's rows
 become invisible, and are removed from the store in the background.
 Rule 4. A shard number is never reused. The system group allocates it (`gateway/routing.py`).
+Rule 5. A pinned shard is not split. A pin names the exact key range, so it fails if a split was applied before it.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from ostraka.v1 import common_pb2
+from ostraka.v1.exchange_pb2 import PinRequest
 from ostraka_server.commands.results import Rejected
 from ostraka_server.commands.spec import CommandSpec
 from ostraka_server.epochs import FIRST_EPOCH, Configuration, encode_voters
@@ -82,6 +84,7 @@ class KeyRange:
         """The bounds of the shard's keys, [start, end). An `end` of b"" means unbounded."""
         self.has_all_keys = True
         """Whether the shard holds all keys. Callers test this first, because it makes range checks unnecessary."""
+        self.is_pinned = False
         self.children: tuple[ChildShard, ...] = ()
         self.began = self.parent = 0
         """The log slot at which this shard was split from its parent, and the parent's number.
@@ -97,7 +100,7 @@ class KeyRange:
         children = _children(record)
         if record.group in (0, self.group):
             self.start, self.end, self.children = record.start, record.end, children
-            self.began, self.parent = record.began, record.parent
+            self.began, self.parent, self.is_pinned = record.began, record.parent, record.pinned
         else:
             child = next((each for each in children if each.group == self.group), None)
             if child is None:
@@ -112,6 +115,7 @@ class KeyRange:
             return {}
         self._changed = False
         record = Record(group=self.group, start=self.start, end=self.end, began=self.began, parent=self.parent)
+        record.pinned = self.is_pinned
         record.births.extend(map(_record_of, self.children))
         return {_NAME: record.SerializeToString()}
 
@@ -143,12 +147,24 @@ class KeyRange:
         """Return whether the key belongs to this shard."""
         return self.start <= key and (not self.end or key < self.end)
 
+    def is_exactly(self, start: bytes, end: bytes) -> bool:
+        """Return whether the shard has the keys in [start, end) and no others. No key is lower than one zero byte."""
+        return (self.start or b"\0", self.end) == (start or b"\0", end)
+
+    def pin(self, request: PinRequest) -> Rejected | None:
+        """Pin the shard or remove its pin. Return an error if it has another key range than the request."""
+        if not self.is_exactly(request.key, request.end):
+            why = f"shard {self.group} does not have exactly the keys to be pinned: see `ostraka shards`"
+            return Rejected(common_pb2.INVALID, why)
+        self.is_pinned, self._changed = not request.release, True
+        return None
+
     def split(
         self, slot: int, group: int, at: bytes, revision: int, configuration: Configuration | None = None
     ) -> bool:
         """Move the keys from `at` on to a new shard with the same voters. Return False if the split is invalid."""
         taken = {self.group, self.parent, *(child.group for child in self.children)}
-        if group in taken or at <= self.start or not self.has(at):
+        if self.is_pinned or group in taken or at <= self.start or not self.has(at):
             return False
         inherited = None if configuration is None else configuration._replace(began=slot)
         self.children = (*self.children, ChildShard(slot, group, at, self.end, revision, inherited))

@@ -11,7 +11,7 @@ from typing import Any, cast
 from google.protobuf.message import DecodeError
 
 from ostraka.v1 import common_pb2
-from ostraka.v1.exchange_pb2 import BatchRequest, Command
+from ostraka.v1.exchange_pb2 import BatchRequest, Command, PinRequest
 from ostraka.v1.kv_pb2 import (
     CompactRequest,
     DeleteRequest,
@@ -29,6 +29,7 @@ from ostraka_server.commands.results import (
     CompactResult,
     DeleteResult,
     Done,
+    NumbersResult,
     PutResult,
     Rejected,
     Result,
@@ -119,9 +120,11 @@ class Machine:
             table.FENCED: self._perform_fenced,
             table.BATCH: self._perform_batch,
             table.COMPACT: self._compact,
+            table.PIN: self._pin,
             table.REGISTER: self._register,
             table.CLOSE: self._close,
             table.GRANT: revising(lessor.grant),
+            table.CREATE_LEASE: revising(lessor.create),
             table.RENEW: revising(lessor.renew),
             table.REVOKE: revising(lessor.revoke),
             table.ACQUIRE: revising(lessor.acquire),
@@ -260,6 +263,12 @@ class Machine:
             revision, configuration = split.repeated.revision, Configuration(split.repeated.epoch, voters)
         if self.key_range.split(slot, split.group, split.at, revision, configuration):
             digest.split(split.group, split.at)
+
+    def _pin(self, request: PinRequest, digest: StateDigest) -> NumbersResult | Rejected:
+        if (rejected := self.key_range.pin(request)) is not None:
+            return rejected
+        digest.pin(is_pinned=self.key_range.is_pinned)
+        return NumbersResult(self._revision, ())
 
     def _seal(self, slot: int, payload: bytes, digest: StateDigest) -> None:
         if (configuration := next_configuration(self._configuration.epoch, slot, payload)) is not None:

@@ -9,17 +9,19 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from ostraka.v1.kv_pb2 import Operation
+from ostraka.v1.kv_pb2 import Compare, Operation
 from ostraka_server.commands import table
 from ostraka_server.commands.spec import CommandSpec
 from ostraka_server.levels import Level
 
 
 def clear_newer_fields(spec: CommandSpec[Any], request: Any) -> None:
-    """Clear the operations and batch members of feature level 10 in a request, at any depth."""
+    """Clear the compare targets, operations and batch members of feature level 10 in a request, at any depth."""
     if spec is table.TXN:
+        _clear_targets(request.compares)
         _clear_updates((*request.then, *request.otherwise))
     elif spec is table.STAGE or spec is table.COMMIT:
+        _clear_targets(each for check in request.part.checks for each in (*check.compares, *check.partial))
         _clear_updates(request.part.operations)
     elif spec is table.FENCED:
         clear_newer_fields(*table.request_in(request))
@@ -30,6 +32,11 @@ def clear_newer_fields(spec: CommandSpec[Any], request: Any) -> None:
                 command.ClearField(member.name)
             else:
                 clear_newer_fields(member, inner)
+
+
+def _clear_targets(compares: Iterable[Compare]) -> None:
+    for compare in compares:
+        compare.ClearField("signed_lease")
 
 
 def _clear_updates(operations: Iterable[Operation]) -> None:

@@ -122,6 +122,10 @@ class StateDigest:
         """Hash a split that moves the keys from `at` on to another shard."""
         self._hash.update(_SPLIT.pack(b"/", group, len(at)) + at)
 
+    def pin(self, *, is_pinned: bool) -> None:
+        """Hash that the shard was pinned, or that its pin was removed."""
+        self._hash.update(b"!" if is_pinned else b"?")
+
     def seal(self, configuration: Configuration) -> None:
         """Hash a seal, by the epoch and the voters that follow it."""
         self._hash.update(_SEAL.pack(b"V", configuration.epoch, len(configuration.voters)))

@@ -42,6 +42,9 @@ def evaluate(
     `prev` is the key's current row, and `revision` the shard's. `pending` has the earlier puts of the same transaction
     that attach a key to a lease.
     """
+    if prev is None and request.must_exist:
+        why = f"key {_quoted(request.key)} does not exist: put it first, or do not set must_exist"
+        return Rejected(common_pb2.NO_SUCH_KEY, why)
     change, number = request.WhichOneof("change"), 0
     if change == "increment":
         if prev is not None and not (
@@ -63,6 +66,8 @@ def evaluate(
     expiry, is_leased = request.expiry, prev is not None and prev.lease
     if expiry == _SET or (expiry == _SET_IF_NONE and not is_leased):
         lease = lessor.new_lease_for(request.key, request.ttl_ms, revision, pending)
+    elif request.lease:
+        lease = lessor.named_lease_for(request.lease, request.key, value, pending)
     elif is_leased and expiry != _REMOVE:
         lease = lessor.kept_lease_for(request.key, value, pending)
     else:
@@ -71,5 +76,8 @@ def evaluate(
 
 
 def _not_a_counter(key: bytes, why: str) -> Rejected:
-    name = repr(key[:_QUOTED_BYTES_MAX]) + ("..." if len(key) > _QUOTED_BYTES_MAX else "")
-    return Rejected(common_pb2.NOT_A_COUNTER, f"key {name} cannot be incremented, because {why}")
+    return Rejected(common_pb2.NOT_A_COUNTER, f"key {_quoted(key)} cannot be incremented, because {why}")
+
+
+def _quoted(key: bytes) -> str:
+    return repr(key[:_QUOTED_BYTES_MAX]) + ("..." if len(key) > _QUOTED_BYTES_MAX else "")

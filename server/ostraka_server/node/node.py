@@ -24,6 +24,8 @@ from ostraka_server.api.v1.services import Services
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.cluster.backups import Backups
 from ostraka_server.cluster.control_plane import ControlPlane
+from ostraka_server.cluster.etcd_pin import EtcdPin
+from ostraka_server.cluster.etcd_prefix import EtcdPrefix
 from ostraka_server.config import Config
 from ostraka_server.consistency.checker import Checker
 from ostraka_server.coordination.merges import MERGES
@@ -96,7 +98,8 @@ class Node:
         self._removed = asyncio.Event()
         self._log_limiter = LogLimiter(clock)
         self._failure: BaseException | None = None
-        self.gateway = Gateway(node=config.node, limits=config.limits, clock=clock)
+        self.etcd_setting = EtcdPrefix()
+        self.gateway = Gateway(node=config.node, limits=config.limits, clock=clock, etcd_prefix=self.etcd_setting.get)
         self.handshake = Handshake(
             config,
             surroundings.storage,
@@ -142,6 +145,11 @@ class Node:
         self.rpcs: PeerTransport = self._peer_transport()
         """Carries the unary RPCs between this node and the others."""
 
+    @property
+    def etcd_prefix(self) -> bytes | None:
+        """The key prefix of etcd's API, which may be empty, or None until the API is enabled."""
+        return self.etcd_setting.get()
+
     def _policy_source(self) -> PolicySource:
         storage, clock = self.surroundings.storage, self.surroundings.clock
         source = PolicySource(self.config, self.roster, self.peers, self.links, storage, clock)
@@ -173,7 +181,16 @@ class Node:
                 self.gateway, replicas.local, config, self.remote, self.links.relays, addresses, clock
             ),
             control=ControlPlane(
-                config, replicas, self.peers, levels, self.rpcs, clock, client_ports=clients, roster=roster, board=board
+                config,
+                replicas,
+                self.peers,
+                levels,
+                self.rpcs,
+                clock,
+                client_ports=clients,
+                roster=roster,
+                board=board,
+                etcd_prefix=self.etcd_setting.get,
             ),
             reporter=Reporter(
                 self.peers,
@@ -220,6 +237,20 @@ class Node:
         clock, wall = self.surroundings.clock, self.surroundings.wall
         return PolicyEditor(self.config, self.access, system, control.admin, control.upgrade, clock, wall)
 
+    def _etcd_pin_for(self, serving: Serving) -> EtcdPin:
+        return EtcdPin(
+            self.config,
+            self.etcd_setting,
+            serving.replicas,
+            self.gateway,
+            serving.control.admin,
+            serving.control.upgrade,
+            roster=self.roster,
+            is_reachable=self.peers.is_reachable,
+            clients=self.rpcs,
+            clock=self.surroundings.clock,
+        )
+
     def stop(self) -> None:
         """Begin a graceful shutdown. `run` returns when it is complete."""
         self._stop.set()
@@ -243,6 +274,7 @@ class Node:
                 replicas = await self._open_replicas()
                 if self._failure is None:
                     await self._serve(replicas, ports)
+                self.etcd_setting.system = None
                 await replicas.close()
         finally:
             await background.cancel()
@@ -272,6 +304,7 @@ class Node:
             random=self.surroundings.random,
         )
         await replicas.open()
+        self.etcd_setting.system = replicas.groups[SYSTEM_GROUP]
         await self.access.open(replicas.hosted[SYSTEM_GROUP])
         deliver = partial(self.remote.receive, replicas.receive)
         self.handshake.serve(replicas.log, replicas.groups.values(), deliver)
@@ -293,6 +326,7 @@ class Node:
         )
         checker = self.services.check.checker = self._checker_for(serving)
         editor = self.services.access.editor = self._editor_for(serving)
+        etcd_pin = self.services.cluster.etcd = self._etcd_pin_for(serving)
         runs = (
             replicas.run,
             serving.transactions.run,
@@ -302,6 +336,7 @@ class Node:
             checker.run,
             self.access.run,
             editor.run,
+            etcd_pin.run,
         )
         tasks: list[asyncio.Task[object]] = [asyncio.create_task(run()) for run in (*runs, *serving.control.tasks)]
         try:
@@ -312,7 +347,7 @@ class Node:
                 await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
             self.services.recovery.recovery = self.services.check.checker = None
-            self.services.backup.backups = self.services.access.editor = None
+            self.services.backup.backups = self.services.access.editor = self.services.cluster.etcd = None
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)

@@ -94,6 +94,7 @@ class Domain(_message.Message):
     BEGAN_FIELD_NUMBER: _builtins.int
     PARENT_FIELD_NUMBER: _builtins.int
     BIRTHS_FIELD_NUMBER: _builtins.int
+    PINNED_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     """The shard that wrote the record. A child shard starts with the records of its parent."""
     start: _builtins.bytes
@@ -103,6 +104,8 @@ class Domain(_message.Message):
     """The slot in the parent's log after which this shard started."""
     parent: _builtins.int
     """The shard from which this shard was split."""
+    pinned: _builtins.bool
+    """True if the shard must not be split, from feature level 10 on."""
     @_builtins.property
     def births(self) -> _containers.RepeatedCompositeFieldContainer[Global___Birth]: ...
     def __init__(
@@ -114,10 +117,11 @@ class Domain(_message.Message):
         began: _builtins.int = ...,
         parent: _builtins.int = ...,
         births: _abc.Iterable[Global___Birth] | None = ...,
+        pinned: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["began", b"began", "births", b"births", "end", b"end", "group", b"group", "parent", b"parent", "start", b"start"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["began", b"began", "births", b"births", "end", b"end", "group", b"group", "parent", b"parent", "pinned", b"pinned", "start", b"start"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -20,12 +20,20 @@ from ostraka_server.api.grpc.context import Context, abort, timeout_s
 from ostraka_server.calls import errors
 from ostraka_server.calls.caller import current_caller
 from ostraka_server.calls.conditions import Condition
+from ostraka_server.cluster.etcd_pin import EtcdPin
 from ostraka_server.cluster.node_changes import ChangeRequest
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.status.node_status import NodeStatus
 from ostraka_server.status.serving import Serving
 
-Response = TypeVar("Response", pb.TransferLeaderResponse, pb.SplitResponse, pb.FinishUpgradeResponse, pb.ChangeResponse)
+Response = TypeVar(
+    "Response",
+    pb.TransferLeaderResponse,
+    pb.SplitResponse,
+    pb.FinishUpgradeResponse,
+    pb.ChangeResponse,
+    pb.EtcdStatusResponse,
+)
 
 TRANSFER_TIMEOUT_S = 5.0
 FINISH_TIMEOUT_S = SPLIT_TIMEOUT_S = CHANGE_TIMEOUT_S = 10.0
@@ -41,6 +49,8 @@ class ClusterService(ClusterServicer):
     def __init__(self, status: NodeStatus, gateway: Gateway) -> None:
         self._status = status
         self._gateway = gateway
+        self.etcd: EtcdPin | None = None
+        """Set while the node serves."""
 
     async def Status(self, request: pb.StatusRequest, context: Any) -> pb.StatusResponse:
         report = self._status.report(with_samples=request.samples)
@@ -96,6 +106,20 @@ class ClusterService(ClusterServicer):
 
     async def ConfigurePlacement(self, request: pb.ConfigurePlacementRequest, context: Any) -> pb.ChangeResponse:
         return await self._change_nodes(CONFIGURE_PLACEMENT, request, context)
+
+    async def EnableEtcd(self, request: pb.EnableEtcdRequest, context: Any) -> pb.EtcdStatusResponse:
+        etcd = await self.running_etcd(context)
+        return await self._respond(context, await etcd.enable(request, timeout_s(context, CHANGE_TIMEOUT_S)))
+
+    async def EtcdStatus(self, request: pb.EtcdStatusRequest, context: Any) -> pb.EtcdStatusResponse:
+        return await self._respond(context, (await self.running_etcd(context)).status())
+
+    async def running_etcd(self, context: Context) -> EtcdPin:
+        """Return the component that enables etcd's API, or reject the RPC if the node is starting or stopping."""
+        await self._member(context)
+        if self.etcd is None:
+            await abort(context, errors.shutting_down(self._status.name).error)
+        return self.etcd
 
     async def _change_nodes(
         self, method: Method[pb.ChangeResponse], request: ChangeRequest, context: Context

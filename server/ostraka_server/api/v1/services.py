@@ -92,7 +92,7 @@ class Services:
         self.check = CheckService(status, gateway)
         self.backup = BackupService(status, gateway)
         self.access = AccessService(status, gateway, policy, audit)
-        self.restore = RestoreService(status, self.access)
+        self.restore = RestoreService(status, self.access, self.cluster)
 
     def add_to(self, server: grpc.aio.Server) -> None:
         """Register every service with `server`."""

@@ -131,18 +131,33 @@ class Lessor:
         """Return the id of the lease that the row's key is attached to, or 0."""
         return self.leases.attached.get(row.key, 0)
 
+    def signed_lease_of(self, row: Row) -> int:
+        """Like `lease_of`, but interpret the id as a signed 64-bit integer."""
+        return int.from_bytes(self.lease_of(row).to_bytes(8), signed=True)
+
     def lease_for(self, request: LeasedPutRequest, more: int = 0) -> Lease | Rejected:
         """Return the lease that a put names.
 
         Return an error if it is gone, belongs to another user, or cannot hold the key plus `more` bytes.
         """
-        lease = self.leases.get(request.lease)
-        if lease is None:
-            return no_such_lease(request.lease, has_owners=self.actor is not None and self.actor.enforced)
-        if not may_use(self.actor, lease.owner):
-            return not_the_owner(self._user, lease.id)
+        lease = self._usable(request.lease)
+        if isinstance(lease, Rejected):
+            return lease
         size = deleted_bytes(request.put.key, request.put.value)
         return _TOO_MANY_KEYS if lease.size + more + size > DELETE_BYTES_MAX else lease
+
+    def named_lease_for(
+        self, lease_id: int, key: bytes, value: bytes, pending: Sequence[tuple[PutRequest, Lease]]
+    ) -> Lease | Rejected:
+        """Like `lease_for`, for an update that attaches its key. See `kept_lease_for` for `pending`."""
+        lease = self._usable(lease_id)
+        return lease if isinstance(lease, Rejected) else _if_it_fits(lease, key, value, pending)
+
+    def _usable(self, lease_id: int) -> Lease | Rejected:
+        lease = self.leases.get(lease_id)
+        if lease is None:
+            return no_such_lease(lease_id, has_owners=self.actor is not None and self.actor.enforced)
+        return lease if may_use(self.actor, lease.owner) else not_the_owner(self._user, lease.id)
 
     def kept_lease_for(self, key: bytes, value: bytes, pending: Sequence[tuple[PutRequest, Lease]]) -> Lease | Rejected:
         """Return the lease of a key that gets a new value, or an error if the lease cannot hold a longer value.
@@ -151,13 +166,7 @@ class Lessor:
         """
         lease = self.leases.of(key)
         assert lease is not None, "a row with a lease id is attached to that lease"
-        growth = deleted_bytes(key, value) - lease.keys[key]
-        if growth <= 0:
-            return lease
-        for put, other in pending:
-            if other is lease:
-                growth += deleted_bytes(put.key, put.value) - lease.keys.get(put.key, 0)
-        return _TOO_MANY_KEYS if lease.size + growth > DELETE_BYTES_MAX else lease
+        return _if_it_fits(lease, key, value, pending)
 
     def new_lease_for(
         self, key: bytes, ttl_ms: int, revision: int, pending: Sequence[tuple[PutRequest, Lease]]
@@ -223,6 +232,15 @@ class Lessor:
             lease.of_key = False  # It has now been granted explicitly.
         digest.lease(lease.id, lease.deadline_ms, lease.owner)
         return NumbersResult(revision, (lease.deadline_ms - self.leases.time_ms, lease.id)), revision
+
+    def create(self, request: GrantRequest, revision: int, digest: StateDigest) -> Applied:
+        """Grant a lease unless its id is in use, which it is until an expired lease has been ended."""
+        if self.leases.is_free(request.lease):
+            return self.grant(request, revision, digest)
+        lease = self.leases.get(request.lease)
+        if lease is not None and not may_use(self.actor, lease.owner):
+            return not_the_owner(self._user, lease.id), revision
+        return Rejected(common_pb2.LEASE_EXISTS, f"lease {request.lease} already exists: choose another id"), revision
 
     def _check_lease_id(self, lease: int) -> Rejected | None:
         if not self.leases.is_free(lease):
@@ -362,6 +380,19 @@ class Lessor:
             self.locks.pass_on(lease.lock, revision, lost=lost)
             digest.lock(lease.lock, b"passed", lease.id, revision)
         return revision
+
+
+def _if_it_fits(
+    lease: Lease, key: bytes, value: bytes, pending: Sequence[tuple[PutRequest, Lease]]
+) -> Lease | Rejected:
+    """Return the lease, or an error if it cannot hold the key with this value in addition to the pending puts."""
+    growth = deleted_bytes(key, value) - lease.keys.get(key, 0)
+    if growth <= 0:
+        return lease
+    for put, other in pending:
+        if other is lease:
+            growth += deleted_bytes(put.key, put.value) - lease.keys.get(put.key, 0)
+    return _TOO_MANY_KEYS if lease.size + growth > DELETE_BYTES_MAX else lease
 
 
 class LockStatus(NamedTuple):

@@ -342,7 +342,7 @@ def _holds(
         return related(lessor.locks.token(compare.key), wanted)
     if target == "unchanged_since":
         return _is_unchanged(compare, rows, budget, rows_at(wanted))
-    field = _FIELDS.get(target) or lessor.lease_of
+    field = _FIELDS.get(target) or (lessor.lease_of if target == "lease" else lessor.signed_lease_of)
 
     def test(row: Row | None) -> bool:
         return related(field(row), wanted) if row is not None else target != "value" and related(0, wanted)
