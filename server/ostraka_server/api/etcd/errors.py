@@ -1,12 +1,12 @@
 """The errors of etcd's API, and their translation from native error replies.
 
-etcd's clients recognize some errors by their exact text. `Known` is the only place that has those strings. Every other
-error keeps Ostraka's own message.
+etcd's clients recognize some errors by their exact text. This module is the only place that has those strings. Every
+other error keeps Ostraka's own message.
 """
 
 from __future__ import annotations
 
-from enum import Enum
+from enum import Enum, StrEnum
 
 from ostraka.errors import Status
 from ostraka.v1.common_pb2 import Reason
@@ -72,6 +72,26 @@ class Known(Enum):
         return EtcdError(self.code, self.message, reply=reply)
 
 
+class RecipeFailure(StrEnum):
+    """The errors of the lock and election services. Clients have only their text, because the code is UNKNOWN."""
+
+    SESSION_EXPIRED = "mutex: session is expired"
+    NOT_LEADER = "election: not leader"
+    NO_LEADER = "election: no leader"
+    LEADER_MISSING = '"leader" field must be provided'
+
+    def error(self) -> EtcdError:
+        """Return the exception to raise."""
+        return EtcdError(Status.UNKNOWN, self.value)
+
+
+class WatchRejection(StrEnum):
+    """The values of `cancel_reason` for a request to create an invalid watch."""
+
+    EMPTY_RANGE = "mvcc: watcher range is empty"
+    DUPLICATE_ID = "mvcc: duplicate watch ID provided on the WatchStream"
+
+
 _BY_REASON = {
     Reason.COMPACTED: Known.COMPACTED,
     Reason.FUTURE_REVISION: Known.FUTURE_REVISION,
@@ -103,3 +123,8 @@ def not_enabled() -> EtcdError:
     return EtcdError(
         Status.FAILED_PRECONDITION, "the etcd API is not enabled in this cluster: run `ostraka etcd enable`"
     )
+
+
+def cancel_reason(error: EtcdError) -> str:
+    """Return the `cancel_reason` of a watch that an error ends. It has the form in which Go prints a gRPC status."""
+    return f"rpc error: code = {error.code.name.title().replace('_', '')} desc = {error.message}"

@@ -19,6 +19,7 @@ from ostraka_server.api.etcd.errors import EtcdError
 from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
 from ostraka_server.api.etcd.maintenance import MaintenanceService
 from ostraka_server.api.etcd.members import Members
+from ostraka_server.api.etcd.watch import WatchService
 from ostraka_server.config import Etcd
 from ostraka_server.wire import etcd_pb2 as etcd
 
@@ -57,7 +58,9 @@ def method_table(
     auth: AuthService,
 ) -> list[Method]:
     """Return all methods of etcd 3.4 to 3.7. The services that need only the key space are constructed here."""
+    watch = WatchService(keyspace, settings.progress_notify_ms / 1000)
     return [
+        _row("Watch/Watch", "watch", etcd.WatchRequest, watch.watch, bidi=True),
         _row("Cluster/MemberList", "cluster/member/list", etcd.MemberListRequest, members.member_list),
         _row("Maintenance/Status", "maintenance/status", etcd.Empty, maintenance.status),
         _row("Maintenance/Alarm", "maintenance/alarm", etcd.AlarmRequest, alarms.alarm),

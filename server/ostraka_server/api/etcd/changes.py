@@ -1,0 +1,78 @@
+"""The requests of RPCs that wait, such as watches and locks. They outlast elections and overloads."""
+
+from __future__ import annotations
+
+from functools import partial
+from math import inf
+from typing import Final
+
+from ostraka.clock import next_turn
+from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.v1.kv_pb2 import RangeRequest
+from ostraka.v1.watch_pb2 import ChangesRequest, ChangesResponse
+from ostraka_server.api.etcd.errors import Known, from_reply
+from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
+from ostraka_server.calls.call import await_reply
+from ostraka_server.calls.caller import NODE, Caller, current_caller
+from ostraka_server.calls.change_responses import required_revision
+from ostraka_server.calls.conditions import is_overloaded, is_transient
+from ostraka_server.wire import etcd_pb2 as etcd
+
+RETRY_DELAY_S: Final = 0.1
+
+LEADERLESS_S: Final = 3.0
+"""How long an RPC that requires a leader waits for one. This outlasts an election."""
+
+
+class ChangeReader:
+    """Reads the changes and the revision of the shard for one RPC.
+
+    Requests are retried for as long as the RPC lasts, unless it requires a leader. The methods raise EtcdError for
+    permanent errors, and if this node has stopped serving clients.
+    """
+
+    def __init__(self, keyspace: Keyspace, rpc: Rpc) -> None:
+        self._keyspace = keyspace
+        self._requires_leader = rpc.requires_leader
+        self._caller = current_caller()
+
+    async def current_header(self) -> etcd.ResponseHeader:
+        """Return a header whose revision includes every write that was acknowledged before the call."""
+        request = RangeRequest(key=self._keyspace.routing_key, count_only=True, without_count=True)
+        return self._keyspace.header((await self._retry(Command(range=request), NODE)).range.header)
+
+    async def changes(self, request: ChangesRequest) -> ChangesResponse:
+        """Return the next changes. The response may have no events, and other requests may share it.
+
+        A request that is not `continuing` waits out an overload only for the default timeout.
+        """
+        return (await self._retry(Command(changes=request), self._caller)).changes
+
+    async def _retry(self, command: Command, caller: Caller) -> Reply:
+        keyspace, failing_since = self._keyspace, inf
+        is_new_watch = command.HasField("changes") and not command.changes.continuing
+        while (reply := await self._send(command, caller)).HasField("error"):
+            failing_since = min(failing_since, now := keyspace.clock.now())
+            if is_overloaded(reply):
+                if is_new_watch and now >= failing_since + keyspace.gateway.default_timeout_ms / 1000:
+                    raise from_reply(reply)
+            elif not is_transient(reply):
+                raise from_reply(reply)
+            elif self._requires_leader and now >= failing_since + LEADERLESS_S:
+                raise Known.NO_LEADER.error(reply)
+            if _is_long_poll(command):  # A retry must not wait for a change, or the failure would seem to continue.
+                command.changes.until = required_revision(command.changes)
+            delay_s = max(RETRY_DELAY_S, reply.error.detail.retry_after_ms / 1000)
+            await keyspace.clock.sleep(delay_s * keyspace.random.uniform(0.5, 1.5))
+        return reply
+
+    async def _send(self, command: Command, caller: Caller) -> Reply:
+        await next_turn()  # Replies from memory are immediate, so a series of them would block the event loop.
+        gateway = self._keyspace.gateway
+        timeout_ms = gateway.timeout_ms_max if command.HasField("changes") else gateway.default_timeout_ms
+        data = command.SerializeToString()
+        return await await_reply(partial(gateway.submit, data, timeout_ms, prefers_other_node=True, caller=caller))
+
+
+def _is_long_poll(command: Command) -> bool:
+    return command.HasField("changes") and not command.changes.until
