@@ -1,9 +1,9 @@
-"""Batches the unary puts and gets of different callers.
+"""Batches the unary puts, gets and simple transactions of different callers.
 
 A command costs about the same CPU time however many keys it has. The SDK batches its own requests, and this module does
 the same for callers that send one request per RPC.
 
-1. Each shard has one queue for puts and one for gets, and the queues are independent. An idle queue sends at the end of
+1. Each shard has one queue for each kind of request, and the queues are independent. An idle queue sends at the end of
    the event loop iteration. Otherwise it accumulates requests until a reply arrives or the batch is full.
 2. grpcio delivers the requests that it has already received one at a time, several iterations apart. A batch of several
    requests therefore stays open until `QUIET_ITERATIONS` have added none. The event loop never sleeps meanwhile, and a
@@ -28,18 +28,19 @@ from typing import Any, NamedTuple
 
 from ostraka.clock import Clock, Timer
 from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka.v1.kv_pb2 import GetRequest, GetResponse, PutRequest, PutResponse
+from ostraka.v1.kv_pb2 import GetRequest, GetResponse, PutRequest, PutResponse, TxnRequest, TxnResponse
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.caller import NODE, Caller, current_caller
 from ostraka_server.calls.conditions import should_retry_separately
 from ostraka_server.commands.table import SPECS
+from ostraka_server.commands.txn_validation import keys_if_simple, uses_leases
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.unary import execute, timeout_ms
 
 BATCH_REQUESTS_MAX = 256
 PUT_BYTES_MAX = 4096
-"""A larger put is not batched, because its cost depends mostly on its size."""
+"""A larger put or transaction is not batched, because its cost depends mostly on its size."""
 
 QUIET_ITERATIONS = 8
 STALLED_S = 0.05
@@ -47,7 +48,7 @@ DEADLINE_SHARE = 0.05
 
 
 class Batcher:
-    """Executes unary puts and gets, in batches where their options allow it."""
+    """Executes unary puts, gets and transactions, in batches where their options allow it."""
 
     def __init__(self, gateway: Gateway, clock: Clock) -> None:
         self._gateway = gateway
@@ -57,25 +58,36 @@ class Batcher:
     async def put(self, request: PutRequest, timeout_s: float | None) -> PutResponse | Reply:
         """Return the response to a put, or a Reply with its error. A timeout of None means the default."""
         can_share = not request.prev_kv and 0 < len(request.key) <= PUT_BYTES_MAX - len(request.value)
-        result: PutResponse | Reply = await self._execute(_PUTS, request, timeout_s, can_share=can_share)
+        result: PutResponse | Reply = await self._execute(_PUTS, request, timeout_s, request.key if can_share else None)
         return result
 
     async def get(self, request: GetRequest, timeout_s: float | None) -> GetResponse | Reply:
         """Return the response to a get, or a Reply with its error. A timeout of None means the default."""
         can_share = request == GetRequest(key=request.key)
-        result: GetResponse | Reply = await self._execute(_GETS, request, timeout_s, can_share=can_share)
+        result: GetResponse | Reply = await self._execute(_GETS, request, timeout_s, request.key if can_share else None)
         return result
 
-    async def _execute(self, kind: _Kind, request: Any, timeout_s: float | None, *, can_share: bool) -> Any:
+    async def txn(self, request: TxnRequest, timeout_s: float | None) -> TxnResponse | Reply:
+        """Return the response to a transaction that writes in one shard, or a Reply with its error.
+
+        A transaction that uses a lease is sent separately, because the shard has to know its caller.
+        """
+        keys = keys_if_simple(request) if request.ByteSize() <= PUT_BYTES_MAX else None
+        key = keys[0] if keys and not uses_leases(request) else None
+        result: TxnResponse | Reply = await self._execute(_TXNS, request, timeout_s, key)
+        return result
+
+    async def _execute(self, kind: _Kind, request: Any, timeout_s: float | None, key: bytes | None) -> Any:
+        """Execute a request in a batch for the shard of `key`, or separately if `key` is None."""
         gateway, clock = self._gateway, self._clock
         deadline = clock.now() + (gateway.default_timeout_ms / 1000 if timeout_s is None else timeout_s)
         caller = current_caller()
-        if not can_share:
+        if key is None:
             return await self._send_alone(kind, request, deadline, caller)
         if (rejection := caller.admit_request(SPECS[kind.name], request)) is not None:
             gateway.tally.count(kind.name, rejection := gateway.rejection or rejection)
             return rejection
-        name = kind.name, gateway.shard_of(request.key)
+        name = kind.name, gateway.shard_of(key)
         queue = self._queues.get(name) or self._queues.setdefault(name, _Queue(kind, gateway, clock))
         if (result := await queue.submit(request, deadline)) is None:
             if clock.now() >= deadline:
@@ -96,7 +108,7 @@ class _Kind(NamedTuple):
     name: str
     combine: Callable[[Sequence[Any]], Command]
     separate: Callable[[Sequence[Any], Reply], Sequence[Any]]
-    """Returns the responses in the order of the requests. If the reply was full, the last ones are missing."""
+    """Returns the responses in the order of the requests. A request with None or no response is sent separately."""
 
 
 @dataclass(slots=True)
@@ -230,5 +242,24 @@ def _separate_gets(requests: Sequence[GetRequest], reply: Reply) -> Sequence[Get
     ]
 
 
+def _combine_txns(requests: Sequence[TxnRequest]) -> Command:
+    command = Command()
+    command.txns.txns.extend(requests)
+    return command
+
+
+def _separate_txns(requests: Sequence[TxnRequest], reply: Reply) -> Sequence[TxnResponse | None]:
+    """Return the response to each transaction of a batch with a complete header, or None if it was skipped."""
+    header, responses = reply.txns.header, list[TxnResponse | None]()
+    for response in reply.txns.responses:
+        header.revision = response.header.revision
+        response.header.CopyFrom(header)
+        responses.append(response)
+    for index in reply.txns.skipped:
+        responses[index] = None
+    return responses
+
+
+_TXNS = _Kind("txn", _combine_txns, _separate_txns)
 _PUTS = _Kind("put", _combine_puts, _separate_puts)
 _GETS = _Kind("get", _combine_gets, _separate_gets)

@@ -17,6 +17,8 @@ from ostraka_server.api.etcd.alarms import AlarmService
 from ostraka_server.api.etcd.auth import AuthService
 from ostraka_server.api.etcd.errors import EtcdError
 from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
+from ostraka_server.api.etcd.kv import KvService
+from ostraka_server.api.etcd.leases import LeaseService
 from ostraka_server.api.etcd.maintenance import MaintenanceService
 from ostraka_server.api.etcd.members import Members
 from ostraka_server.api.etcd.watch import WatchService
@@ -58,8 +60,24 @@ def method_table(
     auth: AuthService,
 ) -> list[Method]:
     """Return all methods of etcd 3.4 to 3.7. The services that need only the key space are constructed here."""
+    kv, leases = KvService(keyspace), LeaseService(keyspace)
     watch = WatchService(keyspace, settings.progress_notify_ms / 1000)
     return [
+        _row("KV/Range", "kv/range", etcd.RangeRequest, kv.range),
+        _row("KV/Put", "kv/put", etcd.PutRequest, kv.put),
+        _row("KV/DeleteRange", "kv/deleterange", etcd.DeleteRangeRequest, kv.delete_range),
+        _row("KV/Txn", "kv/txn", etcd.TxnRequest, kv.txn),
+        _row("KV/Compact", "kv/compaction", etcd.CompactionRequest, kv.compact),
+        _row("Lease/LeaseGrant", "lease/grant", etcd.LeaseGrantRequest, leases.grant),
+        _row("Lease/LeaseRevoke", "lease/revoke kv/lease/revoke", etcd.LeaseId, leases.revoke),
+        _row("Lease/LeaseKeepAlive", "lease/keepalive", etcd.LeaseId, leases.keep_alive, bidi=True),
+        _row(
+            "Lease/LeaseTimeToLive",
+            "lease/timetolive kv/lease/timetolive",
+            etcd.LeaseTimeToLiveRequest,
+            leases.time_to_live,
+        ),
+        _row("Lease/LeaseLeases", "lease/leases kv/lease/leases", etcd.Empty, leases.leases),
         _row("Watch/Watch", "watch", etcd.WatchRequest, watch.watch, bidi=True),
         _row("Cluster/MemberList", "cluster/member/list", etcd.MemberListRequest, members.member_list),
         _row("Maintenance/Status", "maintenance/status", etcd.Empty, maintenance.status),

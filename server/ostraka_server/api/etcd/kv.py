@@ -1,0 +1,222 @@
+"""etcd's KV service. Plain gets, plain puts and simple transactions of different callers are batched."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
+from typing import TypeVar
+
+from ostraka.errors import Status
+from ostraka.v1 import kv_pb2 as kv
+from ostraka.v1.common_pb2 import SERIALIZABLE, Reason
+from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.lease_pb2 import LeasesRequest
+from ostraka_server.api.etcd import translation
+from ostraka_server.api.etcd.errors import EtcdError, Known
+from ostraka_server.api.etcd.keyspace import Keyspace, Rpc, unsigned
+from ostraka_server.api.etcd.ranges import LargeReads, is_whole
+from ostraka_server.commands.txn_validation import is_read_only, pieces
+from ostraka_server.gateway.batcher import Batcher
+from ostraka_server.wire import etcd_pb2 as etcd
+
+SNAPSHOT_ATTEMPTS = 3
+"""How often a large read of the current state is started if compactions keep discarding the revision that it reads."""
+
+_T = TypeVar("_T")
+
+
+class KvService:
+    """Serves Range, Put, DeleteRange, Txn and Compact."""
+
+    def __init__(self, keyspace: Keyspace) -> None:
+        self._keyspace = keyspace
+        self._batcher = Batcher(keyspace.gateway, keyspace.clock)
+        self._large_reads = LargeReads(keyspace)
+
+    async def range(self, request: etcd.RangeRequest, rpc: Rpc) -> etcd.RangeResponse:
+        """Return all keys that the request selects, in one response."""
+        translation.check_range(request)
+        keyspace = self._keyspace
+        if not translation.is_get(request):
+            return await _until_not_overtaken(partial(self._read_range, request, rpc))
+        get = kv.GetRequest(key=keyspace.key(request.key))
+        if request.revision > 0:
+            get.revision = request.revision
+        if request.serializable:
+            get.strength = SERIALIZABLE
+        found: kv.GetResponse = await keyspace.retry(partial(self._batcher.get, get), rpc, idempotent=True)
+        response = etcd.RangeResponse()
+        keyspace.fill_header(response.header, found.header)
+        translation.fill_get_response(response, found, keyspace)
+        return response
+
+    async def _read_range(self, request: etcd.RangeRequest, rpc: Rpc) -> etcd.RangeResponse | None:
+        """Read a range. Return None if a compaction has discarded the revision that was chosen for its pages."""
+        keyspace, command, response = self._keyspace, Command(), etcd.RangeResponse()
+        translation.fill_range(native := command.range, request, keyspace)
+        if request.serializable:
+            native.strength = SERIALIZABLE
+        first: kv.RangeResponse | None = (await keyspace.execute(command, rpc)).range
+        assert first is not None
+        keyspace.fill_header(response.header, first.header)
+        if is_whole(native, first):
+            translation.fill_range_response(response, first, keyspace)
+            return response
+        native.revision = first.read_revision
+        if request.serializable:  # The next page may come from a replica that is further behind.
+            native.min_revision = first.read_revision
+        if not self._large_reads.has_capacity:
+            first = None
+        try:
+            async with self._large_reads.begin(rpc) as large:
+                await large.read(response, native, first)
+        except EtcdError as error:
+            if error.reason == Reason.COMPACTED and request.revision <= 0:
+                return None
+            raise
+        return response
+
+    async def put(self, request: etcd.PutRequest, rpc: Rpc) -> etcd.PutResponse:
+        """Set a key. The response's header has the revision that this put has created."""
+        keyspace, command = self._keyspace, Command()
+        translation.fill_put(command, request, keyspace)
+        self._check_size(len(request.key) + len(request.value))
+        result: kv.PutResponse | kv.UpdateResponse
+        if command.HasField("put"):
+            result = await keyspace.retry(partial(self._batcher.put, command.put), rpc, idempotent=False)
+        elif command.HasField("leased_put"):
+            result = (await keyspace.execute(command, rpc)).put
+        else:
+            result = await self._update(command, request.lease, rpc)
+        response = etcd.PutResponse()
+        keyspace.fill_header(response.header, result.header)
+        translation.fill_put_response(response, result, keyspace)
+        return response
+
+    async def _update(self, command: Command, lease: int, rpc: Rpc) -> kv.UpdateResponse:
+        """Execute an update. Outside a transaction, etcd reports a missing lease in preference to a missing key."""
+        keyspace = self._keyspace
+        try:
+            return (await keyspace.execute(command, rpc)).update
+        except EtcdError as error:
+            if lease and error.reason == Reason.NO_SUCH_KEY:
+                describe = Command(leases=LeasesRequest(key=keyspace.routing_key, lease=unsigned(lease)))
+                if not (await keyspace.execute(describe, rpc)).leases.leases:
+                    raise Known.LEASE_NOT_FOUND.error() from None
+            raise
+
+    async def delete_range(self, request: etcd.DeleteRangeRequest, rpc: Rpc) -> etcd.DeleteRangeResponse:
+        """Delete the keys of a range in one revision."""
+        keyspace, command, response = self._keyspace, Command(), etcd.DeleteRangeResponse()
+        translation.fill_delete(command.delete, request, keyspace)
+        result = (await keyspace.execute(command, rpc)).delete
+        keyspace.fill_header(response.header, result.header)
+        translation.fill_delete_response(response, result, keyspace)
+        return response
+
+    async def txn(self, request: etcd.TxnRequest, rpc: Rpc) -> etcd.TxnResponse:
+        """Execute a transaction."""
+        keyspace = self._keyspace
+        native = translation.translate_txn(request, keyspace)
+        if not is_read_only(native):
+            self._check_size(request.ByteSize())
+            return self._response(await keyspace.retry(partial(self._batcher.txn, native), rpc, idempotent=False))
+        if next(pieces(native), None) is None:
+            response = _succeed_without_keys(request)
+            response.header.CopyFrom(await keyspace.current_header(rpc))
+            return response
+        try:
+            return self._response((await keyspace.execute(Command(txn=native), rpc)).txn)
+        except EtcdError as error:
+            if error.reason != Reason.TOO_LARGE:
+                raise
+        return await _until_not_overtaken(partial(self._read_large_txn, native, rpc))
+
+    async def _read_large_txn(self, request: kv.TxnRequest, rpc: Rpc) -> etcd.TxnResponse | None:
+        """Evaluate the compares of a read-only transaction, and then read each range at the same revision.
+
+        Return None if a compaction has discarded that revision.
+        """
+        outline = Command(txn=request)
+        for operation in _reads(outline.txn):
+            _as_range(operation).MergeFrom(kv.RangeRequest(count_only=True, without_count=True))
+        result = (await self._keyspace.execute(outline, rpc)).txn
+        response = self._response(result)
+        try:
+            async with self._large_reads.begin(rpc) as large:
+                for read, to in _executed_reads(request, response):
+                    read.revision = read.revision or result.header.revision
+                    await large.read(to, read)
+        except EtcdError as error:
+            if error.reason == Reason.COMPACTED:  # The next outline fails if the request itself names that revision.
+                return None
+            raise
+        return response
+
+    def _response(self, result: kv.TxnResponse) -> etcd.TxnResponse:
+        response = etcd.TxnResponse()
+        self._keyspace.fill_header(response.header, result.header)
+        translation.fill_txn_response(response, result, self._keyspace)
+        return response
+
+    async def compact(self, request: etcd.CompactionRequest, rpc: Rpc) -> etcd.HeaderResponse:
+        """Discard the history before a revision. Disk space is reclaimed in the background, even with `physical`."""
+        keyspace = self._keyspace
+        if request.revision < 0:
+            raise Known.COMPACTED.error()
+        if request.revision == 0:  # This discards nothing, and fails only if the first revision is gone.
+            probe = kv.RangeRequest(key=keyspace.routing_key, revision=1, count_only=True, without_count=True)
+            header = (await keyspace.execute(Command(range=probe), rpc)).range.header
+        else:
+            command = Command(compact=kv.CompactRequest(shard=keyspace.shard, revision=request.revision))
+            header = (await keyspace.execute(command, rpc)).compact.header
+        return etcd.HeaderResponse(header=keyspace.header(header))
+
+    def _check_size(self, size: int) -> None:
+        if size > self._keyspace.limits.request_bytes_max:
+            raise Known.REQUEST_TOO_LARGE.error()
+
+
+async def _until_not_overtaken(read: Callable[[], Awaitable[_T | None]]) -> _T:
+    """Repeat a read that returns None if a compaction has overtaken it."""
+    for _ in range(SNAPSHOT_ATTEMPTS):
+        if (response := await read()) is not None:
+            return response
+    raise EtcdError(
+        Status.UNAVAILABLE,
+        f"the history was compacted during each of {SNAPSHOT_ATTEMPTS} attempts to read this large range: try again, "
+        "or compact to an older revision",
+    )
+
+
+def _succeed_without_keys(request: etcd.TxnRequest) -> etcd.TxnResponse:
+    """Return the response to a transaction that contains nothing but other transactions."""
+    responses = [etcd.ResponseOp(response_txn=_succeed_without_keys(each.request_txn)) for each in request.success]
+    return etcd.TxnResponse(header=etcd.ResponseHeader(), succeeded=True, responses=responses)
+
+
+def _reads(request: kv.TxnRequest) -> Iterator[kv.Operation]:
+    """Yield the gets and ranges in all branches of a read-only transaction."""
+    for operation in (*request.then, *request.otherwise):
+        yield from _reads(operation.txn) if operation.HasField("txn") else (operation,)
+
+
+def _executed_reads(
+    request: kv.TxnRequest, response: etcd.TxnResponse
+) -> Iterator[tuple[kv.RangeRequest, etcd.RangeResponse]]:
+    """Yield a copy of each read that a read-only transaction has executed, together with its response."""
+    for operation, result in zip(
+        request.then if response.succeeded else request.otherwise, response.responses, strict=True
+    ):
+        if operation.HasField("txn"):
+            yield from _executed_reads(operation.txn, result.response_txn)
+        else:
+            (copy := kv.Operation()).CopyFrom(operation)
+            yield _as_range(copy), result.response_range
+
+
+def _as_range(read: kv.Operation) -> kv.RangeRequest:
+    """Return the range of a read, after replacing a get by the equivalent range."""
+    if read.HasField("get"):
+        read.range.CopyFrom(kv.RangeRequest(key=read.get.key, revision=read.get.revision))
+    return read.range

@@ -1,0 +1,160 @@
+"""etcd's Lease service. Its leases are native leases in the shard of the prefix, with TTLs in whole seconds."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+
+from ostraka.errors import Status
+from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.v1.lease_pb2 import GrantRequest, LeaseInfo, LeaseKeysRequest, LeasesRequest, RenewRequest, RevokeRequest
+from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply
+from ostraka_server.api.etcd.keyspace import Keyspace, Rpc, signed, unsigned
+from ostraka_server.calls.caller import current_caller
+from ostraka_server.commands.expiry import TTL_MS_MAX
+from ostraka_server.wire import etcd_pb2 as etcd
+
+TTL_S_MIN = 2
+"""A shorter TTL is raised to this one, as in etcd with its default election timeout."""
+
+ETCD_TTL_S_MAX = 9_000_000_000
+"""etcd's own limit, above which clients expect its error. Ostraka's limit is lower."""
+
+RENEWALS_QUEUED_MAX = 1024
+"""The number of requests that a keep-alive stream reads ahead, and therefore renews with one command."""
+
+
+class LeaseService:
+    """Serves LeaseGrant, LeaseRevoke, LeaseKeepAlive, LeaseTimeToLive and LeaseLeases."""
+
+    def __init__(self, keyspace: Keyspace) -> None:
+        self._keyspace = keyspace
+
+    async def grant(self, request: etcd.LeaseGrantRequest, rpc: Rpc) -> etcd.LeaseResponse:
+        """Create a lease.
+
+        A generated id belongs to nobody else, so it gets the native grant, which can be repeated after an unknown
+        outcome. An id that the client has chosen must be new.
+        """
+        keyspace, ttl_s = self._keyspace, max(request.TTL, TTL_S_MIN)
+        if ttl_s > ETCD_TTL_S_MAX:
+            raise Known.LEASE_TTL_TOO_LARGE.error()
+        if ttl_s * 1000 > TTL_MS_MAX:
+            message = f"a lease's TTL can be at most {TTL_MS_MAX // 1000} seconds (366 days); got {ttl_s}"
+            raise EtcdError(Status.OUT_OF_RANGE, f"{message}: use a shorter TTL and renew the lease")
+        lease = request.ID or keyspace.random.randrange(1, 1 << 63)
+        grant = GrantRequest(key=keyspace.routing_key, lease=unsigned(lease), ttl_ms=ttl_s * 1000)
+        command = Command(create_lease=grant) if request.ID else Command(grant=grant)
+        reply = await keyspace.execute(command, rpc, idempotent=not request.ID)
+        return etcd.LeaseResponse(header=keyspace.header(reply.grant.header), ID=lease, TTL=ttl_s)
+
+    async def revoke(self, request: etcd.LeaseId, rpc: Rpc) -> etcd.HeaderResponse:
+        """End a lease and delete its keys in one revision."""
+        keyspace = self._keyspace
+        revoke = RevokeRequest(key=keyspace.routing_key, lease=unsigned(request.ID))
+        if not request.ID or not (result := (await keyspace.execute(Command(revoke=revoke), rpc)).revoke).revoked:
+            raise Known.LEASE_NOT_FOUND.error()
+        return etcd.HeaderResponse(header=keyspace.header(result.header))
+
+    async def keep_alive(self, requests: AsyncIterator[etcd.LeaseId], rpc: Rpc) -> AsyncIterator[etcd.LeaseResponse]:
+        """Renew leases, and respond in the order of the requests, until the client half-closes the stream.
+
+        The requests that arrive during one renewal share the next one. A TTL of 0 means that the shard's leader has
+        found no such lease. Every failure ends the stream instead.
+        """
+        keyspace, backlog = self._keyspace, _Backlog(requests)
+        try:
+            with current_caller().on_lockout(backlog.reject):
+                while leases := await backlog.take():
+                    renew = RenewRequest(key=keyspace.routing_key, leases=map(unsigned, leases))
+                    result = (await keyspace.execute(Command(renew=renew), rpc, idempotent=True)).renew
+                    header = keyspace.header(result.header)
+                    for lease, remaining_ms in zip(leases, result.remaining_ms, strict=True):
+                        yield etcd.LeaseResponse(header=header, ID=lease, TTL=_seconds(remaining_ms))
+        finally:
+            backlog.close()
+
+    async def time_to_live(self, request: etcd.LeaseTimeToLiveRequest, rpc: Rpc) -> etcd.LeaseTimeToLiveResponse:
+        """Describe a lease. The TTL is the number of whole seconds that are left, or -1 if there is no such lease."""
+        keyspace = self._keyspace
+        if not request.ID:
+            return etcd.LeaseTimeToLiveResponse(header=await keyspace.current_header(rpc), TTL=-1)
+        command = Command(lease_keys=LeaseKeysRequest(key=keyspace.routing_key, lease=unsigned(request.ID)))
+        keys: list[bytes] = []
+        while True:
+            page = (await keyspace.execute(command, rpc)).leases
+            response = etcd.LeaseTimeToLiveResponse(header=keyspace.header(page.header), ID=request.ID, TTL=-1)
+            if not page.leases:
+                return response
+            lease = page.leases[0]
+            if request.keys:
+                keys += map(keyspace.strip, filter(keyspace.contains, lease.keys))
+            if not (request.keys and page.more):
+                # The lease clock has a resolution of 1 ms, and some time has always passed since the last renewal.
+                response.TTL, response.grantedTTL = max(0, lease.remaining_ms - 1) // 1000, _seconds(lease.ttl_ms)
+                response.keys.extend(keys)
+                return response
+            command.lease_keys.after = lease.keys[-1]
+
+    async def leases(self, request: etcd.Empty, rpc: Rpc) -> etcd.LeaseLeasesResponse:
+        """List the leases, starting with the one that expires first."""
+        keyspace = self._keyspace
+        command, found = Command(leases=LeasesRequest(key=keyspace.routing_key)), list[tuple[int, int]]()
+        while True:
+            page = (await keyspace.execute(command, rpc)).leases
+            found += ((each.remaining_ms, signed(each.lease)) for each in page.leases if not self._is_foreign(each))
+            if not page.more:
+                leases = [etcd.LeaseId(ID=lease) for _, lease in sorted(found)]
+                return etcd.LeaseLeasesResponse(header=keyspace.header(page.header), leases=leases)
+            command.leases.after = page.leases[-1].lease
+
+    def _is_foreign(self, lease: LeaseInfo) -> bool:
+        """Return whether a lease holds a native lock or keys outside the prefix, and none of etcd's keys."""
+        return bool(lease.lock or lease.keys) and not any(map(self._keyspace.contains, lease.keys))
+
+
+class _Backlog:
+    """Reads the requests of a keep-alive stream while earlier ones are being renewed."""
+
+    def __init__(self, requests: AsyncIterator[etcd.LeaseId]) -> None:
+        self._leases: list[int] = []
+        self._rejection: Reply | None = None
+        self._changed, self._taken = asyncio.Event(), asyncio.Event()
+        self._reader = asyncio.create_task(self._read(requests))
+        self._reader.add_done_callback(lambda _: self._changed.set())
+
+    async def take(self) -> list[int]:
+        """Wait for requests and return the ids of all that have arrived, or an empty list at the end of the stream."""
+        while not (self._leases or self._rejection is not None or self._reader.done()):
+            self._changed.clear()
+            await self._changed.wait()
+        if self._rejection is not None:
+            raise from_reply(self._rejection)
+        leases, self._leases = self._leases, []
+        self._taken.set()
+        if not leases:
+            self._reader.result()  # This raises the error with which reading has failed, if any.
+        return leases
+
+    def reject(self, rejection: Reply) -> None:
+        """Make `take` raise an error."""
+        self._rejection = rejection
+        self._changed.set()
+
+    def close(self) -> None:
+        """Stop reading."""
+        if not self._reader.cancel() and not self._reader.cancelled():
+            self._reader.exception()  # Otherwise asyncio would log an error that no longer matters.
+
+    async def _read(self, requests: AsyncIterator[etcd.LeaseId]) -> None:
+        async for request in requests:
+            self._leases.append(request.ID)
+            self._changed.set()
+            if len(self._leases) == RENEWALS_QUEUED_MAX:
+                self._taken.clear()
+                await self._taken.wait()
+
+
+def _seconds(ttl_ms: int) -> int:
+    """Round up, so that a lease that exists never has a TTL of 0."""
+    return -(-ttl_ms // 1000)
