@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from ostraka_server.api.etcd.front_end import EtcdApi
 from ostraka_server.api.etcd.grpc_port import etcd_server
+from ostraka_server.api.etcd.http.gateway import JsonGateway
+from ostraka_server.api.etcd.http.server import HttpServer
 from ostraka_server.api.etcd.keyspace import EtcdLimits, Keyspace
 from ostraka_server.api.etcd.members import EtcdAddresses
 from ostraka_server.api.grpc.health import Health
@@ -54,6 +56,7 @@ class EtcdPorts:
         self._stats = stats
         self._certificates = certificates
         self._grpc: Server | None = None
+        self._http: HttpServer | None = None
 
     async def open(self) -> dict[str, Address]:
         """Start listening, and return the bound address of each port by its name. Raises PortTaken."""
@@ -62,6 +65,12 @@ class EtcdPorts:
             self._grpc = etcd_server(config, self.api, self._health, self._stats, self._node.guard)
             bound["etcd"] = listen(self._grpc, config.listen_etcd, "listen_etcd", self._certificates)
             await self._grpc.start()
+        if config.listen_etcd_http is not None:
+            clock, certificates = self._node.surroundings.clock, self._certificates
+            gateway = JsonGateway(self.api, self._node.guard, config.limits, clock, self._stats)
+            self._http = HttpServer(gateway, config.limits, clock)
+            contexts = None if certificates is None else certificates.for_clients()
+            bound["etcd_http"] = await self._http.listen(config.listen_etcd_http, contexts)
         self.api.members.own = EtcdAddresses(
             _advertised(config.advertise_etcd, bound.get("etcd")),
             _advertised(config.advertise_etcd_http, bound.get("etcd_http")),
@@ -72,6 +81,8 @@ class EtcdPorts:
         """Stop listening, and end all streams. This is safe to call after `open` has failed."""
         if self._grpc is not None:
             await self._grpc.stop(grace=STOP_GRACE_S)
+        if self._http is not None:
+            await self._http.close(STOP_GRACE_S)
 
 
 def _advertised(configured: Address | None, bound: Address | None) -> Address | None:

@@ -36,6 +36,12 @@ class Certificates:
         self.http = _contexts(ssl.PROTOCOL_TLS_SERVER, cert, key, http_authorities)
         self._period = MadeOfFiles([cert, key], partial(_period, cert, key))
 
+    def for_clients(self) -> MadeOfFiles[ssl.SSLContext]:
+        """Return the contexts for a port that is not served by gRPC and accepts the same clients as the client port."""
+        cert, key = self.as_client.cert, self.as_client.key
+        assert cert is not None and key is not None
+        return _contexts(ssl.PROTOCOL_TLS_SERVER, Path(cert), Path(key), self.client_authorities)
+
     def expiry(self) -> float:
         """Return the earliest expiry of the node's certificate and its intermediate CAs, in seconds since 1970."""
         return self._period.get()[1]

@@ -1,0 +1,61 @@
+"""Encodes responses as JSON in the way that etcd does, in pieces of bounded cost."""
+
+from __future__ import annotations
+
+import json
+from binascii import b2a_base64
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final
+
+from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.message import Message
+
+PIECE_BYTES: Final = 64 << 10
+"""A piece ends once it has this size. Encoding one takes a few milliseconds, even if it has only tiny fields."""
+
+
+def encode(message: Message) -> Iterator[bytes]:
+    """Yield the JSON form of a message in pieces. Each has at most `PIECE_BYTES` plus one field, and none is empty."""
+    parts: list[bytes] = []
+    size = 0
+    for part in _parts(message):
+        if size >= PIECE_BYTES:
+            yield b"".join(parts)
+            parts, size = [], 0
+        parts.append(part)
+        size += len(part)
+    yield b"".join(parts)
+
+
+def _parts(message: Message) -> Iterator[bytes]:
+    before = b"{"
+    for field, value in message.ListFields():
+        name, before = b'%b"%b":' % (before, field.name.encode()), b","
+        scalar = _SCALARS.get(field.type)
+        if field.is_repeated:
+            for index, each in enumerate(value):
+                yield b"," if index else name + b"["
+                yield from _parts(each) if scalar is None else (scalar(field, each),)
+            yield b"]"
+        elif scalar is None:
+            yield name
+            yield from _parts(value)
+        else:
+            yield name + scalar(field, value)
+    yield b"}" if before == b"," else b"{}"
+
+
+def _enum(field: Any, value: int) -> bytes:
+    known = field.enum_type.values_by_number.get(value)
+    return b"%d" % value if known is None else b'"%b"' % known.name.encode()
+
+
+_SCALARS: Final[Mapping[int, Callable[[FieldDescriptor, Any], bytes]]] = {
+    FieldDescriptor.TYPE_BOOL: lambda _, value: b"true" if value else b"false",
+    FieldDescriptor.TYPE_BYTES: lambda _, value: b'"%b"' % b2a_base64(value, newline=False),
+    FieldDescriptor.TYPE_ENUM: _enum,
+    FieldDescriptor.TYPE_INT64: lambda _, value: b'"%d"' % value,
+    FieldDescriptor.TYPE_STRING: lambda _, value: json.dumps(value).encode(),
+    FieldDescriptor.TYPE_UINT32: lambda _, value: b"%d" % value,
+    FieldDescriptor.TYPE_UINT64: lambda _, value: b'"%d"' % value,
+}

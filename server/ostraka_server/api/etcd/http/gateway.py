@@ -1,0 +1,256 @@
+"""Routes HTTP requests to the methods of etcd's API, and writes their results and errors as JSON."""
+
+from __future__ import annotations
+
+import json
+import logging
+import re
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from contextlib import AbstractAsyncContextManager, ExitStack, aclosing, asynccontextmanager, nullcontext
+from http import HTTPStatus
+from itertools import chain
+from math import inf
+from typing import Any, Final
+
+from google.protobuf.message import Message
+
+from ostraka.clock import Clock, next_turn, time_limit
+from ostraka.errors import Status
+from ostraka_server.access.guard import ClientCaller, Credentials, Guard, client_caller
+from ostraka_server.api.etcd.auth import authorization_of
+from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply
+from ostraka_server.api.etcd.front_end import EtcdApi, admission_error
+from ostraka_server.api.etcd.http.encoding import encode
+from ostraka_server.api.etcd.http.requests import Requests
+from ostraka_server.api.etcd.http.server import Exchange, Headers, HttpError
+from ostraka_server.api.etcd.keyspace import Rpc
+from ostraka_server.api.etcd.maintenance import VERSION
+from ostraka_server.api.etcd.methods import Method
+from ostraka_server.api.grpc.interceptor import MethodStats, RpcStats
+from ostraka_server.config import Limits
+
+PREFIXES: Final = ("/v3/", "/v3beta/", "/v3alpha/")
+
+_HTTP_STATUSES: Final[Mapping[Status, HTTPStatus]] = {
+    Status.CANCELLED: HTTPStatus.REQUEST_TIMEOUT,
+    Status.INVALID_ARGUMENT: HTTPStatus.BAD_REQUEST,
+    Status.DEADLINE_EXCEEDED: HTTPStatus.GATEWAY_TIMEOUT,
+    Status.NOT_FOUND: HTTPStatus.NOT_FOUND,
+    Status.PERMISSION_DENIED: HTTPStatus.FORBIDDEN,
+    Status.RESOURCE_EXHAUSTED: HTTPStatus.TOO_MANY_REQUESTS,
+    Status.FAILED_PRECONDITION: HTTPStatus.PRECONDITION_FAILED,
+    Status.ABORTED: HTTPStatus.CONFLICT,
+    Status.OUT_OF_RANGE: HTTPStatus.BAD_REQUEST,
+    Status.UNIMPLEMENTED: HTTPStatus.NOT_IMPLEMENTED,
+    Status.UNAVAILABLE: HTTPStatus.SERVICE_UNAVAILABLE,
+    Status.UNAUTHENTICATED: HTTPStatus.UNAUTHORIZED,
+}
+"""The HTTP status for each gRPC status. Any other is 500."""
+
+_KINDS: Final = {(False, False): "unary", (False, True): "server_stream", (True, True): "bidi_stream"}
+_TIMEOUT: Final = re.compile(r"([0-9]{1,12})([HMSmun])")
+_UNITS_S: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
+_METADATA: Final = "grpc-metadata-"
+_OK: Final = 0
+
+log = logging.getLogger("ostraka.etcd")
+
+
+class JsonGateway:
+    """Serves every method in etcd's table as JSON, and /version and /health. Implements `server.Application`."""
+
+    def __init__(self, api: EtcdApi, guard: Guard, limits: Limits, clock: Clock, stats: RpcStats) -> None:
+        """Create the gateway. Its calls are counted in `stats`, under the names of their gRPC methods."""
+        self._api, self._guard, self._limits, self._clock, self._stats = api, guard, limits, clock, stats
+        self._routes = {
+            prefix + path: method for method in api.methods for path in method.json_paths for prefix in PREFIXES
+        }
+        self._pages: Mapping[str, Callable[[], tuple[HTTPStatus, object]]] = {
+            "/version": _version,
+            "/health": self._health,
+        }
+        self._running = 0
+
+    def identify(self, exchange: Exchange) -> ClientCaller:
+        peer = exchange.peer
+        authorization = authorization_of(_metadata(exchange))
+        return self._guard.caller(
+            Credentials(authorization, peer.certificate_names, is_private=peer.is_private, peer=peer.address)
+        )
+
+    def describe(self, error: HttpError) -> bytes:
+        return _error_body(_translate(error))
+
+    async def serve(self, exchange: Exchange) -> None:
+        method, page = self._routes.get(exchange.path), self._pages.get(exchange.path)
+        allowed = ("POST",) if page is None else ("GET", "HEAD")
+        if method is None and page is None:
+            error = EtcdError(Status.NOT_FOUND, "no such path: this port serves etcd's v3 API, such as /v3/kv/range")
+            await _send_error(exchange, error)
+        elif exchange.method not in allowed:
+            error = EtcdError(Status.UNIMPLEMENTED, f"this path does not support the HTTP method: use {allowed[0]}")
+            await _send_error(exchange, error, HTTPStatus.METHOD_NOT_ALLOWED, [("Allow", ", ".join(allowed))])
+        elif method is not None:
+            await self._call(method, exchange)
+        elif page is not None:
+            status, document = page()
+            await exchange.respond(status, _dumps(document))
+
+    def _health(self) -> tuple[HTTPStatus, object]:
+        """Report whether this node can serve requests. This reads only local state, because anyone may ask."""
+        keyspace = self._api.keyspace
+        try:
+            if (rejection := keyspace.gateway.rejection or self._guard.source.rejection) is not None:
+                raise from_reply(rejection)
+            if not keyspace.has_leader:
+                raise Known.NO_LEADER.error()
+        except EtcdError as error:
+            return HTTPStatus.SERVICE_UNAVAILABLE, {"health": "false", "reason": error.message}
+        return HTTPStatus.OK, {"health": "true", "reason": ""}
+
+    async def _call(self, method: Method, exchange: Exchange) -> None:
+        """Run one call and send its outcome. A call whose connection closes is counted as cancelled."""
+        if (stats := self._stats.get(method.path)) is None:
+            stats = self._stats[method.path] = MethodStats(_KINDS[method.streams_requests, method.streams_responses])
+        stats.started += 1
+        caller, started_at = client_caller(), self._clock.now()
+        assert caller is not None, "the server runs each request as the caller that `identify` returns"
+        code: int = Status.CANCELLED
+        try:
+            with ExitStack() as cleanup:
+                self._admit(method, exchange, caller, cleanup)
+                await self._run(method, exchange, cleanup)
+            code = _OK
+        except Exception as failure:
+            error = _translate(failure)
+            code = error.code
+            await caller.push_back()
+            await _send_error(exchange, error, failure.status if isinstance(failure, HttpError) else None)
+        finally:
+            stats.handled[code] += 1
+            stats.seconds.observe(self._clock.now() - started_at)
+
+    def _admit(self, method: Method, exchange: Exchange, caller: ClientCaller, cleanup: ExitStack) -> None:
+        """Count a call as running until `cleanup`, or raise the error that rejects it before its body is read."""
+        if exchange.header("origin") or exchange.header("sec-fetch-site"):
+            # Browsers add these headers, and a page cannot remove them. It could otherwise use the browser's access.
+            raise EtcdError(
+                Status.PERMISSION_DENIED,
+                "requests from web pages are not allowed: omit the Origin and Sec-Fetch-Site headers",
+            )
+        cleanup.callback(caller.close)
+        if (rejection := caller.open(method.path, is_stream=method.streams_responses)) is not None:
+            raise admission_error(rejection)
+        if self._running >= self._limits.rpcs_max:
+            raise Known.TOO_MANY_REQUESTS.error()
+        self._api.check_enabled(method)
+        self._running += 1
+        cleanup.callback(self._count_end)
+
+    def _count_end(self) -> None:
+        self._running -= 1
+
+    async def _run(self, method: Method, exchange: Exchange, cleanup: ExitStack) -> None:
+        def when_sent(callback: Callable[[], None]) -> None:
+            cleanup.callback(callback)
+
+        rpc = Rpc(
+            deadline=self._clock.now() + _timeout_s(exchange),
+            requires_leader=("hasleader", "true") in _metadata(exchange),
+            is_json=True,
+            when_sent=when_sent,
+        )
+        requests = Requests(exchange, method.request_type, self._limits.request_bytes_max, self._clock)
+        run: Callable[[Any, Rpc], Any] = method.run
+        if not method.streams_responses:
+            async with self._until(rpc.deadline):
+                response = await run(await requests.only(), rpc)
+            return await _send_response(exchange, response)
+        async with self._until(rpc.deadline):
+            request = requests if method.streams_requests else await requests.only()
+            async with aclosing(run(request, rpc)) as results:
+                async for result in results:
+                    await _send_result(exchange, result)
+        await exchange.end_chunks()
+
+    def _until(self, deadline: float) -> AbstractAsyncContextManager[None]:
+        return nullcontext() if deadline == inf else _deadline(self._clock, deadline)
+
+
+@asynccontextmanager
+async def _deadline(clock: Clock, deadline: float) -> AsyncIterator[None]:
+    try:
+        async with time_limit(clock, deadline - clock.now()):
+            yield
+    except TimeoutError:
+        raise EtcdError(Status.DEADLINE_EXCEEDED, "context deadline exceeded") from None
+
+
+def _metadata(exchange: Exchange) -> Iterator[tuple[str, str]]:
+    """Yield the gRPC metadata that the headers of a request stand for."""
+    for name, values in exchange.headers.items():
+        if name == "authorization" or name.startswith(_METADATA):
+            yield from ((name.removeprefix(_METADATA), value) for value in values)
+
+
+def _timeout_s(exchange: Exchange) -> float:
+    """Return the timeout in the Grpc-Timeout header. As in etcd, zero means that there is none."""
+    if not (values := exchange.header("grpc-timeout")):
+        return inf
+    if (found := _TIMEOUT.fullmatch(values[0])) is None:
+        raise EtcdError(Status.INVALID_ARGUMENT, "invalid Grpc-Timeout: send a number and a unit, such as 5S or 500m")
+    return int(found[1]) * _UNITS_S[found[2]] or inf
+
+
+def _version() -> tuple[HTTPStatus, object]:
+    return HTTPStatus.OK, {"etcdserver": VERSION, "etcdcluster": f"{VERSION.rpartition('.')[0]}.0"}
+
+
+async def _send_response(exchange: Exchange, response: Message) -> None:
+    """Send the response of a unary call. A large one is encoded only as fast as the client reads it."""
+    pieces = encode(response)
+    first = next(pieces)
+    if (second := next(pieces, None)) is None:
+        return await exchange.respond(HTTPStatus.OK, first)
+    for piece in chain((first, second), pieces):
+        await exchange.send_chunk(piece)
+        await next_turn()
+    await exchange.end_chunks()
+
+
+async def _send_result(exchange: Exchange, result: Message) -> None:
+    """Send one response of a stream as one chunk."""
+    parts = [b'{"result":']
+    for piece in encode(result):
+        parts.append(piece)
+        await next_turn()
+    await exchange.send_chunk(b"".join((*parts, b"}\n")))
+
+
+async def _send_error(
+    exchange: Exchange, error: EtcdError, status: HTTPStatus | None = None, headers: Headers = ()
+) -> None:
+    """Send an error as the whole response, or as the last chunk of a stream that has started."""
+    status = status or _HTTP_STATUSES.get(error.code, HTTPStatus.INTERNAL_SERVER_ERROR)
+    if not exchange.has_responded:
+        return await exchange.respond(status, _error_body(error), headers)
+    details = {"grpc_code": error.code, "http_code": status, "message": error.message, "http_status": status.phrase}
+    await exchange.send_chunk(_dumps({"error": details}) + b"\n")
+    await exchange.end_chunks()
+
+
+def _translate(error: Exception) -> EtcdError:
+    if isinstance(error, EtcdError):
+        return error
+    if isinstance(error, HttpError):
+        return EtcdError(Status.INVALID_ARGUMENT, error.message)
+    log.error("a call of etcd's API failed unexpectedly", exc_info=error)
+    return EtcdError(Status.UNKNOWN, "internal error, so the outcome is unknown: see the node's log")
+
+
+def _error_body(error: EtcdError) -> bytes:
+    return _dumps({"error": error.message, "message": error.message, "code": error.code})
+
+
+def _dumps(document: object) -> bytes:
+    return json.dumps(document, separators=(",", ":")).encode()

@@ -1,0 +1,393 @@
+"""An HTTP/1.1 server with persistent connections and streaming in both directions. h11 parses and frames the messages.
+
+Each connection has one task, which serves its requests in order and is cancelled when the connection closes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+import ssl
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from http import HTTPStatus
+from typing import Final, Protocol, cast
+
+import h11
+
+from ostraka.clock import Clock, next_turn, time_limit
+from ostraka.tls import MadeOfFiles
+from ostraka_server.api import PortTaken
+from ostraka_server.calls.caller import Caller, acting_as
+from ostraka_server.config import Address, Limits
+from ostraka_server.config.parsers import is_loopback
+from ostraka_server.tls import listening
+from ostraka_server.tls.certificates import names_in
+
+HEADER_BYTES_MAX: Final = 16 << 10
+"""The maximum size of the request line and the headers together."""
+
+HEADER_TIMEOUT_MS: Final = 10_000
+"""The time for the request line and the headers, from their first byte or from the start of a new connection."""
+
+WRITE_TIMEOUT_MS: Final = 30_000
+"""The time within which a client must read each `PIECE_BYTES` of a response."""
+
+PIECE_BYTES: Final = 64 << 10
+"""The amount of data that a connection reads or writes in one iteration of the event loop."""
+
+LINGER_S: Final = 2.0
+"""How long input is discarded before closing. Closing with unread input would reset the connection, and the client
+could lose the response."""
+
+_KEEPALIVE: Final = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 5}
+"""These options detect within 15 s that the host of an idle watch has disappeared."""
+
+Headers = Sequence[tuple[str, str]]
+
+log = logging.getLogger("ostraka.etcd")
+
+
+class HttpError(Exception):
+    """A request cannot be read. The connection is closed after the response."""
+
+    def __init__(self, status: HTTPStatus, message: str) -> None:
+        super().__init__(message)
+        self.status, self.message = status, message
+
+
+@dataclass(frozen=True, slots=True)
+class Peer:
+    """The client's end of a connection."""
+
+    address: str
+    certificate_names: Sequence[str]
+    is_private: bool
+    """Whether the connection uses TLS or comes from a loopback address."""
+
+
+class Application(Protocol):
+    """Responds to the requests of an `HttpServer`."""
+
+    def identify(self, exchange: Exchange) -> Caller:
+        """Return the client of a request. The server runs `serve` as this caller."""
+
+    async def serve(self, exchange: Exchange) -> None:
+        """Send the whole response to a request. An HttpError may be raised before the response has started."""
+
+    def describe(self, error: HttpError) -> bytes:
+        """Return the JSON body of the response to a request that cannot be read."""
+
+
+class HttpServer:
+    """Accepts up to `limits.connections_max` connections, and passes their requests to an application."""
+
+    def __init__(self, application: Application, limits: Limits, clock: Clock) -> None:
+        self.application, self.limits, self.clock = application, limits, clock
+        self.connections: set[Connection] = set()
+        self._listener: listening.Server | None = None
+
+    async def listen(self, address: Address, contexts: MadeOfFiles[ssl.SSLContext] | None = None) -> Address:
+        """Start accepting connections, with TLS if `contexts` is given. Return the bound address. Raises PortTaken."""
+        try:
+            self._listener = await listening.listen(partial(Connection, self), address, contexts)
+        except OSError as error:
+            raise PortTaken(
+                f"cannot listen on {address} ({error.strerror}): stop what uses it, or set listen_etcd_http"
+            ) from error
+        return Address(address.host, self._listener.sockets[0].getsockname()[1])
+
+    async def close(self, grace_s: float) -> None:
+        """Stop listening, give the requests in flight `grace_s` to finish, and abort all connections."""
+        if self._listener is not None:
+            self._listener.close()
+        tasks = [connection.retire() for connection in self.connections]
+        if not tasks:
+            return
+        with suppress(TimeoutError):
+            async with time_limit(self.clock, grace_s):
+                await asyncio.wait(tasks)
+        for connection in tuple(self.connections):
+            connection.abort()
+        await asyncio.wait(tasks)
+
+
+class Connection(asyncio.Protocol):
+    """One client connection. A client that closes its sending side has closed the connection, as in etcd."""
+
+    _transport: asyncio.Transport
+
+    def __init__(self, server: HttpServer) -> None:
+        self.http = h11.Connection(h11.SERVER, max_incomplete_event_size=HEADER_BYTES_MAX)
+        self.is_reusable = True
+        """Whether another request may follow the current one."""
+        self._server = server
+        self._clock = server.clock
+        self._unread = bytearray()
+        self._is_discarding = self._is_busy = False
+        self._readable, self._writable = asyncio.Event(), asyncio.Event()
+        self._writable.set()
+        self._task: asyncio.Task[None] | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transports do not inherit from it.
+        if len(self._server.connections) >= self._server.limits.connections_max:
+            self._is_discarding = True
+            return self._transport.abort()
+        self._server.connections.add(self)
+        _enable_keepalive(transport)
+        self._task = asyncio.create_task(self._run(_peer_of(transport)))
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._server.connections.discard(self)
+        if self._task is not None:
+            self._task.cancel()
+
+    def data_received(self, data: bytes) -> None:
+        if not self._is_discarding:
+            self._unread += data
+            self._readable.set()
+            self._limit_input()
+
+    def eof_received(self) -> None:
+        self.abort()
+
+    def pause_writing(self) -> None:
+        self._writable.clear()
+
+    def resume_writing(self) -> None:
+        self._writable.set()
+
+    def abort(self) -> None:
+        """Close the connection immediately, which cancels its request."""
+        self._transport.abort()
+
+    def retire(self) -> asyncio.Task[None]:
+        """Close the connection as soon as it has no request in flight. Return its task."""
+        assert self._task is not None
+        self.is_reusable = False
+        if not self._is_busy:
+            self._transport.close()
+        return self._task
+
+    async def receive(self) -> h11.Event:
+        """Return the next part of the current request. Raises HttpError."""
+        while True:
+            try:
+                event = self.http.next_event()
+            except h11.RemoteProtocolError as error:
+                raise _malformed(HTTPStatus(error.error_status_hint)) from error
+            if isinstance(event, h11.Event):
+                self._limit_input()
+                return event
+            await self._wait_for_input()
+            size = HEADER_BYTES_MAX if self.http.their_state is h11.IDLE else PIECE_BYTES
+            self.http.receive_data(bytes(self._unread[:size]))
+            del self._unread[:size]
+
+    async def send(self, *events: h11.Event) -> None:
+        """Write parts of a response. If the client does not read them, abort the connection."""
+        data = memoryview(b"".join(self.http.send(event) or b"" for event in events))
+        try:
+            for start in range(0, len(data), PIECE_BYTES):
+                if start:
+                    await next_turn()
+                if not self._writable.is_set():
+                    async with time_limit(self._clock, WRITE_TIMEOUT_MS / 1000):
+                        await self._writable.wait()
+                if self._transport.is_closing():
+                    raise asyncio.CancelledError  # The task is about to be cancelled by `connection_lost`.
+                self._transport.write(data[start : start + PIECE_BYTES])
+        except (TimeoutError, asyncio.CancelledError):
+            self.abort()  # Nothing can follow a part that was written incompletely.
+            raise asyncio.CancelledError from None
+
+    async def _run(self, peer: Peer) -> None:
+        try:
+            await self._serve_one(peer)
+            while self.is_reusable and self.http.states == {h11.CLIENT: h11.DONE, h11.SERVER: h11.DONE}:
+                self.http.start_next_cycle()
+                if self._unread or self.http.trailing_data[0]:
+                    await next_turn()
+                elif not await self._wait_while_idle():
+                    break
+                await self._serve_one(peer)
+            await self._close()
+        except Exception:
+            log.exception("a request to the etcd JSON port failed unexpectedly")
+        finally:
+            self.abort()
+
+    async def _serve_one(self, peer: Peer) -> None:
+        application, exchange = self._server.application, None
+        self._is_busy = True
+        try:
+            exchange = Exchange(self, await self._receive_head(), peer)
+            with acting_as(application.identify(exchange)):
+                await application.serve(exchange)
+        except HttpError as error:
+            self.is_reusable = False
+            body = application.describe(error)
+            if exchange is not None:
+                await exchange.respond(error.status, body)
+            else:
+                head = _head(error.status, [("Content-Length", str(len(body))), ("Connection", "close")])
+                await self.send(head, h11.Data(data=body), h11.EndOfMessage())
+        finally:
+            self._is_busy = False
+
+    async def _receive_head(self) -> h11.Request:
+        try:
+            async with time_limit(self._clock, HEADER_TIMEOUT_MS / 1000):
+                request = await self.receive()
+        except TimeoutError:
+            problem = f"the headers did not arrive within HEADER_TIMEOUT_MS ({HEADER_TIMEOUT_MS})"
+            raise HttpError(HTTPStatus.REQUEST_TIMEOUT, problem) from None
+        assert isinstance(request, h11.Request)
+        size = len(request.method) + len(request.target) + sum(len(name + value) + 4 for name, value in request.headers)
+        if size > HEADER_BYTES_MAX:
+            raise _malformed(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)
+        if not request.http_version.startswith(b"1."):
+            raise _malformed(HTTPStatus.HTTP_VERSION_NOT_SUPPORTED)
+        return request
+
+    async def _wait_for_input(self) -> None:
+        while not self._unread:
+            self._readable.clear()
+            self._transport.resume_reading()
+            await self._readable.wait()
+
+    async def _wait_while_idle(self) -> bool:
+        """Return whether another request begins within `limits.connection_idle_ms`."""
+        with suppress(TimeoutError):
+            async with time_limit(self._clock, self._server.limits.connection_idle_ms / 1000):
+                await self._wait_for_input()
+        return bool(self._unread)
+
+    def _limit_input(self) -> None:
+        """Stop reading while too much input is buffered.
+
+        A paused connection would not notice that its client has left. After the end of a request, whose response may
+        take forever, excess input is therefore discarded, and the connection is closed after that response.
+        """
+        if self._transport.is_closing():
+            return
+        if len(self._unread) <= PIECE_BYTES:
+            self._transport.resume_reading()
+        elif self.http.their_state in (h11.DONE, h11.MUST_CLOSE):
+            self._discard_input()
+        else:
+            self._transport.pause_reading()
+
+    def _discard_input(self) -> None:
+        self._is_discarding, self.is_reusable = True, False
+        self._unread.clear()
+        self._transport.resume_reading()
+
+    async def _close(self) -> None:
+        """Flush the last response and close. The task is cancelled as soon as the connection has closed."""
+        if self._is_discarding or self._unread or self.http.their_state in (h11.SEND_BODY, h11.ERROR):
+            self._discard_input()
+            if self._transport.can_write_eof():
+                with suppress(OSError):
+                    self._transport.write_eof()
+            await self._clock.sleep(LINGER_S)
+        self._transport.close()
+        await self._clock.sleep(WRITE_TIMEOUT_MS / 1000)
+
+
+class Exchange:
+    """One request and its response. The body may be read by another task while the response is being written."""
+
+    def __init__(self, connection: Connection, request: h11.Request, peer: Peer) -> None:
+        self.peer = peer
+        self.method = request.method.decode("latin-1")
+        self.path = request.target.decode("latin-1").partition("?")[0]
+        self._connection = connection
+        self.headers: dict[str, list[str]] = {}
+        for name, value in request.headers:
+            self.headers.setdefault(name.decode("latin-1"), []).append(value.decode("latin-1"))
+        self._has_read = False
+        if self.header("content-length") and self.header("transfer-encoding"):
+            raise _malformed(HTTPStatus.BAD_REQUEST)  # A proxy might disagree about where the request ends.
+
+    @property
+    def has_responded(self) -> bool:
+        """Whether the status has been sent."""
+        return self._connection.http.our_state is not h11.SEND_RESPONSE
+
+    def header(self, name: str) -> Sequence[str]:
+        """Return the values of all headers with this lowercase name."""
+        return self.headers.get(name, ())
+
+    async def read(self) -> bytes:
+        """Return the next piece of the body, or no bytes at its end. Raises HttpError."""
+        connection = self._connection
+        if connection.http.they_are_waiting_for_100_continue:
+            await connection.send(h11.InformationalResponse(status_code=100, headers=[], reason="Continue"))
+        if connection.http.their_state is not h11.SEND_BODY:
+            return b""
+        if not isinstance(event := await connection.receive(), h11.Data):
+            return b""
+        if self._has_read:
+            await next_turn()  # The buffer may hold thousands of tiny chunks.
+        self._has_read = True
+        return bytes(event.data)
+
+    async def respond(self, status: HTTPStatus, body: bytes, headers: Headers = ()) -> None:
+        """Send a whole response. If the body of the request has not been read, the connection is then closed."""
+        connection = self._connection
+        has_body = self.header("transfer-encoding") or self.header("content-length") not in ((), ["0"])
+        if not has_body and connection.http.their_state is h11.SEND_BODY:
+            await connection.receive()
+        headers = [*headers, ("Content-Length", str(len(body)))]
+        if not connection.is_reusable or connection.http.their_state is not h11.DONE:
+            headers.append(("Connection", "close"))
+        content = [] if self.method == "HEAD" else [h11.Data(data=body)]
+        await connection.send(_head(status, headers), *content, h11.EndOfMessage())
+
+    async def send_chunk(self, data: bytes) -> None:
+        """Send `data` as exactly one chunk of a response with status 200. The first call also sends the headers."""
+        head = [] if self.has_responded else [_head(HTTPStatus.OK, ())]
+        await self._connection.send(*head, h11.Data(data=data))
+
+    async def end_chunks(self) -> None:
+        """End a response that consists of any number of chunks."""
+        head = [] if self.has_responded else [_head(HTTPStatus.OK, ())]
+        await self._connection.send(*head, h11.EndOfMessage())
+
+
+def _head(status: HTTPStatus, headers: Headers) -> h11.Response:
+    common = [("Content-Type", "application/json"), ("X-Content-Type-Options", "nosniff")]
+    return h11.Response(status_code=status.value, reason=status.phrase, headers=[*common, *headers])
+
+
+def _malformed(status: HTTPStatus) -> HttpError:
+    """Return the error for a request that violates HTTP/1.1. h11's own message could quote a token."""
+    if status is HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE:
+        return HttpError(status, f"the headers are larger than HEADER_BYTES_MAX ({HEADER_BYTES_MAX} bytes)")
+    return HttpError(
+        status, "the request is not valid HTTP/1.1: this port serves JSON, and gRPC clients must use listen_etcd"
+    )
+
+
+def _peer_of(transport: asyncio.BaseTransport) -> Peer:
+    host, port, *_ = transport.get_extra_info("peername") or ("", 0)
+    host = host.removeprefix("::ffff:")  # This is how an IPv4 client of a wildcard address appears.
+    names = sorted(names_in(transport.get_extra_info("peercert") or {}))
+    is_private = transport.get_extra_info("ssl_object") is not None or is_loopback(host)
+    return Peer(str(Address(host, port)), names, is_private)
+
+
+def _enable_keepalive(transport: asyncio.BaseTransport) -> None:
+    if (connected := transport.get_extra_info("socket")) is None:
+        return
+    with suppress(OSError):  # The client may have closed the connection already.
+        connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        for name, value in _KEEPALIVE.items():
+            if hasattr(socket, name):
+                connected.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
