@@ -22,6 +22,7 @@ from ostraka.cli.dev.ports import in_use, reserved
 from ostraka.cli.extras import missing, unable_to_run_nodes
 from ostraka.clock import BootClock
 from ostraka.errors import OstrakaError
+from ostraka.etcd_prefix import DEFAULT_PREFIX, is_inside
 from ostraka.sync import Client
 from ostraka.testing._cleanup import remove_some, reset_access
 from ostraka.testing.errors import ClusterError
@@ -84,6 +85,7 @@ class Cluster:
         replicas: int | None = None,
         zones: int | None = None,
         split_at: Iterable[str] = (),
+        etcd: bool = False,
         settings: Mapping[str, str | int | bool] | None = None,
         timeout: float = 60.0,
     ) -> None:
@@ -94,6 +96,8 @@ class Cluster:
             replicas: The number of nodes that store each shard: 1, 3, 5 or 7. By default, every node does.
             zones: The number of zones, named z1, z2, ..., to which the nodes are assigned in turn.
             split_at: The keys at which further shards start.
+            etcd: Whether each node also serves etcd's API, at its `etcd_address` and `etcd_http_address`. The keys of
+                that API are stored under the prefix "etcd/".
             settings: Settings for every node, such as {"limits.value_bytes_max": "1KiB"}.
             timeout: The time limit in seconds of the start, and of each method that waits for the cluster.
 
@@ -110,6 +114,8 @@ class Cluster:
             raise ValueError(f"zones must be between 1 and {NODES_MAX}; got {zones!r}")
         if not all(key and isinstance(key, str) for key in self._split_at):
             raise ValueError(f"split_at must contain only non-empty strings; got {self._split_at!r}")
+        if etcd and any(is_inside(key.encode(), DEFAULT_PREFIX) for key in self._split_at):
+            raise ValueError(f"split_at must not divide etcd's keys, which begin with 'etcd/'; got {self._split_at!r}")
         if not timeout > 0:
             raise ValueError(f"timeout must be positive; got {timeout!r}")
         environment = _environment({**SETTINGS, **(settings or {})})
@@ -118,6 +124,7 @@ class Cluster:
         if replicas is None and (factor := (settings or {}).get("placement.replicas")) is not None:
             replicas = int(factor)
         self._placement = plan.Placement(replicas, zones)
+        self._has_etcd = etcd
         self._timeout = timeout
         self._clock = BootClock()
         self._pid = os.getpid()
@@ -127,21 +134,21 @@ class Cluster:
             ports: list[int] = []
             try:
                 with ExitStack() as undo:
-                    ports = undo.enter_context(reserved(3 * nodes))
-                    self._start(ports, environment, undo)
+                    ports = undo.enter_context(reserved(len(plan.port_offsets(etcd=etcd)) * nodes))
+                    self._start(nodes, ports, environment, undo)
                     self._undo = undo.pop_all()
                     return
             except ClusterError:
                 if not (attempts_left and in_use(ports)):  # Another program may have bound a port before the node did.
                     raise
 
-    def _start(self, ports: list[int], environment: Mapping[str, str], undo: ExitStack) -> None:
+    def _start(self, count: int, ports: list[int], environment: Mapping[str, str], undo: ExitStack) -> None:
         directory = Path(tempfile.gettempdir(), f"ostraka-testing-{secrets.token_hex(8)}").absolute()
         launcher = Launcher(temporary=directory)
         undo.callback(launcher.close)
         undo.callback(shutil.rmtree, directory, ignore_errors=True)
         directory.mkdir(mode=0o700)
-        planned = plan.plan_on([f"n{number + 1}" for number in range(len(ports) // 3)], directory, ports)
+        planned = plan.plan_on([f"n{number + 1}" for number in range(count)], directory, ports)
         self._admin_token_file = planned[0].admin_token_file
         plan.create_admin_token(self._admin_token_file)
         self._nodes: list[Node] = []
@@ -154,6 +161,9 @@ class Cluster:
         self._admin = undo.enter_context(
             Client(self.endpoints, timeout=self._timeout, token_file=self._admin_token_file)
         )
+        if self._has_etcd:
+            self._wait("the cluster did not start", self._healthy_shards)
+            self._wait("etcd's API could not be enabled", self._enable_etcd)
         self._wait("the cluster did not start", self._placed_shards)
         self._layout = self._wait("the cluster did not start", self._current_layout)
 
@@ -381,6 +391,15 @@ class Cluster:
         if absent := {b"", *map(as_bytes, self._split_at)} - {shard.start for shard in shards}:
             raise _NotYet(f"no shard starts at {min(absent)!r}")
         return shards
+
+    def _enable_etcd(self) -> None:
+        """Enable etcd's API, and check that every node knows it."""
+        self._admin.enable_etcd()
+        for node in self._nodes:
+            with Client(node.endpoint, timeout=STATUS_TIMEOUT_S, token_file=self._admin_token_file) as client:
+                status = client.etcd_status()
+            if status.header.node != node.name or not status.leader_node:
+                raise _NotYet(f"{node.name} does not serve etcd's API")
 
     def _current_layout(self) -> object:
         """Return what a test must not change for the next one. Replicas may move, because the cluster balances them."""

@@ -50,6 +50,16 @@ class Node:
         return self._planned.endpoint
 
     @property
+    def etcd_address(self) -> str | None:
+        """The address of etcd's API over gRPC, or None unless the cluster was created with `etcd=True`."""
+        return self._planned.etcd_address
+
+    @property
+    def etcd_http_address(self) -> str | None:
+        """The address of etcd's API as JSON over HTTP, or None unless the cluster was created with `etcd=True`."""
+        return self._planned.etcd_http_address
+
+    @property
     def pid(self) -> int:
         """The ID of the node's most recent process."""
         return self._process.pid

@@ -38,10 +38,11 @@ from ostraka.cli.output.phrases import counted
 from ostraka.cli.parameters import PathType
 from ostraka.cli.session import Failure, Session
 from ostraka.clock import BootClock
+from ostraka.etcd_prefix import DEFAULT_PREFIX, is_inside
 from ostraka_server.config import Config, ConfigError
 from ostraka_server.config.settings import variable_of
 
-START_OPTIONS = ("nodes", "replicas", "zones", "base_port", "split_at", "tls")
+START_OPTIONS = ("nodes", "replicas", "zones", "base_port", "split_at", "tls", "etcd")
 
 
 @click.command()
@@ -65,12 +66,13 @@ START_OPTIONS = ("nodes", "replicas", "zones", "base_port", "split_at", "tls")
     default=7400,
     show_default=True,
     help=(
-        "Node i uses this port + i for clients, + 100 + i for replication, and + 2000 + i for HTTP. Use 0 to "
-        "choose free ports."
+        "Node i uses this port + i for clients, + 100 + i for replication, and + 2000 + i for HTTP. With --etcd, it "
+        "also uses + 200 + i for etcd's gRPC API and + 300 + i for its JSON API. Use 0 to choose free ports."
     ),
 )
 @click.option("--split-at", metavar="KEY", multiple=True, help="Start a shard at this key. May be repeated.")
 @click.option("--tls", is_flag=True, help="Enable TLS, with certificates generated in the data directory.")
+@click.option("--etcd", is_flag=True, help="Also serve etcd's v3 API, whose keys are stored under the prefix etcd/.")
 @click.option("--add-node", is_flag=True, help="Add a node to the cluster that is running in --data-dir, and exit.")
 @click.option(
     "--replace-node",
@@ -90,6 +92,7 @@ def dev(
     base_port: int,
     split_at: tuple[str, ...],
     tls: bool,
+    etcd: bool,
     add_node: bool,
     replace_node: str | None,
     pending: bool,
@@ -115,6 +118,7 @@ def dev(
       ostraka dev --split-at orders/ --split-at users/
       ostraka dev --nodes 6 --replicas 3 --zones 3 --split-at g --split-at n --split-at t
       ostraka dev --tls
+      ostraka dev --etcd
       ostraka dev --add-node
       ostraka dev --replace-node n2
     """
@@ -122,6 +126,8 @@ def dev(
         raise Failure(problem, Exit.NOT_INSTALLED)
     if any(not key or key != os.fsencode(key).decode(errors="replace") for key in split_at):
         raise click.UsageError("--split-at requires a non-empty UTF-8 key; use `ostraka split` for binary keys")
+    if etcd and (inside := [key for key in split_at if is_inside(key.encode(), DEFAULT_PREFIX)]):
+        raise click.UsageError(f"--split-at {inside[0]} would divide etcd's keys, which must be in one shard: omit it")
     data_dir = data_dir.absolute()
     if add_node and replace_node is not None:
         raise click.UsageError("specify either --add-node or --replace-node, not both")
@@ -135,7 +141,7 @@ def dev(
         data_dir, f"another `ostraka dev` is already running in {data_dir}: stop it or use another --data-dir"
     ):
         names, founders = _nodes_to_start(data_dir, nodes)
-        planned = plan_named(names, data_dir, base_port, data_dir / "certs" if tls else None)
+        planned = plan_named(names, data_dir, base_port, data_dir / "certs" if tls else None, etcd=etcd)
         if busy := in_use(port for node in planned for port in node.ports):
             raise Failure(in_use_message(busy, data_dir), Exit.REFUSED)
         if replicas is not None and any(node.data.exists() for node in planned):
@@ -230,7 +236,7 @@ def run_cluster(
         return waits
 
     def ready() -> None:
-        click.echo(banner([node.endpoint for node in files.nodes], data_dir, nodes[0].certs))
+        click.echo(banner([node.endpoint for node in files.nodes], data_dir, nodes[0].certs, files.nodes))
 
     variables = environment(os.environ, nodes, split_at, placement)
     keys = _split_keys(nodes[0], variables)
@@ -245,6 +251,7 @@ def environment(
     """Return the nodes' environment: `environ` without the variables that would override node.toml."""
     tls = ("tls.cert", "tls.key", "tls.ca", "tls.client_ca", "tls.http_ca")
     names = ("members", "join", *settings(nodes[0], CLUSTER), *(("split_at",) if split_at else ()), *tls)
+    names += tuple(f"{use}_{port}" for use in ("listen", "advertise") for port in ("etcd", "etcd_http"))
     names += ("access.admin_token_file", "token", "token_file")  # The last two are a client's credentials.
     written = {variable_of(name) for name in (*names, *(placement or Placement()).settings(nodes[0]))}
     return {name: text for name, text in environ.items() if name not in written}
@@ -258,16 +265,29 @@ def _split_keys(node: Node, variables: Mapping[str, str]) -> Sequence[bytes]:
         return ()
 
 
-def banner(endpoints: Sequence[str], data_dir: Path, certs: Path | None = None) -> str:
-    """Return the message that announces a ready cluster and suggests first commands."""
+def banner(endpoints: Sequence[str], data_dir: Path, certs: Path | None = None, nodes: Sequence[Node] = ()) -> str:
+    """Return the message that announces a ready cluster and suggests first commands.
+
+    The message also lists the addresses at which `nodes` serve etcd's API.
+    """
     program = _client_command(endpoints, endpoints[0], certs)
+    etcd_addresses, etcd_commands = [], []
+    if serving := [node for node in nodes if node.etcd_ports]:
+        scheme, ca = ("http", "") if certs is None else ("https", f" --cacert {shlex.quote(str(certs / 'ca.crt'))}")
+        etcd_addresses = [
+            "etcd API (gRPC): " + ", ".join(f"{node.etcd_address}" for node in serving),
+            "etcd API (JSON): " + ", ".join(f"{scheme}://{node.etcd_http_address}" for node in serving),
+        ]
+        etcd_commands = [f"  etcdctl --endpoints {scheme}://{serving[0].etcd_address}{ca} put greeting hello"]
     return "\n".join(
         (
             f"ready: {', '.join(endpoints)}",
+            *etcd_addresses,
             "Try these commands in another terminal:",
             f"  {program} put greeting hello",
             f"  {program} get greeting",
             f"  {program} status",
+            *etcd_commands,
             "Ctrl-C stops the cluster; its data is kept in " + str(data_dir),
         )
     )

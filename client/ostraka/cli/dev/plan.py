@@ -20,8 +20,6 @@ NAME = re.compile("n[1-9][0-9]?")
 REPLICA_PORTS = 100  # Offset from the client ports.
 HTTP_PORTS = 2000
 ETCD_PORTS, ETCD_HTTP_PORTS = 200, 300
-ETCD_PREFIX = "etcd/"
-"""The prefix under which a new cluster stores the keys of etcd's API."""
 FACTORS = (1, 3, 5, 7)
 """The replication factors that a cluster accepts."""
 

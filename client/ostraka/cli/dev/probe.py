@@ -4,27 +4,34 @@ from __future__ import annotations
 
 import http.client
 import ssl
-from collections.abc import Collection
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Callable, Collection
+from typing import TYPE_CHECKING, TypeVar
 
 from ostraka.cli.dev.plan import Node
 from ostraka.cli.dev.ports import HOST
+from ostraka.cli.exits import Exit
+from ostraka.cli.session import Failure
 
 if TYPE_CHECKING:
+    from ostraka.aio import Client
     from ostraka.v1.cluster_pb2 import Shard
 
 _HTTP_TIMEOUT_S = 0.2
 _RPC_TIMEOUT_S = 1.0
+_ENABLE_TIMEOUT_S = 5.0
+
+_Result = TypeVar("_Result")
 
 
 def is_ready(node: Node, split_at: Collection[bytes], replicas: int | None = None) -> bool:
     """Return whether `node` passes its readiness check, and each key of `split_at` starts a shard with a leader.
 
-    If `replicas` is given, no shard may have more voters than that.
+    If `replicas` is given, no shard may have more voters than that. If the node has ports for etcd's API, this
+    enables that API, and raises Failure if the cluster's shards do not allow it.
     """
-    if not _passes_readiness_check(node):
+    if not _passes_readiness_check(node) or (node.etcd_ports and not _serves_etcd(node)):
         return False
-    if not split_at and replicas is None:
+    if not split_at and replicas is None and not node.etcd_ports:
         return True
     shards = _shards(node)
     if not {b"", *split_at} <= {shard.start for shard in shards if shard.leader_node}:
@@ -62,19 +69,45 @@ def _request_readiness(node: Node) -> tuple[bool, bytes]:
 
 def _shards(node: Node) -> list[Shard]:
     """Return the shards that the node knows. The list is empty if the request fails."""
+
+    async def request(client: Client) -> list[Shard]:
+        response = await client.shards()
+        is_from_node = response.header.node == node.name  # The client may have failed over to another node.
+        return list(response.shards) if is_from_node else []
+
+    return _call(node, request) or []
+
+
+def _serves_etcd(node: Node) -> bool:
+    """Return whether the node knows the leader of the shard with etcd's keys. Enable the API if that is necessary."""
+    from ostraka.errors import ChangeRejected
+
+    async def request(client: Client) -> bool:
+        status = await client.etcd_status()
+        if not status.enabled:
+            try:
+                await client.enable_etcd(timeout=_ENABLE_TIMEOUT_S)
+            except ChangeRejected as error:
+                remedy = "start without --etcd, run `ostraka etcd enable --prefix PREFIX`, and restart with --etcd"
+                raise Failure(f"cannot enable etcd's API: {error}; to do so, {remedy}", Exit.REFUSED) from error
+        return status.header.node == node.name and bool(status.leader_node)
+
+    return bool(_call(node, request))
+
+
+def _call(node: Node, request: Callable[[Client], Awaitable[_Result]]) -> _Result | None:
+    """Run `request` with an admin's client of the node. Return None if it fails."""
     import asyncio  # These imports are slow, and the default cluster does not need them.
 
     from ostraka.aio import Client
     from ostraka.errors import OstrakaError
 
-    async def request() -> list[Shard]:
+    async def run() -> _Result:
         ca = None if node.certs is None else node.certs / "ca.crt"
         async with Client(node.endpoint, timeout=_RPC_TIMEOUT_S, ca=ca, token_file=node.admin_token_file) as client:
-            response = await client.shards()
-        is_from_node = response.header.node == node.name  # The client may have failed over to another node.
-        return list(response.shards) if is_from_node else []
+            return await request(client)
 
     try:
-        return asyncio.run(request())
+        return asyncio.run(run())
     except (OstrakaError, ValueError):  # The token file may have been deleted.
-        return []
+        return None
