@@ -22,7 +22,7 @@ from ostraka import Client
 
 ROOT = Path(__file__).parent.parent
 NODES = 3
-PORT_OFFSETS = (0, 100, 2000)  # The client, replica and HTTP ports of `ostraka dev --base-port`.
+PORT_OFFSETS = (0, 100, 200, 300, 2000)  # The client, replica, etcd and HTTP ports of `ostraka dev --base-port`.
 START_SECONDS_MAX = 60
 STOP_SECONDS_MAX = 20
 
@@ -77,6 +77,11 @@ def with_tls(system: System, directory: Path) -> System:
     return replace(system, serve=serve, load=[*system.load, f"--ca={directory}/data/certs/ca.crt"])
 
 
+def with_etcd_api(system: System) -> System:
+    """Return Ostraka with its etcd ports open. Its `cluster.json` lists their addresses."""
+    return replace(system, serve=lambda data, port: [*system.serve(data, port), "--etcd"])
+
+
 @dataclass(frozen=True, slots=True)
 class Cluster:
     """A running cluster."""
@@ -88,7 +93,7 @@ class Cluster:
 
     @property
     def pids(self) -> list[int]:
-        """The process ID of each node of an Ostraka cluster, in the order of `endpoints`."""
+        """The process ID of each node, in the order of `endpoints`."""
         return [node["pid"] for node in json.loads((self.data / "cluster.json").read_text())["nodes"]]
 
     def leader(self) -> str:

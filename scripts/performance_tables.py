@@ -84,6 +84,26 @@ TABLES = {
             for name in OPERATIONS
         ],
     ),
+    "etcd-api": Measurements(
+        (
+            "100 callers",
+            "Ostraka, requests/s:",
+            "etcd, requests/s:",
+            "Ratio (range):",
+            "p99 (ms), Ostraka / etcd:",
+            "CPU time per request (µs), Ostraka / etcd:",
+        ),
+        [
+            (
+                "etcd-api",
+                f"{name.title()}s",
+                *_cells(f"{name}, ", "requests/s[0]", "requests/s[1]"),
+                f"{{{name}, ratio:.2f}} ({{{name}, ratios:range}})",
+                *_cells(f"{name}, ", "p99 ms", "nodes us"),
+            )
+            for name in OPERATIONS
+        ],
+    ),
     "sizes": Measurements(
         ("Situation", "Measurement", "Value:"),
         [

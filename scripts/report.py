@@ -34,6 +34,7 @@ PARTS = (
         for operation in ("put", "get")
     ),
     Part("single-calls", "bench.peers --json", "Compares single and unbatched requests with etcd."),
+    Part("etcd-api", "bench.etcd_api", "Compares the etcd API with etcd itself, through etcd's Go client."),
     Part("cost", "bench.cost", "Measures the CPU time per request."),
     Part("shards", "bench.shards_compare", "Compares the throughput of four shards with that of one."),
     Part("scale-out", "bench.scale_out --plot=docs/scale-out.svg", "Measures the work per node on 3, 6 and 9 nodes."),

@@ -30,6 +30,7 @@ var (
 	warmUp      = flag.Float64("warm-up-seconds", 1, "load before that")
 	valueBytes  = flag.Int("value-bytes", 128, "")
 	keys        = flag.Int("keys", 10000, "chosen uniformly")
+	noFill      = flag.Bool("no-fill", false, "do not put every key before the gets")
 )
 
 // One caller's measurements.
@@ -166,7 +167,7 @@ func main() {
 		log.Fatalf("operation %q is neither put nor get", *operation)
 	}
 	clients := connect()
-	if *operation == "get" {
+	if *operation == "get" && !*noFill {
 		fill(clients)
 	}
 	start := time.Now().Add(time.Duration(*warmUp * float64(time.Second)))
