@@ -1,0 +1,133 @@
+"""kube-apiserver stores objects, lists them in pages, watches and compacts while the leader is killed."""
+
+from __future__ import annotations
+
+import json
+import secrets
+from collections.abc import Iterable
+from typing import Any
+
+import pytest
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from ostraka.cli.dev.ports import find_free
+from tests.interop.programs import CommandFailed, Programs, until
+from tests.interop.store import Store
+
+CONFIG_MAPS = "/api/v1/namespaces/default/configmaps"
+PAGE = 7
+BEFORE, DURING = ([f"{phase}-{number:02}" for number in range(30)] for phase in ("before", "during"))
+
+
+class ApiServer:
+    """A kube-apiserver without nodes or controllers, and kubectl with its credentials."""
+
+    def __init__(self, store: Store, programs: Programs, *, watch_cache: bool) -> None:
+        self._programs = programs
+        (port,), token = find_free(1), secrets.token_hex()
+        key = ec.generate_private_key(ec.SECP256R1()).private_bytes(
+            serialization.Encoding.PEM, serialization.PrivateFormat.TraditionalOpenSSL, serialization.NoEncryption()
+        )
+        programs.write("accounts.key", key.decode())
+        programs.write("tokens.csv", f"{token},admin,admin,system:masters\n")
+        self.process = programs.start(
+            "kube-apiserver",
+            "kube-apiserver",
+            f"--etcd-servers={','.join(f'http://{address}' for address in store.grpc)}",
+            f"--etcd-prefix=/registry-{port}",
+            "--etcd-compaction-interval=15s",
+            f"--watch-cache={watch_cache}",
+            "--bind-address=127.0.0.1",
+            "--advertise-address=127.0.0.1",
+            "--endpoint-reconciler-type=none",  # An Endpoints object cannot contain a loopback address.
+            f"--secure-port={port}",
+            "--cert-dir=certs",
+            "--token-auth-file=tokens.csv",
+            "--authorization-mode=RBAC",
+            "--service-account-issuer=https://127.0.0.1",
+            "--service-account-key-file=accounts.key",
+            "--service-account-signing-key-file=accounts.key",
+            "--service-cluster-ip-range=10.0.0.0/24",
+        )
+        server = (f"--server=https://127.0.0.1:{port}", "--certificate-authority=certs/apiserver.crt")
+        self.command = ("kubectl", *server, f"--token={token}")
+        until(self._is_ready, "kube-apiserver is ready")
+        until(lambda: self.kubectl("get", "namespace", "default"), "the default namespace exists")
+
+    def _is_ready(self) -> bool:
+        assert self.process.poll() is None, "kube-apiserver has exited"
+        return self.kubectl("get", "--raw=/readyz") == "ok"
+
+    def kubectl(self, *arguments: str) -> str:
+        return self._programs.output(*self.command, *arguments)
+
+    def get(self, query: str) -> dict[str, Any]:
+        """Return one page of the list of config maps."""
+        return json.loads(self.kubectl("get", f"--raw={CONFIG_MAPS}?{query}"))
+
+    def apply_arguments(self, names: Iterable[str], value: str = "1") -> tuple[str, ...]:
+        """Return the arguments of an idempotent kubectl command that creates or updates config maps."""
+        items = [
+            {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"value": value}}
+            for name in names
+        ]
+        manifest = self._programs.write(
+            "manifest.json", json.dumps({"apiVersion": "v1", "kind": "List", "items": items})
+        )
+        return "apply", "--server-side", "--validate=false", f"--filename={manifest}"
+
+    def apply(self, names: Iterable[str], value: str = "1") -> None:
+        arguments = self.apply_arguments(names, value)
+        until(lambda: self.kubectl(*arguments), "the config maps are written")
+
+    def names(self) -> list[str]:
+        """List the config maps in pages."""
+        arguments = ("get", "configmaps", f"--chunk-size={PAGE}", "--output=jsonpath={.items[*].metadata.name}")
+        return until(lambda: self.kubectl(*arguments), "the config maps are listed").split()
+
+    def is_expired(self, continue_token: str) -> bool:
+        try:
+            self.get(f"limit={PAGE}&continue={continue_token}")
+        except CommandFailed as error:
+            return "(Expired)" in str(error)
+        return False
+
+
+def events(programs: Programs) -> list[tuple[str, str]]:
+    """Return the type and the object's name of each event that the watch has printed completely."""
+    printed = map(json.loads, programs.log("watch").split("\n")[:-1])
+    return [(event["type"], event["object"]["metadata"].get("name")) for event in printed]
+
+
+# With its cache, kube-apiserver depends on watch progress requests. Without it, every page and watch reaches the store.
+@pytest.mark.parametrize("watch_cache", [True, False], ids=["watch-cache", "no-watch-cache"])
+def test_kubernetes_survives_the_loss_of_the_leader(store: Store, programs: Programs, watch_cache: bool) -> None:
+    server = ApiServer(store, programs, watch_cache=watch_cache)
+    server.apply(BEFORE)
+    page = server.get(f"limit={PAGE}")
+    assert (len(page["items"]), page["metadata"]["remainingItemCount"]) == (PAGE, len(BEFORE) - PAGE)
+    watch = f"--raw={CONFIG_MAPS}?watch=true&resourceVersion={page['metadata']['resourceVersion']}"
+    programs.start("watch", *server.command, "get", watch)
+
+    writer = programs.start("writer", *server.command, *server.apply_arguments(DURING))
+    until(lambda: events(programs), "the watch reports the first new object")
+    with store.leader_killed():
+        writer.wait()
+        server.apply(DURING)  # A write that was in flight during the kill may have failed.
+        assert server.names() == BEFORE + DURING
+        page = server.get(f"limit={PAGE}")
+        server.apply([BEFORE[0]], "2")
+        server.kubectl("delete", "configmap", BEFORE[1], "--wait=false")
+        until(lambda: ("DELETED", BEFORE[1]) in events(programs), "the watch reports the deletion")
+        revision = int(page["metadata"]["resourceVersion"])
+        until(
+            lambda: "compacted" in store.call("kv/range", key="a", revision=revision).get("message", ""),
+            "kube-apiserver has compacted the history",
+        )
+        until(lambda: server.is_expired(page["metadata"]["continue"]), "the list can no longer be continued")
+
+    *added, modified, deleted = events(programs)
+    assert sorted(added) == [("ADDED", name) for name in DURING]
+    assert (modified, deleted) == (("MODIFIED", BEFORE[0]), ("DELETED", BEFORE[1]))
+    assert server.names() == [BEFORE[0], *BEFORE[2:], *DURING]
