@@ -1,5 +1,7 @@
 """The code blocks of the READMEs and of docs/ run as written, against the cluster that `make run` starts.
 
+The guide to the etcd API starts its own cluster with its first block, and runs after the others.
+
 Each block runs in a new process, with two conventions:
 
 - A block that follows a `<!-- setup -->` line is prepended to the later blocks of its page in the same language.
@@ -8,7 +10,11 @@ Each block runs in a new process, with two conventions:
 
 from __future__ import annotations
 
+import os
 import re
+import shlex
+import shutil
+import signal
 import subprocess
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -16,9 +22,9 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.clean_clone import install
-from tests.e2e.foreground import make_run
+from tests.e2e.foreground import in_foreground, make_run
 from tests.e2e.harness import tool
-from tests.e2e.member import environment
+from tests.e2e.member import DIES_WITH_US, environment
 from tests.e2e.network import private_network
 from tests.repo.sources import ROOT
 
@@ -49,6 +55,7 @@ INSTALLS = "pip install"
 """A block that contains this text runs outside the private network, because it downloads packages."""
 KILLS_A_NODE = "getting-started.md"
 """This page runs last, because other pages have commands that need every node."""
+ETCD_GUIDE = ROOT / "docs" / "etcd.md"
 NEEDS_PYTEST = "import pytest"
 """A block that contains this text is a test module of a user. tests/testing/test_plugin.py runs it with pytest."""
 _BLOCK = re.compile(r"^(<!-- setup -->\n)?```(\w*)\n(.*?)^```$", flags=re.DOTALL | re.MULTILINE)
@@ -109,17 +116,34 @@ def test_output_is_compared_by_whole_lines_in_order(expected: str, matches: bool
 @pytest.mark.e2e
 @pytest.mark.long
 def test_every_block_runs_as_written(tmp_path: Path) -> None:
-    pages = sorted((ROOT / "docs").glob("*.md"), key=lambda page: (page.name == KILLS_A_NODE, page.name))
+    pages = sorted({*(ROOT / "docs").glob("*.md")} - {ETCD_GUIDE}, key=lambda page: (page.name == KILLS_A_NODE, page))
     documents = (ROOT / "README.md", ROOT / "client" / "README.md", *pages)
     first, *others = (example for document in documents for example in examples(document.read_text()))
     assert (first.language, [line.partition("#")[0].strip() for line in first.code.splitlines()]) == ("sh", BEGIN)
     assert others
     checkout = _checkout(tmp_path / "checkout")
     install(checkout, environment())  # Only what `make run` installs: an example must not need a test dependency.
-    (checkout / ".venv" / "bin" / "grpcurl").symlink_to(tool("grpcurl"))  # The guide asks the reader to install it.
+    for name in ("grpcurl", "etcdctl", "etcd"):  # The guides ask the reader to install these.
+        (checkout / ".venv" / "bin" / name).symlink_to(tool(name))
     with private_network() as within, make_run(checkout, within, environment()):
         for example in others:
             _run(example, checkout, within)
+    shutil.rmtree(checkout / "data")
+    _follow_the_etcd_guide(checkout)
+
+
+def _follow_the_etcd_guide(checkout: Path) -> None:
+    start, *others = examples(ETCD_GUIDE.read_text())
+    with (
+        private_network() as within,
+        in_foreground([*within, *DIES_WITH_US, *shlex.split(start.code)], checkout, environment()),
+    ):
+        try:
+            for example in others:
+                _run(example, checkout, within)
+        finally:
+            if (pid_file := checkout / "build" / "old-etcd.pid").exists():  # The guide has not stopped its etcd.
+                os.kill(int(pid_file.read_text()), signal.SIGKILL)
 
 
 def _run(example: Example, checkout: Path, within: list[str]) -> None:
