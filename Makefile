@@ -16,7 +16,7 @@ WORKERS ?= $(shell expr $(CORES) + 1)
 SIM := TIER SEEDS HOURS FIRST SEED KEEP WITHOUT SECONDS MEMBERS LOAD MUTANT
 
 .DELETE_ON_ERROR:
-.PHONY: help venv run check static unit test soak sim mutants bench report tools proto format clean
+.PHONY: help venv run check static unit test interop soak sim mutants bench report tools proto format clean
 
 help: ## List the targets
 	@sed -n 's/^\([a-z]*\):[^#]*## \(.*\)/\1|\2/p' $(MAKEFILE_LIST) | while IFS='|' read -r target what; do \
@@ -74,6 +74,10 @@ unit: tools $(DEV) ## Run all tests except the simulation, fuzz and end-to-end t
 test: tools static ## Run the static checks and all tests, as CI does (about 20 minutes)
 	$(BIN)/python -m pytest -n $(WORKERS) --dist worksteal -m 'not alone'
 	$(BIN)/python -m pytest -m alone tests/e2e
+
+interop: $(DEV) ## Run Kubernetes, Patroni and other programs against the etcd API; select with ONLY=patroni
+	@tests/interop/install >/dev/null
+	$(BIN)/python -m pytest -v -o python_files='check_*.py' tests/interop $(if $(ONLY),-k '$(ONLY)')
 
 soak: $(DEV) ## Run the fault campaigns at full size (hours); select with PARTS="kill-leader fuzz"
 	$(BIN)/python -m scripts.soak $(PARTS)
