@@ -15,12 +15,15 @@ from google.protobuf.message import Message
 from ostraka.errors import Status
 from ostraka_server.api.etcd.alarms import AlarmService
 from ostraka_server.api.etcd.auth import AuthService
+from ostraka_server.api.etcd.elections import ElectionService
 from ostraka_server.api.etcd.errors import EtcdError
 from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
 from ostraka_server.api.etcd.kv import KvService
 from ostraka_server.api.etcd.leases import LeaseService
+from ostraka_server.api.etcd.locks import LockService
 from ostraka_server.api.etcd.maintenance import MaintenanceService
 from ostraka_server.api.etcd.members import Members
+from ostraka_server.api.etcd.waiters import Waiters
 from ostraka_server.api.etcd.watch import WatchService
 from ostraka_server.config import Etcd
 from ostraka_server.wire import etcd_pb2 as etcd
@@ -62,6 +65,8 @@ def method_table(
     """Return all methods of etcd 3.4 to 3.7. The services that need only the key space are constructed here."""
     kv, leases = KvService(keyspace), LeaseService(keyspace)
     watch = WatchService(keyspace, settings.progress_notify_ms / 1000)
+    waiters = Waiters(keyspace, kv, leases)
+    locks, elections = LockService(kv, waiters), ElectionService(keyspace, kv, waiters)
     return [
         _row("KV/Range", "kv/range", etcd.RangeRequest, kv.range),
         _row("KV/Put", "kv/put", etcd.PutRequest, kv.put),
@@ -79,6 +84,13 @@ def method_table(
         ),
         _row("Lease/LeaseLeases", "lease/leases kv/lease/leases", etcd.Empty, leases.leases),
         _row("Watch/Watch", "watch", etcd.WatchRequest, watch.watch, bidi=True),
+        _row("v3lockpb.Lock/Lock", "lock/lock", etcd.LockRequest, locks.lock),
+        _row("v3lockpb.Lock/Unlock", "lock/unlock", etcd.UnlockRequest, locks.unlock),
+        _row("v3electionpb.Election/Campaign", "election/campaign", etcd.CampaignRequest, elections.campaign),
+        _row("v3electionpb.Election/Proclaim", "election/proclaim", etcd.ProclaimRequest, elections.proclaim),
+        _row("v3electionpb.Election/Leader", "election/leader", etcd.LeaderRequest, elections.leader),
+        _row("v3electionpb.Election/Observe", "election/observe", etcd.LeaderRequest, elections.observe),
+        _row("v3electionpb.Election/Resign", "election/resign", etcd.ResignRequest, elections.resign),
         _row("Cluster/MemberList", "cluster/member/list", etcd.MemberListRequest, members.member_list),
         _row("Maintenance/Status", "maintenance/status", etcd.Empty, maintenance.status),
         _row("Maintenance/Alarm", "maintenance/alarm", etcd.AlarmRequest, alarms.alarm),

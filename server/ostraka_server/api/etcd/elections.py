@@ -1,0 +1,102 @@
+"""etcd's election service. The leader is the owner of a queue (`waiters.py`), and publishes a value in its key."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+
+from ostraka.v1.common_pb2 import COMPACTED
+from ostraka.v1.watch_pb2 import ChangesRequest, Event
+from ostraka_server.api.etcd.changes import ChangeReader
+from ostraka_server.api.etcd.errors import EtcdError, RecipeFailure, from_reply
+from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
+from ostraka_server.api.etcd.kv import KvService
+from ostraka_server.api.etcd.waiters import Waiters, if_created_at, queue_of
+from ostraka_server.calls.caller import current_caller
+from ostraka_server.commands.table import CHANGES
+from ostraka_server.wire import etcd_pb2 as etcd
+
+
+class ElectionService:
+    """Implements etcd's Election service."""
+
+    def __init__(self, keyspace: Keyspace, kv: KvService, waiters: Waiters) -> None:
+        self._keyspace = keyspace
+        self._kv = kv
+        self._waiters = waiters
+
+    async def campaign(self, request: etcd.CampaignRequest, rpc: Rpc) -> etcd.CampaignResponse:
+        """Wait to become the leader."""
+        header, kv = await self._waiters.acquire(request.name, request.lease, request.value, rpc)
+        leader = etcd.LeaderKey(name=request.name, key=kv.key, rev=kv.create_revision, lease=kv.lease)
+        return etcd.CampaignResponse(header=header, leader=leader)
+
+    async def proclaim(self, request: etcd.ProclaimRequest, rpc: Rpc) -> etcd.HeaderResponse:
+        """Replace the leader's value, unless its leadership has ended."""
+        leader = _leader_in(request)
+        put = etcd.RequestOp(request_put=etcd.PutRequest(key=leader.key, value=request.value, lease=leader.lease))
+        if not (response := await self._kv.txn(if_created_at(leader.key, leader.rev, put), rpc)).succeeded:
+            raise RecipeFailure.NOT_LEADER.error()
+        return etcd.HeaderResponse(header=response.header)
+
+    async def resign(self, request: etcd.ResignRequest, rpc: Rpc) -> etcd.HeaderResponse:
+        """End a leadership. This also succeeds if it has ended already."""
+        leader = _leader_in(request)
+        delete = etcd.RequestOp(request_delete_range=etcd.DeleteRangeRequest(key=leader.key))
+        response = await self._kv.txn(if_created_at(leader.key, leader.rev, delete), rpc)
+        return etcd.HeaderResponse(header=response.header)
+
+    async def leader(self, request: etcd.LeaderRequest, rpc: Rpc) -> etcd.LeaderResponse:
+        """Return the current leader's key and value."""
+        if not (response := await self._kv.range(queue_of(request.name), rpc)).kvs:
+            raise RecipeFailure.NO_LEADER.error()
+        return etcd.LeaderResponse(header=response.header, kv=response.kvs[0])
+
+    async def observe(self, request: etcd.LeaderRequest, rpc: Rpc) -> AsyncGenerator[etcd.LeaderResponse]:
+        """Yield the current leader, each value that it proclaims, and then its successors in the same way."""
+        queue, caller, last = queue_of(request.name), current_caller(), etcd.KeyValue()
+        key, range_end = self._keyspace.range(queue.key, queue.range_end)
+        while True:
+            try:
+                async with aclosing(self._follow_leader(queue, rpc)) as responses:
+                    async for response in responses:
+                        if (
+                            denial := caller.recheck(CHANGES, ChangesRequest(key=key, range_end=range_end))
+                        ) is not None:
+                            raise from_reply(denial)
+                        if response.kv != last:  # After a compaction, the same leader is read again.
+                            last = response.kv
+                            yield response
+            except EtcdError as error:
+                if error.reason != COMPACTED:
+                    raise
+
+    async def _follow_leader(self, queue: etcd.RangeRequest, rpc: Rpc) -> AsyncGenerator[etcd.LeaderResponse]:
+        """Wait for a leader, and yield its values until its key is deleted."""
+        keyspace, reader = self._keyspace, ChangeReader(self._keyspace, rpc)
+        current = await self._waiters.retry(lambda each: self._kv.range(queue, each), rpc)
+        request = ChangesRequest(after=current.header.revision, continuing=True)
+        request.key, request.range_end = keyspace.range(queue.key, queue.range_end)
+        leader = None
+        if current.kvs:
+            leader = keyspace.key(current.kvs[0].key)
+            yield etcd.LeaderResponse(header=current.header, kv=current.kvs[0])
+        while True:
+            changes = await reader.changes(request)
+            for event in changes.events:
+                leader = leader or event.kv.key  # The first key in an empty queue is its owner.
+                if event.kv.key != leader:
+                    continue
+                if event.kind == Event.DELETE:
+                    return
+                response = etcd.LeaderResponse(header=keyspace.header(changes.header))
+                response.header.revision = event.kv.mod_revision
+                keyspace.fill_kv(response.kv, event.kv)
+                yield response
+            request.after, request.from_key = changes.through, changes.next_key
+
+
+def _leader_in(request: etcd.ProclaimRequest | etcd.ResignRequest) -> etcd.LeaderKey:
+    if not request.HasField("leader"):
+        raise RecipeFailure.LEADER_MISSING.error()
+    return request.leader

@@ -1,0 +1,157 @@
+"""The queue behind etcd's locks and elections, which clients also implement themselves with the same keys.
+
+Each waiter has the key `NAME/LEASE`, with the lease id in hexadecimal, and attaches it to that lease. The key with the
+lowest creation revision is the owner. A waiter watches only its predecessor, so a release wakes one waiter.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Final, NamedTuple, TypeVar
+
+from ostraka.background import Background
+from ostraka.errors import Status
+from ostraka.v1.common_pb2 import COMPACTED
+from ostraka.v1.watch_pb2 import ChangesRequest
+from ostraka_server.api.etcd.changes import RETRY_DELAY_S, ChangeReader
+from ostraka_server.api.etcd.errors import EtcdError, RecipeFailure
+from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
+from ostraka_server.api.etcd.kv import KvService
+from ostraka_server.api.etcd.leases import LeaseService
+from ostraka_server.wire import etcd_pb2 as etcd
+
+DEFAULT_TTL_S: Final = 60
+"""The TTL of the lease that the server grants if a request names none. The server does not renew it."""
+
+OUTAGE_S_MAX: Final = 30.0
+"""How long a request on behalf of a waiter is retried while the shard is unavailable."""
+
+_T = TypeVar("_T")
+
+
+class Ownership(NamedTuple):
+    """The key of a waiter that has become the owner, and a header from a moment at which it was."""
+
+    header: etcd.ResponseHeader
+    kv: etcd.KeyValue
+
+
+class _Entry(NamedTuple):
+    header: etcd.ResponseHeader
+    kv: etcd.KeyValue
+    is_first: bool
+    was_owner: bool
+    """Whether the key already was the owner before this RPC, which therefore must not remove it."""
+
+
+def queue_of(name: bytes) -> etcd.RangeRequest:
+    """Return the request for the owner of a lock or an election. Its range contains the keys of all waiters."""
+    return etcd.RangeRequest(
+        key=name + b"/",
+        range_end=name + b"0",  # This is the byte after the slash.
+        sort_target=etcd.RangeRequest.CREATE,
+        sort_order=etcd.RangeRequest.ASCEND,
+        limit=1,
+    )
+
+
+def if_created_at(key: bytes, revision: int, operation: etcd.RequestOp) -> etcd.TxnRequest:
+    """Return a transaction that executes an operation only if a key exists and was created at this revision."""
+    compare = etcd.Compare(key=key, target=etcd.Compare.CREATE, create_revision=revision or -1)
+    return etcd.TxnRequest(compare=[compare], success=[operation])
+
+
+class Waiters:
+    """Adds the callers of one node to the queues, and removes those that stop waiting."""
+
+    def __init__(self, keyspace: Keyspace, kv: KvService, leases: LeaseService) -> None:
+        self._keyspace = keyspace
+        self._kv = kv
+        self._leases = leases
+        self._background = Background()
+
+    async def acquire(self, name: bytes, lease: int, value: bytes, rpc: Rpc) -> Ownership:
+        """Join a queue and wait to become its owner. A caller that fails or is cancelled leaves the queue.
+
+        Raises:
+            EtcdError: The lease does not exist, or the caller's key was deleted while it waited.
+        """
+        lease = lease or (await self._leases.grant(etcd.LeaseGrantRequest(TTL=DEFAULT_TTL_S), rpc)).ID
+        put = etcd.PutRequest(key=b"%s/%x" % (name, lease), value=value, lease=lease)
+        joining = self._background.start(self._join(name, put, rpc))
+        try:
+            entry = await asyncio.shield(joining)  # Only its result shows what a cancellation has to undo.
+            return Ownership(entry.header if entry.is_first else await self._wait(name, entry.kv, rpc), entry.kv)
+        except (EtcdError, asyncio.CancelledError):
+            self._background.start(self._leave(joining))
+            raise
+
+    async def _join(self, name: bytes, put: etcd.PutRequest, rpc: Rpc) -> _Entry:
+        """Write a waiter's key. An existing key keeps its place, and its new revision protects it from `_leave`."""
+        reads = [etcd.RequestOp(request_range=each) for each in (etcd.RangeRequest(key=put.key), queue_of(name))]
+        request, attempts = etcd.TxnRequest(success=[etcd.RequestOp(request_put=put), *reads]), 0
+
+        async def attempt(each: Rpc) -> etcd.TxnResponse:
+            nonlocal attempts
+            attempts += 1
+            return await self._kv.txn(request, each)
+
+        response = await self.retry(attempt, rpc)
+        own, first = (each.response_range.kvs[0] for each in response.responses[1:])
+        is_first = own.key == first.key
+        return _Entry(response.header, own, is_first, was_owner=is_first and own.version > attempts)
+
+    async def _wait(self, name: bytes, own: etcd.KeyValue, rpc: Rpc) -> etcd.ResponseHeader:
+        """Wait until one transaction finds that the waiter's key exists and that it has no predecessor."""
+        before = queue_of(name)
+        before.sort_order, before.keys_only = before.DESCEND, True
+        before.max_create_revision = own.create_revision - 1
+        request = if_created_at(own.key, own.create_revision, etcd.RequestOp(request_range=before))
+        reader = ChangeReader(self._keyspace, rpc)
+        while (response := await self.retry(lambda each: self._kv.txn(request, each), rpc)).succeeded:
+            if not (predecessors := response.responses[0].response_range.kvs):
+                return response.header
+            keys, after = (predecessors[0].key, own.key), response.header.revision
+            polls = [self._background.start(self._wait_for_delete(reader, key, after)) for key in keys]
+            try:
+                done, _ = await asyncio.wait(polls, return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.gather(*(poll for poll in polls if poll in done))
+            finally:
+                for poll in polls:
+                    poll.cancel()
+        raise RecipeFailure.SESSION_EXPIRED.error()
+
+    async def _wait_for_delete(self, reader: ChangeReader, key: bytes, after: int) -> None:
+        """Return when a key has been deleted after a revision, or when the history no longer shows whether it has."""
+        request = ChangesRequest(key=self._keyspace.key(key), after=after, no_puts=True, continuing=True)
+        try:
+            while not (response := await reader.changes(request)).events:
+                request.after = response.through
+        except EtcdError as error:
+            if error.reason != COMPACTED:
+                raise
+
+    async def _leave(self, joining: asyncio.Task[_Entry]) -> None:
+        """Delete a waiter's key, unless a later RPC has written it. If this fails, the key ends with its lease."""
+        with suppress(EtcdError):
+            if not (entry := await joining).was_owner:
+                unchanged = etcd.Compare(key=entry.kv.key, target=etcd.Compare.MOD, mod_revision=entry.kv.mod_revision)
+                delete = etcd.RequestOp(request_delete_range=etcd.DeleteRangeRequest(key=entry.kv.key))
+                request = etcd.TxnRequest(compare=[unchanged], success=[delete])
+                await self.retry(lambda each: self._kv.txn(request, each), Rpc())
+
+    async def retry(self, attempt: Callable[[Rpc], Awaitable[_T]], rpc: Rpc) -> _T:
+        """Repeat an idempotent request during an outage. An RPC that waits may outlast any one request's timeout."""
+        keyspace = self._keyspace
+        deadline = keyspace.clock.now() + OUTAGE_S_MAX
+        while True:
+            try:
+                return await attempt(Rpc(requires_leader=rpc.requires_leader))
+            except EtcdError as error:
+                is_hopeless = keyspace.gateway.rejection is not None or keyspace.clock.now() >= deadline
+                is_leaderless = rpc.requires_leader and not keyspace.has_leader
+                if error.code != Status.UNAVAILABLE or is_hopeless or is_leaderless:
+                    raise
+            await keyspace.clock.sleep(RETRY_DELAY_S)
