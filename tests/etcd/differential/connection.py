@@ -52,6 +52,7 @@ class Connection:
 
     def __init__(self, address: str) -> None:
         options = [("grpc.max_receive_message_length", -1), ("grpc.enable_http_proxy", 0)]
+        self.address = address
         self.channel = grpc.insecure_channel(address, options)
 
     def close(self) -> None:

@@ -29,7 +29,12 @@ class Step(NamedTuple):
     request: Message
 
 
-def data_program(seed: int, length: int) -> list[Step]:
+def program_of(seed: int) -> list[Step]:
+    """Return the program of a seed. Every fifth program uses locks and elections."""
+    return _recipe_program(seed, 60) if seed % 5 == 4 else _data_program(seed, 120)
+
+
+def _data_program(seed: int, length: int) -> list[Step]:
     """Return a program of KV, lease and watch requests."""
     requests = _Requests(Random(seed))
     kinds = (
@@ -48,7 +53,7 @@ def data_program(seed: int, length: int) -> list[Step]:
     return [*_grants(LEASES[:2]), *requests.steps(kinds, length)]
 
 
-def recipe_program(seed: int, length: int) -> list[Step]:
+def _recipe_program(seed: int, length: int) -> list[Step]:
     """Return a program in which several leases compete for locks and elections."""
     requests = _Requests(Random(seed))
     kinds = (

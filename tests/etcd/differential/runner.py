@@ -16,7 +16,7 @@ from tests.etcd.differential.programs import HEAD, LONG_TTL_S, Step, queue_key
 from tests.etcd.differential.watches import WatchStream
 
 START = 100
-"""The reported revision at the start of a program. Subtracting each server's offset makes their revisions comparable."""
+"""The reported revision at the start of a program. Reported revisions do not include the offset of a server."""
 
 ALL_KEYS = {"key": b"\0", "range_end": b"\0"}
 
@@ -127,7 +127,7 @@ class Runner:
                 self._revision = self._connection.call("Range", pb.RangeRequest(key=b"\1")).header.revision
                 seen += self._watches.catch_up(self._revision)
         except (AssertionError, StopIteration, grpc.RpcError, grpc.FutureTimeoutError) as error:
-            seen.append(Failure("BROKEN", f"{error!r} on {self._connection}"))
+            seen.append(Failure("BROKEN", f"{error!r} from {self._connection.address}"))
         return [
             each if isinstance(each, Failure) else with_revisions(each, lambda revision: revision - self._offset)
             for each in seen

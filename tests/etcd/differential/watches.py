@@ -36,6 +36,7 @@ class WatchStream:
     def __init__(self, connection: Connection, revision: int, timeout_s: float) -> None:
         self._requests, self._responses = connection.open("Watch", timeout_s)
         self._watches: dict[int, Watch] = {}
+        self._ended: set[int] = set()
         self._log: list[pb.Event] = []
         self._compacted = revision
         self.create(pb.WatchCreateRequest(key=b"\0", range_end=b"\0", watch_id=LOG_ID, prev_kv=True), revision)
@@ -51,8 +52,13 @@ class WatchStream:
         created = self._next_control()
         if created.canceled:
             return [created]
+        self._ended.discard(created.watch_id)
         if 0 != request.start_revision < self._compacted:
-            return [created, self._next_control()]
+            compacted = self._next_control()
+            # etcd keeps the ID until the client cancels the watch, and then confirms that. No client waits for it.
+            self._requests.put(pb.WatchRequest(cancel_request={"watch_id": created.watch_id}))
+            self._ended.add(created.watch_id)
+            return [created, compacted]
         self._watches[created.watch_id] = Watch(request, request.start_revision or revision + 1)
         return [created]
 
@@ -105,9 +111,9 @@ class WatchStream:
         return response
 
     def _record(self, response: pb.WatchResponse) -> bool:
-        """Store the events of a response, and return whether it has any."""
+        """Store the events of a response, and return whether it needs no further handling."""
         if not response.events:
-            return False
+            return response.watch_id in self._ended and not response.created
         watch = self._watches.get(response.watch_id)
         assert watch, f"events for a watch that does not exist: {response}"
         assert response.events[0].kv.mod_revision > watch.reached, f"a revision was split or repeated: {response}"
