@@ -84,6 +84,8 @@ class DevCluster:
     prefix: bytes
     with_replica: str
     without_replica: str
+    http_with_replica: str
+    http_without_replica: str
 
 
 @contextmanager
@@ -101,7 +103,8 @@ def running_ostraka(directory: Path) -> Iterator[DevCluster]:
         output(OSTRAKA, "placement", "--pause", "--endpoints", endpoints(banner))
         holder = wait_for("the end of a move", only_replica)
         nodes = json.loads((directory / "data" / "cluster.json").read_text())["nodes"]
-        addresses = [node["etcd_address"] for node in sorted(nodes, key=lambda node: node["node"] != holder)]
-        for address in addresses:
+        nodes.sort(key=lambda node: node["node"] != holder)
+        addresses = [node[field] for field in ("etcd_address", "etcd_http_address") for node in nodes]
+        for address in addresses[:2]:
             wait_for("etcd's API", lambda address=address: _serves(address))
         yield DevCluster(endpoints(banner), status.prefix, *addresses)

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from itertools import permutations, product
+
 from ostraka_server.wire import etcd_pb2 as pb
-from tests.etcd.differential.programs import LONG_TTL_S, Step
+from tests.etcd.differential.programs import LONG_TTL_S, Step, in_range
 from tests.etcd.differential.runner import Failure, Observation, messages_in
 
 
@@ -12,7 +15,26 @@ def excluded(step: Step, compacted: int) -> str | None:
     for part in messages_in(step.request):
         if isinstance(part, pb.WatchCreateRequest) and part.start_revision == compacted:
             return "etcd 3.4 loses the deletions at the compaction revision, at an unpredictable time"
+        if isinstance(part, pb.RangeRequest) and part.range_end and part.sort_target != part.KEY:
+            if part.sort_order == part.NONE and part.limit > 0:
+                return "without a sort order, etcd applies the limit before it sorts"
+            if part.sort_order == part.DESCEND:
+                return "ties"
+        if isinstance(part, pb.TxnRequest) and any(map(_has_unchecked_overlap, (part.success, part.failure))):
+            return "etcd overlooks some puts of a key that the same transaction deletes, and Ostraka rejects all"
     return None
+
+
+def _has_unchecked_overlap(branch: Iterable[pb.RequestOp]) -> bool:
+    """Return whether a put overlaps a delete that has no end, or a delete in a later nested transaction."""
+    for (put_at, putting), (delete_at, deleting) in permutations(enumerate(branch), 2):
+        is_later = put_at < delete_at and putting.HasField("request_txn") and deleting.HasField("request_txn")
+        for put, delete in product(messages_in(putting), messages_in(deleting)):
+            if not (isinstance(put, pb.PutRequest) and isinstance(delete, pb.DeleteRangeRequest)):
+                continue
+            if (is_later or delete.range_end == b"\0") and in_range(put.key, delete.key, delete.range_end):
+                return True
+    return False
 
 
 def comparable(observation: Observation) -> Observation:
@@ -22,8 +44,8 @@ def comparable(observation: Observation) -> Observation:
     for part in messages_in(observation):
         match part:
             case pb.ResponseHeader():
-                part.cluster_id, part.member_id = bool(part.cluster_id), bool(part.member_id)
-                part.raft_term = bool(part.raft_term)
+                part.cluster_id, part.member_id = min(part.cluster_id, 1), min(part.member_id, 1)
+                part.raft_term = min(part.raft_term, 1)
             case pb.LeaseTimeToLiveResponse():
                 part.keys.sort()
                 if part.grantedTTL - LONG_TTL_S / 2 < part.TTL <= part.grantedTTL:

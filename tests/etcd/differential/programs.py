@@ -74,6 +74,11 @@ def queue_key(name: bytes, lease: int) -> bytes:
     return b"%s/%x" % (name, lease)
 
 
+def in_range(key: bytes, start: bytes, end: bytes) -> bool:
+    """Return whether a key is selected by the fields `key` and `range_end` of a request."""
+    return start <= key and (end == b"\0" or key < end) if end else key == start
+
+
 def _grants(leases: tuple[int, ...]) -> list[Step]:
     return [Step("LeaseGrant", pb.LeaseGrantRequest(ID=lease, TTL=LONG_TTL_S)) for lease in leases]
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 from ostraka_server.wire import etcd_pb2 as pb
 from tests.etcd.differential.connection import Connection
+from tests.etcd.differential.programs import in_range
 
 LOG_ID = 1000
 """The ID of the watch on all keys."""
@@ -21,9 +22,8 @@ class Watch:
     """The responses that `catch_up` has not returned yet."""
 
     def selects(self, event: pb.Event) -> bool:
-        key, start, end = event.kv.key, self.request.key or b"\0", self.request.range_end
-        in_range = start <= key and (end == b"\0" or key < end) if end else key == start
-        return in_range and event.kv.mod_revision >= self.start and event.type not in self.request.filters
+        has_key = in_range(event.kv.key, self.request.key or b"\0", self.request.range_end)
+        return has_key and event.kv.mod_revision >= self.start and event.type not in self.request.filters
 
 
 class WatchStream:
