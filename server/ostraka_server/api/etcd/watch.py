@@ -317,7 +317,7 @@ class _Stream:
         """Try a deferred progress request again."""
         if self._owes_progress and not self._requests.full():
             self._owes_progress = False
-            self._requests.put_nowait(etcd.WatchRequest(progress_request={}))
+            self._requests.put_nowait(etcd.WatchRequest(progress_request=etcd.Empty()))
 
     async def _notify_periodically(self) -> None:
         """Report the current revision to the watches that have asked for that and have had no recent events."""
