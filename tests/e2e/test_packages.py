@@ -23,7 +23,17 @@ pytestmark = pytest.mark.e2e
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
 
 SDK = {"ostraka", "grpcio", "h2", "hpack", "hyperframe", "protobuf", "typing-extensions"}
-CLI = SDK | {"click", "rich", "markdown-it-py", "mdurl", "pygments"}
+SQLITE_UTILS = {
+    "sqlite-utils",
+    "click-default-group",
+    "pip",
+    "pluggy",
+    "python-dateutil",
+    "six",
+    "sqlite-fts4",
+    "tabulate",
+}
+CLI = SDK | SQLITE_UTILS | {"click", "rich", "markdown-it-py", "mdurl", "pygments"}
 GRPC_SERVICES = {"grpcio-channelz", "grpcio-health-checking", "grpcio-reflection"}
 CRYPTOGRAPHY = {"cffi", "cryptography", "pycparser"}
 NODE = CLI | GRPC_SERVICES | CRYPTOGRAPHY | {"h11", "prometheus-client", "sortedcontainers", "uvloop"}

@@ -110,7 +110,7 @@ class Call:
         self.queue: Queue | None = None
         """The deadline queue in which the call currently waits."""
         self.caller: Caller | None = None
-        """The client, if it must be checked again before the reply or must be told of the reply."""
+        """The client, if it must be checked again before the reply or must be notified of the reply."""
         self._on_reply = on_reply
         self._ended = ended
         self._requests: Sequence[Request] | None = None

@@ -58,7 +58,7 @@ control passes the delay on to the client.
 DENIAL_PAUSE_S, DENIAL_PAUSE_PER_CALL_S = 0.01, 0.00005
 """The same pause for a client that exceeds its user's rate limit or is no longer authenticated.
 
-It grows with the number of rejected calls, so that rejecting them takes about a tenth of the node's time at most. It is
+It grows with the number of rejected calls, so that rejecting them takes at most about 10 % of the node's time. It is
 no longer than that requires, because the renewals of the client's leases arrive on the same stream.
 """
 
