@@ -120,7 +120,7 @@ class KvService:
         native = translation.translate_txn(request, keyspace)
         if not is_read_only(native):
             self._check_size(request.ByteSize())
-            return self._response(await keyspace.retry(partial(self._batcher.txn, native), rpc, idempotent=False))
+            return self._response(await self._write_txn(native, rpc))
         if next(pieces(native), None) is None:
             response = _succeed_without_keys(request)
             response.header.CopyFrom(await keyspace.current_header(rpc))
@@ -131,6 +131,35 @@ class KvService:
             if error.reason != Reason.TOO_LARGE:
                 raise
         return await _until_not_overtaken(partial(self._read_large_txn, native, rpc))
+
+    async def _write_txn(self, request: kv.TxnRequest, rpc: Rpc) -> kv.TxnResponse:
+        """Execute a transaction that may write.
+
+        The state machine reports the first operation that fails, but etcd reports a put in preference to a read.
+        """
+        try:
+            return await self._keyspace.retry(partial(self._batcher.txn, request), rpc, idempotent=False)
+        except EtcdError as error:
+            if error.reason in (Reason.COMPACTED, Reason.FUTURE_REVISION):
+                await self._check_puts(request, rpc)
+            raise
+
+    async def _check_puts(self, request: kv.TxnRequest, rpc: Rpc) -> None:
+        """Raise the error of the first put that fails. The trial ends with a read that fails, so it changes nothing."""
+        trial = Command(txn=request)
+        written = b""
+        for piece in pieces(trial.txn):
+            if isinstance(piece, kv.GetRequest | kv.RangeRequest):
+                piece.revision = 0
+            elif not isinstance(piece, kv.Compare):
+                written = piece.key
+        for branch in trial.txn.then, trial.txn.otherwise:
+            branch.add(get=kv.GetRequest(key=written, revision=translation.ABOVE_ALL))
+        try:
+            await self._keyspace.execute(trial, rpc)
+        except EtcdError as error:
+            if error.reason in (Reason.NO_SUCH_KEY, Reason.NO_SUCH_LEASE):
+                raise
 
     async def _read_large_txn(self, request: kv.TxnRequest, rpc: Rpc) -> etcd.TxnResponse | None:
         """Evaluate the compares of a read-only transaction, and then read each range at the same revision.

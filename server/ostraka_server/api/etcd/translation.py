@@ -17,7 +17,7 @@ from ostraka_server.api.etcd.keyspace import Keyspace, signed, unsigned
 from ostraka_server.commands.txn_validation import written_twice
 from ostraka_server.wire import etcd_pb2 as etcd
 
-_ABOVE_ALL = 1 << 63
+ABOVE_ALL = 1 << 63
 """A number that exceeds every revision and version."""
 
 _ORDERS = {
@@ -80,7 +80,7 @@ def fill_range(to: kv.RangeRequest, request: etcd.RangeRequest, keyspace: Keyspa
     to.keys_only, to.count_only = request.keys_only, request.count_only
     to.sort_order, to.sort_target = _ORDERS[request.sort_order], _SORT_TARGETS[request.sort_target]
     if request.max_mod_revision < 0 or request.max_create_revision < 0:
-        to.min_mod_revision = _ABOVE_ALL
+        to.min_mod_revision = ABOVE_ALL
     else:
         to.min_mod_revision, to.max_mod_revision = max(0, request.min_mod_revision), request.max_mod_revision
         to.min_create_revision = max(0, request.min_create_revision)
@@ -241,7 +241,7 @@ def _fill_compare(to: kv.Compare, compare: etcd.Compare, keyspace: Keyspace) -> 
 
 def _fill_constant(to: kv.Compare, *, holds: bool) -> None:
     """Make a compare always true or always false. It keeps its keys, so the caller's permissions are still checked."""
-    to.operator, to.version = kv.Compare.LESS, _ABOVE_ALL if holds else 0
+    to.operator, to.version = kv.Compare.LESS, ABOVE_ALL if holds else 0
 
 
 def fill_txn_response(to: etcd.TxnResponse, response: kv.TxnResponse, keyspace: Keyspace) -> None:

@@ -1,0 +1,101 @@
+"""etcd's keys stay within their prefix, and only what was definitely not applied is retried."""
+
+from __future__ import annotations
+
+import pytest
+
+from ostraka.errors import Status
+from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka_server.api.etcd.errors import Known
+from ostraka_server.api.etcd.keyspace import Rpc
+from ostraka_server.calls import errors
+from ostraka_server.calls.caller import acting_as
+from ostraka_server.wire import etcd_pb2 as etcd
+from tests.access.guarded_node import GuardedNode, virtual_time
+from tests.api.etcd.lone_services import ALL, Services, error_of
+from tests.client.virtual_time import VirtualClock
+
+LOST = errors.connection_lost("n2", surely_not_done=False)
+
+
+@pytest.mark.parametrize("prefix", [b"", b"a/", b"a\xff", b"\xff\xff"])
+@virtual_time
+async def test_every_form_of_range_stays_within_the_prefix(clock: VirtualClock, prefix: bytes) -> None:
+    services, keys = Services(clock, prefix), [b"\0", b"k", b"k\0", b"l", b"\xff\xff"]
+    foreign = [key for key in (b"a", b"a0", b"b", prefix) if prefix]
+    for key in foreign:
+        services.node.ask(Command(put={"key": key}))
+    for key in keys:
+        await services.put(key)
+    assert await services.keys(**ALL) == keys
+    assert await services.keys(b"k") == [b"k"]
+    assert await services.keys(b"k", range_end=b"l") == [b"k", b"k\0"]
+    assert await services.keys(b"l", range_end=b"\0") == keys[3:]
+    for end in b"l", b"k":
+        assert (await services.range(b"l", range_end=end)).count == 0
+        assert (await services.delete(b"l", range_end=end)).deleted == 0
+    assert (await services.delete(**ALL)).deleted == len(keys)
+    assert services.node.ask(Command(range=ALL))[0].range.count == len(foreign)
+
+
+@virtual_time
+async def test_requests_fail_until_the_prefix_is_known(clock: VirtualClock) -> None:
+    services = Services(clock, None)
+    assert "ostraka etcd enable" in (await error_of(services.put(b"k"))).message
+    services.node.gateway.reject_all(errors.loading())
+    assert (await error_of(services.put(b"k"))).code == Status.UNAVAILABLE
+
+
+@pytest.mark.parametrize("rejection", [errors.overloaded("a queue"), errors.no_leader(1), errors.wrong_shard("moved")])
+@virtual_time
+async def test_a_rejected_write_is_retried_until_the_deadline(clock: VirtualClock, rejection: Reply) -> None:
+    services = Services(clock)
+    services.rejections = [rejection] * 5
+    assert (await services.put(b"k")).header.revision == 2
+    services.rejections, deadline = [rejection] * 1000, clock.now() + 1
+    await error_of(services.kv.put(etcd.PutRequest(key=b"k"), Rpc(deadline)))
+    assert deadline - 0.2 < clock.now() < deadline
+
+
+@pytest.mark.parametrize("reply", [LOST, errors.deadline(surely_not_done=False), errors.outcome_unknown(1)])
+@virtual_time
+async def test_an_unknown_outcome_is_retried_only_for_reads(clock: VirtualClock, reply: Reply) -> None:
+    services = Services(clock)
+    writes = services.put(b"k"), services.txn(success=[{"request_put": {"key": b"k"}}]), services.delete(b"none")
+    for write in writes:
+        services.lost_replies = [reply]
+        assert (await error_of(write)).code == Status.UNAVAILABLE
+    assert len(services.commands) == 3
+    services.lost_replies = [reply]
+    assert (await services.range(b"k")).kvs[0].version == 2
+
+
+@pytest.mark.parametrize(
+    ("rejection", "expected"),
+    [(errors.disk_low("/data", 1, 2), Known.NO_SPACE), (errors.shutting_down("n1"), Known.STOPPED)],
+)
+@virtual_time
+async def test_a_lasting_condition_fails_immediately(clock: VirtualClock, rejection: Reply, expected: Known) -> None:
+    services, began = Services(clock), clock.now()
+    services.rejections = [rejection] * 5
+    assert (await error_of(services.put(b"k"))).message == expected.message
+    assert clock.now() == began
+
+
+@virtual_time
+async def test_permissions_apply_to_the_full_key_and_a_rate_limit_does_not_queue(clock: VirtualClock) -> None:
+    node = GuardedNode(clock)
+    services, began = Services(clock, b"a/", node), clock.now()
+    with acting_as(node.caller("b")):
+        for call in (
+            services.put(b"b/k"),
+            services.range(b"b/k"),
+            services.txn(success=[{"request_put": {"key": b"b/k"}}]),
+            services.txn(compare=[{"key": b"b/k", "version": -1}]),
+        ):
+            assert (await error_of(call)).message == Known.PERMISSION_DENIED.message
+    node.set_user("a", operations_per_s=1)
+    with acting_as(node.caller("a")):
+        await services.put(b"k")
+        assert (await error_of(services.put(b"k"))).message == Known.TOO_MANY_REQUESTS.message
+    assert clock.now() < began + 0.02
