@@ -1,0 +1,67 @@
+"""A single node that serves etcd's real services on a JSON port in memory."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+from types import SimpleNamespace
+from typing import Any
+
+from ostraka.clock import Clock
+from ostraka.v1.access_pb2 import ACCESS_OFF
+from ostraka_server.api.etcd.front_end import EtcdApi
+from ostraka_server.api.etcd.http.gateway import JsonGateway
+from ostraka_server.api.etcd.http.server import HttpServer
+from ostraka_server.api.etcd.keyspace import EtcdLimits, Keyspace, Rpc
+from ostraka_server.api.grpc.interceptor import RpcStats
+from ostraka_server.config import Address, Config, Limits
+from ostraka_server.membership.directory import NodeRecord
+from ostraka_server.membership.notices import NoticeBoard
+from tests.access.guarded_node import GuardedNode
+from tests.api.etcd.http.client import Client
+from tests.gateway.wiring import MEMBERS
+
+_CONFIG = Config(
+    cluster="c",
+    node="n1",
+    data_dir=Path("unused"),
+    members=MEMBERS,
+    listen_client=Address("n1", 7401),
+    listen_replica=Address("n1", 7501),
+)
+
+
+class JsonNode(GuardedNode):
+    """Starts with access control off. The prefix is empty, so the users' grants apply to etcd's keys unchanged."""
+
+    def __init__(self, clock: Clock, limits: Limits | None = None, *, prefix: bytes | None = b"") -> None:
+        super().__init__(clock)
+        self.set_mode(ACCESS_OFF)
+        self.stats = RpcStats()
+        self._port_limits = limits or Limits()
+        keyspace = Keyspace(
+            self.gateway, node="n1", prefix=lambda: prefix, limits=EtcdLimits(), clock=clock, random=Random(1)
+        )
+        own = NodeRecord(1, 1, "n1")
+        roster = SimpleNamespace(own=own, directory=SimpleNamespace(occupants={"n1": own}), contact=lambda n: n.contact)
+        status: Any = SimpleNamespace(
+            roster=roster, groups=self.groups, header=SimpleNamespace(cluster=77), serving=lambda: None
+        )
+        self.api = EtcdApi(
+            _CONFIG, keyspace, status=status, board=NoticeBoard(clock), guard=self.guard, checker=lambda: None
+        )
+        self.server = self._new_server()
+
+    def connect(self, host: str = "127.0.0.1", **extra: object) -> Client:
+        return Client(self.server, host, **extra)
+
+    def replace_method(self, json_path: str, run: Callable[[Any, Rpc], Any]) -> None:
+        """Serve a method with another function on new connections."""
+        self.api.methods = [replace(m, run=run) if json_path in m.json_paths else m for m in self.api.methods]
+        self.server = self._new_server()
+
+    def _new_server(self) -> HttpServer:
+        limits, clock = self._port_limits, self._clock
+        return HttpServer(JsonGateway(self.api, self.guard, limits, clock, self.stats), limits, clock)
