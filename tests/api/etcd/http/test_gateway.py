@@ -57,11 +57,12 @@ async def test_a_watch_outlives_its_body_has_one_result_per_chunk_and_ends_with_
 ) -> None:
     node = JsonNode(clock)
     watcher, writer = node.connect(), node.connect()
+    await writer.get("/version")
     watcher.send(request("/v3/watch", WATCH))
     assert (await watcher.head()).status == 200
     assert json.loads(await watcher.next_chunk())["result"]["created"]
-    await clock.sleep(100)
     for value in b64(b"small"), b64(bytes(300_000)):
+        await clock.sleep(100)
         await writer.post("/v3/kv/put", KEY | {"value": value})
         assert json.loads(await watcher.next_chunk())["result"]["events"][0]["kv"]["value"] == value
     watcher.disconnect()
@@ -258,7 +259,7 @@ async def test_a_watch_delivers_nothing_after_its_user_is_removed(clock: Virtual
 @virtual_time
 async def test_valid_and_invalid_requests_count_toward_the_rate_limit(clock: VirtualClock, body: object) -> None:
     node = _guarded(clock)
-    node.set_user("a", operations_per_second=3)
+    node.set_user("a", operations_per_s=3)
     responses = [await node.connect().post("/v3/kv/put", body, {"Authorization": token_of("a")}) for _ in range(6)]
     assert responses[0].status != 429 and responses[-1].status == 429
 

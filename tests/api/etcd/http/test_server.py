@@ -101,7 +101,6 @@ async def test_a_request_that_is_cut_off_is_not_executed(clock: VirtualClock) ->
 @pytest.mark.parametrize(
     ("fast", "slow", "limit_ms"),
     [
-        pytest.param(b"", b"", HEADER_TIMEOUT_MS, id="silence"),
         pytest.param(b"", VERSION, HEADER_TIMEOUT_MS, id="headers"),
         pytest.param(request("/v3/kv/put", None) + b"ff\r\n", b" " * 255, BODY_TIMEOUT_MS, id="body"),
         pytest.param(request("/v3/watch", None), b"", BODY_TIMEOUT_MS, id="first request of a stream"),
@@ -116,6 +115,12 @@ async def test_a_slow_request_times_out(clock: VirtualClock, fast: bytes, slow: 
     assert (await client.response()).status == 408
     assert clock.now() == pytest.approx(limit_ms / 1000, abs=1.5)
     await client.closed.wait()
+
+
+@virtual_time
+async def test_a_silent_connection_is_closed_without_a_response(clock: VirtualClock) -> None:
+    assert await JsonNode(clock).connect().received.read() == b""
+    assert clock.now() == pytest.approx(HEADER_TIMEOUT_MS / 1000)
 
 
 @virtual_time

@@ -31,7 +31,7 @@ HEADER_BYTES_MAX: Final = 16 << 10
 """The maximum size of the request line and the headers together."""
 
 HEADER_TIMEOUT_MS: Final = 10_000
-"""The time for the request line and the headers, from their first byte or from the start of a new connection."""
+"""The time for the request line and the headers, from their first byte. A new connection may be silent as long."""
 
 WRITE_TIMEOUT_MS: Final = 30_000
 """The time within which a client must read each `PIECE_BYTES` of a response."""
@@ -207,14 +207,13 @@ class Connection(asyncio.Protocol):
 
     async def _run(self, peer: Peer) -> None:
         try:
-            await self._serve_one(peer)
-            while self.is_reusable and self.http.states == {h11.CLIENT: h11.DONE, h11.SERVER: h11.DONE}:
-                self.http.start_next_cycle()
-                if self._unread or self.http.trailing_data[0]:
-                    await next_turn()
-                elif not await self._wait_while_idle():
-                    break
+            timeout_ms = HEADER_TIMEOUT_MS
+            while await self._next_request_begins(timeout_ms):
                 await self._serve_one(peer)
+                if not self.is_reusable or self.http.states != {h11.CLIENT: h11.DONE, h11.SERVER: h11.DONE}:
+                    break
+                self.http.start_next_cycle()
+                timeout_ms = self._server.limits.connection_idle_ms
             await self._close()
         except Exception:
             log.exception("a request to the etcd JSON port failed unexpectedly")
@@ -260,10 +259,13 @@ class Connection(asyncio.Protocol):
             self._transport.resume_reading()
             await self._readable.wait()
 
-    async def _wait_while_idle(self) -> bool:
-        """Return whether another request begins within `limits.connection_idle_ms`."""
+    async def _next_request_begins(self, timeout_ms: int) -> bool:
+        """Wait for input. A silent client gets no error, because it could take it for the response to a request."""
+        if self._unread or self.http.trailing_data[0]:
+            await next_turn()  # Pipelined requests must not block the event loop.
+            return True
         with suppress(TimeoutError):
-            async with time_limit(self._clock, self._server.limits.connection_idle_ms / 1000):
+            async with time_limit(self._clock, timeout_ms / 1000):
                 await self._wait_for_input()
         return bool(self._unread)
 
