@@ -13,7 +13,7 @@ from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
 
-from tests.fuzz import from_access, from_backups, from_clients, from_disk, from_nodes, from_peers, traffic
+from tests.fuzz import from_access, from_backups, from_clients, from_disk, from_etcd, from_nodes, from_peers, traffic
 from tests.fuzz.bounds import bounded_memory, bounded_time
 from tests.fuzz.decoder import Decoder
 from tests.fuzz.lives import TOLD, Life, kind_of
@@ -45,6 +45,7 @@ def all_decoders() -> Iterator[list[Decoder]]:
             *from_clients.decoders(recorded),
             *from_nodes.decoders(recorded),
             *from_disk.decoders(Path(directory)),
+            *from_etcd.decoders(),
             *from_access.decoders(),
             *from_backups.decoders(Path(directory)),
         ]

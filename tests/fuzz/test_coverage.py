@@ -26,6 +26,7 @@ OWN_BYTES = {
     "ostraka._calls.failover:_is_long_poll",
     "access.editor:PolicyEditor._refresh",
     "access.source:PolicySource.load",
+    "api.etcd.ranges:LargeResponse._read_sorted",
     "api.v1.exchange_service:_Stream._withhold_denied_polls",
     "api.v1.peer_calls:PeerContext.abort",
     "disk.log.format:unpack_name",
