@@ -1,4 +1,11 @@
-"""The complete list of the accepted differences between Ostraka and etcd 3.4. docs/etcd.md describes them for users."""
+"""The accepted differences between Ostraka and etcd 3.4. docs/etcd.md describes them for users.
+
+Three more differences depend on the state of the store, so the runner avoids them:
+
+- A repeated Lock or Campaign with the same lease rewrites its key, which takes a revision. In etcd, it takes none.
+- A waiter whose key is deleted fails immediately. In etcd 3.4, it keeps waiting, and may then report success.
+- etcd confirms the cancellation of a watch that a compaction has already ended. Ostraka ignores it.
+"""
 
 from __future__ import annotations
 

@@ -183,9 +183,9 @@ class Runner:
 
     def _contend(self, method: str, request: pb.LockRequest | pb.CampaignRequest) -> list[Observation]:
         key, queue = queue_key(request.name, request.lease), [kv.key for kv in self._queue(request.name)]
-        if key in queue[1:]:
-            return []  # A second call of a waiting lease has no effect that shows when the server has received it.
-        if not queue or key == queue[0]:
+        if key in queue:
+            return []  # This is an accepted difference; see differences.py.
+        if not queue:
             return [self._call(method, request)]
         call = self._connection.start(method, request)
         while not call.done():
@@ -200,11 +200,14 @@ class Runner:
         """Return the results of the waiters that have no predecessor any more."""
         seen = []
         for waiter in list(self._waiters):
-            if any(kv.create_revision < waiter.revision for kv in self._queue(waiter.name)):
+            revisions = [kv.create_revision for kv in self._queue(waiter.name)]
+            if revisions and revisions[0] < waiter.revision:
                 assert not waiter.call.done() or waiter.call.exception(), "a waiter overtook its predecessor"
             else:
                 self._waiters.remove(waiter)
-                seen.append(_outcome(lambda call=waiter.call: call.result(TIMEOUT_S)))
+                outcome = _outcome(lambda call=waiter.call: call.result(TIMEOUT_S))
+                if waiter.revision in revisions:  # Otherwise, this is an accepted difference; see differences.py.
+                    seen.append(outcome)
         return seen
 
     def _observe(self, request: pb.LeaderRequest) -> list[Observation]:
