@@ -22,6 +22,8 @@ def excluded(step: Step, compacted: int) -> str | None:
     for part in messages_in(step.request):
         if isinstance(part, pb.WatchCreateRequest) and part.start_revision == compacted:
             return "etcd 3.4 loses the deletions at the compaction revision, at an unpredictable time"
+        if isinstance(part, pb.WatchCreateRequest) and part.start_revision < 0:
+            return "etcd 3.4 creates and then cancels such a watch, while etcd 3.5 and Ostraka reject it"
         if isinstance(part, pb.RangeRequest) and part.range_end and part.sort_target != part.KEY:
             if part.sort_order == part.NONE and part.limit > 0:
                 return "without a sort order, etcd applies the limit before it sorts"
