@@ -103,9 +103,13 @@ def test_locks_exclude_each_other(run: Run) -> None:
 def test_a_range_of_20_mib_arrives_whole(run: Run) -> None:
     async def scenario(etcd: aetcd.Client) -> None:
         rows = {b"/big/%02d" % number: bytes([number]) * (5 << 18) for number in range(16)}  # Each has 1.25 MiB.
-        for key, value in rows.items():
-            await etcd.put(key, value)
-        found = await etcd.get_prefix(b"/big/")
+        try:
+            for key, value in rows.items():
+                await etcd.put(key, value)
+            found = await etcd.get_prefix(b"/big/")
+        finally:
+            for key in rows:  # One request cannot delete more than 16 MiB.
+                await etcd.delete(key)
         assert (found.count, found.more) == (len(rows), False)
         assert [(kv.key, kv.value == rows[kv.key]) for kv in found] == [(key, True) for key in rows]
 
