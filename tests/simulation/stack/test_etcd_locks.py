@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from ostraka.errors import Status
 from ostraka_server.api.etcd.errors import EtcdError
 from ostraka_server.config import Placement
 from ostraka_server.wire import etcd_pb2 as etcd
@@ -60,8 +61,9 @@ def test_waiters_acquire_in_order_through_a_leader_kill_and_a_compaction():
 def test_a_waiter_that_has_lost_its_key_does_not_acquire_or_let_its_successor_acquire():
     async def scenario(cluster: Cluster) -> None:
         port = await start(cluster)
-        with pytest.raises(EtcdError, match="requested lease not found"):
+        with pytest.raises(EtcdError, match="requested lease not found") as failure:
             await port.call("Lock", name=b"n", lease=99)
+        assert failure.value.code == Status.UNKNOWN
         held = await port.call("Lock", name=b"n")
         lease = await port.call("LeaseTimeToLive", ID=int(held.key.removeprefix(b"n/"), 16))
         assert lease.grantedTTL == 60
@@ -120,7 +122,8 @@ def test_an_observer_sees_each_leader_and_value_once():
         assert first == etcd.LeaderKey(name=b"n", key=b"n/b", rev=kv.create_revision, lease=11)
         assert (kv.value, kv.lease) == (b"3", 11)
         await port.call("Resign", leader=first)
-        assert (await campaign).leader.key == b"n/a"
+        second = await campaign
+        assert (second.leader.key, second.leader.rev) == (b"n/a", second.header.revision)
         await waiting(port, "Campaign", 11)
         await port.call("Resign", leader=first)
         for stale in (first, etcd.LeaderKey(key=b"n/x")):

@@ -11,7 +11,7 @@ from ostraka_server.api.etcd.changes import ChangeReader
 from ostraka_server.api.etcd.errors import EtcdError, RecipeFailure, from_reply
 from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
 from ostraka_server.api.etcd.kv import KvService
-from ostraka_server.api.etcd.waiters import Waiters, if_created_at, queue_of
+from ostraka_server.api.etcd.waiters import Waiters, if_created_at, queue_of, recipe_errors
 from ostraka_server.calls.caller import current_caller
 from ostraka_server.commands.table import CHANGES
 from ostraka_server.wire import etcd_pb2 as etcd
@@ -27,15 +27,18 @@ class ElectionService:
 
     async def campaign(self, request: etcd.CampaignRequest, rpc: Rpc) -> etcd.CampaignResponse:
         """Wait to become the leader."""
-        header, kv = await self._waiters.acquire(request.name, request.lease, request.value, rpc)
+        with recipe_errors():
+            kv, joined, _ = await self._waiters.acquire(request.name, request.lease, request.value, rpc)
         leader = etcd.LeaderKey(name=request.name, key=kv.key, rev=kv.create_revision, lease=kv.lease)
-        return etcd.CampaignResponse(header=header, leader=leader)
+        return etcd.CampaignResponse(header=joined, leader=leader)
 
     async def proclaim(self, request: etcd.ProclaimRequest, rpc: Rpc) -> etcd.HeaderResponse:
         """Replace the leader's value, unless its leadership has ended."""
         leader = _leader_in(request)
         put = etcd.RequestOp(request_put=etcd.PutRequest(key=leader.key, value=request.value, lease=leader.lease))
-        if not (response := await self._kv.txn(if_created_at(leader.key, leader.rev, put), rpc)).succeeded:
+        with recipe_errors():
+            response = await self._kv.txn(if_created_at(leader.key, leader.rev, put), rpc)
+        if not response.succeeded:
             raise RecipeFailure.NOT_LEADER.error()
         return etcd.HeaderResponse(header=response.header)
 
@@ -43,7 +46,8 @@ class ElectionService:
         """End a leadership. This also succeeds if it has ended already."""
         leader = _leader_in(request)
         delete = etcd.RequestOp(request_delete_range=etcd.DeleteRangeRequest(key=leader.key))
-        response = await self._kv.txn(if_created_at(leader.key, leader.rev, delete), rpc)
+        with recipe_errors():
+            response = await self._kv.txn(if_created_at(leader.key, leader.rev, delete), rpc)
         return etcd.HeaderResponse(header=response.header)
 
     async def leader(self, request: etcd.LeaderRequest, rpc: Rpc) -> etcd.LeaderResponse:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ostraka_server.api.etcd.keyspace import Rpc
 from ostraka_server.api.etcd.kv import KvService
-from ostraka_server.api.etcd.waiters import Waiters
+from ostraka_server.api.etcd.waiters import Waiters, recipe_errors
 from ostraka_server.wire import etcd_pb2 as etcd
 
 
@@ -17,10 +17,12 @@ class LockService:
 
     async def lock(self, request: etcd.LockRequest, rpc: Rpc) -> etcd.LockResponse:
         """Wait for a lock, and return the key that exists for as long as the caller holds it."""
-        header, kv = await self._waiters.acquire(request.name, request.lease, b"", rpc)
-        return etcd.LockResponse(header=header, key=kv.key)
+        with recipe_errors():
+            owner = await self._waiters.acquire(request.name, request.lease, b"", rpc)
+        return etcd.LockResponse(header=owner.acquired, key=owner.kv.key)
 
     async def unlock(self, request: etcd.UnlockRequest, rpc: Rpc) -> etcd.HeaderResponse:
         """Release a lock by deleting its key."""
-        response = await self._kv.delete_range(etcd.DeleteRangeRequest(key=request.key), rpc)
+        with recipe_errors():
+            response = await self._kv.delete_range(etcd.DeleteRangeRequest(key=request.key), rpc)
         return etcd.HeaderResponse(header=response.header)

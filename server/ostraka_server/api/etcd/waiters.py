@@ -7,8 +7,8 @@ lowest creation revision is the owner. A waiter watches only its predecessor, so
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple, TypeVar
 
 from ostraka.background import Background
@@ -32,10 +32,13 @@ _T = TypeVar("_T")
 
 
 class Ownership(NamedTuple):
-    """The key of a waiter that has become the owner, and a header from a moment at which it was."""
+    """The key of a waiter that has become the owner."""
 
-    header: etcd.ResponseHeader
     kv: etcd.KeyValue
+    joined: etcd.ResponseHeader
+    """The header of the transaction that wrote the key."""
+    acquired: etcd.ResponseHeader
+    """The header of the transaction that found it to be the owner."""
 
 
 class _Entry(NamedTuple):
@@ -63,6 +66,17 @@ def if_created_at(key: bytes, revision: int, operation: etcd.RequestOp) -> etcd.
     return etcd.TxnRequest(compare=[compare], success=[operation])
 
 
+@contextmanager
+def recipe_errors() -> Iterator[None]:
+    """Give the errors in a request the code UNKNOWN, as etcd's lock and election services do. The text is kept."""
+    try:
+        yield
+    except EtcdError as error:
+        if error.code in (Status.INVALID_ARGUMENT, Status.NOT_FOUND):
+            error.code = Status.UNKNOWN
+        raise
+
+
 class Waiters:
     """Adds the callers of one node to the queues, and removes those that stop waiting."""
 
@@ -83,7 +97,8 @@ class Waiters:
         joining = self._background.start(self._join(name, put, rpc))
         try:
             entry = await asyncio.shield(joining)  # Only its result shows what a cancellation has to undo.
-            return Ownership(entry.header if entry.is_first else await self._wait(name, entry.kv, rpc), entry.kv)
+            acquired = entry.header if entry.is_first else await self._wait(name, entry.kv, rpc)
+            return Ownership(entry.kv, entry.header, acquired)
         except (EtcdError, asyncio.CancelledError):
             self._background.start(self._leave(joining))
             raise
