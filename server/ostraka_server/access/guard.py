@@ -335,6 +335,17 @@ class ClientCaller(Caller):
             self._guard.audit.admin(identity.name, self.peer, method)
         return None
 
+    def check_admin(self, method: str) -> Reply | None:
+        """Return the error unless the caller is an admin. It is for an RPC of which only some requests need one."""
+        if not self._source.policy.mode:
+            return None
+        if (identity := self._identify()) is None:
+            return self._unauthenticated(method)
+        if not identity.rights.is_admin:
+            return self._deny(identity, method, Need(ADMIN))
+        self._guard.audit.admin(identity.name, self.peer, method)
+        return None
+
     # Commands. `Caller` describes these methods.
 
     def admit(self, call: Call) -> Reply | None:

@@ -161,7 +161,7 @@ class Node:
     def _peer_transport(self) -> PeerTransport:
         return PeerTransport(
             self.peers,
-            PeerCalls(self.services, self.surroundings.clock).execute,
+            PeerCalls(self.services, self.surroundings.clock, lambda: self.serving).execute,
             self.surroundings.clients,
             addresses=self.roster.client_addresses,
             levels=self.handshake.levels,

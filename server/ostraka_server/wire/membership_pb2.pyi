@@ -514,3 +514,52 @@ class Move(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Move: _TypeAlias = Move  # noqa: Y015
+
+@_typing.final
+class SetAlarmRequest(_message.Message):
+    """Asks the leader of the system group to set or clear a NOSPACE alarm of etcd's API. Only nodes send it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MEMBER_FIELD_NUMBER: _builtins.int
+    ACTIVE_FIELD_NUMBER: _builtins.int
+    FORWARDED_FIELD_NUMBER: _builtins.int
+    member: _builtins.int
+    """The etcd member id that the alarm names, or 0 for none."""
+    active: _builtins.bool
+    forwarded: _builtins.bool
+    """Set by a node that forwards the request, so that it is not forwarded again."""
+    def __init__(
+        self,
+        *,
+        member: _builtins.int = ...,
+        active: _builtins.bool = ...,
+        forwarded: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["active", b"active", "forwarded", b"forwarded", "member", b"member"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetAlarmRequest: _TypeAlias = SetAlarmRequest  # noqa: Y015
+
+@_typing.final
+class SetAlarmResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SLOT_FIELD_NUMBER: _builtins.int
+    slot: _builtins.int
+    """A replica of the system group has the change once it has applied this slot."""
+    def __init__(
+        self,
+        *,
+        slot: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["slot", b"slot"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetAlarmResponse: _TypeAlias = SetAlarmResponse  # noqa: Y015

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
+from typing import Final
 
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Reply
@@ -18,6 +20,16 @@ from ostraka_server.config import Config
 from ostraka_server.consistency.checker import Checker
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.status.node_status import NodeStatus
+
+_STORE_DATA: Final = (
+    "/etcdserverpb.KV/Put",
+    "/etcdserverpb.KV/Txn",
+    "/etcdserverpb.Lease/LeaseGrant",
+    "/v3lockpb.Lock/Lock",
+    "/v3electionpb.Election/Campaign",
+    "/v3electionpb.Election/Proclaim",
+)
+"""The methods that a NOSPACE alarm stops."""
 
 
 class EtcdApi:
@@ -36,10 +48,13 @@ class EtcdApi:
         """Create the services. `checker` returns None unless the node's replicas are running."""
         self.keyspace = keyspace
         self.members = Members(keyspace, status, board, has_tls=config.tls.cert is not None)
-        self.alarms = AlarmService(self.members, board)
+        self.alarms = AlarmService(keyspace, self.members, status, board)
         maintenance = MaintenanceService(keyspace, self.members, self.alarms, status, checker)
         auth = AuthService(guard, self.members)
-        self.methods = method_table(keyspace, config.etcd, self.members, maintenance, self.alarms, auth)
+        self.methods = [
+            replace(method, run=self.alarms.needing_space(method.run)) if method.path in _STORE_DATA else method
+            for method in method_table(keyspace, config.etcd, self.members, maintenance, self.alarms, auth)
+        ]
 
     def check_enabled(self, method: Method) -> None:
         """Raise EtcdError if this node cannot serve a supported method yet. Call this before `method.run`."""

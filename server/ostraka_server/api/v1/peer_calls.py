@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NoReturn, cast
 
 import grpc
@@ -12,10 +12,14 @@ from ostraka.clock import Clock
 from ostraka.errors import Status, to_wire
 from ostraka.transport import DETAIL_KEY, TransportError
 from ostraka.v1.common_pb2 import ErrorDetail
-from ostraka.v1.exchange_pb2 import Error
+from ostraka.v1.exchange_pb2 import Error, Reply
 from ostraka_server.api.grpc.services import FrontEnd
 from ostraka_server.calls import errors
 from ostraka_server.calls.caller import NODE, acting_as
+from ostraka_server.cluster.etcd_alarms import SET_ALARM, set_alarm
+from ostraka_server.gateway.routing import SYSTEM_GROUP
+from ostraka_server.status.serving import Serving
+from ostraka_server.wire.membership_pb2 import SetAlarmRequest, SetAlarmResponse
 
 
 class PeerContext:
@@ -39,9 +43,12 @@ class PeerCalls:
     It checks no permissions: the replica connection has authenticated the sender, which has checked its own client.
     """
 
-    def __init__(self, services: FrontEnd, clock: Clock) -> None:
+    def __init__(self, services: FrontEnd, clock: Clock, serving: Callable[[], Serving | None] = lambda: None) -> None:
+        """Register the services, and the one RPC that only nodes send. `serving` returns None until the node serves."""
         self._clock = clock
-        self._handlers: dict[str, Any] = {}
+        self._serving = serving
+        codec = SetAlarmRequest.FromString, SetAlarmResponse.SerializeToString
+        self._handlers: dict[str, Any] = {SET_ALARM.path: grpc.unary_unary_rpc_method_handler(self._set_alarm, *codec)}
         services.add_to(cast(grpc.aio.Server, self))
 
     def add_registered_method_handlers(self, service: str, handlers: Mapping[str, Any]) -> None:
@@ -49,6 +56,15 @@ class PeerCalls:
 
     def add_generic_rpc_handlers(self, services: Iterable[grpc.GenericRpcHandler]) -> None:
         """Do nothing, because generated code also registers each service with `add_registered_method_handlers`."""
+
+    async def _set_alarm(self, request: SetAlarmRequest, context: PeerContext) -> SetAlarmResponse:
+        if (serving := self._serving()) is None:
+            raise TransportError(errors.loading().error)
+        system = serving.replicas.groups[SYSTEM_GROUP]
+        result = await set_alarm(system, serving.control.admin, self._clock, request, context.time_remaining())
+        if isinstance(result, Reply):
+            raise TransportError(result.error)
+        return result
 
     async def execute(self, method: str, request: bytes, timeout_s: float) -> bytes:
         """Execute an RPC, and return its serialized response. Raises TransportError with the RPC's error."""
