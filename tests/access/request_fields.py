@@ -169,6 +169,7 @@ PUBLIC = frozenset(
         "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
         "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
         "/xds.service.orca.v3.OpenRcaService/StreamCoreMetrics",
+        "/etcdserverpb.Auth/Authenticate",
     )
 )
 """The RPCs that need no credentials. They cannot reach keys, locks or leases, so their fields are not reviewed."""

@@ -37,7 +37,7 @@ from tests.access.request_fields import FIELDS, NEUTRAL, NODES, PUBLIC
 from tests.simulation.stack import cluster as simulated
 from tests.simulation.stack.access_setup import CHANGE_POLICY, ROOT, as_user, change, is_denial, new_user, turn_on
 from tests.simulation.stack.cluster import Cluster, run
-from tests.simulation.stack.rpcs import EXCHANGE, call, method_at
+from tests.simulation.stack.rpcs import EXCHANGE, call, is_etcd, method_at
 from tests.simulation.stack.streams import Credentials, RpcContext
 
 pytestmark = pytest.mark.simulation
@@ -52,7 +52,9 @@ def real_node(directory: Path) -> Node:
     free = Address("127.0.0.1", 0)
     (like,) = simulated.configs(1, simulated.STORE, simulated.LIMITS, simulated.LOG, simulated.PAXOS)
     addresses = {f"{use}_{port}": free for use in ("listen", "advertise") for port in ("client", "replica", "http")}
-    config = replace(like, data_dir=directory, members=(Member("n1", free, free),), reflection=True, **addresses)
+    config = replace(
+        like, data_dir=directory, members=(Member("n1", free, free),), reflection=True, listen_etcd=free, **addresses
+    )
     return Node(config, this_machine(config, None))
 
 
@@ -78,7 +80,8 @@ def registered(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
 
 @pytest.fixture(scope="module")
 def guarded(registered: list[str]) -> list[str]:
-    return [path for path in registered if path not in PUBLIC]
+    """The native RPCs that need credentials. `test_every_etcd_request.py` covers those of etcd's API."""
+    return [path for path in registered if path not in PUBLIC and not is_etcd(path)]
 
 
 # The tables are complete

@@ -212,7 +212,7 @@ class Config:
 
     def __post_init__(self) -> None:
         for kind in ADVERTISED:
-            if getattr(self, f"advertise_{kind}") == AS_LISTENED:
+            if getattr(self, f"advertise_{kind}") in (AS_LISTENED, None):
                 object.__setattr__(self, f"advertise_{kind}", getattr(self, f"listen_{kind}"))
         problems = (
             self._problems_of_addresses,

@@ -76,6 +76,7 @@ def run(
     check: Check = CHECK,
     access: Access = ACCESS,
     older_releases: bool = False,
+    etcd: bool = False,
 ) -> Trace:
     """Start a cluster, wait until it serves, live through the scenario; what happened."""
     timeline = Timeline()
@@ -83,6 +84,8 @@ def run(
 
     async def live() -> None:
         of = configs(size, store, limits, log, paxos, history, placement=placement, zones=zones)
+        if etcd:
+            of = [replace(one, listen_etcd=Address(one.node, 4), listen_etcd_http=Address(one.node, 5)) for one in of]
         cluster = Cluster(
             timeline,
             trace,

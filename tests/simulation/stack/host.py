@@ -11,12 +11,14 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
 
+from ostraka_server.api.etcd.grpc_port import CONVENTIONS, services_of
 from ostraka_server.api.grpc.interceptor import Interceptor, RpcStats
 from ostraka_server.config import Config
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.membership.directory import NodeId, NodeRecord
+from ostraka_server.node.etcd_ports import etcd_api
 from ostraka_server.node.node import Node
 from ostraka_server.node.surroundings import Surroundings
 from ostraka_server.peers.identities import identity_of, log_key
@@ -304,6 +306,11 @@ class Life:
         self.node.access.exposure = lambda: ""  # The simulated network has no TLS, and nobody can overhear it.
         self._interceptor = Interceptor(host.config.limits.rpcs_max, process.clock, RpcStats(), guard=self.node.guard)
         self.node.services.add_to(cast(Any, self._interceptor))
+        self._etcd_interceptor = Interceptor(
+            host.config.limits.rpcs_max, process.clock, RpcStats(), guard=self.node.guard, conventions=CONVENTIONS
+        )
+        if host.config.listen_etcd is not None:
+            self._etcd_interceptor.add_generic_rpc_handlers(services_of(process.call(etcd_api, self.node)))
         self.older_release = host.older_release
         if self.older_release:
             older_release.silence(self.node)
@@ -333,7 +340,8 @@ class Life:
 
     def handler(self, method: str) -> Any:
         """Return the handler that the node's gRPC server would call for the RPC with this path."""
-        handler = self._interceptor.service(cast(Any, SimpleNamespace(method=method, invocation_metadata=())))
+        details = cast(Any, SimpleNamespace(method=method, invocation_metadata=()))
+        handler = self._interceptor.service(details) or self._etcd_interceptor.service(details)
         assert handler is not None, f"the node does not serve {method}"
         return handler
 

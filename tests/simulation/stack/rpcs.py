@@ -25,6 +25,11 @@ from tests.simulation.stack.streams import Aborted, Credentials, RpcContext, err
 EXCHANGE = "/ostraka.v1.Exchange/Exchange"
 
 
+def is_etcd(path: str) -> bool:
+    """Return whether an RPC belongs to etcd's API, whose methods have no descriptors."""
+    return path.startswith(("/etcdserverpb.", "/v3lockpb.", "/v3electionpb."))
+
+
 def method_at(path: str) -> MethodDescriptor:
     """Return the descriptor of the RPC with this path."""
     return descriptor_pool.Default().FindMethodByName(path[1:].replace("/", "."))
@@ -43,7 +48,7 @@ class Rpc(RpcContext):
         self.is_reading.set()
         self._process = host.process
         self._handler = host.up.handler(path)
-        self._response_type = GetMessageClass(method_at(path).output_type)
+        self._response_type = None if is_etcd(path) else GetMessageClass(method_at(path).output_type)
         self._timeout_s = timeout_s
         self._requests = asyncio.Queue[Any]()
         self._results = asyncio.Queue[Any]()
@@ -96,7 +101,7 @@ class Rpc(RpcContext):
 
     async def write(self, response: Any) -> None:
         if self._process.alive:
-            parsed = self._response_type.FromString(self._handler.response_serializer(response))
+            parsed = (self._response_type or type(response)).FromString(self._handler.response_serializer(response))
             self.on_response(parsed)
             self._results.put_nowait(parsed)
         await self.is_reading.wait()
