@@ -119,12 +119,12 @@ def test_a_range_of_20_mib_arrives_whole(run: Run) -> None:
 def test_native_clients_see_the_same_keys_under_the_prefix(run: Run, dev_etcd: DevCluster) -> None:
     async def scenario(etcd: aetcd.Client) -> None:
         await etcd.put(b"/from-etcd", b"1")
-        assert native.get(dev_etcd.prefix + b"/from-etcd") == b"1"
+        assert native.get(dev_etcd.prefix + b"/from-etcd").value == b"1"
         native.put(dev_etcd.prefix + b"/native", b"2")
         native.put(b"outside", b"3")
         assert [(kv.key, kv.value) for kv in await etcd.get_all()] == [(b"/from-etcd", b"1"), (b"/native", b"2")]
         await etcd.delete_range(b"\0", b"\0")
-        assert (native.get(dev_etcd.prefix + b"/native"), native.get(b"outside")) == (None, b"3")
+        assert (native.get(dev_etcd.prefix + b"/native"), native.get(b"outside").value) == (None, b"3")
 
     with Client(dev_etcd.endpoints, timeout=TIMEOUT_S) as native:
         run(scenario)

@@ -16,6 +16,7 @@ from tests.etcd.differential.runner import ALL_KEYS, START, Failure, Observation
 PROGRAM_TIMEOUT_S = 120.0
 """Ends a program that waits for a missing event."""
 REDUCTION_RUNS_MAX = 150
+LINE_LENGTH_MAX = 4000
 
 _LAST_STEPS = (Step("Range", pb.RangeRequest(**ALL_KEYS)), Step("Watch", pb.WatchRequest(progress_request={})))
 
@@ -43,7 +44,8 @@ class Mismatch:
 
 
 def _text(message: Observation) -> str:
-    return repr(message) if isinstance(message, Failure) else f"{{ {MessageToString(message, as_one_line=True)} }}"
+    text = repr(message) if isinstance(message, Failure) else f"{{ {MessageToString(message, as_one_line=True)} }}"
+    return text if len(text) <= LINE_LENGTH_MAX else f"{text[:LINE_LENGTH_MAX]}..."
 
 
 def compare(program: list[Step], etcd: Connection, ostraka: Connection) -> Mismatch | None:

@@ -173,7 +173,7 @@ class Runner:
         if not isinstance(response, Failure) and (request.TTL < LONG_TTL_S or not request.ID):
             _revoke(self._connection, response.ID)
             if not request.ID:
-                response.ID = response.ID > 0
+                response.ID = min(response.ID, 1)
         return response
 
     def _queue(self, name: bytes) -> list[pb.KeyValue]:

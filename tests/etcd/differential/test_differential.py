@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 from ostraka_server.wire import etcd_pb2 as pb
 from tests.etcd.differential.comparison import compare, reduce
 from tests.etcd.differential.connection import Connection
-from tests.etcd.differential.programs import program_of
+from tests.etcd.differential.programs import LONG_TTL_S, Step, program_of
 from tests.etcd.differential.runner import messages_in
 from tests.etcd.servers import DevCluster
 
@@ -26,6 +26,58 @@ def test_random_programs_have_the_same_results(real_etcd: Connection, dev_etcd: 
                 pytest.fail(
                     f"{reduce(mismatch, real_etcd, ostraka)}\nRepeat with: python -m tests.etcd.differential {seed}"
                 )
+
+
+def reads(count: int) -> list[pb.RequestOp]:
+    return [pb.RequestOp(request_range={"key": b"a"})] * count
+
+
+def puts(count: int, size: int) -> list[pb.RequestOp]:
+    return [pb.RequestOp(request_put={"key": b"%d" % number, "value": bytes(size)}) for number in range(count)]
+
+
+RARE_PROGRAMS = {
+    "numbers of operations": [
+        Step("Txn", request)
+        for count in (127, 128, 129)
+        for request in (
+            pb.TxnRequest(success=puts(count, 1)),
+            pb.TxnRequest(failure=reads(count)),
+            pb.TxnRequest(compare=[pb.Compare(key=b"a")] * count),
+            pb.TxnRequest(success=[pb.RequestOp(request_txn={"success": reads(count)})]),
+        )
+    ],
+    "sizes of requests": [
+        Step("Put", pb.PutRequest(key=b"a", value=bytes(1_570_000))),
+        Step("Put", pb.PutRequest(key=b"a", ignore_value=True, prev_kv=True)),
+        Step("Put", pb.PutRequest(key=b"b", value=bytes(1_580_000))),
+        Step("Txn", pb.TxnRequest(success=puts(2, 780_000))),
+        Step("Txn", pb.TxnRequest(success=puts(2, 790_000))),
+        Step("Txn", pb.TxnRequest(success=reads(3))),
+    ],
+    "unknown compares": [
+        Step("Put", pb.PutRequest(key=b"a")),
+        *(
+            Step("Txn", pb.TxnRequest(compare=[pb.Compare(key=key, result=result, target=target)]))
+            for key in (b"a", b"b")
+            for result, target in ((9, pb.Compare.MOD), (9, pb.Compare.VALUE), (0, 9), (1, 9))
+        ),
+    ],
+    "odd names and unknown filters": [
+        Step("Watch", pb.WatchRequest(create_request={"key": b"", "range_end": b"\0", "filters": [9], "watch_id": -7})),
+        Step("LeaseGrant", pb.LeaseGrantRequest(ID=1, TTL=LONG_TTL_S)),
+        Step("Lock", pb.LockRequest(name=b"", lease=1)),
+        Step("Campaign", pb.CampaignRequest(name=b"\xff/", lease=1)),
+        Step("Leader", pb.LeaderRequest(name=b"\xff")),
+    ],
+}
+"""Programs with requests that the generator does not produce."""
+
+
+@pytest.mark.parametrize("name", RARE_PROGRAMS)
+def test_rare_requests_have_the_same_results(name: str, real_etcd: Connection, remote_etcd: Connection) -> None:
+    mismatch = compare(RARE_PROGRAMS[name], real_etcd, remote_etcd)
+    assert mismatch is None, str(mismatch)
 
 
 class Mistranslating(Connection):
