@@ -23,7 +23,7 @@ from ostraka.v1 import lock_pb2 as lock
 from ostraka.v1 import recovery_pb2 as recovery
 from ostraka.v1 import restore_pb2 as restore
 from ostraka.v1 import session_pb2 as session
-from ostraka.v1.exchange_pb2 import BatchRequest, Call, Command, ExchangeRequest, TxnsRequest
+from ostraka.v1.exchange_pb2 import BatchRequest, Call, Command, ExchangeRequest, PinRequest, TxnsRequest
 from ostraka.v1.watch_pb2 import ChangesRequest, WatchRequest
 from ostraka_server.commands.table import request_in
 from tests.access.request_fields import FIELDS, NEUTRAL
@@ -101,6 +101,7 @@ _ADMIN_REQUESTS = (
     cluster.ConfigurePlacementRequest, recovery.RecoverRequest, recovery.InspectRequest, recovery.ReadLogRequest,
     check.HashRangeRequest, check.CompareRangeRequest, backup.DescribeClusterRequest, backup.RecordBackupRequest,
     backup.ReadReplicaRequest, backup.ReadReplicaLeasesRequest, restore.RestoreSettingsRequest,
+    cluster.EnableEtcdRequest,
 )  # fmt: skip
 
 CASES = (
@@ -122,6 +123,7 @@ CASES = (
     Case(kv.PutsRequest(keys=[KEY], values=[b"1"]), write(KEY)),
     Case(kv.PutsRequest(keys=[KEY, NEAR, OTHER], values=[b"1"] * 3), write(KEY) | write(NEAR) | write(OTHER)),
     Case(kv.UpdateRequest(key=KEY), read(KEY) | write(KEY)),
+    Case(kv.UpdateRequest(key=KEY, expiry=kv.UpdateRequest.ATTACH, lease=NEW_ID), read(KEY) | write(KEY)),
     Case(kv.UpdateRequest(key=KEY, increment=1), read(KEY) | write(KEY)),
     Case(kv.LeasedPutRequest(put=_PUT, lease=NEW_ID), write(KEY)),
     Case(kv.LeasedPutRequest(put={**_PUT, "prev_kv": True}, lease=NEW_ID), read(KEY) | write(KEY)),
@@ -135,6 +137,8 @@ CASES = (
     Case(lease.RenewRequest(key=KEY, leases=[NEW_ID]), NOTHING),
     Case(lease.RevokeRequest(key=KEY, lease=NEW_ID), NOTHING),
     Case(lease.LeasesRequest(), NOTHING),
+    Case(lease.LeaseKeysRequest(key=KEY, lease=NEW_ID), NOTHING),
+    Case(Command(create_lease={"key": KEY, "lease": NEW_ID, "ttl_ms": TTL_MS}), NOTHING),
     Case(lock.AcquireRequest(name=KEY, owner=NEW_ID, ttl_ms=TTL_MS), locking(KEY)),
     Case(lock.ReleaseRequest(name=KEY, owner=NEW_ID), locking(KEY)),
     Case(lock.ReleaseRequest(name=KEY, force=True), ADMIN),
@@ -153,6 +157,7 @@ CASES = (
     Case(session.CloseRequest(client=7), NOTHING),
     Case(cluster.MembersRequest(), NOTHING),
     Case(cluster.ShardsRequest(), NOTHING),
+    Case(cluster.EtcdStatusRequest(), NOTHING),
     Case(access.WhoAmIRequest(), NOTHING),
     Case(access.ExplainRequest(method="/ostraka.v1.Cluster/Split"), NOTHING),
     Case(access.ExplainRequest(user="root", method="/ostraka.v1.Cluster/Split"), ADMIN),
@@ -160,6 +165,7 @@ CASES = (
     Case(cluster.NodesRequest(), MONITOR),
     Case(kv.CompactRequest(shard=1, revision=1), ADMIN),
     Case(lock.TokenFloorRequest(name=KEY), ADMIN),
+    Case(PinRequest(key=KEY), ADMIN),
     Case(backup.HoldRequest(key=KEY), ADMIN),
     Case(backup.DescribeShardRequest(key=KEY), ADMIN),
     Case(backup.ExportLeasesRequest(key=KEY), ADMIN),
@@ -224,7 +230,12 @@ def copy_of(message: Message) -> Any:
 
 
 def _within(container: type[Message], request: Message) -> Any:
-    """Return a `container` whose oneof `request` holds the request, or None if it has no member of that type."""
+    """Return a `container` whose oneof `request` holds the request, or None if it has no member of that type.
+
+    A request whose type does not determine its member is given as a `Command`.
+    """
+    if type(request) is container:
+        return request
     members = container.DESCRIPTOR.oneofs_by_name["request"].fields
     return next(
         (container(**{each.name: request}) for each in members if each.message_type is request.DESCRIPTOR), None

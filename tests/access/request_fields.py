@@ -44,8 +44,8 @@ _OSTRAKA: Mapping[str, Mapping[Effect, str]] = {
     "Call": {NESTS: "command", DELIVERY: "id timeout_ms forwarded elsewhere"},
     "Command": {
         NESTS: "get gets range put puts update ttl delete txn txns changes leased_put fenced batch register close "
-        "grant renew revoke leases acquire release proclaim locks wait",
-        ADMIN: "compact token_floor hold describe_shard export_leases "
+        "grant create_lease renew revoke leases lease_keys acquire release proclaim locks wait",
+        ADMIN: "compact pin token_floor hold describe_shard export_leases "
         "restore_state restore_begin restore_import restore_finish restore_cancel",
         NODES: "stage commit resolve outcome forget",
         DELIVERY: "client sequence attempt answered_below",
@@ -71,14 +71,19 @@ _OSTRAKA: Mapping[str, Mapping[Effect, str]] = {
     "PutRequest": {WRITE: "key", READ: "prev_kv", DATA: "value"},
     "PutsRequest": {WRITE: "keys", DATA: "values"},
     "LeasedPutRequest": {NESTS: "put", LEASE: "lease ttl_ms"},
-    "UpdateRequest": {READ_WRITE: "key", DATA: "value increment expiry ttl_ms", VIEW: "prev_kv"},
+    "UpdateRequest": {
+        READ_WRITE: "key",
+        DATA: "value increment expiry ttl_ms must_exist",
+        VIEW: "prev_kv",
+        LEASE: "lease",
+    },
     "DeleteRequest": {WRITE: "key range_end", READ: "prev_kv"},
     "TxnRequest": {NESTS: "compares then otherwise"},
     "Operation": {NESTS: "get range put delete txn leased_put update"},
     "Compare": {
         READ: "key range_end",
         LOCK: "held",
-        DATA: "operator value version create_revision mod_revision lease unchanged_since",
+        DATA: "operator value version create_revision mod_revision lease signed_lease unchanged_since",
     },
     "ChangesRequest": {READ: "key range_end", VIEW: "after from_key until prev_kv no_puts no_deletes continuing"},
     "WatchRequest": {
@@ -90,6 +95,7 @@ _OSTRAKA: Mapping[str, Mapping[Effect, str]] = {
     "RenewRequest": {ROUTE: "key", LEASE: "leases ttl_ms add shards"},
     "RevokeRequest": {ROUTE: "key", LEASE: "lease"},
     "LeasesRequest": {ROUTE: "key start end", LEASE: "lease after limit"},
+    "LeaseKeysRequest": {ROUTE: "key", LEASE: "lease after"},
     "AcquireRequest": {LOCK: "name", LEASE: "owner ttl_ms", DATA: "no_wait by value"},
     "LockClient": {DATA: "host pid label"},
     "ReleaseRequest": {LOCK: "name", ADMIN: "force", LEASE: "owner only_waiting", DATA: "reason"},
@@ -106,6 +112,7 @@ _OSTRAKA: Mapping[str, Mapping[Effect, str]] = {
 _OSTRAKA_RESTRICTED: Mapping[str, str] = {
     "CompactRequest": "shard revision",
     "TokenFloorRequest": "name floor",
+    "PinRequest": "key end release",
     "HoldRequest": "key hold revision release",
     "DescribeShardRequest": "key",
     "ExportLeasesRequest": "key after",
@@ -121,6 +128,7 @@ _OSTRAKA_RESTRICTED: Mapping[str, str] = {
     "StatusRequest": "samples",
     "TransferLeaderRequest": "shard node forwarded",
     "SplitRequest": "key shard forwarded",
+    "EnableEtcdRequest": "prefix forwarded",
     "FinishUpgradeRequest": "without",
     "AddNodeRequest": "node dry_run forwarded",
     "ReplaceNodeRequest": "old_node new_node dry_run forwarded",

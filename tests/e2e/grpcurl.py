@@ -81,6 +81,7 @@ REQUESTS: dict[str, Answer] = {
     "ostraka.v1.Cluster.TransferLeader": {"shard": SHARD},
     "ostraka.v1.Cluster.FinishUpgrade": {},
     "ostraka.v1.Cluster.Nodes": {},
+    "ostraka.v1.Cluster.EtcdStatus": {},
     "ostraka.v1.Recovery.Inspect": {},
     "ostraka.v1.Check.HashRange": {"shard": SHARD},
     "ostraka.v1.Check.CompareRange": {"shard": SHARD},

@@ -45,7 +45,7 @@ def test_what_is_known_beforehand_counts_from_0() -> None:
     operations |= {"grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "wait"}
     operations |= {"stage", "commit", "resolve", "outcome", "forget", "token_floor", "changes", "update", "ttl"}
     operations |= {"restore_state", "restore_begin", "restore_import", "restore_finish", "restore_cancel"}
-    operations |= {"hold", "describe_shard", "export_leases"}
+    operations |= {"hold", "describe_shard", "export_leases", "pin"}
     assert set(tally.operations) == {(operation, 0) for operation in operations}
     assert set(tally.errors) == set(Reason.values())
     assert not any(tally.operations.values()) and not any(tally.errors.values())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ostraka.v1.common_pb2 import CLAIMED, INVALID, NOT_A_COUNTER, TOO_LARGE
+from ostraka.v1.common_pb2 import CLAIMED, INVALID, NO_SUCH_KEY, NO_SUCH_LEASE, NOT_A_COUNTER, TOO_LARGE
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import Operation, UpdateRequest
 from ostraka_server.calls.call import Call
@@ -323,3 +323,43 @@ def test_a_split_divides_staged_updates():
     for shard in (parent, child):
         shard.does(time_ms=TTL_MS)
         assert leases(shard) == {}
+
+
+# Updates that need their key, or name a lease
+
+
+def test_an_update_that_needs_its_key_fails_without_it(execute):
+    shard = Shard(GRANT)
+    for request in (update(value=b"v"), update(), update(increment=1), update(expiry=ATTACH, lease=8)):
+        request.must_exist = True
+        result = execute(shard, request)
+        assert (result.reason, shard.value(b"k"), shard.machine.revision) == (NO_SUCH_KEY, None, 1)
+
+
+@pytest.mark.parametrize("together", [transact, stage])
+def test_a_missing_key_cancels_the_earlier_updates_of_its_transaction(together):
+    shard = Shard()
+    (rejected,) = shard.does(together(update(b"a", SET, value=b"v"), update(must_exist=True)))
+    assert (rejected.reason, shard.value(b"a"), leases(shard)) == (NO_SUCH_KEY, None, {})
+
+
+def test_an_update_moves_its_key_to_a_lease_and_keeps_the_value(execute):
+    shard = Shard(GRANT, Command(update=update(expiry=SET, value=b"v")))
+    assert execute(shard, update(expiry=ATTACH, lease=8)).reason == NO_SUCH_LEASE
+    assert execute(shard, update(expiry=ATTACH, lease=7, must_exist=True)).lease == 7
+    assert (shard.value(b"k"), leases(shard)) == (b"v", {7: [b"k"]})
+    assert audit.of_machine(shard.machine) == []
+
+
+def test_a_staged_update_keeps_its_lease_from_being_revoked():
+    shard = Shard(GRANT, stage(update(expiry=ATTACH, lease=7, value=b"v")))
+    assert shard.does(Command(revoke={"lease": 7}))[0].reason == CLAIMED
+
+
+def test_attached_keys_count_towards_the_size_of_their_lease(monkeypatch):
+    monkeypatch.setattr(lessor, "DELETE_BYTES_MAX", deleted_bytes(b"a", b"v"))
+    shard = Shard(GRANT)
+    first_key, second_key = (update(key, ATTACH, lease=7, value=b"v") for key in (b"a", b"b"))
+    assert shard.does(transact(first_key, second_key))[0].reason == TOO_LARGE
+    assert [as_command(shard, first_key).lease for _ in range(2)] == [7, 7]
+    assert as_command(shard, second_key).reason == TOO_LARGE

@@ -95,11 +95,14 @@ class Draft:
         return self._at(request.revision) if request.revision else self.state
 
     def _leased_put(self, request: LeasedPutRequest, response: Any) -> None:
-        if request.lease not in self._leases:
+        self._put(request.put, response, self._usable(request.lease))
+
+    def _usable(self, lease: int) -> int:
+        if lease not in self._leases:
             raise Refused(Refusal(Reason.NO_SUCH_LEASE))
-        if request.lease in self._denied:
+        if lease in self._denied:
             raise Refused(Refusal(Reason.PERMISSION_DENIED))
-        self._put(request.put, response, request.lease)
+        return lease
 
     def _put(self, request: PutRequest, response: Any, lease: int = 0) -> None:
         before = self.state.get(request.key)
@@ -119,6 +122,8 @@ class Draft:
     def _update(self, request: UpdateRequest, response: Any) -> None:
         before = self.state.get(request.key)
         response.header.revision, response.existed = self.revision, before is not None
+        if before is None and request.must_exist:
+            raise Refused(Refusal(Reason.NO_SUCH_KEY))
         if before is None and not request.HasField("change"):
             return
         value, lease = (before.value, before.lease) if before else (b"0", 0)
@@ -129,6 +134,8 @@ class Draft:
             value = b"%d" % response.number
         if request.expiry == UpdateRequest.SET or (request.expiry == UpdateRequest.SET_IF_NONE and not lease):
             lease = next(self._unused_ids, _UNREPORTED_ID)
+        elif request.expiry == UpdateRequest.ATTACH:
+            lease = self._usable(request.lease)
         response.lease = 0 if request.expiry == UpdateRequest.REMOVE else lease
         self._put(PutRequest(key=request.key, value=value, prev_kv=request.prev_kv), response, response.lease)
 

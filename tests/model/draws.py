@@ -105,12 +105,14 @@ class Draws:
         return LeasedPutRequest(put=self.put(), lease=self.lease())
 
     def update(self) -> UpdateRequest:
-        expiry: Any = UNHEARD_OF if self.one_in(100) else self.chance.randrange(4)
+        expiry: Any = UNHEARD_OF if self.one_in(100) else self.chance.randrange(5)
         has_ttl = (expiry in (UpdateRequest.SET, UpdateRequest.SET_IF_NONE)) != self.one_in(50)
         increment = {"increment": self.chance.choice((1, 1, -2, 0, 2**63 - 1, -(2**63)))}
         changes: Sequence[Options] = ({}, {"value": self.value()}, increment, increment)
         change = self.chance.choice(changes)
-        return UpdateRequest(key=self.key(), expiry=expiry, ttl_ms=TTL_MS * has_ttl, prev_kv=self.one_in(4), **change)
+        lease = self.lease() if (expiry == UpdateRequest.ATTACH) != self.one_in(50) else 0
+        options: Options = {"lease": lease, "prev_kv": self.one_in(4), "must_exist": self.one_in(5), **change}
+        return UpdateRequest(key=self.key(), expiry=expiry, ttl_ms=TTL_MS * has_ttl, **options)
 
     def puts(self) -> PutsRequest:
         """Of some keys, perhaps of the same twice; rarely with a value too few."""

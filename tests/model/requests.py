@@ -12,7 +12,7 @@ from tests.model.transaction_draws import transaction
 
 KINDS = {
     "put": 50, "puts": 30, "delete": 45, "txn": 45, "compact": 8, "register": 12, "close": 2, "nothing": 1, "read": 1,
-    "leased_put": 45, "grant": 10, "revoke": 3, "renew": 3, "txns": 20, "update": 45,
+    "leased_put": 45, "grant": 10, "revoke": 3, "renew": 3, "txns": 20, "update": 55, "create_lease": 4,
 }  # fmt: skip
 """Of what is sent to be decided, and how often."""
 NOT_EVEN_A_MESSAGE = b"\xff"
@@ -28,6 +28,7 @@ def write(draws: Draws, sent: Sequence[Command]) -> Command:
         "register",
         "close",
         "grant",
+        "create_lease",
         "revoke",
         "renew",
     ) and draws.one_in(3)
@@ -44,6 +45,8 @@ def _write(draws: Draws) -> Command:
             return Command(update=draws.update())
         case "grant":
             return Command(grant={"key": b"a", "lease": draws.lease(), "ttl_ms": TTL_MS})
+        case "create_lease":
+            return Command(create_lease={"key": b"a", "lease": draws.lease(), "ttl_ms": TTL_MS})
         case "revoke":
             return Command(revoke={"key": b"a", "lease": draws.lease()})
         case "renew":

@@ -38,6 +38,8 @@ def malformed(request: Any) -> bool:
             return malformed_range(request)
         case LeasedPutRequest():
             return malformed(request.put)
+        case UpdateRequest() if request.lease:
+            return not request.key or request.expiry != request.ATTACH or bool(request.ttl_ms)
         case UpdateRequest():
             kinds = (request.SET, request.SET_IF_NONE) if request.ttl_ms else (request.KEEP, request.REMOVE)
             return not request.key or request.expiry not in kinds

@@ -28,6 +28,7 @@ WRITES = (
     "leased_put",
     "update",
     "grant",
+    "create_lease",
     "renew",
     "revoke",
     *OF_THE_SESSIONS,
@@ -96,6 +97,7 @@ class Shard:
             return INVALID
         own = {"puts": self._put_each, "compact": self._compact, "register": self._register, "close": self._close}
         own |= {"grant": self._grant, "renew": self._renew, "revoke": self._revoke, "txns": self._transact_each}
+        own["create_lease"] = self._create_lease
         return own[kind](getattr(command, kind)) if kind in own else self._perform(command)
 
     def read(self, command: Command) -> list[Outcome]:
@@ -155,6 +157,10 @@ class Shard:
         return Reply(
             grant={"header": {"revision": self.revision}, "lease": request.lease, "remaining_ms": request.ttl_ms}
         )
+
+    def _create_lease(self, request: Any) -> Outcome:
+        is_taken = request.lease in self._leases and request.lease not in self._denied
+        return Refusal(Reason.LEASE_EXISTS) if is_taken else self._grant(request)
 
     def _renew(self, request: Any) -> Outcome:
         (lease,) = request.leases

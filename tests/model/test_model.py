@@ -36,6 +36,8 @@ ALL_MET = {
     *("grant: answered", "revoke: answered", "leased_put: answered", "leased_put: NO_SUCH_LEASE"),
     *(f"{write}: PERMISSION_DENIED" for write in ("grant", "revoke", "leased_put", "txn")),
     "renew: answered",
+    *("create_lease: answered", "create_lease: LEASE_EXISTS", "create_lease: PERMISSION_DENIED"),
+    *("update: NO_SUCH_KEY", "txn: NO_SUCH_KEY", "update: NO_SUCH_LEASE", "update: PERMISSION_DENIED"),
     *("update: answered", "update: INVALID", "update: NOT_A_COUNTER", "txn: NOT_A_COUNTER", "ttl: answered"),
     *("txns: answered", "txns: INVALID"),
     *("puts: answered", "puts: INVALID", "puts: EXPIRED", "gets: answered", "gets: INVALID"),

@@ -86,10 +86,14 @@ class Generator:
         fields += [field for field in optional if field not in fields and self._is_set(field, depth)]
         for field in fields:
             self._set(message, field, path[1:] if path[:1] == (field,) else (), depth)
+        if message.DESCRIPTOR.name == "UpdateRequest" and message.lease:  # Only this combination is well-formed.
+            message.expiry, message.ttl_ms = message.ATTACH, 0
 
     def _is_set(self, field, depth):
         if field.full_name == "ostraka.v1.LeasedPutRequest.ttl_ms":  # It is not allowed in a transaction.
             return self._random.random() < 0.3
+        if field.full_name == "ostraka.v1.UpdateRequest.lease":
+            return self._random.random() < 0.1
         if field.full_name == "ostraka.v1.RestoredLease.remaining_ms":
             return True
         if field.full_name == "ostraka.v1.ReleaseRequest.owner":  # It is not allowed in a release by force.

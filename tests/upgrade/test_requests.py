@@ -239,9 +239,18 @@ def names_in_a_restore():
     return set().union(*map(names_in, steps))
 
 
+def names_in_a_pin():
+    """Execute a pin, and return its names. It needs the exact key range of a shard, which generated ones lack."""
+    machine, command = empty_machine(), Command(pin={"key": b"\0", "end": b"c", "release": True})
+    machine.apply(1, Entry(format=HIGHEST, split={"group": 2, "at": b"c"}).SerializeToString())
+    (result,) = machine.apply(2, Entry(format=HIGHEST, commands=[command.SerializeToString()]).SerializeToString())
+    assert not isinstance(result, Rejected)
+    return names_in(command)
+
+
 def test_every_field_occurs_in_a_generated_request_that_is_executed():
     """Otherwise the tests above would compare only how malformed requests are rejected."""
-    executed = generated_log(HIGHEST, 0, lambda command: True)[1] | names_in_a_restore()
+    executed = generated_log(HIGHEST, 0, lambda command: True)[1] | names_in_a_restore() | names_in_a_pin()
     for command, reply, _ in serve(HIGHEST)[1]:
         if reply is None or reply.error.detail.reason not in (INVALID, CLAIMED):
             executed |= names_in(command)

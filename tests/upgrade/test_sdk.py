@@ -244,6 +244,8 @@ LEVEL_10_CALLS = {
     "rwlock": lambda client: holding(client.rwlock("rw").write()),
     "barrier": lambda client: client.barrier("b", 1).wait(),
     "queue": with_job,
+    "etcd_status": lambda client: done(client.etcd_status()),
+    "enable_etcd": lambda client: done(client.enable_etcd("zz/")),
 }
 """Calls that every release rejects. They come last, because they make the revisions of the two clusters differ."""
 

@@ -1,0 +1,102 @@
+"""The commands that exist for etcd's API: pins, exclusive grants, pages of a lease's keys and signed lease ids."""
+
+from __future__ import annotations
+
+import pytest
+
+from ostraka.v1.common_pb2 import INVALID, LEASE_EXISTS, PERMISSION_DENIED
+from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.kv_pb2 import Compare
+from ostraka_server.calls import lease_responses
+from ostraka_server.calls.call import Call
+from ostraka_server.calls.responses import ReplyBuilder
+from ostraka_server.commands.results import Rejected
+from ostraka_server.levels import HIGHEST, Level
+from ostraka_server.wire.entry_pb2 import Entry
+from tests.machine.commands import batch, txn
+from tests.machine.txn.test_staging import Shard, leased
+
+
+def pin(key=b"\0", end=b"", **fields):
+    return Command(pin={"key": key, "end": end, **fields})
+
+
+def create(lease=7, ttl_ms=1000, user=""):
+    actor = {"user": user, "enforced": True} if user else None
+    return Command(create_lease={"lease": lease, "ttl_ms": ttl_ms}, actor=actor)
+
+
+def is_split(shard, at):
+    """Apply a split, and return whether it had an effect."""
+    machine = shard.machine
+    machine.apply(machine.applied_slot + 1, Entry(format=HIGHEST, split={"group": 99, "at": at}).SerializeToString())
+    return machine.key_range.end == at
+
+
+def test_a_pin_prevents_splits_after_a_restart_until_it_is_removed():
+    shard = Shard(pin())
+    shard.restarts()
+    assert not is_split(shard, b"m") and shard.machine.revision == 1
+    shard.does(pin(release=True))
+    shard.restarts()
+    assert is_split(shard, b"m")
+
+
+@pytest.mark.parametrize("wanted", [pin(), pin(end=b"n"), pin(end=b"l"), pin(b"a", b"m")])
+def test_a_pin_fails_unless_it_names_the_exact_key_range(wanted):
+    shard = Shard()
+    assert is_split(shard, b"m")
+    assert shard.does(wanted)[0].reason == INVALID and not shard.machine.key_range.is_pinned
+    assert not isinstance(shard.does(pin(end=b"m"))[0], Rejected) and shard.machine.key_range.is_pinned
+
+
+def test_a_child_shard_keeps_a_pin_of_its_own_and_the_digest_covers_it():
+    child, unpinned = Shard().splits(b"m"), Shard().splits(b"m")
+    child.does(pin(b"m"))
+    unpinned.does(pin(b"m", release=True))
+    assert child.machine.digest != unpinned.machine.digest
+    assert not is_split(child, b"t") and is_split(unpinned, b"t")
+
+
+@pytest.mark.parametrize("command", [pin(), create(), txn(Compare(key=b"k", signed_lease=0))])
+def test_the_commands_are_unknown_below_level_10(command):
+    assert Shard(level=Level.LEASES).does(command)[0].reason == INVALID
+
+
+def test_an_exclusive_grant_does_not_renew_and_can_reuse_the_id_of_an_ended_lease():
+    shard = Shard()
+    (results,) = shard.does(batch(create(user="ann"), create(ttl_ms=5000)), time_ms=100)
+    assert (results.results[0].numbers, results.results[1].reason) == ((1000, 7), LEASE_EXISTS)
+    assert shard.does(create(user="ann"), time_ms=1100)[0].numbers == (1000, 7)
+    assert [each.reason for each in shard.does(create(user="ann"), create(user="bob"))] == [
+        LEASE_EXISTS,
+        PERMISSION_DENIED,
+    ]
+
+
+def keys_page(shard, after=b"", **fields):
+    command = Command(lease_keys={"key": b"a", "lease": 7, "after": after}, **fields)
+    replies = ReplyBuilder(cluster=0, shard=0, node="", range_bytes_max=0)
+    return replies.to_lease_read(Call(b"", command, 0.0, print), shard.machine, 0, 0, 0.0).leases
+
+
+def test_the_pages_of_a_lease_have_every_key_once_in_order(monkeypatch):
+    monkeypatch.setattr(lease_responses, "KEY_PAGE_BYTES", 2)
+    shard = Shard(create(user="ann"), *(leased(key, 7) for key in (b"d", b"a", b"long", b"b", b"z")))
+    pages = [keys_page(shard, after) for after in (b"", b"b", b"long")]
+    assert [(page.leases[0].keys, page.more) for page in pages] == [
+        ([b"a", b"b"], True),
+        ([b"d", b"long"], True),
+        ([b"z"], False),
+    ]
+    assert not keys_page(shard, actor={"user": "bob", "enforced": True}).leases
+
+
+def test_a_signed_compare_orders_high_lease_ids_below_zero():
+    shard = Shard(create(2**64 - 5), leased(b"k", 2**64 - 5))
+
+    def holds(operator, **target):
+        return shard.does(txn(Compare(key=b"k", operator=operator, **target)))[0].succeeded
+
+    assert holds(Compare.EQUAL, signed_lease=-5) and holds(Compare.LESS, signed_lease=0)
+    assert holds(Compare.GREATER, signed_lease=-6) and holds(Compare.GREATER, lease=0)
