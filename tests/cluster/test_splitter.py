@@ -6,11 +6,12 @@ import asyncio
 from dataclasses import dataclass, field, replace
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import patch
 
 import pytest
 
 from ostraka.v1.common_pb2 import Reason
-from ostraka.v1.exchange_pb2 import Reply
+from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.cluster.splitter import CHECK_INTERVAL_S, Splitter
 from ostraka_server.config import Split
 from ostraka_server.gateway.routing import SHARDS_MAX, Shard, ShardDescriptor
@@ -95,6 +96,21 @@ async def test_a_shard_is_split_where_it_is_told(clock: VirtualClock) -> None:
     assert await splitting.split(1, b"m") == b"m"
     assert await splitting.split(2, b"t") == b"t"
     assert splitting.starts == [b"", b"m", b"t"]
+
+
+@virtual_time
+async def test_a_split_that_is_proposed_behind_a_pin_is_rejected(clock: VirtualClock) -> None:
+    splitting = Splitting(clock, level=Level.ETCD)
+    proposer = splitting.node.groups[1].proposer
+    split = proposer.split
+
+    def pin_and_split(number: int, at: bytes) -> bool:
+        splitting.node.ask(Command(pin={"key": b"\0"}))
+        return split(number, at)
+
+    with patch.object(proposer, "split", pin_and_split):
+        reason, message = await splitting.refused(1, b"m")
+    assert (reason, splitting.starts) == (Reason.INVALID, [b""]) and "pinned" in message
 
 
 @virtual_time

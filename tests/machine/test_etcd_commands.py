@@ -13,7 +13,7 @@ from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.commands.results import Rejected
 from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.wire.entry_pb2 import Entry
-from tests.machine.commands import batch, txn
+from tests.machine.commands import batch, put, txn
 from tests.machine.txn.test_staging import Shard, leased
 
 
@@ -100,3 +100,15 @@ def test_a_signed_compare_orders_high_lease_ids_below_zero():
 
     assert holds(Compare.EQUAL, signed_lease=-5) and holds(Compare.LESS, signed_lease=0)
     assert holds(Compare.GREATER, signed_lease=-6) and holds(Compare.GREATER, lease=0)
+
+
+@pytest.mark.parametrize("target", ["BY_VERSION", "BY_VALUE", "BY_MOD_REVISION"])
+def test_a_descending_order_with_ascending_ties_needs_level_10(target):
+    writes = (
+        txn(then=[put(key, b"v") for key in (b"a", b"b", b"c", b"d")]),
+        txn(then=[put(b"b", b"vv"), put(b"d", b"vv")]),
+    )
+    order = {"sort_order": "DESCENDING_TIES_ASCENDING", "sort_target": target}
+    read = txn(then=[Command(range={"key": b"a", "range_end": b"z", "limit": 3, **order})])
+    assert [row.key for row in Shard(*writes).does(read)[0].results[0].found.rows] == [b"b", b"d", b"a"]
+    assert Shard(level=Level.LEASES).does(read)[0].reason == INVALID

@@ -138,7 +138,7 @@ class Draws:
             return {}
         return {
             "sort_target": UNHEARD_OF if self.one_in(100) else self.chance.randrange(5),
-            "sort_order": UNHEARD_OF if self.one_in(100) else self.chance.randrange(3),
+            "sort_order": UNHEARD_OF if self.one_in(100) else self.chance.randrange(4),
         }
 
     def _filters(self) -> Options:

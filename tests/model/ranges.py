@@ -16,7 +16,7 @@ TARGETS: Mapping[int, Callable[[KeyValue], Any]] = {
     kv_pb2.BY_MOD_REVISION: lambda kv: kv.mod_revision,
     kv_pb2.BY_VALUE: lambda kv: kv.value,
 }
-ORDERS = (kv_pb2.ORDER_UNSPECIFIED, kv_pb2.ASCENDING, kv_pb2.DESCENDING)
+ORDERS = (kv_pb2.ORDER_UNSPECIFIED, kv_pb2.ASCENDING, kv_pb2.DESCENDING, kv_pb2.DESCENDING_TIES_ASCENDING)
 EVERY_KEY_FROM_THERE_ON = b"\0"
 
 
@@ -28,6 +28,8 @@ def malformed_range(request: Any) -> bool:
 
 def malformed_order(request: RangeRequest) -> bool:
     """Whether nobody ever heard of it."""
+    if (request.sort_order, request.sort_target) == (kv_pb2.DESCENDING_TIES_ASCENDING, kv_pb2.BY_KEY):
+        return True
     return request.sort_target not in TARGETS or request.sort_order not in ORDERS
 
 
@@ -46,6 +48,8 @@ def answer(request: RangeRequest, state: Mapping[bytes, KeyValue], response: Ran
     if request.count_only:
         return
     wanted = sorted(filter(lambda kv: passes(kv, request), there), key=TARGETS[request.sort_target])
+    if request.sort_order == kv_pb2.DESCENDING_TIES_ASCENDING:  # The sort is stable, and the input is in key order.
+        wanted.sort(key=TARGETS[request.sort_target], reverse=True)
     if request.sort_order == kv_pb2.DESCENDING:
         wanted.reverse()
     limit = request.limit or len(wanted)

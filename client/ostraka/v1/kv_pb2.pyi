@@ -31,6 +31,10 @@ class _SortOrderEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_SortOrder.V
     ASCENDING: _SortOrder.ValueType  # 1
     DESCENDING: _SortOrder.ValueType  # 2
     """The exact reverse of the ascending order."""
+    DESCENDING_TIES_ASCENDING: _SortOrder.ValueType  # 3
+    """Descending by the sort target, but with ties in ascending key order, as in etcd. The target must not be BY_KEY. It
+    needs feature level 10.
+    """
 
 class SortOrder(_SortOrder, metaclass=_SortOrderEnumTypeWrapper):
     """The direction in which a range is sorted."""
@@ -40,6 +44,10 @@ ORDER_UNSPECIFIED: SortOrder.ValueType  # 0
 ASCENDING: SortOrder.ValueType  # 1
 DESCENDING: SortOrder.ValueType  # 2
 """The exact reverse of the ascending order."""
+DESCENDING_TIES_ASCENDING: SortOrder.ValueType  # 3
+"""Descending by the sort target, but with ties in ascending key order, as in etcd. The target must not be BY_KEY. It
+needs feature level 10.
+"""
 Global___SortOrder: _TypeAlias = SortOrder  # noqa: Y015
 
 class _SortTarget:

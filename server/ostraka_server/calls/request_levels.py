@@ -41,6 +41,7 @@ GUARDED: Final[Mapping[str, Feature]] = {
     "ostraka.v1.OperationResponse.update": _COMMANDS[UPDATE],  # A commit carries the responses of other shards.
     "ostraka.v1.Compare.held": _COMMANDS[ACQUIRE],
     "ostraka.v1.Compare.signed_lease": Feature(Level.ETCD, "a comparison of signed lease ids"),
+    "ostraka.v1.SortOrder.DESCENDING_TIES_ASCENDING": Feature(Level.ETCD, "a descending order with ascending ties"),
     "ostraka.v1.Compare.unchanged_since": Feature(
         Level.TRANSACTIONS, "a transaction that writes after reading a range", writes_only=True
     ),

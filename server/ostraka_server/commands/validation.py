@@ -111,6 +111,8 @@ def check_range(request: kv.RangeRequest) -> Rejected | None:
         return invalid(f"sort_order {request.sort_order} is not a valid value: use one from the SortOrder enum")
     if request.sort_target not in kv.SortTarget.values():
         return invalid(f"sort_target {request.sort_target} is not a valid value: use one from the SortTarget enum")
+    if request.sort_order == kv.DESCENDING_TIES_ASCENDING and request.sort_target == kv.BY_KEY:
+        return invalid("keys have no ties: use the sort_order DESCENDING with the sort_target BY_KEY")
     return None
 
 

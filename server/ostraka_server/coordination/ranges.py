@@ -29,7 +29,7 @@ from ostraka_server.commands.bounds import key_bounds
 from ostraka_server.commands.clipping import clipped
 from ostraka_server.coordination.scatter import Scatter, ShardSplit, Slice, split
 from ostraka_server.disk.log import MAX_GROUPS
-from ostraka_server.machine.mvcc.range_scan import MESSAGE_BYTES, ORDERS
+from ostraka_server.machine.mvcc.range_scan import MESSAGE_BYTES, order_of
 
 _REVISION_FILTERS: Final = ("min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision")
 
@@ -99,7 +99,7 @@ def merge_rows(
     if request.count_only:
         return
     last_known = {each.kvs[-1].key for each in responses if each.more}
-    order, size = ORDERS[request.sort_target], 0
+    order, size = order_of(request), 0
     for kv in merge(*(each.kvs for each in responses), key=order, reverse=request.sort_order == DESCENDING):
         size += MESSAGE_BYTES + len(kv.key) + len(kv.value)
         if whole.kvs and (len(whole.kvs) == request.limit or size > bytes_max):

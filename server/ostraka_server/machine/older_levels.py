@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from ostraka.v1.kv_pb2 import Compare, Operation
+from ostraka.v1.kv_pb2 import BY_KEY, DESCENDING_TIES_ASCENDING, Compare, Operation
 from ostraka_server.commands import table
 from ostraka_server.commands.spec import CommandSpec
 from ostraka_server.levels import Level
@@ -19,10 +19,10 @@ def clear_newer_fields(spec: CommandSpec[Any], request: Any) -> None:
     """Clear the compare targets, operations and batch members of feature level 10 in a request, at any depth."""
     if spec is table.TXN:
         _clear_targets(request.compares)
-        _clear_updates((*request.then, *request.otherwise))
+        _clear_operations((*request.then, *request.otherwise))
     elif spec is table.STAGE or spec is table.COMMIT:
         _clear_targets(each for check in request.part.checks for each in (*check.compares, *check.partial))
-        _clear_updates(request.part.operations)
+        _clear_operations(request.part.operations)
     elif spec is table.FENCED:
         clear_newer_fields(*table.request_in(request))
     elif spec is table.BATCH:
@@ -39,10 +39,12 @@ def _clear_targets(compares: Iterable[Compare]) -> None:
         compare.ClearField("signed_lease")
 
 
-def _clear_updates(operations: Iterable[Operation]) -> None:
+def _clear_operations(operations: Iterable[Operation]) -> None:
     for operation in operations:
         kind = operation.WhichOneof("request")
         if kind == "update":
             operation.ClearField("update")
+        elif kind == "range" and operation.range.sort_order == DESCENDING_TIES_ASCENDING:
+            operation.range.sort_target = BY_KEY  # This makes it malformed, as an unknown sort order is.
         elif kind == "txn":
             clear_newer_fields(table.TXN, operation.txn)

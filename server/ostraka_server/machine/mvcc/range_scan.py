@@ -19,6 +19,7 @@ from ostraka.v1.kv_pb2 import (
     BY_VALUE,
     BY_VERSION,
     DESCENDING,
+    DESCENDING_TIES_ASCENDING,
     RangeRequest,
     SortTarget,
 )
@@ -60,6 +61,37 @@ ORDERS: dict[SortTarget.ValueType, Callable[[Any], Any]] = {
     BY_VALUE: lambda row: (row.value, row.key),
 }
 """Maps each sort target of a range read to its sort key function for a `Row` or `KeyValue`. Ties are ordered by key."""
+
+
+class _Reversed:
+    """A value that sorts in the opposite direction."""
+
+    __slots__ = ("value",)
+
+    def __init__(self, value: bytes) -> None:
+        self.value = value
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _Reversed) and self.value == other.value
+
+    def __hash__(self) -> int:
+        return hash(self.value)
+
+    def __lt__(self, other: _Reversed) -> bool:
+        return self.value > other.value
+
+
+_REVERSED_ORDERS: dict[SortTarget.ValueType, Callable[[Any], Any]] = {
+    BY_VERSION: lambda row: (-row.version, row.key),
+    BY_CREATE_REVISION: lambda row: (-row.create_revision, row.key),
+    BY_MOD_REVISION: lambda row: (-row.mod_revision, row.key),
+    BY_VALUE: lambda row: (_Reversed(row.value), row.key),
+}
+
+
+def order_of(request: RangeRequest) -> Callable[[Any], Any]:
+    """Return the sort key function of a well-formed range read. The caller reverses it if the order is DESCENDING."""
+    return (_REVERSED_ORDERS if request.sort_order == DESCENDING_TIES_ASCENDING else ORDERS)[request.sort_target]
 
 
 def response_bytes(row: Row) -> int:
@@ -236,7 +268,7 @@ def _page(request: RangeRequest, bytes_max: int) -> _Page:
     if request.sort_target == BY_KEY:
         return _FirstRows(request.limit, bytes_max)
     backwards = request.sort_order == DESCENDING
-    return _TopRows(ORDERS[request.sort_target], request.limit, bytes_max, descending=backwards)
+    return _TopRows(order_of(request), request.limit, bytes_max, descending=backwards)
 
 
 class _FirstRows:
