@@ -26,11 +26,11 @@ def etcd(client: FakeClient, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_the_status_shows_what_was_enabled(ostraka: Runner) -> None:
-    assert "not enabled: run `ostraka etcd enable`" in ostraka("etcd", "status").stdout
-    assert ostraka("etcd", "enable").stdout == "etcd's API is enabled on the prefix etcd/ (shard 2, led by n1)\n"
-    status = json.loads(ostraka("etcd", "status", "--json").stdout)
+    assert "not enabled: run `ostraka etcd enable`" in ostraka("etcd", "status").out.decode()
+    assert ostraka("etcd", "enable").out.decode() == "etcd's API is enabled on the prefix etcd/ (shard 2, led by n1)\n"
+    status = json.loads(ostraka("etcd", "status", "--json").out.decode())
     assert (status["enabled"], status["prefix"], status["shard"]) == (True, "etcd/", 2)
 
 
 def test_the_empty_prefix_covers_all_keys(ostraka: Runner) -> None:
-    assert "enabled on all keys" in ostraka("etcd", "enable", "--prefix", "").stdout
+    assert "enabled on all keys" in ostraka("etcd", "enable", "--prefix", "").out.decode()

@@ -173,7 +173,7 @@ def test_large_values_are_forwarded_watched_backed_up_and_restored_with_the_pin(
         first = await client.put("etcd/large", large)
         await client.put("etcd/large", large)
         event = await anext(aiter(client.watch(prefix="etcd/", after=first.revision, prev_kv=True)))
-        assert event.kv.value == event.prev_kv.value == large
+        assert event.value == event.prev.value == large
         with pytest.raises(TooLarge):
             await client.put("native", large)
         await client.put("etcd", "before the prefix")
