@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from ostraka_server.api.etcd import watch
+from ostraka_server.api.etcd.changes import ChangeReader
 from ostraka_server.api.etcd.errors import Known
 from ostraka_server.config import Etcd, Placement
 from ostraka_server.wire import etcd_pb2 as etcd
@@ -214,6 +215,55 @@ def test_compaction_to_the_current_revision_cancels_no_watch_that_is_caught_up()
         await stream.progress()
         assert (len(stream.events(0)), len(stream.events(1))) == (1, 20)
         assert all(event.HasField("prev_kv") for event in stream.events(1)[1:])
+
+    run(scenario)
+
+
+def test_a_watch_that_starts_now_survives_a_compaction_before_its_first_request(monkeypatch):
+    async def scenario(cluster: Cluster) -> None:
+        client, stream = await start(cluster)
+        await stream.create(b"other")
+        port, send, compacted = Port(cluster, cluster.nodes[0]), ChangeReader.changes, asyncio.Event()
+
+        async def delayed(self, request):
+            await compacted.wait()
+            return await send(self, request)
+
+        await cluster.sleep(0.1)
+        monkeypatch.setattr(ChangeReader, "changes", delayed)
+        await stream.create(b"a")
+        revisions = [await put(client, "a") for _ in range(2)]
+        await port.call("Compact", revision=revisions[-1])
+        await port.call("Range", key=b"a")
+        compacted.set()
+        await stream.progress()
+        assert stream.revisions(1) == revisions
+
+    run(scenario)
+
+
+def test_no_watch_passes_the_revision_of_a_progress_request_that_waits_for_another(monkeypatch):
+    async def scenario(cluster: Cluster) -> None:
+        client, stream = await start(cluster)
+        send, released = ChangeReader.changes, asyncio.Event()
+
+        async def delayed(self, request):
+            if request.key == b"e/slow":
+                await released.wait()
+            return await send(self, request)
+
+        monkeypatch.setattr(ChangeReader, "changes", delayed)
+        await stream.create(b"slow")
+        await stream.create(b"fast")
+        before = await put(client, "slow")
+        stream.send(progress_request={})
+        await cluster.sleep(0.5)
+        after = await put(client, "fast")
+        await cluster.sleep(0.5)
+        released.set()
+        await stream.until(lambda: stream.events(1))
+        order = [(each.watch_id, each.header.revision) for each in stream.responses[2:]]
+        assert order == [(0, before), (-1, before), (1, after)]
 
     run(scenario)
 

@@ -357,9 +357,13 @@ class _Stream:
                     raise
                 if error.reply is None or error.reason != COMPACTED:
                     return self._cancel(watch, cancel_reason=cancel_reason(error))
-                if (oldest := error.reply.error.detail.compact_revision) > watch.start or watch.through >= oldest - 1:
+                oldest = error.reply.error.detail.compact_revision
+                if not (watch.options.start_revision or watch.request.continuing):
+                    watch.request.continuing = True  # The watch started before this compaction.
+                elif oldest <= watch.start and watch.through < oldest - 1:
+                    await self._skip_to(watch, oldest - 1)
+                else:
                     return self._cancel(watch, 0, compact_revision=oldest)
-                await self._skip_to(watch, oldest - 1)
 
     async def _step(self, watch: _Watch) -> None:
         """Request the next changes, and queue them. Drop them and read them again if the stream must wait."""
