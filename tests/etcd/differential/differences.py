@@ -24,11 +24,10 @@ def excluded(step: Step, compacted: int) -> str | None:
             return "etcd 3.4 loses the deletions at the compaction revision, at an unpredictable time"
         if isinstance(part, pb.WatchCreateRequest) and part.start_revision < 0:
             return "etcd 3.4 creates and then cancels such a watch, while etcd 3.5 and Ostraka reject it"
-        if isinstance(part, pb.RangeRequest) and part.range_end and part.sort_target != part.KEY:
-            if part.sort_order == part.NONE and part.limit > 0:
-                return "without a sort order, etcd applies the limit before it sorts"
-            if part.sort_order == part.DESCEND:
-                return "ties"
+        if isinstance(part, pb.RangeRequest) and part.sort_target and not part.sort_order and part.limit > 0:
+            return "without a sort order, etcd may apply the limit before it sorts"
+        if isinstance(part, pb.RangeRequest) and step.method == "Txn" and part.revision < 0:
+            return "etcd reports a negative revision as compacted, but only in a transaction"
         if isinstance(part, pb.TxnRequest) and any(map(_has_unchecked_overlap, (part.success, part.failure))):
             return "etcd overlooks some puts of a key that the same transaction deletes, and Ostraka rejects all"
     return None
