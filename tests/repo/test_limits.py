@@ -12,6 +12,7 @@ from ostraka.parsing.durations import duration
 from ostraka.parsing.numbers import size
 from ostraka.transport import connection
 from ostraka_server.access import changes, pages
+from ostraka_server.api.etcd.http import decoding, requests, server
 from ostraka_server.commands import txn_validation, validation
 from ostraka_server.config import Config
 from ostraka_server.gateway import routing
@@ -54,6 +55,12 @@ FIXED_LIMITS = {
     "UNANSWERED_CALLS_MAX": connection.UNANSWERED_CALLS_MAX,
     "QUEUED_BYTES_MAX": connection.QUEUED_BYTES_MAX,
     "COMMAND_BYTES_MAX": connection.COMMAND_BYTES_MAX,
+    "HEADER_BYTES_MAX": server.HEADER_BYTES_MAX,
+    "HEADER_TIMEOUT_MS": server.HEADER_TIMEOUT_MS,
+    "BODY_TIMEOUT_MS": requests.BODY_TIMEOUT_MS,
+    "WRITE_TIMEOUT_MS": server.WRITE_TIMEOUT_MS,
+    "JSON_DEPTH_MAX": decoding.JSON_DEPTH_MAX,
+    "JSON_TOKENS_MAX": decoding.JSON_TOKENS_MAX,
 }
 """The value of each fixed limit, by its documented name. The name stays the same when a constant moves."""
 

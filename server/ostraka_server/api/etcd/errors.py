@@ -120,6 +120,11 @@ def from_reply(reply: Reply) -> EtcdError:
     return EtcdError(Status(error.code), error.message, reply=reply)
 
 
+def deadline_exceeded() -> EtcdError:
+    """Build the error for a JSON call whose timeout has passed. Its outcome is unknown, and clients know its text."""
+    return EtcdError(Status.DEADLINE_EXCEEDED, "context deadline exceeded")
+
+
 def not_enabled() -> EtcdError:
     """Build the error for a request to a node that does not know the prefix of etcd's key space."""
     return EtcdError(

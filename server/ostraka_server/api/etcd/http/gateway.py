@@ -18,7 +18,7 @@ from ostraka.clock import Clock, next_turn, time_limit
 from ostraka.errors import Status
 from ostraka_server.access.guard import ClientCaller, Credentials, Guard, client_caller
 from ostraka_server.api.etcd.auth import authorization_of
-from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply
+from ostraka_server.api.etcd.errors import EtcdError, Known, deadline_exceeded, from_reply
 from ostraka_server.api.etcd.front_end import EtcdApi, admission_error
 from ostraka_server.api.etcd.http.encoding import encode
 from ostraka_server.api.etcd.http.requests import Requests
@@ -183,7 +183,7 @@ async def _deadline(clock: Clock, deadline: float) -> AsyncIterator[None]:
         async with time_limit(clock, deadline - clock.now()):
             yield
     except TimeoutError:
-        raise EtcdError(Status.DEADLINE_EXCEEDED, "context deadline exceeded") from None
+        raise deadline_exceeded() from None
 
 
 def _metadata(exchange: Exchange) -> Iterator[tuple[str, str]]:
