@@ -12,19 +12,21 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+import grpc
 import pytest
 
 from ostraka.aio import Client
 from ostraka.errors import OstrakaError
+from ostraka_server.wire import etcd_pb2 as etcd
 from tests.e2e.commands import OSTRAKA
 from tests.e2e.harness import until
 from tests.e2e.member import DIES_WITH_US, STOP_SECONDS_MAX, environment
 
 
 @asynccontextmanager
-async def _dev(directory: Path, **variables: str) -> AsyncIterator[subprocess.Popen[bytes]]:
+async def _dev(directory: Path, *options: str, **variables: str) -> AsyncIterator[subprocess.Popen[bytes]]:
     """`ostraka dev`, ready; killed at the end where it still runs."""
-    command = [*DIES_WITH_US, OSTRAKA, "dev", "--nodes=3", f"--data-dir={directory}", "--base-port=0"]
+    command = [*DIES_WITH_US, OSTRAKA, "dev", "--nodes=3", f"--data-dir={directory}", "--base-port=0", *options]
     printed = directory.with_suffix(".log")
     with printed.open("wb") as log:
         process = subprocess.Popen(
@@ -108,5 +110,37 @@ def test_nodes_are_replaced_while_the_cluster_runs_and_it_restarts_with_them(tmp
         async with _dev(directory), Client(_nodes(directory)[-1]["client_address"], timeout=20) as client:
             assert await client.get("key") is not None
             assert {member.node for member in (await client.members()).members} == {"n2", "n3", "n4"}
+
+    asyncio.run(run())
+
+
+@pytest.mark.e2e
+def test_etcd_is_served_with_tls_by_added_nodes_and_after_a_restart(tmp_path: Path) -> None:
+    directory, options = tmp_path / "data", ("--nodes=1", "--etcd", "--tls", "--split-at=m")
+
+    async def call(node: dict[str, Any], method: str, request: Any) -> Any:
+        credentials = grpc.ssl_channel_credentials((directory / "certs" / "ca.crt").read_bytes())
+        async with grpc.aio.secure_channel(node["etcd_address"], credentials) as channel:
+            return await channel.unary_unary(f"/etcdserverpb.{method}")(request.SerializeToString(), timeout=60)
+
+    async def run() -> None:
+        async with _dev(directory, *options) as process:
+            (first,) = _nodes(directory)
+            await call(first, "KV/Put", etcd.PutRequest(key=b"key", value=b"value"))
+            printed = directory.with_suffix(".log").read_text()
+            assert first["etcd_address"] in printed and f"https://{first['etcd_http_address']}" in printed
+            adding = await asyncio.create_subprocess_exec(
+                OSTRAKA, "dev", f"--data-dir={directory}", "--add-node", env=environment()
+            )
+            assert await adding.wait() == 0
+            listed = etcd.MemberListResponse.FromString(await call(first, "Cluster/MemberList", etcd.Empty()))
+            urls = sorted(url for member in listed.members for url in member.clientURLs)
+            assert len(urls) == 2 and urls == sorted(f"https://{node['etcd_address']}" for node in _nodes(directory))
+            process.send_signal(signal.SIGTERM)
+            assert process.wait(2 * STOP_SECONDS_MAX) == 0
+        async with _dev(directory, *options):
+            for node in _nodes(directory):
+                found = etcd.RangeResponse.FromString(await call(node, "KV/Range", etcd.RangeRequest(key=b"key")))
+                assert [kv.value for kv in found.kvs] == [b"value"]
 
     asyncio.run(run())

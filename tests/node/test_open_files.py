@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import resource
+from dataclasses import replace
 
 import pytest
 
+from ostraka_server.config import Address
 from ostraka_server.node.open_files import RESERVED_FILES, raise_open_files_limit, warn_about_open_files_limit
 from tests.metered_node import CONFIG
 
@@ -35,6 +37,12 @@ def test_the_soft_limit_is_raised_where_it_is_too_low(limits, before, soft):
     limits[:] = before
     assert raise_open_files_limit(CONFIG) is CONFIG
     assert limits == [soft, before[1]]
+
+
+def test_the_ports_for_clients_share_the_open_files(limits):
+    limits[:] = 256, 1000
+    config = replace(CONFIG, listen_etcd=Address("127.0.0.1", 2379))
+    assert raise_open_files_limit(config).limits.connections_max == (1000 - RESERVED_FILES) // 2
 
 
 def test_where_the_hard_limit_is_too_low_fewer_connections_are_taken(limits):

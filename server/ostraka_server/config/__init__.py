@@ -14,6 +14,8 @@ from ostraka_server.config.parsers import (
     Member,
     is_loopback,
     is_wildcard,
+    parse_address_or_empty,
+    parse_address_or_off,
     parse_directory,
     parse_join,
     parse_keys,
@@ -78,14 +80,16 @@ ADVERTISED = ("client", "replica", "http", "etcd", "etcd_http")
 """The ports that have both a `listen_*` and an `advertise_*` setting."""
 
 
-def _listen(purpose: str, default: str = "") -> About:
+def _listen(purpose: str, *, is_optional: bool = False) -> About:
     meaning = f"Address to listen on for {purpose}. Port 0 selects a free port."
-    return About(meaning, parse=Address.parse, default=default)
+    if is_optional:
+        return About(meaning, parse=parse_address_or_off, default="off")
+    return About(meaning, parse=Address.parse)
 
 
-def _advertise(listened: str) -> About:
+def _advertise(listened: str, *, is_optional: bool = False) -> About:
     meaning = f"Address at which other hosts reach {listened}. Required if {listened} is 0.0.0.0 or [::]."
-    return About(meaning, parse=Address.parse, default=listened)
+    return About(meaning, parse=parse_address_or_empty if is_optional else Address.parse, default=listened)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -139,10 +143,10 @@ class Config:
     advertise_replica: Annotated[Address, _advertise("listen_replica")] = AS_LISTENED
     listen_http: Annotated[Address, _listen("HTTP: /metrics, /healthz, /readyz and the status page")] = HTTP
     advertise_http: Annotated[Address, _advertise("listen_http")] = AS_LISTENED
-    listen_etcd: Annotated[Address | None, _listen("etcd's v3 API over gRPC", "off")] = None
-    advertise_etcd: Annotated[Address | None, _advertise("listen_etcd")] = AS_LISTENED
-    listen_etcd_http: Annotated[Address | None, _listen("etcd's v3 API as JSON over HTTP", "off")] = None
-    advertise_etcd_http: Annotated[Address | None, _advertise("listen_etcd_http")] = AS_LISTENED
+    listen_etcd: Annotated[Address | None, _listen("etcd's v3 API over gRPC", is_optional=True)] = None
+    advertise_etcd: Annotated[Address | None, _advertise("listen_etcd", is_optional=True)] = None
+    listen_etcd_http: Annotated[Address | None, _listen("etcd's v3 API as JSON over HTTP", is_optional=True)] = None
+    advertise_etcd_http: Annotated[Address | None, _advertise("listen_etcd_http", is_optional=True)] = None
     listen_channelz: Annotated[
         Address | None,
         About(

@@ -76,11 +76,19 @@ def parse_file(raw: object) -> Path | None:
     return paths.path(raw) if raw.strip() else None
 
 
-def parse_loopback(raw: object) -> Address | None:
+def parse_address_or_off(raw: object) -> Address | None:
     if raw is False or (isinstance(raw, str) and raw.strip().lower() == "off"):
         return None
-    address = Address.parse(raw)
-    if not is_loopback(address.host):
+    return Address.parse(raw)
+
+
+def parse_address_or_empty(raw: object) -> Address | None:
+    return None if raw == "" else Address.parse(raw)
+
+
+def parse_loopback(raw: object) -> Address | None:
+    address = parse_address_or_off(raw)
+    if address is not None and not is_loopback(address.host):
         raise ValueError(f"{address} is not a loopback address: use 127.0.0.1:PORT, [::1]:PORT or off")
     return address
 
