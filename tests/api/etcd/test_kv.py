@@ -130,6 +130,15 @@ async def test_negative_numbers_in_a_range(clock: VirtualClock) -> None:
 
 
 @virtual_time
+async def test_ties_are_in_ascending_key_order_in_both_directions(clock: VirtualClock) -> None:
+    services = Services(clock)
+    for key in b"a", b"b", b"c", b"c":
+        await services.put(key)
+    assert await services.keys(**ALL, sort_target="VERSION") == [b"a", b"b", b"c"]
+    assert await services.keys(**ALL, sort_target="VERSION", sort_order="DESCEND", limit=2) == [b"c", b"a"]
+
+
+@virtual_time
 async def test_headers_have_the_revision_of_the_prefixs_shard(clock: VirtualClock) -> None:
     services = Services(clock)
     services.node.split(b"a/")

@@ -34,7 +34,7 @@ _T = TypeVar("_T")
 
 @dataclass(slots=True)
 class Rpc:
-    """What a service needs to know about the RPC that it serves."""
+    """The deadline and the options of one RPC, independent of its transport."""
 
     deadline: float = inf
     """The client's deadline on the node's clock. Without one, each command has the node's default timeout."""

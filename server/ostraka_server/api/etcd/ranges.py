@@ -131,7 +131,7 @@ class LargeResponse:
         """Scan a range in key order and sort it here, because a native page in another order cannot be continued."""
         scan = kv.RangeRequest()
         scan.CopyFrom(request)
-        scan.limit, scan.sort_target, scan.without_count = 0, kv.BY_KEY, True
+        scan.limit, scan.sort_target, scan.sort_order, scan.without_count = 0, kv.BY_KEY, kv.ASCENDING, True
         scan.keys_only &= request.sort_target != kv.BY_VALUE
         runs: list[list[_Ranked]] = []
         rows = size = 0
@@ -152,7 +152,7 @@ class LargeResponse:
                 await next_turn()
 
     def _sort(self, page: kv.RangeResponse, request: kv.RangeRequest) -> list[_Ranked]:
-        """Return the rows of a page in the requested order. Ties stay in key order, as in a native range."""
+        """Return the rows of a page in the requested order. Ties stay in ascending key order, as in a native range."""
         add_kvs((translated := etcd.RangeResponse()).kvs, page.kvs, self._keyspace)
         rank_of, run = _RANKS[request.sort_target], []
         for row in translated.kvs:
@@ -160,7 +160,7 @@ class LargeResponse:
             if request.keys_only:
                 row.value = b""
             run.append((rank, row.SerializeToString()))
-        return sorted(run, key=itemgetter(0), reverse=request.sort_order == kv.DESCENDING)
+        return sorted(run, key=itemgetter(0), reverse=request.sort_order == kv.DESCENDING_TIES_ASCENDING)
 
     async def _pages(self, request: kv.RangeRequest, page: kv.RangeResponse) -> AsyncIterator[kv.RangeResponse]:
         """Yield the first page of a range, and then the remaining ones. Only a range in key order may have several."""
@@ -200,7 +200,7 @@ class LargeResponse:
 
 async def _merge(runs: list[list[_Ranked]], request: kv.RangeRequest) -> list[_Ranked]:
     """Merge sorted runs, up to the request's limit."""
-    rows = heapq.merge(*runs, key=itemgetter(0), reverse=request.sort_order == kv.DESCENDING)
+    rows = heapq.merge(*runs, key=itemgetter(0), reverse=request.sort_order == kv.DESCENDING_TIES_ASCENDING)
     wanted, merged = islice(rows, request.limit or None), list[_Ranked]()
     while chunk := list(islice(wanted, MERGED_PER_ITERATION)):
         merged += chunk

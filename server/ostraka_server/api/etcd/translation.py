@@ -79,6 +79,8 @@ def fill_range(to: kv.RangeRequest, request: etcd.RangeRequest, keyspace: Keyspa
     to.limit, to.revision = max(0, request.limit), max(0, request.revision)
     to.keys_only, to.count_only = request.keys_only, request.count_only
     to.sort_order, to.sort_target = _ORDERS[request.sort_order], _SORT_TARGETS[request.sort_target]
+    if to.sort_order == kv.DESCENDING and to.sort_target != kv.BY_KEY:
+        to.sort_order = kv.DESCENDING_TIES_ASCENDING
     if request.max_mod_revision < 0 or request.max_create_revision < 0:
         to.min_mod_revision = ABOVE_ALL
     else:
