@@ -70,6 +70,7 @@ def decoders() -> list[Decoder]:
         request("/v3/kv/txn", _json(_TXN), {"Authorization": "x" * 40, "Grpc-Timeout": "5S"}) + request("/v3/kv/put"),
         request("/v3/watch", None, {"Expect": "100-continue"}) + chunk(_json(_WATCH)) + chunk(b"{}") + chunk(b""),
         request("/v3beta/lease/keepalive", b'{"ID":1} {"ID":"2"}') + request("/health", method="HEAD"),
+        request("/v3/kv/range", _json(_RANGE), {"Upgrade": "h2c"}) + request("n1:1", method="CONNECT"),
         b"GET /version HTTP/1.0\r\n\r\n",
     ]
     documents = [_json(each) for each in (_TXN, etcd.TxnRequest(), etcd.TxnRequest(compare=_TXN.compare))]

@@ -17,8 +17,9 @@ from ostraka_server.api.etcd.http.server import HttpServer
 from ostraka_server.api.etcd.keyspace import EtcdLimits, Keyspace, Rpc
 from ostraka_server.api.grpc.interceptor import RpcStats
 from ostraka_server.config import Address, Config, Limits
-from ostraka_server.membership.directory import NodeRecord
+from ostraka_server.membership.directory import Directory, NodeRecord
 from ostraka_server.membership.notices import NoticeBoard
+from ostraka_server.membership.roster import Roster
 from tests.access.guarded_node import GuardedNode
 from tests.api.etcd.http.client import Client
 from tests.gateway.wiring import MEMBERS
@@ -45,7 +46,7 @@ class JsonNode(GuardedNode):
             self.gateway, node="n1", prefix=lambda: prefix, limits=EtcdLimits(), clock=clock, random=Random(1)
         )
         own = NodeRecord(1, 1, "n1")
-        roster = SimpleNamespace(own=own, directory=SimpleNamespace(occupants={"n1": own}), contact=lambda n: n.contact)
+        roster = Roster(own, Directory.of_founders([own]))
         status: Any = SimpleNamespace(
             roster=roster, groups=self.groups, header=SimpleNamespace(cluster=77), serving=lambda: None
         )

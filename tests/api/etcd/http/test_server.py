@@ -51,6 +51,20 @@ async def test_a_client_that_expects_100_continue_sends_its_body_only_if_it_is_w
 
 
 @virtual_time
+async def test_an_offer_of_http_2_is_ignored(clock: VirtualClock) -> None:
+    client = JsonNode(clock).connect()
+    for _ in range(2):
+        assert (await client.post("/v3/kv/put", KEY, {"Connection": "Upgrade", "Upgrade": "h2c"})).status == 200
+
+
+@virtual_time
+async def test_the_rejection_of_a_head_request_has_no_body(clock: VirtualClock) -> None:
+    client = JsonNode(clock).connect()
+    client.send(request("/health", None, {"Content-Length": "1"}, "HEAD"))
+    assert ((await client.head()).status, await client.received.read()) == (400, b"")
+
+
+@virtual_time
 async def test_an_http_1_0_response_ends_with_the_connection(clock: VirtualClock) -> None:
     client = JsonNode(clock).connect()
     client.send(b'POST /v3/lease/keepalive HTTP/1.0\r\nContent-Length: 8\r\n\r\n{"ID":1}')

@@ -165,6 +165,11 @@ class Connection(asyncio.Protocol):
         """Close the connection immediately, which cancels its request."""
         self._transport.abort()
 
+    @property
+    def has_whole_request(self) -> bool:
+        """Whether the current request has been read to its end. An offer to switch protocols is ignored."""
+        return self.http.their_state in (h11.DONE, h11.MUST_CLOSE, h11.MIGHT_SWITCH_PROTOCOL)
+
     def retire(self) -> asyncio.Task[None]:
         """Close the connection as soon as it has no request in flight. Return its task."""
         assert self._task is not None
@@ -225,6 +230,7 @@ class Connection(asyncio.Protocol):
         self._is_busy = True
         try:
             exchange = Exchange(self, await self._receive_head(), peer)
+            exchange.check()
             with acting_as(application.identify(exchange)):
                 await application.serve(exchange)
         except HttpError as error:
@@ -246,11 +252,6 @@ class Connection(asyncio.Protocol):
             problem = f"the headers did not arrive within HEADER_TIMEOUT_MS ({HEADER_TIMEOUT_MS})"
             raise HttpError(HTTPStatus.REQUEST_TIMEOUT, problem) from None
         assert isinstance(request, h11.Request)
-        size = len(request.method) + len(request.target) + sum(len(name + value) + 4 for name, value in request.headers)
-        if size > HEADER_BYTES_MAX:
-            raise _malformed(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)
-        if not request.http_version.startswith(b"1."):
-            raise _malformed(HTTPStatus.HTTP_VERSION_NOT_SUPPORTED)
         return request
 
     async def _wait_for_input(self) -> None:
@@ -279,7 +280,7 @@ class Connection(asyncio.Protocol):
             return
         if len(self._unread) <= PIECE_BYTES:
             self._transport.resume_reading()
-        elif self.http.their_state in (h11.DONE, h11.MUST_CLOSE):
+        elif self.has_whole_request:
             self._discard_input()
         else:
             self._transport.pause_reading()
@@ -312,7 +313,17 @@ class Exchange:
         self.headers: dict[str, list[str]] = {}
         for name, value in request.headers:
             self.headers.setdefault(name.decode("latin-1"), []).append(value.decode("latin-1"))
+        self._request = request
         self._has_read = False
+
+    def check(self) -> None:
+        """Raise HttpError if the request line or the headers are unacceptable, although h11 has parsed them."""
+        request = self._request
+        size = len(request.method) + len(request.target) + sum(len(name + value) + 4 for name, value in request.headers)
+        if size > HEADER_BYTES_MAX:
+            raise _malformed(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)
+        if not request.http_version.startswith(b"1."):
+            raise _malformed(HTTPStatus.HTTP_VERSION_NOT_SUPPORTED)
         if self.header("content-length") and self.header("transfer-encoding"):
             raise _malformed(HTTPStatus.BAD_REQUEST)  # A proxy might disagree about where the request ends.
 
@@ -346,7 +357,7 @@ class Exchange:
         if not has_body and connection.http.their_state is h11.SEND_BODY:
             await connection.receive()
         headers = [*headers, ("Content-Length", str(len(body)))]
-        if not connection.is_reusable or connection.http.their_state is not h11.DONE:
+        if not connection.is_reusable or not connection.has_whole_request:
             headers.append(("Connection", "close"))
         content = [] if self.method == "HEAD" else [h11.Data(data=body)]
         await connection.send(_head(status, headers), *content, h11.EndOfMessage())
