@@ -19,6 +19,7 @@ from time import perf_counter
 from bench.figures import Figures
 from bench.trial import Trial
 from ostraka import Client
+from ostraka.cli.dev.plan import ETCD_PORTS
 
 ROOT = Path(__file__).parent.parent
 NODES = 3
@@ -42,6 +43,8 @@ class System:
     """The command of the load generator."""
     root: Path = ROOT
     """The checkout that contains these programs."""
+    port_offset: int = 0
+    """The distance from a node's client port to the port that the load generator calls."""
 
 
 def etcd() -> System:
@@ -77,9 +80,10 @@ def with_tls(system: System, directory: Path) -> System:
     return replace(system, serve=serve, load=[*system.load, f"--ca={directory}/data/certs/ca.crt"])
 
 
-def with_etcd_api(system: System) -> System:
-    """Return Ostraka with its etcd ports open. Its `cluster.json` lists their addresses."""
-    return replace(system, serve=lambda data, port: [*system.serve(data, port), "--etcd"])
+def etcd_api(load: list[str]) -> System:
+    """Return Ostraka with its etcd API enabled, and with a load generator that calls that API."""
+    serve = ostraka().serve
+    return System("ostraka", lambda data, port: [*serve(data, port), "--etcd"], load, port_offset=ETCD_PORTS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,7 +141,7 @@ def running(system: System, directory: Path) -> Iterator[Cluster]:
     """
     directory.mkdir(exist_ok=True)
     base_port = _free_base_port()
-    endpoints = ",".join(f"127.0.0.1:{base_port + node}" for node in range(1, NODES + 1))
+    endpoints = ",".join(f"127.0.0.1:{base_port + system.port_offset + node}" for node in range(1, NODES + 1))
     log_path = directory / "output"
     with log_path.open("wb") as log:
         process = subprocess.Popen(

@@ -59,12 +59,6 @@ def compare(ostraka: Cluster, etcd: Cluster, trial: Trial, rounds: int) -> dict[
     return summarize(comparison.alternate(ostraka, etcd, lambda cluster: measure(cluster, trial), rounds))
 
 
-def _through_etcd_ports(ostraka: Cluster, load: list[str]) -> Cluster:
-    nodes = json.loads((ostraka.data / "cluster.json").read_text())["nodes"]
-    endpoints = ",".join(node["etcd_address"] for node in nodes)
-    return replace(ostraka, system=replace(ostraka.system, load=load), endpoints=endpoints)
-
-
 def main() -> None:
     parser = comparison.parser("etcd_api", __doc__, rounds=5, seconds=3.5)
     parser.add_argument("--keys", type=int, default=Trial().keys, help="number of keys (default: %(default)s)")
@@ -73,11 +67,11 @@ def main() -> None:
     print(machine.describe(), file=sys.stderr)
     with (
         clusters.temporary(clusters.etcd(), options.directory) as etcd,
-        clusters.temporary(clusters.with_etcd_api(clusters.ostraka()), options.directory) as native,
+        clusters.temporary(clusters.etcd_api(etcd.system.load), options.directory) as ostraka,
     ):
-        ostraka = _through_etcd_ports(native, etcd.system.load)
-        for cluster in (ostraka, etcd):  # This puts every key, and warms the nodes up.
-            cluster.run(Trial("get", seconds=1.0, warm_up_seconds=0.0, keys=options.keys))
+        for cluster in (ostraka, etcd):
+            for operation in OPERATIONS:  # This warms the nodes up, and the run of gets first puts every key.
+                cluster.run(Trial(operation, seconds=1.0, warm_up_seconds=0.0, keys=options.keys))
         figures: dict[str, object] = {}
         for operation in OPERATIONS:
             trial = Trial(operation, seconds=options.seconds, keys=options.keys)
