@@ -266,6 +266,7 @@ def test_a_missing_extra_is_named(monkeypatch):
         ({"zones": 0}, "zones must be between"),
         ({"nodes": "3"}, "nodes must be between 1 and 9"),
         ({"split_at": [""]}, "only non-empty strings"),
+        ({"split_at": ["etcd/m"], "etcd": True}, "must not divide etcd's keys"),
         ({"split_at": [b"m"]}, "only non-empty strings"),
         ({"timeout": 0}, "timeout must be positive"),
         ({"settings": {"listen_client": "127.0.0.1:0"}}, "chooses the setting 'listen_client' itself"),

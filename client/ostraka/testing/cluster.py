@@ -105,17 +105,13 @@ class Cluster:
             ClusterError: The `server` extra is not installed, or the cluster did not start.
             ValueError: An argument is invalid.
         """
-        self._split_at = [split_at] if isinstance(split_at, str) else list(split_at)
+        self._split_at = _split_keys(split_at, etcd=etcd)
         if type(nodes) is not int or not 1 <= nodes <= NODES_MAX:
             raise ValueError(f"nodes must be between 1 and {NODES_MAX}; got {nodes!r}")
         if replicas is not None and (type(replicas) is not int or replicas not in plan.FACTORS or replicas > nodes):
             raise ValueError(f"replicas must be 1, 3, 5 or 7, and at most the number of nodes; got {replicas!r}")
         if zones is not None and (type(zones) is not int or not 1 <= zones <= NODES_MAX):
             raise ValueError(f"zones must be between 1 and {NODES_MAX}; got {zones!r}")
-        if not all(key and isinstance(key, str) for key in self._split_at):
-            raise ValueError(f"split_at must contain only non-empty strings; got {self._split_at!r}")
-        if etcd and any(is_inside(key.encode(), DEFAULT_PREFIX) for key in self._split_at):
-            raise ValueError(f"split_at must not divide etcd's keys, which begin with 'etcd/'; got {self._split_at!r}")
         if not timeout > 0:
             raise ValueError(f"timeout must be positive; got {timeout!r}")
         environment = _environment({**SETTINGS, **(settings or {})})
@@ -427,6 +423,16 @@ class Cluster:
         for number in (0, *(shard.shard for shard in shards)):  # The system group has the number 0.
             _agreed_leader(number, statuses)
         return shards
+
+
+def _split_keys(split_at: Iterable[str], *, etcd: bool) -> list[str]:
+    """Return the validated keys at which shards start."""
+    keys = [split_at] if isinstance(split_at, str) else list(split_at)
+    if not all(key and isinstance(key, str) for key in keys):
+        raise ValueError(f"split_at must contain only non-empty strings; got {keys!r}")
+    if etcd and any(is_inside(key.encode(), DEFAULT_PREFIX) for key in keys):
+        raise ValueError(f"split_at must not divide etcd's keys, which begin with 'etcd/'; got {keys!r}")
+    return keys
 
 
 def _agreed_leader(shard: int, statuses: Mapping[Node, StatusResponse]) -> Node:

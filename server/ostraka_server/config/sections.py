@@ -413,7 +413,12 @@ class Etcd:
     """Limits and timing of etcd's v3 API. They apply only if `listen_etcd` or `listen_etcd_http` is set."""
 
     request_bytes_max: Annotated[
-        int, About("Maximum size of a request to etcd's API. The default equals etcd's.", low=KiB, high=64 * MiB)
+        int,
+        About(
+            "Maximum size of a request to etcd's API. A lower limits.request_bytes_max also applies.",
+            low=KiB,
+            high=64 * MiB,
+        ),
     ] = 1536 * KiB
     response_bytes_max: Annotated[
         int,

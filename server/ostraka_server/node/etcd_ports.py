@@ -22,13 +22,13 @@ STOP_GRACE_S = 0.1
 def etcd_api(node: Node) -> EtcdApi:
     """Construct the services of etcd's API for a node that has not started yet. This opens no port."""
     config = node.config
+    # Only `limits.request_bytes_max` guarantees that a request fits into the proposal window and a log segment.
+    request_bytes_max = min(config.etcd.request_bytes_max, config.limits.request_bytes_max)
     keyspace = Keyspace(
         node.gateway,
         node=config.node,
         prefix=lambda: node.etcd_prefix,
-        limits=EtcdLimits(
-            config.limits.txn_operations_max, config.etcd.request_bytes_max, config.etcd.response_bytes_max
-        ),
+        limits=EtcdLimits(config.limits.txn_operations_max, request_bytes_max, config.etcd.response_bytes_max),
         clock=node.surroundings.clock,
         random=node.surroundings.random,
     )

@@ -112,8 +112,7 @@ class Node:
         )
         self.roster = self.handshake.roster
         self.board = NoticeBoard(clock)
-        addresses = self.roster.client_addresses
-        book, sockets = self.handshake.book, surroundings.sockets
+        addresses, book, sockets = self.roster.client_addresses, self.handshake.book, surroundings.sockets
         self.peers: Peers = Peers(
             self.handshake, self.gateway.serve, book.addresses, clock, sockets, lambda *rpc: self.rpcs.serve(*rpc)
         )

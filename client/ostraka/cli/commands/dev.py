@@ -124,10 +124,7 @@ def dev(
     """
     if problem := unable_to_run_nodes():
         raise Failure(problem, Exit.NOT_INSTALLED)
-    if any(not key or key != os.fsencode(key).decode(errors="replace") for key in split_at):
-        raise click.UsageError("--split-at requires a non-empty UTF-8 key; use `ostraka split` for binary keys")
-    if etcd and (inside := [key for key in split_at if is_inside(key.encode(), DEFAULT_PREFIX)]):
-        raise click.UsageError(f"--split-at {inside[0]} would divide etcd's keys, which must be in one shard: omit it")
+    _check_split_keys(split_at, etcd=etcd)
     data_dir = data_dir.absolute()
     if add_node and replace_node is not None:
         raise click.UsageError("specify either --add-node or --replace-node, not both")
@@ -137,9 +134,8 @@ def dev(
         raise click.UsageError("--pending requires --add-node or --replace-node")
     if replicas is not None and replicas > nodes:
         raise click.UsageError(f"--replicas {replicas} needs at least {replicas} nodes: add --nodes {replicas}")
-    with _locked(
-        data_dir, f"another `ostraka dev` is already running in {data_dir}: stop it or use another --data-dir"
-    ):
+    running = f"another `ostraka dev` is already running in {data_dir}: stop it or use another --data-dir"
+    with _locked(data_dir, running):
         names, founders = _nodes_to_start(data_dir, nodes)
         planned = plan_named(names, data_dir, base_port, data_dir / "certs" if tls else None, etcd=etcd)
         if busy := in_use(port for node in planned for port in node.ports):
@@ -148,6 +144,13 @@ def dev(
             click.echo("the existing cluster keeps its replication factor; `ostraka placement --replicas` changes it")
         placement = Placement(replicas, zones)
         return run_cluster(planned, data_dir, lambda node: node.command, split_at, base_port, founders, placement)
+
+
+def _check_split_keys(split_at: Sequence[str], *, etcd: bool) -> None:
+    if any(not key or key != os.fsencode(key).decode(errors="replace") for key in split_at):
+        raise click.UsageError("--split-at requires a non-empty UTF-8 key; use `ostraka split` for binary keys")
+    if etcd and (inside := [key for key in split_at if is_inside(key.encode(), DEFAULT_PREFIX)]):
+        raise click.UsageError(f"--split-at {inside[0]} would divide etcd's keys, which must be in one shard: omit it")
 
 
 def _saved(data_dir: Path) -> Saved | None:
