@@ -180,6 +180,7 @@ def test_large_values_are_forwarded_watched_backed_up_and_restored_with_the_pin(
         await create_backup(client, path, run_blocking=directly)
 
     async def restore(cluster: Cluster) -> None:
+        await cluster.sleep(5.0)  # The clock of this simulation starts before the time of the backup.
         await restore_into(cluster, path, split=False)
         client = cluster.client()
         assert (await client.get("etcd/large")).value == large and pinned(cluster) == {(PREFIX, END)}
