@@ -16,7 +16,7 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
 from ostraka.v1.access_pb2 import LOCK, READ, WRITE, AccessGrant
 from ostraka.v1.exchange_pb2 import Command, Error, Reply
-from ostraka.v1.kv_pb2 import TxnRequest
+from ostraka.v1.kv_pb2 import TxnRequest, UpdateRequest
 from ostraka_server.commands.table import request_in
 from tests.access.request_fields import FIELDS, NESTS
 from tests.simulation.stack.access_setup import ROOT, as_user, new_user, turn_on
@@ -83,6 +83,8 @@ class Generator:
         }
         if message.name == "RangeRequest" and random.random() < 0.4:  # This form needs no permission.
             fields |= {"count_only": True, "without_count": True, "limit": random.randrange(3)}
+        if message.name == "UpdateRequest" and fields.get("expiry") != UpdateRequest.ATTACH:
+            fields.pop("lease", None)
         if message.name == "PutsRequest":
             fields["values"] = [b"1"] * len(fields.get("keys", ()))
         return fields

@@ -11,6 +11,7 @@ from ostraka_server.calls import lease_responses
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.commands.results import Rejected
+from ostraka_server.commands.table import request_in
 from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.wire.entry_pb2 import Entry
 from tests.machine.commands import batch, put, txn
@@ -112,3 +113,10 @@ def test_a_descending_order_with_ascending_ties_needs_level_10(target):
     read = txn(then=[Command(range={"key": b"a", "range_end": b"z", "limit": 3, **order})])
     assert [row.key for row in Shard(*writes).does(read)[0].results[0].found.rows] == [b"b", b"d", b"a"]
     assert Shard(level=Level.LEASES).does(read)[0].reason == INVALID
+
+
+def test_every_request_that_names_a_lease_is_stamped_with_its_user():
+    attach = Command(update={"key": b"k", "expiry": "ATTACH", "lease": 7})
+    nested, listing = txn(otherwise=[txn(then=[attach])]), Command(lease_keys={"lease": 7})
+    for spec, request in map(request_in, (attach, batch(attach), nested, create(), listing)):
+        assert spec.uses_leases(request), request
