@@ -77,7 +77,7 @@ class EtcdPin:
         if (prefix := self._prefix.get()) is None:
             return pb.EtcdStatusResponse()
         shard = self._table.layout.shard_of(prefix or b"\0")
-        leader = self._table.leader_of(shard.group)
+        leader = self._table.leader_of(shard.group) or ""
         return pb.EtcdStatusResponse(enabled=True, prefix=prefix, shard=shard.shard, leader_node=leader)
 
     async def enable(self, request: pb.EnableEtcdRequest, timeout_s: float) -> pb.EtcdStatusResponse | Reply:
@@ -99,7 +99,7 @@ class EtcdPin:
         others = [node for node in self._roster.client_addresses if node != self._config.node]
         await asyncio.gather(*(self._await_node(node, until) for node in others))
         return pb.EtcdStatusResponse(
-            enabled=True, prefix=prefix, shard=result, leader_node=self._table.leader_of(result)
+            enabled=True, prefix=prefix, shard=result, leader_node=self._table.leader_of(result) or ""
         )
 
     async def run(self) -> None:
