@@ -88,8 +88,8 @@ def _serves_etcd(node: Node) -> bool:
             try:
                 await client.enable_etcd(timeout=_ENABLE_TIMEOUT_S)
             except ChangeRejected as error:
-                remedy = "start without --etcd, run `ostraka etcd enable --prefix PREFIX`, and restart with --etcd"
-                raise Failure(f"cannot enable etcd's API: {error}; to do so, {remedy}", Exit.REFUSED) from error
+                remedy = "Start without --etcd, run `ostraka etcd enable --prefix PREFIX`, and restart with --etcd"
+                raise Failure(f"cannot enable etcd's API: {error}\n{remedy}", Exit.REFUSED) from error
         return status.header.node == node.name and bool(status.leader_node)
 
     return bool(_call(node, request))
