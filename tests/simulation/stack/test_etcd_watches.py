@@ -7,9 +7,11 @@ from dataclasses import replace
 
 import pytest
 
+from ostraka.errors import Status
 from ostraka_server.api.etcd import watch
 from ostraka_server.api.etcd.changes import ChangeReader
 from ostraka_server.api.etcd.errors import Known
+from ostraka_server.calls.errors import no_read_index
 from ostraka_server.config import Etcd, Placement
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.simulation.stack.cluster import LIMITS, Cluster, SimulatedClient, run
@@ -347,5 +349,32 @@ def test_only_streams_that_require_a_leader_end_without_one():
         await patient.until(lambda: patient.error)
         assert patient.error.message == Known.STOPPED.message
         await stopping
+
+    run(scenario)
+
+
+def test_a_node_that_restarts_or_lags_does_not_report_that_there_is_no_leader(monkeypatch):
+    """etcd's Go client gives up its watches after that error, and resumes them after any other UNAVAILABLE."""
+
+    async def scenario(cluster: Cluster) -> None:
+        await enabled(cluster)
+        admin, _ = await secure(cluster)
+        token, revision = (await admin.access.create_token("root")).token, await put(admin, "a")
+        (host := cluster.nodes[0]).kill()
+        host.start()
+        port, deadline = Port(cluster, host, token), cluster.now + 10.0
+        while True:
+            stream = WatchStream(port, requires_leader=True)
+            stream.send(create_request={"key": b"a", "start_revision": revision})
+            await cluster.until(lambda stream=stream: bool(stream.error or stream.events(0)), 10.0)
+            if stream.error is None:
+                break
+            assert (stream.error.code, cluster.now < deadline) == (Status.UNAVAILABLE, True)
+            assert stream.error.message != Known.NO_LEADER.message
+            assert not any(each.canceled for each in stream.responses)
+        monkeypatch.setattr(host.up.gateway, "submit", lambda _, __, on_reply, **___: on_reply(no_read_index()))
+        stream.send(progress_request={})
+        await stream.until(lambda: stream.error)
+        assert stream.error.message == Known.TIMED_OUT.message
 
     run(scenario)

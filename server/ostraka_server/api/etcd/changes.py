@@ -10,7 +10,7 @@ from ostraka.clock import next_turn
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import RangeRequest
 from ostraka.v1.watch_pb2 import ChangesRequest, ChangesResponse
-from ostraka_server.api.etcd.errors import Known, from_reply
+from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply
 from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
 from ostraka_server.calls.call import await_reply
 from ostraka_server.calls.caller import NODE, Caller, current_caller
@@ -22,6 +22,19 @@ RETRY_DELAY_S: Final = 0.1
 
 LEADERLESS_S: Final = 3.0
 """How long an RPC that requires a leader waits for one. This outlasts an election."""
+
+
+def outage_error(keyspace: Keyspace) -> EtcdError:
+    """Return the error for an RPC that requires a leader and has not been served for `LEADERLESS_S`.
+
+    etcd's Go client gives up its watches after "no leader", but resumes them after any other UNAVAILABLE. A node that
+    is only starting or lagging must therefore not use that text.
+    """
+    gateway = keyspace.gateway
+    if gateway.rejection is not None:
+        return from_reply(gateway.rejection)
+    knows_leader = gateway.backend is not None and gateway.backend.shards.table.leader_of(keyspace.shard) is not None
+    return (Known.TIMED_OUT if knows_leader else Known.NO_LEADER).error()
 
 
 class ChangeReader:
@@ -59,7 +72,7 @@ class ChangeReader:
             elif not is_transient(reply):
                 raise from_reply(reply)
             elif self._requires_leader and now >= failing_since + LEADERLESS_S:
-                raise Known.NO_LEADER.error(reply)
+                raise outage_error(keyspace)
             if _is_long_poll(command):  # A retry must not wait for a change, or the failure would seem to continue.
                 command.changes.until = required_revision(command.changes)
             delay_s = max(RETRY_DELAY_S, reply.error.detail.retry_after_ms / 1000)

@@ -9,13 +9,12 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterator, Sequence
 from dataclasses import dataclass
-from math import inf
 from typing import Any, Final
 
 from ostraka.errors import Status
 from ostraka.v1.common_pb2 import COMPACTED
 from ostraka.v1.watch_pb2 import ChangesRequest, ChangesResponse, Event
-from ostraka_server.api.etcd.changes import LEADERLESS_S, ChangeReader
+from ostraka_server.api.etcd.changes import LEADERLESS_S, ChangeReader, outage_error
 from ostraka_server.api.etcd.errors import EtcdError, Known, WatchRejection, cancel_reason, from_reply
 from ostraka_server.api.etcd.keyspace import LOWEST_KEY, Keyspace, Rpc
 from ostraka_server.calls.caller import current_caller
@@ -188,12 +187,12 @@ class _Stream:
 
     async def _require_leader(self) -> None:
         """End the stream when there is no leader. Its watches notice that too, but it may have none."""
-        keyspace, led_at = self._keyspace, -inf
+        keyspace, led_at = self._keyspace, self._keyspace.clock.now()
         while True:
             if keyspace.has_leader:
                 led_at = keyspace.clock.now()
             elif keyspace.clock.now() >= led_at + LEADERLESS_S:
-                raise Known.NO_LEADER.error()
+                raise outage_error(keyspace)
             await keyspace.clock.sleep(LEADER_CHECK_INTERVAL_S)
 
     def _denial(self, request: ChangesRequest) -> str:
