@@ -16,7 +16,7 @@ from ostraka_server.node.node import Node
 from ostraka_server.tls.certificates import Certificates
 
 STOP_GRACE_S = 0.1
-"""The time for sending the last responses. Watch streams never end by themselves, so they always use all of it."""
+"""The time for sending the last responses. An open watch stream delays the shutdown by this much."""
 
 
 def etcd_api(node: Node) -> EtcdApi:
