@@ -83,7 +83,7 @@ class AlarmService:
             await self._store(SetAlarmRequest(member=alarm.memberID), rpc)
             return [alarm]
         if alarm in self._observed():
-            why = "this alarm ends automatically when the disk has space or the replica is repaired: see `ostraka status`"
+            why = "this alarm ends once the disk has space or the replica is repaired: see `ostraka status`"
             raise EtcdError(Status.FAILED_PRECONDITION, why)
         return []
 
