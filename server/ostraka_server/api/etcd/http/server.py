@@ -168,7 +168,7 @@ class Connection(asyncio.Protocol):
     @property
     def has_whole_request(self) -> bool:
         """Whether the current request has been read to its end. An offer to switch protocols is ignored."""
-        return self.http.their_state in (h11.DONE, h11.MUST_CLOSE, h11.MIGHT_SWITCH_PROTOCOL)
+        return self.http.their_state not in (h11.IDLE, h11.SEND_BODY, h11.ERROR)
 
     def retire(self) -> asyncio.Task[None]:
         """Close the connection as soon as it has no request in flight. Return its task."""
