@@ -1,4 +1,4 @@
-"""What a node takes from etcd's clients: gRPC requests, JSON documents and HTTP connections."""
+"""What a node takes from etcd's clients: gRPC requests, JSON documents, HTTP connections and forwarded alarms."""
 
 from __future__ import annotations
 
@@ -11,12 +11,14 @@ from functools import partial
 from random import Random
 from types import SimpleNamespace
 from typing import Any, NoReturn
+from unittest.mock import Mock
 
 import grpc
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
 from ostraka.clock import time_limit
+from ostraka.transport import TransportError
 from ostraka_server.api.etcd.errors import EtcdError
 from ostraka_server.api.etcd.grpc_port import services_of
 from ostraka_server.api.etcd.http.decoding import InvalidJson, Splitter, decode
@@ -24,12 +26,16 @@ from ostraka_server.api.etcd.http.encoding import encode
 from ostraka_server.api.etcd.keyspace import Rpc
 from ostraka_server.api.etcd.methods import Method
 from ostraka_server.api.grpc.interceptor import Malformed, lenient
+from ostraka_server.api.v1.peer_calls import PeerCalls
 from ostraka_server.calls.caller import acting_as
+from ostraka_server.cluster.etcd_alarms import SET_ALARM
 from ostraka_server.wire import etcd_pb2 as etcd
+from ostraka_server.wire.membership_pb2 import SetAlarmRequest, SetAlarmResponse
 from tests.api.etcd.http.client import chunk, request
 from tests.api.etcd.http.json_node import JsonNode
 from tests.client.virtual_time import VirtualClock, turns, virtual_runner
 from tests.fuzz.decoder import Decoder
+from tests.gateway.lone_node import LoneNode
 
 WAIT_S = 2.0
 """The virtual time after which a call that waits, such as a watch, is cancelled."""
@@ -79,7 +85,11 @@ def decoders() -> list[Decoder]:
         Decoder("etcd JSON text", ("api.etcd.http.decoding:decode",), _text, documents, (InvalidJson,), share=5),
         Decoder("etcd JSON values", (), _values, [bytes(8)], (InvalidJson,), share=5),
         Decoder("etcd HTTP connection", (), partial(_on_node, _connection), connections, share=4),
-    ]
+        Decoder(
+            "forwarded etcd alarm", ("api.v1.peer_calls:PeerCalls.__init__",), _alarm,
+            [SetAlarmRequest(member=1, active=True).SerializeToString()], (TransportError,), SetAlarmRequest, share=1,
+        ),
+    ]  # fmt: skip
 
 
 async def _methods(clock: VirtualClock) -> list[Method]:
@@ -175,6 +185,19 @@ def _no_logged_errors() -> Iterator[None]:
     for record in records:
         if record.levelno >= logging.ERROR:
             raise AssertionError(record.getMessage()) from (record.exc_info[1] if record.exc_info else None)
+
+
+def _alarm(data: bytes) -> None:
+    """Store an alarm that another node has forwarded to the leader of the system group."""
+    runner, clock = virtual_runner()
+
+    async def store() -> None:
+        serving: Any = Mock(replicas=LoneNode(clock))
+        response = await PeerCalls(Mock(), clock, lambda: serving).execute(SET_ALARM.path, data, WAIT_S)
+        assert SetAlarmResponse.FromString(response).slot
+
+    with runner:
+        runner.run(store())
 
 
 class _Context:

@@ -40,7 +40,6 @@ _BITS = {
     FieldDescriptor.TYPE_UINT64: 64,
     FieldDescriptor.TYPE_FIXED64: 64,
     FieldDescriptor.TYPE_INT32: 31,
-    FieldDescriptor.TYPE_INT64: 63,
 }
 _TEXTS = ("", "n1", "n2", "fuzz", "\0", "é\U0001f3fa", "a" * 300, "host:1", "[::1]:99999")
 _BYTES = (b"", b"k", b"key 1", b"\0", b"\xff" * 8, b"a" * 5000)
@@ -94,6 +93,6 @@ def _scalar(field: FieldDescriptor, random: Random) -> object:
         return random.choice((0, 1, 2, 3, 13, 99, 2**31 - 1, -1))
     if field.type == FieldDescriptor.TYPE_DOUBLE:
         return random.choice((0.0, 0.5, 1.0, -1.0, 1e308, 1e-308, math.inf, -math.inf, math.nan))
-    if field.type == FieldDescriptor.TYPE_SINT64:
+    if field.type in (FieldDescriptor.TYPE_INT64, FieldDescriptor.TYPE_SINT64, FieldDescriptor.TYPE_SFIXED64):
         return random.choice((magnitude := number(random, 63), -magnitude - 1))
     return number(random, _BITS[field.type])
