@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from ostraka.cli.dev.ports import find_free
 from tests.interop.programs import CommandFailed, Programs, until
-from tests.interop.store import Store
+from tests.interop.store import SecuredStore, Store
 
 CONFIG_MAPS = "/api/v1/namespaces/default/configmaps"
 PAGE = 7
@@ -23,7 +23,7 @@ BEFORE, DURING = ([f"{phase}-{number:02}" for number in range(30)] for phase in 
 class ApiServer:
     """A kube-apiserver without nodes or controllers, and kubectl with its credentials."""
 
-    def __init__(self, store: Store, programs: Programs, *, watch_cache: bool) -> None:
+    def __init__(self, programs: Programs, *etcd_options: str) -> None:
         self._programs = programs
         (port,), token = find_free(1), secrets.token_hex()
         key = ec.generate_private_key(ec.SECP256R1()).private_bytes(
@@ -34,10 +34,7 @@ class ApiServer:
         self.process = programs.start(
             "kube-apiserver",
             "kube-apiserver",
-            f"--etcd-servers={','.join(f'http://{address}' for address in store.grpc)}",
-            f"--etcd-prefix=/registry-{port}",
-            "--etcd-compaction-interval=15s",
-            f"--watch-cache={watch_cache}",
+            *etcd_options,
             "--bind-address=127.0.0.1",
             "--advertise-address=127.0.0.1",
             "--endpoint-reconciler-type=none",  # An Endpoints object cannot contain a loopback address.
@@ -103,7 +100,13 @@ def events(programs: Programs) -> list[tuple[str, str]]:
 # With its cache, kube-apiserver depends on watch progress requests. Without it, every page and watch reaches the store.
 @pytest.mark.parametrize("watch_cache", [True, False], ids=["watch-cache", "no-watch-cache"])
 def test_kubernetes_survives_the_loss_of_the_leader(store: Store, programs: Programs, watch_cache: bool) -> None:
-    server = ApiServer(store, programs, watch_cache=watch_cache)
+    server = ApiServer(
+        programs,
+        f"--etcd-servers={','.join(f'http://{address}' for address in store.grpc)}",
+        f"--etcd-prefix=/registry-{watch_cache}",
+        "--etcd-compaction-interval=15s",
+        f"--watch-cache={watch_cache}",
+    )
     server.apply(BEFORE)
     page = server.get(f"limit={PAGE}")
     assert (len(page["items"]), page["metadata"]["remainingItemCount"]) == (PAGE, len(BEFORE) - PAGE)
@@ -131,3 +134,20 @@ def test_kubernetes_survives_the_loss_of_the_leader(store: Store, programs: Prog
     assert sorted(added) == [("ADDED", name) for name in DURING]
     assert (modified, deleted) == (("MODIFIED", BEFORE[0]), ("DELETED", BEFORE[1]))
     assert server.names() == [BEFORE[0], *BEFORE[2:], *DURING]
+
+
+def test_kubernetes_works_as_a_restricted_user_with_a_certificate(secured: SecuredStore, programs: Programs) -> None:
+    ca, certificate, key = secured.copy_certificates("kubernetes", programs)
+    secured.access.grant("kubernetes", "read,write", prefix="etcd//registry/")
+    secured.access.add_user("kubernetes", roles="kubernetes", certificates="kubernetes")
+    server = ApiServer(
+        programs,
+        f"--etcd-servers=https://{secured.grpc}",
+        f"--etcd-cafile={ca}",
+        f"--etcd-certfile={certificate}",
+        f"--etcd-keyfile={key}",
+        "--etcd-compaction-interval=0",
+    )
+    server.apply(BEFORE)
+    assert server.names() == BEFORE
+    assert "permission denied" not in programs.log("kube-apiserver")

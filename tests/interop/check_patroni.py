@@ -12,7 +12,7 @@ from time import perf_counter
 
 from ostraka.cli.dev.ports import find_free
 from tests.interop.programs import Programs, kill, until
-from tests.interop.store import Store, fetch
+from tests.interop.store import SecuredStore, Store, fetch
 
 LEADER_KEY = "/service/interop/leader"
 TTL_SECONDS = 30  # This is Patroni's default, as is its `retry_timeout` of 10 seconds.
@@ -21,14 +21,14 @@ TTL_SECONDS = 30  # This is Patroni's default, as is its `retry_timeout` of 10 s
 class Member:
     """A Patroni process and its PostgreSQL server."""
 
-    def __init__(self, name: str, hosts: list[str], programs: Programs) -> None:
+    def __init__(self, name: str, etcd3: dict[str, object], programs: Programs) -> None:
         self.name, self._programs = name, programs
         self._api, address = (f"127.0.0.1:{port}" for port in find_free(2))
         self._url = f"postgresql://postgres@{address}/postgres"
         settings = {
             "scope": "interop",
             "name": name,
-            "etcd3": {"hosts": hosts},
+            "etcd3": etcd3,
             "restapi": {"listen": self._api, "connect_address": self._api},
             "watchdog": {"mode": "off"},
             "bootstrap": {"dcs": {"ttl": TTL_SECONDS, "loop_wait": 2}, "initdb": ["no-sync"]},
@@ -64,9 +64,9 @@ class Member:
 
 
 def test_patroni_keeps_its_primary_and_fails_over(store: Store, programs: Programs) -> None:
-    first = Member("first", store.http, programs)
+    first = Member("first", {"hosts": store.http}, programs)
     until(lambda: first.has_role("primary"), "the first member is the primary")
-    second = Member("second", store.http, programs)
+    second = Member("second", {"hosts": store.http}, programs)
     until(lambda: second.has_role("replica"), "the second member is a replica")
     first.sql("create table orders as select 1 as id")
     leader_key = store.get(LEADER_KEY)
@@ -91,3 +91,14 @@ def test_patroni_keeps_its_primary_and_fails_over(store: Store, programs: Progra
     second.sql("insert into orders values (3)")
     assert second.sql("select count(*) from orders") == "3"
     assert base64.b64decode(store.get(LEADER_KEY)["value"]) == b"second"
+
+
+def test_patroni_works_as_a_restricted_user_with_a_token(secured: SecuredStore, programs: Programs) -> None:
+    ca, certificate, key = secured.copy_certificates("patroni", programs)
+    secured.access.grant("patroni", "read,write", prefix="etcd//service/")
+    secured.access.add_user("patroni", roles="patroni")
+    login = {"username": "patroni", "password": secured.access.create_token("patroni").token}
+    tls = {"protocol": "https", "cacert": ca, "cert": certificate, "key": key}
+    member = Member("only", {"hosts": [secured.http], **tls, **login}, programs)
+    until(lambda: member.has_role("primary"), "the member is the primary")
+    assert "permission denied" not in programs.log("only")

@@ -1,7 +1,7 @@
 """Fixtures of `make interop`, which runs programs that were written for etcd against Ostraka.
 
-The checks are in files named check_*.py, so pytest collects them only with `-o python_files='check_*.py'`. All checks
-share one cluster, and each uses keys of its own.
+The checks are in files named check_*.py, so pytest collects them only with `-o python_files='check_*.py'`. The checks
+share their clusters, and each uses keys of its own.
 """
 
 from __future__ import annotations
@@ -15,13 +15,17 @@ from pathlib import Path
 import pytest
 
 from ostraka import Client
+from ostraka.cli.dev.ports import find_free
+from tests import certificates
 from tests.e2e.commands import OSTRAKA
 from tests.e2e.foreground import endpoints, in_foreground
 from tests.e2e.member import DIES_WITH_US, environment
-from tests.interop.programs import SECONDS_MAX, Programs
-from tests.interop.store import Store
+from tests.interop.programs import SECONDS_MAX, Programs, until
+from tests.interop.store import SecuredStore, Store
 
 LOG_LINES = 40
+RECONNECTING = "addrConn.createTransport failed"
+"""kube-apiserver logs this for each of its many connections while a node is down."""
 
 
 @pytest.fixture(scope="session")
@@ -40,13 +44,36 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
         yield Store(directory / "data" / "cluster.json", client)
 
 
+@pytest.fixture(scope="session")
+def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredStore]:
+    directory = certificates.made(tmp_path_factory.mktemp("secured"), "n1", clients=("admin", "kubernetes", "patroni"))
+    ports = ("client", "replica", "http", "etcd", "etcd-http")
+    addresses = {name: f"127.0.0.1:{port}" for name, port in zip(ports, find_free(len(ports)), strict=True)}
+    command = [
+        *(*DIES_WITH_US, OSTRAKA, "serve", "--cluster=secured", "--node=n1", "--data-dir=data"),
+        f"--members=n1={addresses['replica']}/{addresses['client']}",
+        *(f"--listen-{name}={address}" for name, address in addresses.items()),
+        *("--tls-ca=ca.crt", "--tls-cert=n1.crt", "--tls-key=n1.key", "--tls-client-ca=client-ca.crt"),
+    ]
+    tls = {"ca": directory / "ca.crt", "cert": directory / "admin.crt", "key": directory / "admin.key"}
+    with ExitStack() as cleanup:
+        cleanup.callback(cleanup.enter_context(subprocess.Popen(command, cwd=directory, env=environment())).kill)
+        admin = cleanup.enter_context(Client(addresses["client"], timeout=SECONDS_MAX, **tls))
+        until(lambda: admin.enable_etcd().enabled, "the node has started and enabled the etcd API")
+        admin.access.grant("admins", "admin")
+        admin.access.add_user("admin", roles="admins", certificates="admin")
+        admin.access.set_mode("on")
+        yield SecuredStore(addresses["etcd"], addresses["etcd-http"], directory, admin.access)
+
+
 @pytest.fixture
-def programs(installed: Path, store: Store) -> Iterator[Programs]:
+def programs(installed: Path) -> Iterator[Programs]:
     """The programs of one check. pytest shows the ends of their logs if the check fails."""
     # Other users cannot enter pytest's temporary directories.
     with tempfile.TemporaryDirectory(prefix="ostraka-interop-") as directory:
         with ExitStack() as cleanup:
             yield Programs(installed, Path(directory), cleanup)
         for log in sorted(Path(directory).glob("*.log")):
-            lines = log.read_text(errors="replace").splitlines()[-LOG_LINES:]
-            print(f"--- {log.name}", *lines, sep="\n")  # noqa: T201
+            lines = log.read_text(errors="replace").splitlines()
+            relevant = [line for line in lines if RECONNECTING not in line]
+            print(f"--- {log.name}", *relevant[-LOG_LINES:], sep="\n")  # noqa: T201

@@ -12,6 +12,8 @@ from pathlib import Path
 from time import perf_counter, sleep
 from typing import Any, TypeVar
 
+from ostraka.errors import OstrakaError
+
 Result = TypeVar("Result")
 
 SECONDS_MAX = 180
@@ -19,13 +21,13 @@ POLL_SECONDS = 0.5
 
 
 def until(attempt: Callable[[], Result], what: str) -> Result:
-    """Return the first true result of `attempt`. A failed connection or command counts as a false result."""
+    """Return the first true result of `attempt`. A failed request or command counts as a false result."""
     deadline = perf_counter() + SECONDS_MAX
     while True:
         try:
             if last := attempt():
                 return last
-        except (OSError, CommandFailed) as error:
+        except (OSError, OstrakaError, CommandFailed) as error:
             last = error
         assert perf_counter() < deadline, f"timed out waiting until {what}; the last result was {last!r}"
         sleep(POLL_SECONDS)

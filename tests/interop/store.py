@@ -1,4 +1,4 @@
-"""The three-node cluster that the programs use in place of etcd."""
+"""The clusters that the programs use in place of etcd."""
 
 from __future__ import annotations
 
@@ -8,12 +8,13 @@ import os
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
 from ostraka import Client
-from tests.interop.programs import SECONDS_MAX, until
+from tests.interop.programs import SECONDS_MAX, Programs, until
 
 
 def fetch(address: str, path: str, body: object = None) -> tuple[int, str]:
@@ -83,3 +84,19 @@ class Store:
             lambda: fetch(node["etcd_http_address"], "/v3/kv/range", {"key": "YQ=="})[0] == 200,
             "the killed node serves again",
         )
+
+
+@dataclass(frozen=True)
+class SecuredStore:
+    """One node that requires client certificates and enforces access control."""
+
+    grpc: str
+    http: str
+    certificates: Path
+    access: Any
+    """The `access` of an admin's client."""
+
+    def copy_certificates(self, client: str, programs: Programs) -> list[str]:
+        """Give the programs the nodes' CA, and a client's certificate and key. Return the three paths."""
+        names = ("ca.crt", f"{client}.crt", f"{client}.key")
+        return [programs.write(name, (self.certificates / name).read_text()) for name in names]
