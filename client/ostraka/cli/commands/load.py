@@ -111,6 +111,8 @@ def load(session: Session, file: BinaryIO, at: datetime | None, cut: int | None,
       csv     A header row must name the columns key (or key_base64) and value
               (or value_base64).
       etcd    The output of `etcdctl get --prefix "" -w json`. Leases are ignored.
+              The keys do not get the prefix of the etcd API; to load keys for
+              etcd's clients, follow docs/etcd.md.
       consul  The output of `consul kv export`. Flags are ignored.
 
     A backup is always detected automatically, and is verified before anything is written. Its keys get new revisions,
