@@ -28,6 +28,7 @@ CHANGES: dict[str, tuple[Answer, str, str]] = {
     "ostraka.v1.Cluster.MoveReplica": ({"shard": 1, "fromNode": "n1", "toNode": "n2"}, "FailedPrecondition", "already"),
     "ostraka.v1.Cluster.ConfigurePlacement": ({"replicationFactor": 5}, "FailedPrecondition", "nodes"),
     "ostraka.v1.Cluster.EnableEtcd": ({"prefix": encoded("p" * 5000)}, "InvalidArgument", "shorter prefix"),
+    "ostraka.v1.Access.ChangePolicy": ({"ifVersion": "99"}, "FailedPrecondition", "access version"),
     "ostraka.v1.Recovery.Recover": ({"lost": ["n2"]}, "FailedPrecondition", "n2"),
     "ostraka.v1.Recovery.ReadLog": ({"plan": "unknown", "group": 1, "firstSlot": "1"}, "FailedPrecondition", "plan"),
 }
