@@ -10,7 +10,7 @@ Three more differences depend on the state of the store, so the runner avoids th
 from __future__ import annotations
 
 from collections.abc import Iterable
-from itertools import permutations, product
+from itertools import product
 
 from ostraka_server.wire import etcd_pb2 as pb
 from tests.etcd.differential.programs import LONG_TTL_S, Step, in_range
@@ -35,14 +35,16 @@ def excluded(step: Step, compacted: int) -> str | None:
 
 def _has_unchecked_overlap(branch: Iterable[pb.RequestOp]) -> bool:
     """Return whether a put overlaps a delete that has no end, or a delete in a later nested transaction."""
-    for (put_at, putting), (delete_at, deleting) in permutations(enumerate(branch), 2):
-        is_later = put_at < delete_at and putting.HasField("request_txn") and deleting.HasField("request_txn")
-        for put, delete in product(messages_in(putting), messages_in(deleting)):
-            if not (isinstance(put, pb.PutRequest) and isinstance(delete, pb.DeleteRangeRequest)):
-                continue
-            if (is_later or delete.range_end == b"\0") and in_range(put.key, delete.key, delete.range_end):
-                return True
-    return False
+    parts = [(at, each.HasField("request_txn"), part) for at, each in enumerate(branch) for part in messages_in(each)]
+    puts, deletes = (
+        [each for each in parts if isinstance(each[2], kind)] for kind in (pb.PutRequest, pb.DeleteRangeRequest)
+    )
+    return any(
+        put_at != delete_at
+        and in_range(put.key, delete.key, delete.range_end)
+        and (delete.range_end == b"\0" or (put_at < delete_at and put_is_nested and delete_is_nested))
+        for (put_at, put_is_nested, put), (delete_at, delete_is_nested, delete) in product(puts, deletes)
+    )
 
 
 def comparable(observation: Observation) -> Observation:
