@@ -93,7 +93,6 @@ REQUESTS: dict[str, Answer] = {
     "ostraka.v1.Backup.ReadReplicaLeases": {"shard": SHARD},
     "ostraka.v1.Access.WhoAmI": {},
     "ostraka.v1.Access.GetPolicy": {},
-    "ostraka.v1.Access.Explain": {"method": "/ostraka.v1.Cluster/Split"},
     "grpc.health.v1.Health.Check": {"service": "ostraka.v1.KV"},
     "grpc.health.v1.Health.Watch": {"service": f"shard-{SHARD}"},
 }

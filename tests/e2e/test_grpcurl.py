@@ -15,7 +15,7 @@ from tests.e2e.harness import Cluster, running, tool
 
 pytestmark = pytest.mark.e2e
 
-# Each change of the nodes, with a request that is rejected, its status, and a part of its message.
+# Each RPC that cannot succeed in this cluster, with a request, its status, and a part of its message.
 CHANGES: dict[str, tuple[Answer, str, str]] = {
     "ostraka.v1.Cluster.AddNode": ({"node": "n8"}, "FailedPrecondition", "no node named 'n8' is waiting"),
     "ostraka.v1.Cluster.ReplaceNode": (
@@ -29,6 +29,7 @@ CHANGES: dict[str, tuple[Answer, str, str]] = {
     "ostraka.v1.Cluster.ConfigurePlacement": ({"replicationFactor": 5}, "FailedPrecondition", "nodes"),
     "ostraka.v1.Cluster.EnableEtcd": ({"prefix": encoded("p" * 5000)}, "InvalidArgument", "shorter prefix"),
     "ostraka.v1.Access.ChangePolicy": ({"ifVersion": "99"}, "FailedPrecondition", "access version"),
+    "ostraka.v1.Access.Explain": ({"method": "/ostraka.v1.Cluster/Split"}, "InvalidArgument", "not identified"),
     "ostraka.v1.Recovery.Recover": ({"lost": ["n2"]}, "FailedPrecondition", "n2"),
     "ostraka.v1.Recovery.ReadLog": ({"plan": "unknown", "group": 1, "firstSlot": "1"}, "FailedPrecondition", "plan"),
 }
