@@ -44,11 +44,13 @@ class RedirectingTransport(GrpcTransport):
         super().__init__()
         self._redirects = redirects
 
-    async def open(self, address: str) -> GrpcStream:
-        return await super().open(self._redirects.get(address, address))
+    async def open(self, address: str, *, token: str | None = None) -> GrpcStream:
+        return await super().open(self._redirects.get(address, address), token=token)
 
-    async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
-        return await super().unary(self._redirects.get(address, address), method, request, timeout)
+    async def unary(
+        self, address: str, method: str, request: bytes, timeout: float, *, token: str | None = None
+    ) -> bytes:
+        return await super().unary(self._redirects.get(address, address), method, request, timeout, token=token)
 
 
 @contextlib.asynccontextmanager

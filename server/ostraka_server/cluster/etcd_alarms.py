@@ -8,6 +8,7 @@ from typing import Final
 from ostraka.clock import Clock
 from ostraka.transport import Method
 from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.v1.kv_pb2 import DeleteRequest, PutRequest
 from ostraka_server.calls import errors
 from ostraka_server.cluster import system_group
 from ostraka_server.cluster.admin import Admin
@@ -30,8 +31,8 @@ async def set_alarm(
     """Store or delete an alarm at the leader of the system group. The request is idempotent."""
     if not system.leads:
         return await admin.forward(SET_ALARM, system.id, request, timeout_s)
-    row = {"key": _key(request.member)}
-    command = Command(put=row) if request.active else Command(delete=row)
+    key = _key(request.member)
+    command = Command(put=PutRequest(key=key)) if request.active else Command(delete=DeleteRequest(key=key))
     if (await system_group.execute(system, command, clock.now() + timeout_s)).HasField("error"):
         return errors.change_not_recorded(surely_not_done=False)
     return SetAlarmResponse(slot=system.machine.applied_slot)

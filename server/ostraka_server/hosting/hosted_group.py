@@ -217,10 +217,11 @@ class HostedGroup:
         await self.flusher.flush()
         async with self.flusher.busy:
             try:
-                return 0 if self.group.lost else await self._node.store_runner.run(self.store.checkpoint) or 0
+                slot = None if self.group.lost else await self._node.store_runner.run(self.store.checkpoint)
             except DamagedStore as damage:
                 self.group.applier.report_damage(damage)
                 return 0
+        return slot or 0
 
     def rebuild(self) -> None:
         """Stop using the state, and replace it with a snapshot of another replica. The replica keeps voting."""

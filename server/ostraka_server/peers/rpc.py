@@ -113,7 +113,7 @@ class RpcClient:
         self._unsent[id_] = _UnaryCall(unary, deadline), False
         self._flush_soon()
         try:
-            result = await future
+            result: bytes | Reply = await future
         finally:
             self._unary.pop(id_, None)
             self._cancel(id_)
