@@ -68,6 +68,6 @@ _TOO_LONG = Rejected(
 )
 _TOO_MANY = Rejected(
     common_pb2.TOO_LARGE,
-    f"the keys to delete in one request need more than {DELETE_BYTES_MAX} bytes of memory (about 20,000 keys of "
-    "128 bytes): read a page of keys, delete the range that it covers, and repeat until no keys are left",
+    f"the keys to delete in one request need more than {DELETE_BYTES_MAX} bytes of memory with their values (about "
+    "20,000 small keys): read a page of keys, delete the range that it covers, and repeat until no keys are left",
 )
