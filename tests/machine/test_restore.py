@@ -117,7 +117,7 @@ def test_a_closed_shard_rejects_writes(write):
 def test_no_command_that_a_closed_shard_accepts_from_clients_can_write_a_key():
     accepted = {spec.name for spec in table.SPECS.values() if spec.while_closed and not spec.internal}
     writes = {name for name in accepted if table.SPECS[name] in empty().handlers}
-    assert writes == {"register", "close", *(spec.name for spec in table.RESTORE_WRITES)}
+    assert writes == {"register", "close", "pin", *(spec.name for spec in table.RESTORE_WRITES)}
 
 
 def test_a_rejected_write_can_be_retried_with_its_sequence_number():

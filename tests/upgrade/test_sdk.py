@@ -244,6 +244,7 @@ LEVEL_10_CALLS = {
     "rwlock": lambda client: holding(client.rwlock("rw").write()),
     "barrier": lambda client: client.barrier("b", 1).wait(),
     "queue": with_job,
+    "access": lambda client: done(client.access.grant("readers", "read", prefix="k/")),
     "etcd_status": lambda client: done(client.etcd_status()),
     "enable_etcd": lambda client: done(client.enable_etcd("zz/")),
 }
