@@ -12,9 +12,11 @@ RUN python3 -m venv /build \
 COPY pyproject.toml LICENSE ./
 COPY client client
 COPY server server
+# sqlite-utils depends on pip only to install its plugins, so pip is removed again.
 RUN /build/bin/hatchling build --target wheel --directory /packages \
  && python3 -m venv --without-pip /opt/ostraka \
- && /build/bin/pip --python /opt/ostraka/bin/python install --no-index --find-links /packages 'ostraka[server,cli]'
+ && /build/bin/pip --python /opt/ostraka/bin/python install --no-index --find-links /packages 'ostraka[server,cli]' \
+ && /build/bin/pip --python /opt/ostraka/bin/python uninstall --yes pip
 
 FROM python:${PYTHON}-slim
 COPY --from=build /opt/ostraka /opt/ostraka
