@@ -27,7 +27,7 @@ LEADERLESS_S: Final = 3.0
 def outage_error(keyspace: Keyspace) -> EtcdError:
     """Return the error for an RPC that requires a leader and has not been served for `LEADERLESS_S`.
 
-    etcd's Go client gives up its watches after "no leader", but resumes them after any other UNAVAILABLE. A node that
+    etcd's Go client abandons its watches after "no leader", but resumes them after any other UNAVAILABLE. A node that
     is only starting or lagging must therefore not use that text.
     """
     gateway = keyspace.gateway
