@@ -103,7 +103,7 @@ def grpcurl(*arguments: str, stdin: str | None = None) -> str:
     return output(tool("grpcurl"), "-plaintext", *arguments, stdin=stdin)
 
 
-def _call_all(endpoint: str, voter: str) -> dict[str, list[Answer]]:
+def _call_all(endpoint: str, voter: str, voter_endpoint: str) -> dict[str, list[Answer]]:
     """Return the responses of each RPC."""
     answers: dict[str, list[Answer]] = {}
     for rpc, request in REQUESTS.items():
@@ -116,7 +116,8 @@ def _call_all(endpoint: str, voter: str) -> dict[str, list[Answer]]:
             request = request | {"fences": [fence]}
         if rpc == "ostraka.v1.Cluster.TransferLeader":
             request = request | {"node": voter}
-        answers[rpc] = call(endpoint, rpc, json.dumps(request))
+        needs_replica = rpc.startswith("ostraka.v1.Backup.ReadReplica")  # These RPCs are never forwarded.
+        answers[rpc] = call(voter_endpoint if needs_replica else endpoint, rpc, json.dumps(request))
     return answers
 
 
@@ -143,7 +144,7 @@ def messages(text: str) -> list[Answer]:
 
 def check_every_rpc(cluster: Cluster, endpoint: str, *, voter: str = "n2", shards: int = 1) -> None:
     """Call every RPC on one node. All keys must be in the first shard, whose leadership is transferred to `voter`."""
-    answers = _call_all(endpoint, voter)
+    answers = _call_all(endpoint, voter, cluster[voter].endpoint)
     assert answers["ostraka.v1.KV.Get"][0]["kv"]["value"] == VALUE
     assert [kv["key"] for kv in answers["ostraka.v1.KV.Range"][0]["kvs"]] == [KEY]
     assert [event["kv"]["key"] for event in answers["ostraka.v1.Watch.Watch"][0]["events"]] == [KEY]

@@ -141,6 +141,7 @@ def test_a_restored_backup_enforces_the_same_permissions(tmp_path: Path, access:
         await cluster.sleep(2.0)
         with BackupReader(path) as backup:
             await restore(cluster.client(token=OPERATOR.token), backup, wall=cluster.nodes[0].wall)
+        await cluster.sleep(1.0)  # A follower rejects stale reads until it has applied the end of the restore.
         await assert_enforced(cluster)
         assert (await cluster.client(token=SHOP.token).get("key")).value == b"value"
 

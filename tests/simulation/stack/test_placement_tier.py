@@ -23,7 +23,7 @@ def digest(seed: int) -> str:
 
 
 def test_a_run_is_the_same_in_another_process() -> None:
-    assert digest_elsewhere(__name__, 4, "4711") == digest(4)
+    assert digest_elsewhere(__name__, 3, "4711") == digest(3)
 
 
 def test_the_plans_use_every_fault_class() -> None:
