@@ -89,7 +89,7 @@ REQUESTS: dict[str, Answer] = {
     "ostraka.v1.Backup.Describe": {},
     "ostraka.v1.Backup.Record": {},
     "ostraka.v1.Backup.DescribeNode": {},
-    "ostraka.v1.Backup.ReadReplica": {"shard": SHARD},
+    "ostraka.v1.Backup.ReadReplica": {"shard": SHARD, "start": KEY, "end": END},
     "ostraka.v1.Backup.ReadReplicaLeases": {"shard": SHARD},
     "ostraka.v1.Access.WhoAmI": {},
     "ostraka.v1.Access.GetPolicy": {},
