@@ -14,7 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from ostraka.backup.cuts import Cuts, copy_lease_pages, copy_leases, describe, meta_of, name_of
-from ostraka.backup.errors import BackupFileError
+from ostraka.backup.errors import BackupDamaged
 from ostraka.backup.job import BackupRejected, Job, Observer, Result, RunBlocking, in_thread, record
 from ostraka.backup.model import Shard
 from ostraka.backup.pages import copy_rows
@@ -39,7 +39,7 @@ async def create_backup(
     """Write a consistent backup of a cluster. The file is either replaced by a complete backup or left unchanged.
 
     Args:
-        overwrite: Replace the file even if it is not a backup of this cluster, or has more than one cut.
+        overwrite: Replace the file even if the new backup does not supersede it.
         should_record: If false, do not update the last-backup metric. Call `record` once the file is stored safely.
         observer: Receives the progress.
 
@@ -47,8 +47,8 @@ async def create_backup(
         NotUpgraded: The cluster is below feature level 10.
         Retryable: The cluster was unavailable at the start, or for 60 seconds afterwards.
         Compacted: The cut was compacted manually, or after its hold could not be renewed.
-        BackupRejected: The file is a backup of another cluster or has more than one cut, or the cluster was replaced
-            or recovered meanwhile.
+        BackupRejected: The file is a backup that is damaged, belongs to another cluster, predates a recovery or has
+            more than one cut; or the cluster was replaced or recovered meanwhile.
         BackupFileError: The file cannot be written, or it exists and is not a backup.
     """
     job = Job(client, observer or Observer(), run_blocking)
@@ -87,12 +87,12 @@ async def create_stale_backup(
     updated, and does not count for the last-backup metric.
 
     Args:
-        overwrite: Replace the file even if it is not a stale backup of this cluster.
+        overwrite: Replace the file even if it is not a stale backup of this node.
         observer: Receives the progress.
 
     Raises:
         OstrakaError: No node responded, or the node failed while it was being read.
-        BackupRejected: The node has no replicas, or the file is a consistent backup or belongs to another cluster.
+        BackupRejected: The node has no replicas, or the file is a backup that this one would not supersede.
         BackupFileError: The file cannot be written, or it exists and is not a backup.
     """
     job = Job(client, observer or Observer(), run_blocking)
@@ -132,18 +132,24 @@ async def _first_responding(client: Client, endpoints: Sequence[str]) -> tuple[s
 def _check_replaceable(path: str | os.PathLike[str], source: Source, *, is_stale: bool) -> None:
     """Raise BackupRejected if the file is a backup that the new one would not supersede.
 
-    After a disaster, that file may be the only copy of the data, and a scheduled backup of the new, empty cluster must
-    not destroy it.
+    After a disaster, that file may be the only copy of the data, and a scheduled backup of a new or recovered cluster
+    must not destroy it.
     """
+    if not (os.path.exists(path) and os.path.getsize(path)):
+        return
+    remedy = "choose another file name, or pass --overwrite to replace it"
     try:
         with BackupReader(path) as existing:
             meta, latest = existing.meta, existing.latest
-    except BackupFileError:  # The writer decides about a file that is not a readable backup.
-        return
-    remedy = "choose another file name, or pass --overwrite to replace it"
+    except BackupDamaged as error:
+        raise BackupRejected(f"{path} is a damaged backup, which may still have useful data; {remedy}") from error
     if meta.get("cluster_id") != source.cluster_id:
         raise BackupRejected(f"{path} is a backup of {name_of(meta)}, not of {name_of(meta_of(source))}; {remedy}")
+    if meta.get("recoveries") != str(source.recoveries):
+        raise BackupRejected(f"{path} may have data that the cluster has lost through `ostraka recover`; {remedy}")
     if is_stale and latest.consistent:
         raise BackupRejected(f"{path} is a consistent backup, which may have data that a stale one lacks; {remedy}")
+    if is_stale and (node := meta.get("node")) != source.node:
+        raise BackupRejected(f"{path} is a stale backup of node {node}, which may have other data; {remedy}")
     if latest.number > 1:
         raise BackupRejected(f"{path} has {latest.number:,} cuts, which a new backup would discard; {remedy}")

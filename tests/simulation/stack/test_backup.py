@@ -31,6 +31,7 @@ from ostraka_server.cluster.backups import last_backup_s
 from ostraka_server.config import History
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.shard.checkpoint.holds import Holds
+from tests.backup.files import shop, sql
 from tests.simulation.stack import recovery
 from tests.simulation.stack.cluster import Cluster, SimulatedClient, run
 from tests.simulation.stack.test_upgrade import from_older_releases
@@ -434,11 +435,55 @@ def test_a_recovery_ends_the_backup_even_if_it_has_kept_the_latest_cut(path: Pat
     recovery.run(scenario)
 
 
+def test_a_backup_from_before_a_recovery_is_not_replaced(path: Path) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client, (survivor, *lost) = cluster.client(timeout=20), cluster.nodes
+        await create(client, path)
+        recovery.lose(cluster, *lost)
+        await create_stale(client, [survivor.address], rescued := path.with_name("rescued.db"))
+        await recovery.recover(cluster, lost)
+        before = directory_of(path)
+        for each in (path, rescued):
+            with pytest.raises(BackupRejected, match=r"`ostraka recover`.*--overwrite"):
+                await create(client, each)
+        assert directory_of(path) == before
+
+    recovery.run(scenario)
+
+
+def test_a_stale_backup_of_another_node_is_not_replaced(path: Path) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client, (first, second, _) = cluster.client(), cluster.nodes
+        await create_stale(client, [first.address], path)
+        with pytest.raises(BackupRejected, match=f"stale backup of node {first.name}.*--overwrite"):
+            await create_stale(client, [second.address], path)
+        await create_stale(client, [first.address], path)
+        assert (await create(client, path)).cut.consistent
+
+    run(scenario)
+
+
+def test_a_backup_whose_description_is_damaged_is_not_replaced(path: Path) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client()
+        sql(shop(path), "update cuts set keys = 0 where cut = 3")
+        before = directory_of(path)
+        with pytest.raises(BackupRejected, match=r"is a damaged backup.*--overwrite"):
+            await create(client, path)
+        assert directory_of(path) == before
+        await create(client, path, overwrite=True)
+
+    run(scenario, size=1)
+
+
 def test_a_cluster_below_level_10_is_referred_to_dump_and_upgrade(path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         with pytest.raises(NotUpgraded, match=r"`ostraka dump`.*`ostraka upgrade`"):
             await create(cluster.client(), path)
         assert not directory_of(path)
+        await cluster.client().put("key", "value")
+        await create_stale(cluster.client(), [cluster.must_lead.address], path)
+        assert values_of_cuts(path) == [{b"key": b"value"}]
 
     from_older_releases(scenario)
 

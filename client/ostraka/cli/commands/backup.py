@@ -66,8 +66,8 @@ def backup() -> None:
 @click.option(
     "--overwrite",
     is_flag=True,
-    help="Replace FILE even if it is not a backup of this cluster, if it has more than one cut, or if --stale would "
-    "replace a consistent backup.",
+    help="Replace FILE even if it is damaged, is not a backup of this cluster, has more than one cut, or predates "
+    "`ostraka recover`. Without this option, --stale replaces only a stale backup of the same node.",
 )
 @pass_session
 def create(session: Session, file: Path, stale: bool, overwrite: bool) -> None:
