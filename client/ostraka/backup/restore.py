@@ -191,7 +191,7 @@ class _Restore:
                     await self._client.split(key, timeout=self._steps.timeout_s)
                     advance(1)
         with self._progress("restore", cut.keys, "keys") as advance:
-            await import_cut(self._steps, run, self._backup, cut, advance)
+            await import_cut(self._steps, run, self._backup, cut, prefix, advance)
         with self._progress("compare", cut.keys, "keys") as advance:
             if not await self._has_rows_of_cut(advance):
                 raise RestoreIncomplete(

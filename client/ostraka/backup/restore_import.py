@@ -12,7 +12,7 @@ from operator import itemgetter
 from typing import Final
 
 from ostraka._leases.protocol import FIRST_KEY
-from ostraka.backup.model import Cut, Lease
+from ostraka.backup.model import TTL_MS_MAX, Cut, Lease
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.restore_steps import Steps
 from ostraka.row_hash import RowFields
@@ -29,7 +29,9 @@ _OWNER_BYTES: Final = 132
 """An upper bound on the encoded size of a lease's owner."""
 
 
-async def import_cut(steps: Steps, run: int, backup: BackupReader, cut: Cut, advance: Callable[[int], None]) -> None:
+async def import_cut(
+    steps: Steps, run: int, backup: BackupReader, cut: Cut, etcd_prefix: bytes | None, advance: Callable[[int], None]
+) -> None:
     """Import everything that the cluster lacks of a cut. `advance` receives the number of rows of each batch."""
     batch_bytes = await steps.batch_bytes()
     with closing(_LeaseTable(backup.leases(cut))) as leases:
@@ -48,7 +50,8 @@ async def import_cut(steps: Steps, run: int, backup: BackupReader, cut: Cut, adv
             for worker in workers:
                 worker.cancel()
             await asyncio.gather(*workers, return_exceptions=True)
-        await importer.add_leases(FIRST_KEY, leases.without_keys(), batch_bytes)
+        # etcd's API looks for a lease only in the shard of its prefix, whereas the native API searches all shards.
+        await importer.add_leases(etcd_prefix or FIRST_KEY, leases.without_keys(), batch_bytes)
         for shard, start in importer.starts.items():
             await importer.add_leases(start, leases.links_of(shard), batch_bytes)
 
@@ -128,7 +131,7 @@ class _LeaseTable:
 
 def _restored(lease: bytes, ttl_ms: int, remaining_ms: int, of_key: int, owner: str) -> RestoredLease:
     """Build a lease's message. One that was about to expire is restored, and then expires with its keys."""
-    remaining_ms = max(1, remaining_ms)
+    remaining_ms = min(max(1, remaining_ms), TTL_MS_MAX)
     return RestoredLease(
         lease=int.from_bytes(lease), ttl_ms=ttl_ms, remaining_ms=remaining_ms, of_key=bool(of_key), owner=owner
     )

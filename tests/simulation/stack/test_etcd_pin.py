@@ -17,7 +17,7 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.config import Limits, Log, Paxos, Placement, Split
 from tests.simulation.stack import recovery
 from tests.simulation.stack.cluster import Cluster, SimulatedClient, run
-from tests.simulation.stack.test_restore import directly, restore_into, write_backup
+from tests.simulation.stack.test_restore import KEYLESS, directly, restore_into, write_backup
 
 pytestmark = pytest.mark.simulation
 
@@ -188,6 +188,19 @@ def test_large_values_are_forwarded_watched_backed_up_and_restored_with_the_pin(
 
     run(back_up, placement=Placement(replicas=1), **defaults)
     run(restore, size=1, **defaults)
+
+
+def test_a_lease_without_keys_is_restored_where_clients_of_both_apis_find_it(tmp_path: Path) -> None:
+    path = write_backup(tmp_path / "backup.db", settings={PREFIX_KEY: PREFIX})
+
+    async def scenario(cluster: Cluster) -> None:
+        await restore_into(cluster, path)
+        client = cluster.client()
+        shard = cluster.nodes[0].up.replicas.groups[(await client.etcd_status()).shard]
+        assert shard.machine.lessor.leases.get(KEYLESS) is not None, "etcd's API uses only this shard"
+        await client.put("native", "value", lease=KEYLESS)
+
+    run(scenario, size=1)
 
 
 @pytest.mark.parametrize(

@@ -25,6 +25,7 @@ from ostraka.errors import Compacted, ConnectionLost, InvalidRequest, NodeNotRea
 from ostraka.row_hash import RowFields
 from ostraka.txn import Put
 from ostraka.v1.exchange_pb2 import Command
+from ostraka_server.commands.expiry import TTL_MS_MAX
 from ostraka_server.levels import Level
 from ostraka_server.machine.lease.lessor import Lessor
 from tests.simulation.clock import BEGIN_MS
@@ -229,6 +230,21 @@ def test_leases_are_linked_and_expire_counted_from_the_finish(file: Path) -> Non
         assert stored_rows(cluster) == [row for row in ROWS if row[5] != EXPIRY]
         await cluster.sleep(12.0)
         assert stored_rows(cluster) == [row for row in ROWS if not row[5]] and not await client.leases()
+
+    run(scenario, size=1)
+
+
+def test_a_lease_that_was_extended_to_the_maximum_is_restored(tmp_path: Path) -> None:
+    """A backup adds the duration of its listing to each remaining time, which can then exceed the maximum."""
+    path = tmp_path / "backup.db"
+    with BackupWriter(path) as writer:
+        writer.add_rows([(b"key", b"", 2, 2, 1, SHARED)])
+        writer.add_leases([Lease(SHARED, 60_000, TTL_MS_MAX + 20)])
+        writer.commit(time_ms=BEGIN_MS - 1000, shards=SHARDS)
+
+    async def scenario(cluster: Cluster) -> None:
+        await restore_into(cluster, path)
+        assert await cluster.client().ttl("key") == pytest.approx(TTL_MS_MAX / 1000, abs=1)
 
     run(scenario, size=1)
 

@@ -16,7 +16,7 @@ import click
 
 from ostraka.backup import source
 from ostraka.backup.database import MAGIC
-from ostraka.backup.model import Cut, timestamp
+from ostraka.backup.model import TTL_MS_MAX, TTL_MS_MIN, Cut, timestamp
 from ostraka.backup.reader import BackupReader
 from ostraka.cli.backup_input import cut_options, selected_cut, verify_with_progress, warn_if_stale
 from ostraka.cli.backup_records import backup_records, require_prefix
@@ -46,7 +46,6 @@ PENDING_BYTES_MAX = 4 << 20
 A node rejects a larger burst, and processes less than this in one iteration of its event loop.
 """
 ATTEMPTS = 10  # Attempts per put. Each attempt can take up to the timeout.
-TTL_MS_MIN, TTL_MS_MAX = 100, 366 * 86_400_000  # The range of TTLs that a node accepts.
 BACKOFF_S = 0.2  # The delay before retry n is n times this value.
 
 
