@@ -27,8 +27,7 @@ rm -rf .incomplete
 mkdir .incomplete
 trap 'rm -rf .incomplete' EXIT
 name=ostraka-$(date --utc +%Y%m%dT%H%M%SZ).db
-ostraka backup create ".incomplete/$name"
-ostraka backup verify ".incomplete/$name"
+ostraka backup create ".incomplete/$name" --verify # A separate verification would come after the metric has advanced.
 mv ".incomplete/$name" "$name"
 sync .
 echo "Saved $PWD/$name"

@@ -14,8 +14,8 @@ import pytest
 
 from tests.repo.sources import ROOT
 
-STAND_IN = '#!/bin/sh\necho "$2" >> "$3"\n[ "$2" != "$FAILING" ] || exit 4\n'
-"""Appends the name of its subcommand to the backup, and fails if the variable FAILING has that name."""
+STAND_IN = '#!/bin/sh\necho "$2" $4 >> "$3"\n[ "$2" != "$FAILING" ] || exit 4\n'
+"""Appends its subcommand and option to the backup, and fails if the variable FAILING names that subcommand."""
 OLD = {f"ostraka-2020010{day}T030000Z.db" for day in (1, 2, 3)}
 UNRELATED = {"ostraka-before-upgrade.db", "notes.txt"}
 
@@ -45,7 +45,7 @@ def files(directory: Path) -> set[str]:
 def test_the_newest_backups_are_kept(backups: Path, keep: int) -> None:
     assert back_up(backups, str(keep)) == 0
     (new,) = files(backups) - OLD - UNRELATED
-    assert (backups / new).read_text() == "create\nverify\n"
+    assert (backups / new).read_text() == "create --verify\n"
     assert files(backups) == {new, *sorted(OLD, reverse=True)[: keep - 1], *UNRELATED}
 
 
@@ -53,12 +53,11 @@ def test_the_new_backup_is_kept_although_another_has_a_later_date(backups: Path)
     (backups / "ostraka-99990101T030000Z.db").touch()
     assert back_up(backups, "1") == 0
     (kept,) = files(backups) - UNRELATED
-    assert (backups / kept).read_text() == "create\nverify\n"
+    assert (backups / kept).read_text() == "create --verify\n"
 
 
-@pytest.mark.parametrize("failing", ["create", "verify"])
-def test_a_failed_run_leaves_no_file_and_deletes_none(backups: Path, failing: str) -> None:
-    assert back_up(backups, "1", failing) == 4
+def test_a_failed_run_leaves_no_file_and_deletes_none(backups: Path) -> None:
+    assert back_up(backups, "1", "create") == 4
     assert files(backups) == OLD | UNRELATED
 
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from ostraka.backup.cuts import Cuts, copy_lease_pages, copy_leases, describe, meta_of, name_of
 from ostraka.backup.errors import BackupDamaged
@@ -26,12 +26,16 @@ from ostraka.errors import Compacted, OstrakaError
 if TYPE_CHECKING:
     from ostraka.aio import Client
 
+_UNVERIFIED: Final = "the new backup"
+"""The name of a backup in the messages of its verification, before it has its final name."""
+
 
 async def create_backup(
     client: Client,
     path: str | os.PathLike[str],
     *,
     overwrite: bool = False,
+    should_verify: bool = False,
     should_record: bool = True,
     observer: Observer | None = None,
     run_blocking: RunBlocking = in_thread,
@@ -40,6 +44,7 @@ async def create_backup(
 
     Args:
         overwrite: Replace the file even if the new backup does not supersede it.
+        should_verify: Verify the new backup before it replaces the file and counts for the last-backup metric.
         should_record: If false, do not update the last-backup metric. Call `record` once the file is stored safely.
         observer: Receives the progress.
 
@@ -65,9 +70,15 @@ async def create_backup(
                 error.add_note("the backup's cut was compacted before it was read completely; create the backup again")
                 raise
             source = taken.source
-            cut = await job.access_file(
-                lambda: writer.commit(time_ms=source.time_ms, shards=taken.shards, meta=meta, settings=source.settings)
+            commit = partial(
+                writer.commit,
+                time_ms=source.time_ms,
+                shards=taken.shards,
+                meta=meta,
+                settings=source.settings,
+                verify=job.verifier(_UNVERIFIED) if should_verify else None,
             )
+            cut = await job.access_file(commit)
             cuts.release_before(taken)
     return await record(client, Result(cut, source)) if should_record else Result(cut, source)
 
@@ -78,6 +89,7 @@ async def create_stale_backup(
     path: str | os.PathLike[str],
     *,
     overwrite: bool = False,
+    should_verify: bool = False,
     observer: Observer | None = None,
     run_blocking: RunBlocking = in_thread,
 ) -> Result:
@@ -88,6 +100,7 @@ async def create_stale_backup(
 
     Args:
         overwrite: Replace the file even if it is not a stale backup of this node.
+        should_verify: Verify the new backup before it replaces the file.
         observer: Receives the progress.
 
     Raises:
@@ -115,6 +128,7 @@ async def create_stale_backup(
             settings=source.settings,
             consistent=False,
             missing=source.missing,
+            verify=job.verifier(_UNVERIFIED) if should_verify else None,
         )
         return Result(await job.access_file(commit), source)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
@@ -11,7 +12,9 @@ from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 from ostraka.backup.errors import BackupBusy
 from ostraka.backup.model import Cut
+from ostraka.backup.reader import BackupReader
 from ostraka.backup.source import Source, record_backup
+from ostraka.backup.verification import stored_rows, verify
 from ostraka.errors import OstrakaError, Retryable
 
 if TYPE_CHECKING:
@@ -110,6 +113,24 @@ class Job:
     async def access_file(self, operation: Callable[[], T]) -> T:
         """Run a slow file operation without stalling the hold's renewals, and repeat it while the file is busy."""
         return await self.retry(lambda: self.run_blocking(operation))
+
+    def verifier(self, name: str | None = None) -> Callable[[str | os.PathLike[str]], None]:
+        """Return a blocking function that verifies a file. Cancelling the current task stops it after one page."""
+        task = asyncio.current_task()
+        assert task is not None
+        cancellations = task.cancelling()
+
+        def verifying(path: str | os.PathLike[str]) -> None:
+            with BackupReader(path, name=name) as backup, self.observer.verifying(stored_rows(backup)) as report:
+
+                def advance(rows: int) -> None:
+                    if task.cancelling() > cancellations:
+                        raise InterruptedError("the verification was cancelled")
+                    report(rows)
+
+                verify(backup, advance)
+
+        return verifying
 
 
 async def record(client: Client, result: Result) -> Result:

@@ -7,10 +7,10 @@ Example:
 
 from __future__ import annotations
 
-import asyncio
 import os
 from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Final, NoReturn
 
@@ -20,7 +20,6 @@ from ostraka.backup.job import Job, Observer, Result, RunBlocking, in_thread, re
 from ostraka.backup.model import Cut, timestamp
 from ostraka.backup.pages import copy_changes
 from ostraka.backup.reader import BackupReader
-from ostraka.backup.verification import stored_rows, verify
 from ostraka.backup.writer import CutWriter
 from ostraka.errors import Compacted
 
@@ -114,23 +113,9 @@ async def follow_backup(
 
 
 async def _verify(job: Job, cuts: Cuts, path: str | os.PathLike[str]) -> None:
-    """Verify the file while the history is held. A cancellation stops the verification after the current page."""
+    """Verify the file while the history is held."""
     await cuts.hold()
-    task = asyncio.current_task()
-    assert task is not None
-    cancellations = task.cancelling()
-
-    def verifying() -> None:
-        with BackupReader(path) as backup, job.observer.verifying(stored_rows(backup)) as report:
-
-            def advance(rows: int) -> None:
-                if task.cancelling() > cancellations:
-                    raise InterruptedError("the verification was cancelled")
-                report(rows)
-
-            verify(backup, advance)
-
-    await job.access_file(verifying)
+    await job.access_file(partial(job.verifier(), path))
 
 
 def _inspect(path: str | os.PathLike[str]) -> tuple[dict[str, str], Cut, Cut]:

@@ -10,7 +10,7 @@ import os
 import sqlite3
 import sys
 import threading
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -211,10 +211,12 @@ class BackupWriter(_Writer):
         settings: Mapping[bytes, bytes] | None = None,
         consistent: bool = True,
         missing: Iterable[tuple[bytes, bytes]] = (),
+        verify: Callable[[Path], None] | None = None,
     ) -> Cut:
         """Complete the backup, make it durable under its final name, and return its cut.
 
-        `meta` describes the source cluster, and `settings` are its cluster settings. `Cut` explains the other
+        `meta` describes the source cluster, and `settings` are its cluster settings. `verify` receives the temporary
+        path of the complete backup, which is discarded if that call raises an error. `Cut` explains the other
         arguments. Raises BackupBusy if the file that is to be replaced is being extended; the call can be repeated.
         """
         if self._cut is None:
@@ -236,6 +238,9 @@ class BackupWriter(_Writer):
             with self._adding():
                 os.fsync(self._partial.fileno())  # The data must be durable before the header calls it complete.
                 self._connection.execute(f"PRAGMA application_id = {schema.APPLICATION_ID}")
+            if verify is not None:
+                with self._adding():
+                    verify(Path(self._partial.name))
             self._cut = cut
         with self._lock, explained(self._name, "write"):
             self._check_complete()

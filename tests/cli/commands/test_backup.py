@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from ostraka.backup import job
+from ostraka.backup import job, writer
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.verification import verify
 from ostraka.cli.app import run
@@ -251,3 +251,13 @@ def test_create_discards_added_cuts_only_with_overwrite(backup):
 def test_create_warns_if_the_name_suggests_compression(backup):
     result = backup("create shop.db.gz")
     assert result.code == Exit.OK and b"is not compressed" in result.err
+
+
+@pytest.mark.parametrize("file", ["shop.db", "-"])
+def test_a_backup_that_fails_verification_is_neither_kept_nor_recorded(backup, recorded, monkeypatch, file):
+    assert backup("create shop.db --verify").code == Exit.OK
+    before, insert = files(), writer._insert
+    monkeypatch.setattr(writer, "_insert", lambda connection, statement, rows: insert(connection, statement, rows[1:]))
+    result = backup(f"create {file} --verify")
+    assert (result.code, result.out, files(), len(recorded)) == (Exit.USAGE, b"", before, 1)
+    assert b"the new backup is damaged" in result.err

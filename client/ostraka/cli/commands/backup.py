@@ -9,7 +9,7 @@ import stat
 import sys
 import tempfile
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Final, TypeVar
@@ -69,8 +69,11 @@ def backup() -> None:
     help="Replace FILE even if it is damaged, is not a backup of this cluster, has more than one cut, or predates "
     "`ostraka recover`. Without this option, --stale replaces only a stale backup of the same node.",
 )
+@click.option(
+    "--verify", "should_verify", is_flag=True, help="Verify the backup before it replaces FILE and updates the metric."
+)
 @pass_session
-def create(session: Session, file: Path, stale: bool, overwrite: bool) -> None:
+def create(session: Session, file: Path, stale: bool, overwrite: bool, should_verify: bool) -> None:
     """Write a consistent backup of the cluster.
 
     The cluster keeps serving requests, and keeps the history that the backup needs. FILE is replaced only when the new
@@ -85,7 +88,8 @@ def create(session: Session, file: Path, stale: bool, overwrite: bool) -> None:
     \b
     Exit codes:
       0    The backup is complete.
-      2    FILE cannot be written, or exists and is not a backup.
+      2    FILE cannot be written, or exists and is not a backup, or --verify
+           has found damage.
       3    The cluster was unavailable at the start, or for 60 s afterwards.
       4    FILE is a backup that --overwrite must allow to be replaced, the
            cluster is below feature level 10, or the cut was compacted.
@@ -100,9 +104,11 @@ def create(session: Session, file: Path, stale: bool, overwrite: bool) -> None:
     """
     require_sqlite_utils()
     if is_stream(file):
-        result = _create_in_stream(session, file, stale=stale)
+        result = _create_in_stream(session, file, stale=stale, should_verify=should_verify)
     else:
-        result = _create(session, file, stale=stale, overwrite=overwrite, should_record=True)
+        result = _create(
+            session, file, stale=stale, overwrite=overwrite, should_verify=should_verify, should_record=True
+        )
         if file.suffix.lower() in COMPRESSED_SUFFIXES:
             click.echo(
                 "warning: despite its name, the file is not compressed; to compress a backup, use a pipe such as "
@@ -115,26 +121,33 @@ def create(session: Session, file: Path, stale: bool, overwrite: bool) -> None:
     _report(session, file, result, f"backed up {contents}{origin} to {name}")
 
 
-def _create(session: Session, file: Path, *, stale: bool, overwrite: bool, should_record: bool) -> Result:
+def _create(
+    session: Session, file: Path, *, stale: bool, overwrite: bool, should_verify: bool, should_record: bool
+) -> Result:
     from ostraka.backup.create import create_backup, create_stale_backup
 
     async def creating(client: Client) -> Result:
         # Counting the keys takes time and is needed only for the progress bar.
         total = await client.count() if sys.stderr.isatty() and not stale else None
-        with progress("backup", total, "keys", 1) as advance:
-            observer = _observer(advance)
+        with ExitStack() as bar:
+            observer = _observer(bar.enter_context(progress("backup", total, "keys", 1)), before_verifying=bar.close)
             if stale:
                 return await create_stale_backup(
-                    client, session.endpoints, file, overwrite=overwrite, observer=observer
+                    client, session.endpoints, file, overwrite=overwrite, should_verify=should_verify, observer=observer
                 )
             return await create_backup(
-                client, file, overwrite=overwrite, should_record=should_record, observer=observer
+                client,
+                file,
+                overwrite=overwrite,
+                should_verify=should_verify,
+                should_record=should_record,
+                observer=observer,
             )
 
     return _run(session, creating)
 
 
-def _create_in_stream(session: Session, file: Path, *, stale: bool) -> Result:
+def _create_in_stream(session: Session, file: Path, *, stale: bool, should_verify: bool) -> Result:
     """Build a backup in a temporary file, because SQLite cannot write to a pipe, and copy it to the stream `file`."""
     from ostraka.backup.job import record
 
@@ -142,9 +155,8 @@ def _create_in_stream(session: Session, file: Path, *, stale: bool) -> Result:
         if out.isatty():
             raise click.UsageError("a backup is binary data and cannot go to a terminal; pass a file name, or a pipe")
         directory = resources.enter_context(tempfile.TemporaryDirectory(prefix="ostraka-backup-"))
-        result = _create(
-            session, path := Path(directory, "backup.db"), stale=stale, overwrite=True, should_record=False
-        )
+        path = Path(directory, "backup.db")
+        result = _create(session, path, stale=stale, overwrite=True, should_verify=should_verify, should_record=False)
         with path.open("rb") as complete:
             if os.name == "posix":  # The open file stays readable, and even a killed process leaves nothing behind.
                 resources.close()
@@ -266,7 +278,7 @@ def _explaining_rejection() -> Iterator[None]:
         raise Failure(str(error), Exit.REFUSED) from error
 
 
-def _observer(advance: Callable[[int], None]) -> Observer:
+def _observer(advance: Callable[[int], None], before_verifying: Callable[[], object] = lambda: None) -> Observer:
     """Return an observer that shows progress, and reports each outage and replacement once on standard error."""
     from ostraka.backup.job import Observer
     from ostraka.cli.unreachable import OutageReport
@@ -288,13 +300,11 @@ def _observer(advance: Callable[[int], None]) -> Observer:
     def replaced(latest: Cut) -> None:
         click.echo(f"warning: the file was replaced; continuing after cut {latest.number} of the new file", err=True)
 
-    return Observer(
-        advance=advance,
-        retrying=retrying,
-        resumed=resumed,
-        verifying=lambda rows: progress("verify", rows, "rows", 1),
-        replaced=replaced,
-    )
+    def verifying(rows: int) -> AbstractContextManager[Callable[[int], None]]:
+        before_verifying()
+        return progress("verify", rows, "rows", 1)
+
+    return Observer(advance=advance, retrying=retrying, resumed=resumed, verifying=verifying, replaced=replaced)
 
 
 def _report(session: Session, file: Path, result: Result, text: str) -> None:
