@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 DEFAULT_INTERVAL_S: Final = 60.0
 INTERVAL_S_MAX: Final = 5 * 3600.0
 """The longest interval between two cuts. A hold that stays at one cut ends after 6 hours."""
+VERIFY_INTERVAL_S: Final = 24 * 3600.0
+"""How often a file that is being followed is verified. No cut is added during a verification."""
 
 
 async def update_backup(
@@ -80,7 +82,8 @@ async def follow_backup(
     Args:
         on_cut: Called with each cut once it is durable.
         interval: The number of seconds from the start of one update to the start of the next.
-        should_verify: If false, verify neither the file at the start nor a file that replaces it.
+        should_verify: If false, never verify the file. By default it is verified at the start, after it has been
+            replaced, and once a day.
         observer: Receives the progress, the start and end of each outage, and each replacement of the file.
 
     Raises:
@@ -93,16 +96,17 @@ async def follow_backup(
     meta, first, latest = await job.access_file(lambda: _inspect(path))
     check_identity(meta, await job.retry(lambda: describe(client)))
     async with Cuts(job, since=latest.position) as cuts:
-        if should_verify:
-            await _verify(job, cuts, path)
+        verified_at = -inf
         while True:
             due = clock.now() + interval
             known_first, known_latest = first, latest
             _, first, latest = await job.access_file(lambda: _inspect(path))
             if first != known_first or latest.number < known_latest.number:
                 job.observer.replaced(latest)
-                if should_verify:
-                    await _verify(job, cuts, path)
+                verified_at = -inf
+            if should_verify and clock.now() >= verified_at + VERIFY_INTERVAL_S:
+                await _verify(job, cuts, path)
+                verified_at = clock.now()
             try:
                 result = await _append_cut(job, cuts, path)
             except BackupChanged:

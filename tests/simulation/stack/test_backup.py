@@ -16,7 +16,7 @@ import pytest
 from ostraka.backup import database, pages, source
 from ostraka.backup.create import create_backup, create_stale_backup
 from ostraka.backup.cuts import NewBackupNeeded
-from ostraka.backup.errors import BackupBusy
+from ostraka.backup.errors import BackupBusy, BackupDamaged
 from ostraka.backup.job import BackupRejected, Observer, Result
 from ostraka.backup.model import Cut
 from ostraka.backup.reader import BackupReader
@@ -321,6 +321,23 @@ def test_a_backup_that_has_started_retries_for_a_minute(path: Path, monkeypatch,
             with pytest.raises(Retryable):
                 await create(client, path)
             assert not directory_of(path)
+
+    run(scenario, size=1)
+
+
+def test_a_follower_verifies_its_file_again_after_an_interval(path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("ostraka.backup.update.VERIFY_INTERVAL_S", 10.0)
+
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client()
+        await client.put("key", "value")
+        await create(client, path)
+        follower = Follower(cluster, cluster.client(), path, interval=4.0)
+        await follower.add_cuts(4)
+        sql(path, "update kv set value = cast('other' as blob)")
+        await follower.add_cuts(2)
+        with pytest.raises(BackupDamaged):
+            await follower.add_cuts(1)
 
     run(scenario, size=1)
 

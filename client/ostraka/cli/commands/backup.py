@@ -191,7 +191,7 @@ def _copy(complete: BinaryIO, descriptor: int) -> None:
     metavar="DURATION",
     help="The time between two cuts of --follow, such as 10s or 5m. The maximum is 5h. [default: 60s]",
 )
-@click.option("--no-verify", is_flag=True, help="Do not verify FILE first. This saves time if it is large.")
+@click.option("--no-verify", is_flag=True, help="Do not verify FILE. This saves time if it is large.")
 @pass_session
 def update(session: Session, file: Path, follow: bool, interval: float, no_verify: bool) -> None:
     """Add the latest changes to a backup.
@@ -201,7 +201,8 @@ def update(session: Session, file: Path, follow: bool, interval: float, no_verif
 
     The cluster must still have all changes since the latest cut; see the settings history.age_ms and history.revisions.
     It keeps them for 60 s after a backup command, and for as long as --follow runs and can reach it. With --follow, the
-    command waits during outages, which it reports on standard error, and prints one line for each cut.
+    command waits during outages, which it reports on standard error, and prints one line for each cut. It also verifies
+    FILE again every 24 hours.
 
     \b
     Exit codes:
