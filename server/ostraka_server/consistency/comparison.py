@@ -103,6 +103,7 @@ class Comparer:
             failures[check.node] = unavailable("the replica was rebuilt during the comparison")
         verdicts = judge(hashes, voters.values(), check.outvoted)
         check.rows.record(first.start, first.end, first.slot, verdicts)
+        check.update_group()
         cost = request.limit if first.more else first.keys
         return Comparison(first.start, first.end, first.more, first.keys, cost, {*voters.values()}, verdicts, failures)
 

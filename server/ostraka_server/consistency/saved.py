@@ -42,6 +42,7 @@ def restore(check: DigestCheck, message: GroupCheck) -> None:
     check.rows.compared_at_ms, check.rows.next_key = message.progress.compared_at_ms, message.progress.next_key
     for each in message.mismatches:
         check.rows.mismatches[each.node] = RowMismatch(each.start, each.end, each.slot, each.outvoted)
+    check.update_group()
 
 
 def encode(saved: SavedChecks) -> str:

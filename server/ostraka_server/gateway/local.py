@@ -69,12 +69,13 @@ class LocalReplicas:
         """Execute a call at the local replica of a group. Return False if there is none or it cannot serve the call.
 
         A follower can serve some reads, but needs a read index for most of them, and therefore `reaches_leader`. A
-        learner serves nothing. A follower below a command's feature level may only lag, so the leader decides.
+        learner or an outvoted follower serves nothing. A follower below a command's feature level may only lag, so the
+        leader decides.
         """
         group = self.groups.get(number)
         if group is None:
             return False
-        is_replica_read = call.spec.any_replica and group.serves_reads and group.machine.level >= call.spec.level
+        is_replica_read = call.spec.any_replica and group.accepts_reads and group.machine.level >= call.spec.level
         if is_replica_read and call.is_local_read and group.can_read_locally(call):
             group.read_locally(call)
         elif not (group.leads or (is_replica_read and reaches_leader and group.replica.leader is not None)):

@@ -169,9 +169,9 @@ class ShardClient:
         return node is not None and self._send_on(_Route(group, node, leaders), call, relay=bool(relays))
 
     def _forward_stale_read(self, group: int, call: Call) -> bool:
-        """Send a read that needs no leader to any voter, if this node is not one. Return whether that was possible."""
+        """Send a read that needs no leader to any voter, if this node cannot serve it. Return whether it was sent."""
         descriptor, local = self.table.descriptor(group), self.local.groups.get(group)
-        if descriptor is None or not call.is_local_read or (local is not None and local.serves_reads):
+        if descriptor is None or not call.is_local_read or (local is not None and local.accepts_reads):
             return False
         self._turn += 1
         first = self._turn % max(1, len(descriptor.replicas))

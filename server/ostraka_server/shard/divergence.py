@@ -173,6 +173,11 @@ class DigestCheck:
             round_ = self._rounds.get(slot)
             if round_ is None or self._judge(node, slot, round_, now):
                 del self._unjudged[node]
+        self.update_group()
+
+    def update_group(self) -> None:
+        """Copy `is_outvoted` to the group, where each read can check it cheaply. Call this after a new finding."""
+        self._group.is_outvoted = self.is_outvoted
 
     def _judge(self, node: str, slot: int, round_: _Round, now: float) -> bool:
         """Compare one replica's state digest with the others.

@@ -73,6 +73,9 @@ class Group:
     is_closed = False
     """Whether the replica has been deleted from this node. It is then also `lost`, and is never used again."""
 
+    is_outvoted = False
+    """Whether a majority contradicts the state. The replica then gets requests only while it leads."""
+
     def __init__(
         self,
         *,
@@ -153,6 +156,11 @@ class Group:
     def serves_reads(self) -> bool:
         """Whether the replica may serve clients' reads. A learner does not, because it may lag without a bound."""
         return not self.applier.lost and self.replica.is_voter
+
+    @property
+    def accepts_reads(self) -> bool:
+        """Whether the gateway may send this replica new reads that need no leader."""
+        return not (self.applier.lost or self.is_outvoted) and self.replica.is_voter
 
     @property
     def cluster(self) -> int:

@@ -9,6 +9,7 @@ import pytest
 
 from ostraka import row_hash
 from ostraka._check import ShardCheck, check_shards, hash_shard, hash_shards
+from ostraka.backup.create import create_stale_backup
 from ostraka.errors import NoSuchNode, NoSuchShard, NotUpgraded
 from ostraka.v1.check_pb2 import ComparedReplica
 from ostraka_server.config import Check, History, Placement, Store
@@ -19,6 +20,7 @@ from ostraka_server.values import Row
 from tests.simulation.stack import cluster as simulated
 from tests.simulation.stack.cluster import LIMITS, Cluster, Scenario
 from tests.simulation.stack.host import Host
+from tests.simulation.stack.test_backup import directly, values_of_cuts
 from tests.simulation.trace import Trace
 from tests.stored_rows import overwrite
 
@@ -300,6 +302,35 @@ def test_a_replica_that_has_diverged_neither_leads_nor_sends_a_snapshot_for_a_mo
         assert spare.up.group.machine.get(KEYS[25]).value == b"value"
 
     run(scenario, ALERT_ONLY, size=4)
+
+
+@pytest.mark.parametrize("is_leader", [False, True], ids=["follower", "leader"])
+def test_an_outvoted_replica_serves_no_reads_but_its_rows_can_be_saved(tmp_path, is_leader):
+    async def values_through(cluster: Cluster, host: Host) -> set[bytes]:
+        client = cluster.client_through(host)
+        return {kv.value for stale in (False, True) async for kv in client.range(serializable=stale)}
+
+    async def scenario(cluster: Cluster) -> None:
+        odd = cluster.must_lead if is_leader else cluster.followers[0]
+        corrupt(cluster, odd)
+        assert await values_through(cluster, odd) == {b"value", b"wrong"}
+        await check(cluster)
+        await cluster.until(lambda: state(odd).is_outvoted and cluster.leader not in (None, odd), 5.0)
+        assert await values_through(cluster, odd) == {b"value"}
+
+        written = await cluster.client().put(KEYS[0], b"value")
+        watch = cluster.client_through(odd).watch(prefix="key", after=written.revision - 1)
+        assert (await anext(aiter(watch))).revision == written.revision
+        await create_stale_backup(cluster.client(), [odd.address], tmp_path / "odd.db", run_blocking=directly)
+        assert values_of_cuts(tmp_path / "odd.db")[0][KEYS[25]] == b"wrong"
+
+        await cluster.until(lambda: "mismatches" in odd.up.node.surroundings.storage.checks(), 5.0)
+        await restart(cluster, odd)
+        assert await values_through(cluster, odd) == {b"value"}
+        await cluster.client().put(KEYS[25], b"value")
+        await cluster.until(lambda: not odd.up.group.is_outvoted, 10.0)
+
+    run(scenario, ALERT_ONLY)
 
 
 def test_a_learner_is_repaired_before_it_votes():
