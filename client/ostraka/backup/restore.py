@@ -66,8 +66,8 @@ async def restore(
 ) -> Restored:
     """Fill an empty cluster with the keys, leases and settings of a backup.
 
-    The cluster rejects all other requests until the restore has finished. If the call fails or is cancelled, repeat it
-    with the same cut. It reads the file on the event loop, so give it a loop and a client of its own.
+    Each shard rejects all other requests until the whole cluster has the cut's data. If the call fails or is cancelled,
+    repeat it with the same cut. It reads the file on the event loop, so give it a loop and a client of its own.
 
     Args:
         client: A client of the empty cluster.

@@ -42,8 +42,8 @@ def restore(
     their remaining time. New revisions and fencing tokens are higher than those of the source, which must be stopped.
     Locks and history are not restored. FILE is verified first, and can be - for standard input.
 
-    The cluster rejects all other requests until the restore has finished. If the restore is interrupted, run the same
-    command again.
+    The cluster rejects all other requests during the restore. If the restore is interrupted, run the same command
+    again. Some shards may already serve their complete data then, so start applications only after it has succeeded.
 
     \b
     Examples:
