@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import logging
 from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
@@ -15,15 +17,19 @@ from ostraka.backup.reader import BackupReader
 from ostraka.backup.restore import restore
 from ostraka.backup.restore_steps import Steps
 from ostraka.errors import ChangeNotEnforced, ChangeRejected, InvalidRequest, NotUpgraded, RestoreRejected, TooLarge
-from ostraka.v1.access_pb2 import ACCESS_OFF, ACCESS_ON, ADMIN, READ, WRITE, PolicyChange
+from ostraka.v1.access_pb2 import ACCESS_OFF, ACCESS_ON, ADMIN, READ, WRITE, ChangePolicyRequest, PolicyChange
 from ostraka.v1.exchange_pb2 import Command
+from ostraka_server.access.editor import CHANGE_POLICY
 from ostraka_server.access.freshness import Stamp
 from ostraka_server.access.pages import HEAD_KEY, page_key
 from ostraka_server.config import Access
 from ostraka_server.gateway.routing import SYSTEM_GROUP
+from ostraka_server.logging_setup import JsonFormatter
 from tests.simulation.stack import recovery
 from tests.simulation.stack.cluster import Cluster, SimulatedClient, run
 from tests.simulation.stack.host import Host
+from tests.simulation.stack.rpcs import Rpc
+from tests.simulation.stack.streams import Credentials
 from tests.simulation.stack.test_restore import before_each_step, directly
 
 pytestmark = pytest.mark.simulation
@@ -114,6 +120,33 @@ def test_concurrent_changes_get_consecutive_versions_and_a_repeated_one_changes_
             await access.change(PolicyChange(grant={"name": "large", "grants": grants}))
 
     run(scenario)
+
+
+@pytest.mark.parametrize("ending", ["returns", "is cancelled", "loses its node"])
+def test_the_audit_log_names_the_author_of_a_change_however_its_request_ends(
+    ending: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await (await turn_on(cluster)).access.edit_user("shop", add_roles="admins")
+        host = system_follower(cluster)
+        caplog.set_level(logging.INFO, "ostraka.audit")
+        caplog.clear()
+        if ending != "returns":
+            for each in cluster.nodes:
+                each.up.node.access.is_awaited = lambda version: True
+        rpc = Rpc(host, CHANGE_POLICY.path, Credentials(SHOP))
+        rpc.send(ChangePolicyRequest(changes=[{"remove_user": "shop"}]))
+        await cluster.until(lambda: not any(map(knows_shop, cluster.nodes)), 1.0)
+        if ending == "is cancelled":
+            rpc.cancel()
+        elif ending == "loses its node":
+            host.kill()
+        await cluster.until(lambda: rpc.has_ended or host.life is None, 1.0)
+
+    run(scenario)
+    records = [json.loads(JsonFormatter().format(each)) for each in caplog.records if each.name == "ostraka.audit"]
+    assert [(each["user"], each["operation"]) for each in records] == [("shop", "ChangePolicy")]
+    assert 'remove_user "shop"' in records[0]["detail"]
 
 
 def test_the_service_describes_the_policy_and_explains_requests() -> None:

@@ -68,12 +68,10 @@ class AccessService(AccessServicer):
     async def ChangePolicy(self, request: pb.ChangePolicyRequest, context: Any) -> pb.ChangePolicyResponse:
         editor = await self.running(context)
         set_author(request)
-        result = await editor.change(request, timeout_s(context, DEFAULT_TIMEOUT_S))
-        is_rejected = isinstance(result, Reply) and result.error.detail.surely_not_done
-        if (caller := client_caller()) is not None and not is_rejected:
-            outcome = "outcome unknown" if isinstance(result, Reply) else f"version {result.version}"
-            self._audit.admin(caller.name, caller.peer, "ChangePolicy", f"{outcome}: {_summary(request.changes)}")
-        return await self._respond(context, result)
+        # The record comes first, because the change may remove its author, and is committed even if the RPC ends early.
+        if (caller := client_caller()) is not None:
+            self._audit.admin(caller.name, caller.peer, "ChangePolicy", _summary(request.changes))
+        return await self._respond(context, await editor.change(request, timeout_s(context, DEFAULT_TIMEOUT_S)))
 
     async def Explain(self, request: pb.ExplainRequest, context: Any) -> pb.ExplainResponse:
         await self._readable(context)
