@@ -1,0 +1,68 @@
+"""Every unary RPC that a node accepts on its replica connections responds to any request, or returns an error."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+from google.protobuf.message import Message
+from google.protobuf.message_factory import GetMessageClass
+
+from ostraka.errors import Status
+from ostraka.v1.exchange_pb2 import Error
+from ostraka_server.api.v1.services import Services
+from ostraka_server.cluster.etcd_alarms import SET_ALARM
+from ostraka_server.wire.membership_pb2 import SetAlarmRequest, SetAlarmResponse
+from tests.fuzz.mutation import mutate
+from tests.fuzz.shapes import fill
+from tests.peers.test_unary import responder, send
+from tests.simulation.stack.cluster import Cluster, run
+
+pytestmark = pytest.mark.fuzz
+
+CASES = 30
+"""The number of requests for each RPC."""
+
+MUTATED_SHARE = 0.2
+
+RPCS: dict[str, tuple[type[Message], type[Message]]] = {
+    f"/{service.full_name}/{method.name}": (GetMessageClass(method.input_type), GetMessageClass(method.output_type))
+    for file in Services.files
+    for service in file.services_by_name.values()
+    for method in service.methods
+    if not (method.client_streaming or method.server_streaming)
+} | {SET_ALARM.path: (SetAlarmRequest, SetAlarmResponse)}
+"""The types of the request and the response, by the path of the RPC."""
+
+
+@pytest.mark.parametrize("service", sorted({path.split("/")[1] for path in RPCS}))
+def test_any_request_gets_a_response_or_an_error_and_stops_no_node(service: str) -> None:
+    fuzz(service, seed=0)
+
+
+def fuzz(service: str, seed: int) -> None:
+    """Send random requests for the RPCs of one service between three nodes. An unhandled exception fails the run."""
+    random = Random(f"{seed} {service}")
+    paths = [path for path in RPCS if path.startswith(f"/{service}/")]
+
+    async def scenario(cluster: Cluster) -> None:
+        client, responses = cluster.client(), 0
+        await client.put("key 1", "1")
+        await client.split("k")
+        for path in paths * CASES:
+            (request_type, response_type), (source, target) = RPCS[path], random.sample(cluster.nodes, 2)
+            request = fill(request_type(), random).SerializeToString()
+            if random.random() < MUTATED_SHARE:
+                request = mutate(request, [request], random)
+            if isinstance(result := await send(source, target, path, request), Error):
+                is_fault = result.code in (Status.INTERNAL, Status.UNIMPLEMENTED)
+                assert result.message and not is_fault, (path, request.hex(), result)
+            else:
+                response_type.FromString(result)
+                responses += 1
+        assert responses, "no request got past the validation"
+        await cluster.sleep(2.0)
+        for host in cluster.nodes:
+            assert await responder(host, host) == host.name
+
+    run(scenario, seed=seed)
