@@ -46,7 +46,22 @@ with Client(endpoints.split(","), ca=ca, cert=cert, key=key, timeout=60) as clie
         try:
             denied()
         except OstrakaError as error:
-            print(error)
+            print(type(error).__name__, error)
+"""
+OLD_DENIALS = """
+import asyncio, sys
+import ostraka
+from ostraka.aio import Client
+
+wheel, endpoints, ca, cert, key = sys.argv[1:]
+assert ostraka.__file__.startswith(wheel)
+
+async def main():
+    async with Client(endpoints.split(","), ca=ca, cert=cert, key=key, timeout=60) as client:
+        results = await asyncio.gather(client.put("shop/b", "1"), client.put("bank/a", "1"), return_exceptions=True)
+        print(*(type(each).__name__ for each in results))
+
+asyncio.run(main())
 """
 
 
@@ -139,10 +154,21 @@ def test_the_sdk_of_feature_level_9_works_with_a_certificate_and_one_prefix(secu
     python = ("env", f"PYTHONPATH={wheel}", sys.executable, "-c", OLD_PROGRAM)
     values, denied_get, denied_put = output(*python, wheel, endpoints, *secured.files("shop")).splitlines()
     assert values == "[b'2', b'2']"
-    assert all(word in denied_get for word in ("shop", "read", "bank/a"))
-    assert all(word in denied_put for word in ("shop", "write", "bank/a"))
+    assert all(word in denied_get for word in ("ServerFault", "shop", "read", "bank/a"))
+    assert all(word in denied_put for word in ("ServerFault", "shop", "write", "bank/a"))
     with secured.client("admin") as admin:
         assert (found := admin.get("bank/a")) and found.value == b"100"
+
+
+@pytest.mark.parametrize(
+    ("certificate", "results"), [("shop", ["PutResult", "ServerFault"]), ("nobody", ["ServerFault", "ServerFault"])]
+)
+def test_the_sdk_of_feature_level_9_reports_a_denied_write_as_a_permanent_error(
+    secured: Secured, certificate: str, results: list[str]
+) -> None:
+    wheel, endpoints = str(releases.wheel(9)), ",".join(secured.cluster.endpoints)
+    python = ("env", f"PYTHONPATH={wheel}", sys.executable, "-c", OLD_DENIALS)
+    assert output(*python, wheel, endpoints, *secured.files(certificate)).split() == results
 
 
 @pytest.mark.parametrize("certificate", ["named-like-n1", "n1"])
