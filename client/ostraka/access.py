@@ -110,7 +110,8 @@ class Access:
             timeout: The time limit in seconds.
 
         Returns:
-            The new access version, whether anything has `changed`, and the `unconfirmed_nodes`.
+            The new access version, whether anything has `changed`, and the `unconfirmed_nodes`. If a response was
+            lost, this describes the retry, so `changed` may be false although the first attempt made the changes.
 
         Raises:
             ChangeRejected, InvalidRequest: Nothing was changed. The message gives the cause.
