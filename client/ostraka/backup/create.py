@@ -59,8 +59,8 @@ async def create_backup(
     job = Job(client, observer or Observer(), run_blocking)
     with BackupWriter(path, overwrite=overwrite) as writer:
         meta = meta_of(source := await describe(client))
-        if not overwrite:
-            await run_blocking(partial(_check_replaceable, path, source, is_stale=False))
+        check = partial(_check_replaceable, path, source, overwrite=overwrite, is_stale=False)
+        await run_blocking(check)
         async with Cuts(job) as cuts:
             taken = await cuts.take(meta)
             await copy_leases(job, taken, writer.add_leases)
@@ -77,6 +77,7 @@ async def create_backup(
                 meta=meta,
                 settings=source.settings,
                 verify=job.verifier(_UNVERIFIED) if should_verify else None,
+                before_replacing=check,
             )
             cut = await job.access_file(commit)
             cuts.release_before(taken)
@@ -114,8 +115,8 @@ async def create_stale_backup(
         taken_at = client._clock.now()
         if not source.shards:
             raise BackupRejected(f"node {source.node} has no replica of any shard; pass the endpoint of another node")
-        if not overwrite:
-            await run_blocking(partial(_check_replaceable, path, source, is_stale=True))
+        check = partial(_check_replaceable, path, source, overwrite=overwrite, is_stale=True)
+        await run_blocking(check)
         await copy_lease_pages(client, node_leases(client, endpoint, source), taken_at, writer.add_leases)
         async for page in node_rows(client, endpoint, source):
             writer.add_rows(page)
@@ -129,6 +130,7 @@ async def create_stale_backup(
             consistent=False,
             missing=source.missing,
             verify=job.verifier(_UNVERIFIED) if should_verify else None,
+            before_replacing=check,
         )
         return Result(await job.access_file(commit), source)
 
@@ -143,13 +145,13 @@ async def _first_responding(client: Client, endpoints: Sequence[str]) -> tuple[s
     raise errors[0] if errors else ValueError("endpoints is empty: pass the address of a node")
 
 
-def _check_replaceable(path: str | os.PathLike[str], source: Source, *, is_stale: bool) -> None:
+def _check_replaceable(path: str | os.PathLike[str], source: Source, *, overwrite: bool, is_stale: bool) -> None:
     """Raise BackupRejected if the file is a backup that the new one would not supersede.
 
     After a disaster, that file may be the only copy of the data, and a scheduled backup of a new or recovered cluster
-    must not destroy it.
+    must not destroy it. The check is repeated before the rename, because another process may have changed the file.
     """
-    if not (os.path.exists(path) and os.path.getsize(path)):
+    if overwrite or not (os.path.exists(path) and os.path.getsize(path)):
         return
     remedy = "choose another file name, or pass --overwrite to replace it"
     try:

@@ -212,11 +212,13 @@ class BackupWriter(_Writer):
         consistent: bool = True,
         missing: Iterable[tuple[bytes, bytes]] = (),
         verify: Callable[[Path], None] | None = None,
+        before_replacing: Callable[[], None] = lambda: None,
     ) -> Cut:
         """Complete the backup, make it durable under its final name, and return its cut.
 
         `meta` describes the source cluster, and `settings` are its cluster settings. `verify` receives the temporary
-        path of the complete backup, which is discarded if that call raises an error. `Cut` explains the other
+        path of the complete backup, which is discarded if that call raises an error. `before_replacing` is called
+        once the existing file can no longer be extended, and may raise an error to keep it. `Cut` explains the other
         arguments. Raises BackupBusy if the file that is to be replaced is being extended; the call can be repeated.
         """
         if self._cut is None:
@@ -246,6 +248,7 @@ class BackupWriter(_Writer):
             self._check_complete()
             self._check_replaceable()
             with _excluding_appends(self._path):
+                before_replacing()
                 self._is_incomplete = True
                 self._resources.close()
         return self._cut

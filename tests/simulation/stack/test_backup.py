@@ -15,7 +15,7 @@ import pytest
 
 from ostraka.backup import database, pages, source
 from ostraka.backup.create import create_backup, create_stale_backup
-from ostraka.backup.cuts import NewBackupNeeded
+from ostraka.backup.cuts import NewBackupNeeded, copy_leases
 from ostraka.backup.errors import BackupBusy, BackupDamaged
 from ostraka.backup.job import BackupRejected, Observer, Result
 from ostraka.backup.model import Cut
@@ -478,6 +478,26 @@ def test_a_stale_backup_of_another_node_is_not_replaced(path: Path) -> None:
         assert (await create(client, path)).cut.consistent
 
     run(scenario)
+
+
+def test_a_cut_that_is_added_while_a_new_backup_is_created_is_not_discarded(path, monkeypatch):
+    async def scenario(cluster):
+        client = cluster.client()
+        await client.put("key", "old")
+        await create(client, path)
+        await client.put("key", "new")
+
+        async def copy_leases_during_an_update(*arguments):
+            await update(client, path)
+            await copy_leases(*arguments)
+
+        monkeypatch.setattr("ostraka.backup.create.copy_leases", copy_leases_during_an_update)
+        with pytest.raises(BackupRejected, match=r"has 2 cuts.*--overwrite"):
+            await create(client, path)
+        assert values_of_cuts(path) == [{b"key": b"old"}, {b"key": b"new"}]
+        assert list(directory_of(path)) == [path.name]
+
+    run(scenario, size=1)
 
 
 def test_a_backup_whose_description_is_damaged_is_not_replaced(path: Path) -> None:
