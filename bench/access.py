@@ -165,6 +165,22 @@ def _summary(name: str, pairs: Iterable[tuple[float, float]]) -> dict[str, objec
     }
 
 
+def _cost_summary(name: str, pairs: Iterable[tuple[float, float]]) -> dict[str, object]:
+    """Compare the lower quartiles, because a run that includes a flush of the stores costs up to four times as much.
+
+    The control compares the two halves of the runs in mode `off` in the same way, and so shows the remaining noise.
+    """
+    off, on = zip(*pairs, strict=True)
+    half = len(off) // 2
+    off_us, on_us, early_us, late_us = (statistics.quantiles(runs)[0] for runs in (off, on, off[:half], off[half:]))
+    print(f"{name}: {off_us:.1f} in mode off, {on_us:.1f} in mode on", file=sys.stderr, flush=True)
+    return {
+        name: [round(off_us, 1), round(on_us, 1)],
+        f"{name}, ratio": round(on_us / off_us, 3),
+        f"{name}, control": round(late_us / early_us, 3),
+    }
+
+
 def measure(directory: Path, rounds: int, seconds: float) -> dict[str, object]:
     """Run the benchmark with a cluster in `directory`, and return its figures."""
     figures = dict[str, object]()
@@ -173,14 +189,14 @@ def measure(directory: Path, rounds: int, seconds: float) -> dict[str, object]:
         for load, callers in CALLERS.items():
             workload = Workload(mix={"put": 1}, callers=callers, seconds=seconds, warm_up_seconds=0)
             pairs = comparison.alternate(ACCESS_OFF, ACCESS_ON, partial(bench.cost_us, workload), rounds)
-            figures.update(_summary(f"{policy}, {load} us", pairs))
+            figures.update(_cost_summary(f"{policy}, {load} us", pairs))
 
     with clusters.running(clusters.with_tls(clusters.ostraka(), directory), directory) as cluster:
         bench = Bench(cluster)
         add_costs("small")
         with ProcessPoolExecutor(1, get_context("spawn")) as other:
             other.submit(tune_gc).result()
-            runs = comparison.alternate(False, True, partial(bench.latency, 4 * seconds, other), max(1, rounds // 2))
+            runs = comparison.alternate(False, True, partial(bench.latency, 8 * seconds, other), rounds // 4)
         figures.update(_summary("p99 ms", ((alone, disturbed) for (alone, _), (disturbed, _) in runs)))
         figures["noisy puts/s"] = round(statistics.median(admitted for _, (_, admitted) in runs))
         bench.enlarge_policy()
@@ -189,7 +205,9 @@ def measure(directory: Path, rounds: int, seconds: float) -> dict[str, object]:
 
 
 def main() -> None:
-    options = comparison.parser("access", __doc__, rounds=8, seconds=1.0).parse_args()
+    parser = comparison.parser("access", __doc__, rounds=28, seconds=0.5)
+    if (options := parser.parse_args()).rounds < 4:
+        parser.error("--rounds must be at least 4")
     print(machine.describe(), file=sys.stderr)
     tune_gc()
     with tempfile.TemporaryDirectory(prefix="ostraka-access-") as directory:

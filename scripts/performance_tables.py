@@ -274,7 +274,7 @@ TABLES = {
         [("tls", f"{name.title()}s", f"{{{name}s, share:.2f}}") for name in OPERATIONS],
     ),
     "access-cost": Measurements(
-        ("Policy", "Callers:", "Mode `off` (µs):", "Mode `on` (µs):", "Ratio:", "Ratio in single rounds:"),
+        ("Policy", "Callers:", "Mode `off` (µs):", "Mode `on` (µs):", "Ratio:", "Control:"),
         [
             (
                 "access",
@@ -282,7 +282,7 @@ TABLES = {
                 callers,
                 *(
                     f"{{{policy}, {load} us{figure}}}"
-                    for figure in ("[0]:,.1f", "[1]:,.1f", ", ratio:.2f", ", ratios:range")
+                    for figure in ("[0]:,.1f", "[1]:,.1f", ", ratio:.2f", ", control:.2f")
                 ),
             )
             for policy, description in (("small", "3 users"), ("large", "1,000 users, 10,000 grants"))
