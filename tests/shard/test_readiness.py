@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from ostraka_server.paxos.messages import Accept, Heartbeat
 from ostraka_server.shard.status import reaches_quorum, why_not_ready
+from ostraka_server.values import Ballot, Entry
 from tests.machine.commands import entry
 from tests.shard.asking import put
 from tests.shard.script import Script, new_group
@@ -34,3 +36,28 @@ def test_a_replica_far_behind_with_applying_is_not_ready() -> None:
     count = script.group.replica.config.window_entries + 2
     script.led_by_2(*[entry(put())] * count)
     assert "not applied yet" in (why_not_ready(script.group) or "")
+
+
+def follow(script: Script, decided_through: int, *slots: int) -> str | None:
+    """Deliver entries and the decided prefix of leader 2, and return why the replica is not ready afterwards."""
+    ballot = Ballot(1, 9, 2)
+    if slots:
+        script.hear(2, Accept(ballot, tuple(Entry(slot, ballot, b"") for slot in slots), decided_through))
+    script.hear(2, Heartbeat(ballot, 1, decided_through))
+    script.turn()
+    return why_not_ready(script.group)
+
+
+def test_a_follower_is_not_ready_after_its_start_until_it_has_every_decided_entry() -> None:
+    script = Script()
+    assert follow(script, 3) == "it is still fetching 3 decided entries from another replica"
+    assert follow(script, 3, 1) == "it is still fetching 2 decided entries from another replica"
+    assert follow(script, 3, 2, 3) is None
+
+
+def test_a_follower_that_has_caught_up_stays_ready_until_it_lacks_more_than_a_window() -> None:
+    script = Script()
+    window = script.group.replica.config.window_entries
+    assert follow(script, 0) is None
+    assert follow(script, window) is None
+    assert follow(script, window + 1) == f"it is still fetching {window + 1} decided entries from another replica"

@@ -70,7 +70,7 @@ class Replica:
         self._random = random
         self._epoch = Epoch(replica, configuration, durable.promised)
         self._acceptor = Acceptor(durable)
-        self._catchup = CatchUp(config.heartbeat_s, config.election_timeout_s)
+        self.catchup = CatchUp(config.heartbeat_s, config.election_timeout_s)
         self._campaign: Campaign | None = None
         self.leadership: Leadership | None = None
         """The leader's state, or None if this replica is not the leader."""
@@ -167,7 +167,7 @@ class Replica:
     def deadline(self) -> float:
         """The next time at which `tick` has work to do."""
         own = self.leadership.heartbeat_at if self.leadership else self._election_at
-        return own if self._acceptor.is_sealed else min(own, self._catchup.deadline)
+        return own if self._acceptor.is_sealed else min(own, self.catchup.deadline)
 
     # Input
 
@@ -195,7 +195,7 @@ class Replica:
             lead.tick(now, self._ready)
         else:
             self._step_down(now)
-        if not self._acceptor.is_sealed and (source := self._catchup.due(now)) is not None:
+        if not self._acceptor.is_sealed and (source := self.catchup.due(now)) is not None:
             self._before_sync(source, Fetch(self.ballot, self.decided_through + 1))
 
     def idle_heartbeats(self, now: float, again_at: float) -> Sequence[Send]:
@@ -374,7 +374,7 @@ class Replica:
         if through > self.decided_through and not self.leads:
             # A Fetch carries the promise, so a replica that has never promised anything needs one.
             self._acceptor.promise(max(self.ballot, self._epoch.opening), self._ready)
-            self._catchup.behind(source, through, now, urgent=True)
+            self.catchup.behind(source, through, now, urgent=True)
 
     def _probe(self) -> None:
         """Compare epochs and progress with all peers. This replica may be the only one that knows of a seal."""
@@ -460,8 +460,8 @@ class Replica:
 
     def _mark_decided(self, leader: ReplicaId, ballot: Ballot, through: int, now: float) -> None:
         if not self._acceptor.mark_decided(ballot, through, self._ready):
-            self._catchup.behind(leader, through, now, urgent=not self.is_voter)  # No Accept reaches a learner.
-        self._catchup.reached(self.decided_through)
+            self.catchup.behind(leader, through, now, urgent=not self.is_voter)  # No Accept reaches a learner.
+        self.catchup.compare_with_leader(through, self.decided_through)
         if self._acceptor.is_sealed:
             self._on_sealed(now)
 
@@ -486,20 +486,20 @@ class Replica:
         entries = self._acceptor.up_to_seal(message.entries, self.epoch)
         if any(entry.ballot.epoch > self.epoch or entry.ballot.round > ROUND_MAX for entry in entries):
             return self._ignore("decided entries of an absurd ballot")
-        if not self._catchup.answered(sender, now):
+        if not self.catchup.answered(sender, now):
             return self._ignore("decided entries not asked for")
         highest = max((entry.ballot for entry in entries), default=self.ballot)
         if highest > self.ballot:  # Learned entries count as accepted, so they raise the promise.
             self._epoch.note_round(highest)
             self._follow(highest, now)
         self._acceptor.learn(entries, self._ready)
-        self._catchup.behind(sender, message.decided_through, now)
+        self.catchup.behind(sender, message.decided_through, now)
         self._catch_up(now)
 
     def _catch_up(self, now: float) -> None:
         """Handle a decided prefix that has grown by a fetch or a snapshot. A waiting candidate resumes recovery."""
         self._acceptor.recover_marked((), self._ready)
-        self._catchup.reached(self.decided_through)
+        self.catchup.reached(self.decided_through)
         if self._acceptor.is_sealed:
             self._on_sealed(now)
         elif (campaign := self._campaign) is not None and campaign.phase is Phase.RECOVERING:
@@ -537,7 +537,7 @@ class Replica:
         if message.promised.epoch > self.epoch:
             return self._on_later_epoch(sender, message.decided_through, now)
         if message.decided_through > self.decided_through and not self.leads:
-            self._catchup.behind(sender, message.decided_through, now)
+            self.catchup.behind(sender, message.decided_through, now)
         if campaign is None or campaign.phase is not Phase.PRE_VOTING or message.ballot != campaign.ballot:
             return self._ignore("late pre-promise")
         if message.granted and campaign.granted(sender):
@@ -585,7 +585,7 @@ class Replica:
         """
         source, through = campaign.most_advanced()
         if self.decided_through < through:
-            self._catchup.behind(source, through, now, urgent=True)
+            self.catchup.behind(source, through, now, urgent=True)
         elif open_slots(campaign.promises.values(), self.decided_through + 1, len(self._epoch.voters), self.quorum):
             self._ignore("a slot is faulty and may have been chosen")
         else:
@@ -594,7 +594,7 @@ class Replica:
     def _lead(self, campaign: Campaign, now: float) -> None:
         self._campaign = None
         self._leader = self.id
-        self._catchup.stop()
+        self.catchup.stop()
         lead = Leadership(campaign.ballot, self.others, self.quorum, self.config, self._acceptor, now)
         lead.learners = self._epoch.learners
         lead.begin(adopt(campaign.promises.values(), self.decided_through + 1), now, self._ready)

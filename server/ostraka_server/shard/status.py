@@ -115,4 +115,8 @@ def why_not_ready(group: GroupState) -> str | None:
     # A lag of one window is normal, because all entries in flight can be decided at the same time.
     if lag > replica.config.window_entries:
         return f"{lag} decided entries are not applied yet"
+    # After a start, even a short gap may need a snapshot, and a rolling update must wait for that.
+    missing = replica.catchup.leader_through - replica.decided_through
+    if not replica.leads and missing > (replica.config.window_entries if replica.catchup.has_caught_up else 0):
+        return f"it is still fetching {missing} decided entries from another replica"
     return None
