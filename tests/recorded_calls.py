@@ -7,15 +7,21 @@ from ostraka.checking import Call, History, Kind
 from ostraka.errors import OutcomeUnknown, Retryable
 
 
-async def ask(client: Client, history: History, caller: int, kind: Kind, key: bytes, value: bytes) -> None:
-    """Ask once (`value`: of a put). Raises what no caller of a cluster in trouble has to reckon with."""
+async def ask(client: Client, history: History, caller: int, kind: Kind, key: bytes, value: bytes) -> Exception | None:
+    """Make and record one call. Only a put uses `value`.
+
+    Returns the error if the cluster was unreachable or busy, and raises any other error.
+    """
     with _begin(history, kind, caller, key, value) as call:
         try:
             await _perform(client, call, kind, key, value)
-        except OutcomeUnknown:
+        except OutcomeUnknown as error:
             call.unknown()
-        except Retryable:
+            return error
+        except Retryable as error:
             call.failed()
+            return error
+    return None
 
 
 async def read(client: Client, history: History, caller: int, key: bytes) -> bytes | None:

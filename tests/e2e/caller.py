@@ -31,8 +31,9 @@ async def call(endpoints, prefix, callers, keep):
     operations = load.history.operations()
     answered = [each.returned - each.call for each in operations if each.outcome is Outcome.OK]
     return {
+        "prefix": prefix,
         "calls": len(operations),
-        "not answered": len(operations) - len(answered),
+        "errors": load.errors,
         "slowest s": round(max(answered), 2),
         **features,
     }

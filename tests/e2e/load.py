@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from datetime import UTC, datetime
 from types import TracebackType
 from typing import Self
 
@@ -29,6 +30,8 @@ class Load:
         """The keys begin with `prefix` and must be absent."""
         self.now = BootClock().now
         self.history = History(self.now)
+        self.errors: list[str] = []
+        """One line for each call that failed. It starts with the time, in the format of the nodes' logs."""
         self._client = client
         self._prefix = prefix
         self._callers = callers
@@ -78,7 +81,8 @@ class Load:
             key = self._key(caller, chance)
             kind = chance.choices((Kind.PUT, Kind.GET, Kind.DELETE), (PUTS, GETS, DELETES))[0]
             value = f"{caller}:{number}:".ljust(VALUE_BYTES, ".").encode()
-            await ask(self._client, self.history, caller, kind, key, value)
+            if error := await ask(self._client, self.history, caller, kind, key, value):
+                self.errors.append(f"{datetime.now(UTC).time().isoformat('milliseconds')} {kind.value}: {error!r}")
 
     def _key(self, caller: int, chance: random.Random) -> bytes:
         return f"{self._prefix}{caller // CALLERS_PER_KEY}/{chance.randrange(KEYS_PER_TEN_CALLERS)}".encode()

@@ -45,18 +45,18 @@ async def rolls(directory, old_level, rounds, callers, records_max=None, *, shor
         async with cluster.client() as client:
             await cluster.until_ready(client)
             mixed = _Mixed(cluster, client, runs, directory)
-            mixed.ostraka(old, "load", str(directory / "cities.jsonl"))
+            await mixed.ostraka(old, "load", str(directory / "cities.jsonl"))
             for number, release in enumerate((TODAY, old) * rounds):
                 before = mixed.snapshots()
                 async with callers_of_both_releases(cluster, str(number), callers, old, told):
                     await mixed.become(release)
-                    mixed.hold_the_cities(release)
+                    await mixed.hold_the_cities(release)
                 await replicas_agree(cluster, client)
                 assert mixed.snapshots() > before or not short_log, "nobody took a snapshot"
             async with callers_of_both_releases(cluster, "last", callers, old, told):
                 await mixed.become(TODAY)
                 await mixed.finish(old, old_level)
-                mixed.hold_the_cities(old)
+                await mixed.hold_the_cities(old)
             await replicas_agree(cluster, client)
     assert set(told[-1]["completed"]) == FEATURES
     if old_level > Level.FIRST:
@@ -93,13 +93,14 @@ class _Mixed:
             replicas = (await self._client.status(member.endpoint)).replicas
             return all(replica.feature_level == HIGHEST for replica in replicas)
 
-        self.ostraka(TODAY, "upgrade", "--finish")
+        await self.ostraka(TODAY, "upgrade", "--finish")
         await until(raised, f"the highest feature level on {member.name}")
         if old_level == HIGHEST:
             return
         await end_node(member, signal.SIGTERM)
         before = _stores(member)
-        refusal = run(*old, sys.executable, "-m", "ostraka_server", "--config", str(member.node.config_file))
+        command = (*old, sys.executable, "-m", "ostraka_server", "--config", str(member.node.config_file))
+        refusal = await asyncio.to_thread(run, *command)
         assert refusal.returncode == REFUSED, refusal.stderr
         assert re.search(rf"has (store format|feature level) {HIGHEST}\b", refusal.stderr)
         assert _stores(member) == before
@@ -109,20 +110,38 @@ class _Mixed:
         self._runs[member.name] = release
         member.start()
         await self._cluster.until_ready(self._client)
+        if release != TODAY:
+            await self._until_caught_up(member)
+
+    async def _until_caught_up(self, member):
+        """Wait as docs/upgrading.md says for an earlier release, which reports ready before it has caught up."""
+
+        async def applied(node):
+            return {each.group: each.applied_slot for each in (await self._client.status(node.endpoint)).replicas}
+
+        targets = [
+            target for other in self._cluster if other is not member for target in (await applied(other)).items()
+        ]
+
+        async def has_caught_up():
+            slots = await applied(member)
+            return all(slots.get(group, -1) >= slot for group, slot in targets)
+
+        await until(has_caught_up, f"{member.name} has caught up")
 
     def snapshots(self):
         """How many were installed so far."""
         return sum(member.log_text().count("snapshot installed") for member in self._cluster)
 
-    def ostraka(self, release, *arguments):
-        """Run a release's command line."""
+    async def ostraka(self, release, *arguments):
+        """Run a release's command line. A node would disconnect the test's client if this blocked the event loop."""
         endpoints = f"--endpoints={','.join(self._cluster.endpoints)}"
-        output(*release, sys.executable, "-m", "ostraka.cli", endpoints, *arguments)
+        await asyncio.to_thread(output, *release, sys.executable, "-m", "ostraka.cli", endpoints, *arguments)
 
-    def hold_the_cities(self, release):
+    async def hold_the_cities(self, release):
         """As the release's command line dumps them."""
         loaded, dumped = self._directory / "cities.jsonl", self._directory / "dump.jsonl"
-        self.ostraka(release, "dump", "--prefix=city/", str(dumped))
+        await self.ostraka(release, "dump", "--prefix=city/", str(dumped))
         assert filecmp.cmp(loaded, dumped, shallow=False), f"{dumped} differs from {loaded}"
 
 
@@ -169,7 +188,7 @@ async def callers_of_both_releases(cluster, name, count, old, told):
                 process.kill()
         raise
     for figures in ended:
-        assert not figures["not answered"], f"{name}: {figures}"
+        assert not figures["errors"], "\n".join((f"calls under {figures['prefix']!r} failed:", *figures["errors"]))
         assert figures["slowest s"] <= TIMEOUT_S, f"{name}: {figures}"
         told.append(figures)
 
