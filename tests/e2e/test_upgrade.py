@@ -12,7 +12,7 @@ from tests.upgrade import releases
 pytestmark = [pytest.mark.e2e, pytest.mark.parametrize("level", releases.RELEASED)]
 
 
-@pytest.mark.long
+@pytest.mark.alone
 def test_nodes_of_the_old_release_become_todays_and_back_under_load(tmp_path, level):
     figures = asyncio.run(rolls(tmp_path / "upgrade", level, rounds=1, callers=40, records_max=2000, short_log=True))
     assert figures["calls"]
