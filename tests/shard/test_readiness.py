@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from ostraka_server.paxos.catchup import CatchUp
 from ostraka_server.paxos.messages import Accept, Heartbeat
 from ostraka_server.shard.status import reaches_quorum, why_not_ready
 from ostraka_server.values import Ballot, Entry
@@ -61,3 +62,13 @@ def test_a_follower_that_has_caught_up_stays_ready_until_it_lacks_more_than_a_wi
     assert follow(script, 0) is None
     assert follow(script, window) is None
     assert follow(script, window + 1) == f"it is still fetching {window + 1} decided entries from another replica"
+
+
+def test_a_follower_has_caught_up_as_soon_as_a_fetch_closes_its_gap() -> None:
+    catchup = CatchUp(delay_s=0.1, answer_timeout_s=1.0)
+    catchup.reached(1)
+    catchup.compare_with_leader(3, 1)
+    catchup.reached(2)
+    assert not catchup.has_caught_up
+    catchup.reached(3)
+    assert catchup.has_caught_up

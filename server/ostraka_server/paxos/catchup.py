@@ -44,6 +44,7 @@ class CatchUp:
 
     def reached(self, decided_through: int) -> None:
         """Record that the local decided prefix now ends at `decided_through`."""
+        self.has_caught_up |= 0 < self.leader_through <= decided_through
         if decided_through >= self._through:
             self.stop()
 
