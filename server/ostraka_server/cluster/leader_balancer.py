@@ -39,6 +39,8 @@ DECLINED_S = 10.0
 LATE_CHECKS = 2
 """A node is too slow to lead if this many consecutive periodic checks start more than half an election timeout late."""
 
+_NOT_READY = "it is not ready"
+
 log = logging.getLogger("ostraka.node")
 
 
@@ -79,12 +81,16 @@ class LeaderBalancer:
     def declines_shards(self) -> bool:
         """Whether other nodes must not transfer leadership to this node automatically."""
         until = self._drained_at + (DRAINED_S if self._is_fully_drained else COOLDOWN_S)
-        return self._is_drained or self._replicas.lacks_space() or self._clock.now() < until
+        return self._must_leave or self._clock.now() < until
 
     @property
     def _is_drained(self) -> bool:
         own = self._roster.directory.node(self._roster.own.id)
         return own is not None and own.is_drained
+
+    @property
+    def _must_leave(self) -> bool:
+        return self._is_drained or self._replicas.lacks_space()
 
     def drain(self) -> None:
         """Record that an operator has transferred a shard's leadership away from this node."""
@@ -127,7 +133,7 @@ class LeaderBalancer:
         if why is None:
             self._declined_at.pop(node, None)
             return
-        if node not in self._declined_at:
+        if node not in self._declined_at and why != _NOT_READY:  # That is normal after a restart.
             log.warning("cannot transfer a shard's leadership to another node", extra=fields(node=node, why=why))
         self._declined_at[node] = self._clock.now()
 
@@ -144,7 +150,7 @@ class LeaderBalancer:
             return f"it does not respond at its client address {address}: {failed}"
         if status.declines_shards:
             return "it is drained, its disk is full, or an operator recently transferred leadership away from it"
-        return None
+        return None if status.ready or self._must_leave else _NOT_READY
 
     def _handle_late_check(self, late_s: float) -> None:
         """Yield all leaderships if the node stays slow. Back off exponentially, because all nodes may be slow."""
@@ -168,7 +174,7 @@ class LeaderBalancer:
         declined = {node for node, at in self._declined_at.items() if now < at + DECLINED_S}
         directory = self._roster.directory
         active = [node for node in directory.in_state(State.ACTIVE) if not node.is_drained]
-        must_leave = self._is_drained or self._replicas.lacks_space()
+        must_leave = self._must_leave
         if directory.paused and not must_leave:
             return None
         moving = {move.group for _, notices in self._board.current() for move in notices.moves}

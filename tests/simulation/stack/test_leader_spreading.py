@@ -77,6 +77,26 @@ def test_a_node_that_would_refuse_writes_gets_no_shards_until_it_has_space():
     run(scenario)
 
 
+@pytest.mark.parametrize("is_disk_full", [False, True], ids=["balancing", "full disk"])
+def test_a_node_that_is_not_ready_gets_shards_only_from_a_leader_that_must_leave(monkeypatch, is_disk_full):
+    async def not_ready(*_):
+        return StatusResponse(ready=False)
+
+    async def scenario(cluster: Cluster) -> None:
+        client, leader = cluster.client(), cluster.must_lead
+        with monkeypatch.context() as patch:
+            patch.setattr(leader_balancer, "STATUS", SimpleNamespace(call=not_ready))
+            for key in "bc":
+                await client.split(key)
+            if is_disk_full:
+                leader.up.replicas.reserve.needed_bytes = 1 << 62
+            await cluster.sleep(8.0)
+            assert len(led_by(leader)) == (0 if is_disk_full else 3)
+        await cluster.until(lambda: len(led_by(leader)) <= 1, 2 * leader_balancer.DECLINED_S)
+
+    run(scenario)
+
+
 def test_a_node_whose_disk_is_full_has_others_lead_so_that_writes_go_on():
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
