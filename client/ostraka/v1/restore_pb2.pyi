@@ -263,7 +263,9 @@ Global___RestoredLease: _TypeAlias = RestoredLease  # noqa: Y015
 
 @_typing.final
 class RestoreFinishRequest(_message.Message):
-    """Opens a closed shard, and discards all history."""
+    """Opens a closed shard, and discards all history. Opening the first shard commits the restore: the cluster then opens
+    the other shards of this run itself, with the same values, unless the client does so first.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -330,6 +332,8 @@ class RestoreResponse(_message.Message):
     BACKUP_FIELD_NUMBER: _builtins.int
     CLOSED_FIELD_NUMBER: _builtins.int
     EMPTY_FIELD_NUMBER: _builtins.int
+    FINISH_REVISION_FIELD_NUMBER: _builtins.int
+    FINISH_TOKEN_FLOOR_FIELD_NUMBER: _builtins.int
     start: _builtins.bytes
     """The shard's key range. An empty `end` means the end of the key space."""
     end: _builtins.bytes
@@ -340,6 +344,9 @@ class RestoreResponse(_message.Message):
     """True until that restore has finished in this shard."""
     empty: _builtins.bool
     """True if the shard has no keys, no leases and no unfinished transactions. Only RestoreStateRequest reports it."""
+    finish_revision: _builtins.int
+    """The `revision` and `token_floor` of the RestoreFinishRequest that opened the shard, or 0 before that."""
+    finish_token_floor: _builtins.int
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     def __init__(
@@ -352,10 +359,12 @@ class RestoreResponse(_message.Message):
         backup: _builtins.str = ...,
         closed: _builtins.bool = ...,
         empty: _builtins.bool = ...,
+        finish_revision: _builtins.int = ...,
+        finish_token_floor: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "closed", b"closed", "empty", b"empty", "end", b"end", "header", b"header", "run", b"run", "start", b"start"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "closed", b"closed", "empty", b"empty", "end", b"end", "finish_revision", b"finish_revision", "finish_token_floor", b"finish_token_floor", "header", b"header", "run", b"run", "start", b"start"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

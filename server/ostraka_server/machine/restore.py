@@ -61,14 +61,21 @@ class Restore:
         return {_NAME: self._record.SerializeToString() or None}
 
     @property
+    def run(self) -> int:
+        """The ID of the latest restore, or 0 if there was none."""
+        return self._record.run
+
+    @property
     def unfinished(self) -> str:
         """The name of the backup while the shard is closed, or else ""."""
         return self._record.backup if self.is_closed else ""
 
     def describe(self, response: pb.RestoreResponse) -> common_pb2.ResponseHeader:
         """Fill in the response to a step, and return its unfilled header."""
+        record = self._record
         response.start, response.end = self._key_range.range
-        response.run, response.backup, response.closed = self._record.run, self._record.backup, self.is_closed
+        response.run, response.backup, response.closed = record.run, record.backup, self.is_closed
+        response.finish_revision, response.finish_token_floor = record.finish_revision, record.finish_token_floor
         return response.header
 
     def is_empty(self) -> bool:
@@ -129,7 +136,9 @@ class Restore:
             locks.token_base = 0  # The jump of the revision must not count towards the tokens.
             locks.raise_token_floor(max(request.token_floor, record.token), revision)
             digest.token_base(locks.token_base)
-            self._store(Record(run=record.run, backup=record.backup), digest)
+            opened = Record(run=record.run, backup=record.backup)
+            opened.finish_revision, opened.finish_token_floor = request.revision, request.token_floor
+            self._store(opened, digest)
         return NumbersResult(revision, ()), revision
 
     def _new_rows(self, request: pb.RestoreImportRequest) -> Sequence[Row]:

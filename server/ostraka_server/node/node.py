@@ -26,6 +26,7 @@ from ostraka_server.cluster.backups import Backups
 from ostraka_server.cluster.control_plane import ControlPlane
 from ostraka_server.cluster.etcd_pin import EtcdPin
 from ostraka_server.cluster.etcd_prefix import EtcdPrefix
+from ostraka_server.cluster.restore_finisher import RestoreFinisher
 from ostraka_server.config import Config
 from ostraka_server.consistency.checker import Checker
 from ostraka_server.coordination.merges import MERGES
@@ -336,6 +337,7 @@ class Node:
             self.access.run,
             editor.run,
             etcd_pin.run,
+            RestoreFinisher(replicas.groups, self.gateway, self.surroundings.clock).run,
         )
         tasks: list[asyncio.Task[object]] = [asyncio.create_task(run()) for run in (*runs, *serving.control.tasks)]
         try:

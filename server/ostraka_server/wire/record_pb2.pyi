@@ -856,14 +856,19 @@ class Restore(_message.Message):
     CLOSED_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
+    FINISH_REVISION_FIELD_NUMBER: _builtins.int
+    FINISH_TOKEN_FLOOR_FIELD_NUMBER: _builtins.int
     run: _builtins.int
     backup: _builtins.str
     closed: _builtins.bool
-    """True until the restore has finished. The remaining fields are set only until then."""
+    """True until the restore has finished. The next two fields are set only until then."""
     revision: _builtins.int
     """The shard's revision when it was closed."""
     token: _builtins.int
     """No fencing token that the shard has issued exceeds this one."""
+    finish_revision: _builtins.int
+    """The `revision` and `token_floor` of the RestoreFinishRequest that opened the shard."""
+    finish_token_floor: _builtins.int
     def __init__(
         self,
         *,
@@ -872,10 +877,12 @@ class Restore(_message.Message):
         closed: _builtins.bool = ...,
         revision: _builtins.int = ...,
         token: _builtins.int = ...,
+        finish_revision: _builtins.int = ...,
+        finish_token_floor: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "closed", b"closed", "revision", b"revision", "run", b"run", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "closed", b"closed", "finish_revision", b"finish_revision", "finish_token_floor", b"finish_token_floor", "revision", b"revision", "run", b"run", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -25,6 +25,7 @@ from ostraka.errors import Compacted, ConnectionLost, InvalidRequest, NodeNotRea
 from ostraka.row_hash import RowFields
 from ostraka.txn import Put
 from ostraka.v1.exchange_pb2 import Command
+from ostraka_server.cluster import restore_finisher
 from ostraka_server.commands.expiry import TTL_MS_MAX
 from ostraka_server.levels import Level
 from ostraka_server.machine.lease.lessor import Lessor
@@ -139,7 +140,6 @@ def test_a_cluster_of_any_size_gets_the_rows_shards_and_settings(file: Path, siz
         ("restore_begin", 1),
         *(("restore_import", skipped) for skipped in (0, 1, 2, 4)),
         ("restore_finish", 0),
-        ("restore_finish", 1),
         ("settings", 0),
     ],
 )
@@ -155,13 +155,55 @@ def test_an_interrupted_restore_survives_a_restart_and_is_resumed(file: Path, st
         if step != "settings":
             with pytest.raises(NodeNotReady, match="being restored"):
                 await client.count()
-        if (step, skipped) == ("restore_finish", 1):
-            await client.delete("a00")  # The first shard is open, so its rows must not be imported again.
         assert (await restore_into(cluster, file)).resumed
-        if (step, skipped) == ("restore_finish", 1):
-            assert stored_rows(cluster) == ROWS[1:] and await client.count() == len(ROWS) - 1
-        else:
-            await check_restored(cluster)
+        await check_restored(cluster)
+
+    run(scenario, size=1)
+
+
+@pytest.mark.parametrize("size", [1, 5])
+def test_the_cluster_completes_a_restore_that_has_opened_its_first_shard(file: Path, size: int) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.client().split("c")
+        await interrupt(cluster, file, "restore_finish", 1)
+        for host in cluster.nodes:
+            host.kill(power_loss=True)
+        for host in cluster.nodes:
+            host.start()
+        await check_restored(cluster)
+        client = cluster.client(timeout=20)
+        shards = await Steps(client).survey(1, 1)
+        ((revision, floor),) = {(shard.header.revision, shard.finish_token_floor) for shard in shards}
+        assert len(shards) == 3 and revision > 2000 + 200_000
+        assert min([await token(client, name) for name in "acn"]) > floor > 1 << 36
+        assert (await restore_into(cluster, file)).resumed
+
+    run(scenario, size=size)
+
+
+def test_a_resumed_restore_does_not_import_into_an_opened_shard_again(file: Path) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await interrupt(cluster, file, "restore_finish", 1)
+        client = cluster.client()
+        await client.delete("a00")
+        assert (await restore_into(cluster, file)).resumed
+        assert stored_rows(cluster) == ROWS[1:] and await client.count() == len(ROWS) - 1
+
+    with patch.object(restore_finisher, "CHECK_INTERVAL_S", 3600.0):
+        run(scenario, size=1)
+
+
+def test_an_earlier_restore_of_the_first_shard_does_not_open_the_others() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client(timeout=2)
+        await client.split("m")
+        steps = Steps(client)
+        await steps.write_everywhere("restore_begin", run=1, backup="earlier")
+        await steps.write_everywhere("restore_finish", run=1)
+        await steps.write(Command(restore_begin={"key": b"m", "run": 2, "backup": "later"}), b"m")
+        await cluster.sleep(5 * restore_finisher.CHECK_INTERVAL_S)
+        with pytest.raises(NodeNotReady, match="being restored"):
+            await client.get("n")
 
     run(scenario, size=1)
 
