@@ -31,7 +31,8 @@ class Member:
             "etcd3": etcd3,
             "restapi": {"listen": self._api, "connect_address": self._api},
             "watchdog": {"mode": "off"},
-            "bootstrap": {"dcs": {"ttl": TTL_SECONDS, "loop_wait": 2}, "initdb": ["no-sync"]},
+            # Without a locale, the default encoding is SQL_ASCII, for which psycopg returns bytes instead of text.
+            "bootstrap": {"dcs": {"ttl": TTL_SECONDS, "loop_wait": 2}, "initdb": ["no-sync", {"encoding": "UTF8"}]},
             "postgresql": {
                 "listen": address,
                 "connect_address": address,
@@ -88,9 +89,11 @@ def test_patroni_keeps_its_primary_and_fails_over(store: Store, programs: Progra
 
     first.crash()
     until(lambda: second.has_role("primary"), "the second member is the primary")
+    until(lambda: second.sql("select pg_is_in_recovery()") == "f", "PostgreSQL has completed the promotion")
     second.sql("insert into orders values (3)")
     assert second.sql("select count(*) from orders") == "3"
     assert base64.b64decode(store.get(LEADER_KEY)["value"]) == b"second"
+    assert "Unexpected exception" not in programs.log("first") + programs.log("second")
 
 
 def test_patroni_works_as_a_restricted_user_with_a_token(secured: SecuredStore, programs: Programs) -> None:
