@@ -17,7 +17,6 @@ from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, PinRequest, Reply
 from ostraka.v1.kv_pb2 import Compare, GetRequest
 from ostraka_server.calls import errors
-from ostraka_server.calls.call import await_reply
 from ostraka_server.calls.caller import NODE
 from ostraka_server.calls.conditions import is_overloaded, is_transient
 from ostraka_server.cluster import system_group
@@ -28,6 +27,7 @@ from ostraka_server.commands.bounds import after_prefix
 from ostraka_server.config import Config
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.routing import SYSTEM_GROUP
+from ostraka_server.gateway.unary import execute
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
@@ -171,8 +171,7 @@ class EtcdPin:
         return result if isinstance(result, Reply) else Reply()
 
     async def _submit(self, command: Command, timeout_s: float) -> Reply:
-        data, timeout_ms = command.SerializeToString(), max(1, int(timeout_s * 1000))
-        return await await_reply(lambda on_reply: self._gateway.submit(data, timeout_ms, on_reply, caller=NODE))
+        return await execute(self._gateway, command, timeout_s, NODE)
 
     async def _await_node(self, node: str, deadline: float) -> None:
         """Wait until a node has the prefix, or is not connected."""

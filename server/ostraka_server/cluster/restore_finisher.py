@@ -10,19 +10,20 @@ import logging
 from collections.abc import Mapping
 from typing import Final
 
+from ostraka._leases.protocol import FIRST_KEY
 from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.restore_pb2 import RestoreFinishRequest, RestoreResponse, RestoreStateRequest
-from ostraka_server.calls.call import await_reply
 from ostraka_server.calls.caller import NODE
 from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.gateway.unary import execute
 from ostraka_server.logging_setup import fields
 from ostraka_server.shard.group import Group
 
 CHECK_INTERVAL_S: Final = 1.0
 """How often the leader of a closed shard reads the state of the first shard."""
 
-TIMEOUT_MS: Final = 5000
+TIMEOUT_S: Final = 5.0
 """The timeout of each command. A command that fails is repeated at the next check."""
 
 log = logging.getLogger("ostraka.node")
@@ -42,7 +43,7 @@ class RestoreFinisher:
         while True:
             await self._clock.sleep(CHECK_INTERVAL_S)
             if any(map(_leads_closed_shard, self._groups.values())):
-                reply = await self._submit(Command(restore_state=RestoreStateRequest(key=b"\0")))
+                reply = await self._submit(Command(restore_state=RestoreStateRequest(key=FIRST_KEY)))
                 if reply.HasField("restore") and not reply.restore.closed:
                     await self._open_like(reply.restore)
 
@@ -50,7 +51,7 @@ class RestoreFinisher:
         for group in list(self._groups.values()):
             if _leads_closed_shard(group) and group.machine.restore.run == first.run:
                 finish = RestoreFinishRequest(
-                    key=group.machine.key_range.start or b"\0",
+                    key=group.machine.key_range.start or FIRST_KEY,
                     run=first.run,
                     revision=first.finish_revision,
                     token_floor=first.finish_token_floor,
@@ -59,8 +60,7 @@ class RestoreFinisher:
                     log.info("opened a restored shard", extra=fields(shard=group.shard, backup=first.backup))
 
     async def _submit(self, command: Command) -> Reply:
-        data = command.SerializeToString()
-        return await await_reply(lambda on_reply: self._gateway.submit(data, TIMEOUT_MS, on_reply, caller=NODE))
+        return await execute(self._gateway, command, TIMEOUT_S, NODE)
 
 
 def _leads_closed_shard(group: Group) -> bool:

@@ -186,6 +186,8 @@ def test_a_resumed_restore_does_not_import_into_an_opened_shard_again(file: Path
         await interrupt(cluster, file, "restore_finish", 1)
         client = cluster.client()
         await client.delete("a00")
+        with pytest.raises(NodeNotReady, match="being restored"):
+            await client.count(timeout=2)
         assert (await restore_into(cluster, file)).resumed
         assert stored_rows(cluster) == ROWS[1:] and await client.count() == len(ROWS) - 1
 
