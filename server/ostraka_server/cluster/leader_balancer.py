@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from math import inf
+from typing import NamedTuple
 
 from ostraka.clock import Clock
 from ostraka.transport import STATUS, Transport, TransportError
@@ -39,7 +40,14 @@ DECLINED_S = 10.0
 LATE_CHECKS = 2
 """A node is too slow to lead if this many consecutive periodic checks start more than half an election timeout late."""
 
-_NOT_READY = "it is not ready"
+
+class _Decline(NamedTuple):
+    """The reason why a node did not take over a shard's leadership."""
+
+    why: str
+    is_expected: bool = False
+    """Whether this also happens in a healthy cluster, so that it deserves no warning."""
+
 
 log = logging.getLogger("ostraka.node")
 
@@ -74,6 +82,7 @@ class LeaderBalancer:
         self._transferred_at: dict[int, float] = {}
         self._led_since: dict[Group, float] = {}
         self._declined_at: dict[str, float] = {}
+        self._warned_about = set[str]()
         self._drained_at = -inf
         self._is_fully_drained = False
 
@@ -123,34 +132,40 @@ class LeaderBalancer:
 
     async def _offer(self, group: Group, target: int) -> None:
         node = group.voters[target]
-        why = await self._reason_to_decline(node)
+        decline = await self._reason_to_decline(node)
         if not group.leads or target not in group.voters:  # The group has moved in the meantime.
             return
-        if why is None:
+        if decline is None:
             self._transferred_at[group.id] = now = self._clock.now()
             failure = await transfer(group, target, self._clock, now + 2 * self._election_timeout_s)
-            why = None if failure is None else failure.value
-        if why is None:
+            decline = None if failure is None else _Decline(failure.value)
+        if decline is None:
             self._declined_at.pop(node, None)
+            self._warned_about.discard(node)
             return
-        if node not in self._declined_at and why != _NOT_READY:  # That is normal after a restart.
-            log.warning("cannot transfer a shard's leadership to another node", extra=fields(node=node, why=why))
+        if not decline.is_expected and node not in self._warned_about:
+            self._warned_about.add(node)
+            log.warning(
+                "cannot transfer a shard's leadership to another node", extra=fields(node=node, why=decline.why)
+            )
         self._declined_at[node] = self._clock.now()
 
-    async def _reason_to_decline(self, node: str) -> str | None:
+    async def _reason_to_decline(self, node: str) -> _Decline | None:
         """Request the node's status, and return why it must not lead another shard now, or None."""
         address = self._roster.client_addresses[node]
         try:
             status = await STATUS.call(self._transport, address, StatusRequest(), CHECK_INTERVAL_S)
         except TransportError as failed:
-            return f"the status request failed: {failed}"
+            return _Decline(f"the status request failed: {failed}")
         try:
             await probe_client_port(self._client_ports, address, CHECK_INTERVAL_S)
         except TransportError as failed:
-            return f"it does not respond at its client address {address}: {failed}"
+            return _Decline(f"it does not respond at its client address {address}: {failed}")
         if status.declines_shards:
-            return "it is drained, its disk is full, or an operator recently transferred leadership away from it"
-        return None if status.ready or self._must_leave else _NOT_READY
+            return _Decline(
+                "it is drained, its disk is full, or an operator recently transferred leadership away from it"
+            )
+        return None if status.ready or self._must_leave else _Decline("it is not ready", is_expected=True)
 
     def _handle_late_check(self, late_s: float) -> None:
         """Yield all leaderships if the node stays slow. Back off exponentially, because all nodes may be slow."""

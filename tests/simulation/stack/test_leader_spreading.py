@@ -155,3 +155,26 @@ def test_a_status_from_another_cluster_is_not_used(monkeypatch):
         await cluster.until(lambda: len(led_by(leader)) == 1, 2 * leader_balancer.DECLINED_S)
 
     run(scenario)
+
+
+def test_a_node_that_was_not_ready_is_reported_once_if_it_declines_for_another_reason(monkeypatch, caplog):
+    status = StatusResponse(ready=False)
+
+    async def call(*_):
+        return status
+
+    def warnings():
+        return sum("cannot transfer a shard's leadership" in message for message in caplog.messages)
+
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client()
+        for key in "bc":
+            await client.split(key)
+        await cluster.sleep(2 * leader_balancer.DECLINED_S)
+        assert warnings() == 0
+        status.declines_shards = True
+        await cluster.sleep(3 * leader_balancer.DECLINED_S)
+        assert warnings() == len(cluster.followers)
+
+    monkeypatch.setattr(leader_balancer, "STATUS", SimpleNamespace(call=call))
+    run(scenario)
