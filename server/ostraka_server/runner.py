@@ -4,11 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Awaitable, Callable
+import time
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from queue import SimpleQueue
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 T = TypeVar("T")
+
+PACED_SHARE = 0.1
+"""The share of one core that paced work uses."""
+
+STEP_S = 0.001
+"""Paced work pauses once it has used this much CPU time since its last pause."""
+
+PAUSE_S_MAX = 0.05
+"""The longest pause, which is also the longest time that paced work takes to notice that it must hurry."""
 
 
 class Runner(Protocol):
@@ -49,6 +59,7 @@ class ThreadRunner:
         self._thread.join()
 
     def _run_jobs(self) -> None:
+        _thread.jobs = self._jobs
         while (job := self._jobs.get()) is not None:
             try:
                 result, error = job.work(), None
@@ -57,6 +68,69 @@ class ThreadRunner:
             if not job.loop.is_closed():
                 job.loop.call_soon_threadsafe(_settle, job.done, result, error)
             del job, result, error
+
+
+class Pace:
+    """Spreads one job of a `ThreadRunner` over time, so that the event loop need not wait for the GIL or for a core.
+
+    The job pauses in the loops that it has marked with `with_pauses`. It continues at full speed once `end` has been
+    called, another job is waiting for the thread, or its pauses add up to `pauses_s_max`. In any other thread, such as
+    the simulator's, it never pauses.
+    """
+
+    def __init__(self, pauses_s_max: float) -> None:
+        self._pauses_s_max = pauses_s_max
+        self._resumed_at_cpu_s = 0.0
+        self.paused_s = 0.0
+        """The total time that the job has paused."""
+
+    def end(self) -> None:
+        """Make the job run at full speed from now on. Any thread may call this."""
+        self._pauses_s_max = 0.0
+
+    def run(self, work: Callable[[], T]) -> T:
+        """Call `work` at this pace in the current thread."""
+        _thread.pace, self._resumed_at_cpu_s = self, time.thread_time()
+        try:
+            return work()
+        finally:
+            _thread.pace = None
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the job may still pause. Only the job's thread may read this."""
+        return self.paused_s < self._pauses_s_max and _thread.jobs is not None and _thread.jobs.empty()
+
+    def pause(self) -> None:
+        """Sleep in proportion to the CPU time that the job has used since its last pause."""
+        if self.is_active and (used_s := time.thread_time() - self._resumed_at_cpu_s) >= STEP_S:
+            pause_s = min(used_s / PACED_SHARE - used_s, PAUSE_S_MAX)
+            time.sleep(pause_s)
+            self.paused_s += pause_s
+            self._resumed_at_cpu_s = time.thread_time()
+
+
+class _Thread(threading.local):
+    """The job queue of the current thread, if it belongs to a `ThreadRunner`, and the pace of its running job."""
+
+    jobs: SimpleQueue[_Job | None] | None = None
+    pace: Pace | None = None
+
+
+_thread = _Thread()
+
+
+def is_paced() -> bool:
+    """Return whether the calling job is being spread over time, and should therefore work in small steps."""
+    return _thread.pace is not None and _thread.pace.is_active
+
+
+def with_pauses(steps: Iterable[T]) -> Iterator[T]:
+    """Yield the steps of a job. If the job has a `Pace`, pause between them."""
+    for step in steps:
+        yield step
+        if _thread.pace is not None:
+            _thread.pace.pause()
 
 
 def _settle(done: asyncio.Future[Any], result: object, error: BaseException | None) -> None:

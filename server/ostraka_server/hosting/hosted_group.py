@@ -215,7 +215,7 @@ class HostedGroup:
         Return 0 if the store is lost or could not be synced now.
         """
         await self.flusher.flush()
-        async with self.flusher.busy:
+        async with self.flusher.exclusive():
             try:
                 slot = None if self.group.lost else await self._node.store_runner.run(self.store.checkpoint)
             except DamagedStore as damage:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from queue import SimpleQueue
 from typing import TypeVar
 
 import pytest
 
+from ostraka_server import runner
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.shard import budgets
 from ostraka_server.shard.checkpoint.flusher import Flusher
@@ -242,3 +244,71 @@ def test_of_groups_that_share_the_memory_the_largest_is_flushed_first(sizes, urg
     part = budgets.UNFLUSHED_BYTES_MAX // 64
     shared = budgets.MemoryBudget(lambda: len(sizes), lambda: [size * part for size in sizes])
     assert [size for size in sizes if shared.is_urgent(size * part)] == urgent
+
+
+@pytest.fixture
+def paced(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
+    """Record for each write to the store whether it would pause in a worker thread."""
+    found: list[bool] = []
+    write = CountingBase.write
+
+    def recorded(base: CountingBase, delta: Delta) -> None:
+        found.append(runner.is_paced())
+        write(base, delta)
+
+    monkeypatch.setattr(runner._thread, "jobs", SimpleQueue())
+    monkeypatch.setattr(CountingBase, "write", recorded)
+    return found
+
+
+async def replace_store(behind: Behind) -> None:
+    async with behind.flusher.idle():
+        pass
+
+
+DURING_A_FLUSH = {
+    "a few entries": (lambda behind: behind.apply(2), True),
+    "many entries": (lambda behind: behind.apply(3), False),
+    "many bytes": (lambda behind: behind.apply(1, bytes(50_000)), False),
+    "hurry": (lambda behind: behind.flusher.hurry(), False),
+    "flush": (lambda behind: asyncio.create_task(behind.flusher.flush()), False),
+    "snapshot": (lambda behind: asyncio.create_task(replace_store(behind)), False),
+}
+
+
+@pytest.mark.parametrize("event", DURING_A_FLUSH)
+def test_a_background_flush_is_paced_until_something_needs_it(
+    paced: list[bool], monkeypatch: pytest.MonkeyPatch, event: str
+) -> None:
+    monkeypatch.setattr(budgets, "UNFLUSHED_BYTES_MAX", 100_000)
+    happen, stays_paced = DURING_A_FLUSH[event]
+
+    @virtual_time
+    async def scenario(clock: VirtualClock) -> None:
+        behind = Behind(clock)
+        behind.runner.gate.clear()
+        behind.apply(URGENT)
+        await turns(20)
+        happen(behind)
+        await turns(20)
+        behind.runner.gate.set()
+        await turns(20)
+        assert paced[0] is stays_paced
+        await behind.stop()
+
+    scenario()
+
+
+def test_only_the_hurried_flush_runs_at_full_speed(paced: list[bool]) -> None:
+    @virtual_time
+    async def scenario(clock: VirtualClock) -> None:
+        behind = Behind(clock)
+        behind.apply(1)
+        behind.flusher.hurry()
+        await turns(20)
+        behind.apply(1)
+        await clock.sleep(2 * INTERVAL_S)
+        assert paced == [False, True]
+        await behind.stop()
+
+    scenario()

@@ -26,6 +26,7 @@ from ostraka_server.disk.store.blocks import COLUMNS, Block
 from ostraka_server.disk.store.checksums import Total
 from ostraka_server.disk.store.schema import remove
 from ostraka_server.disk.store.statements import insert, parts, transaction
+from ostraka_server.runner import with_pauses
 from ostraka_server.values import END, PastCursor, PastFields, Row, row_of
 
 RUN_ROWS_MAX = 32_768
@@ -60,7 +61,7 @@ def append(connection: sqlite3.Connection, rows: Sequence[PastFields], before: T
     for run in [[*earlier, *rows]] if earlier else _cut(rows):
         last = run[-1][END]
         by_key = sorted(run, key=_KEY)  # The sort is stable, so the rows of one key stay in order.
-        cells = [blocks.sealed(last, block) for block in blocks.cut(by_key, page_bytes)]
+        cells = [blocks.sealed(last, block) for block in with_pauses(blocks.cut(by_key, page_bytes))]
         for part in parts(cells):
             insert(connection, f"INSERT INTO past ({COLUMNS})", part)
         total = total.plus(Total(len(run), sum(crc for *_, crc in cells)))
@@ -97,7 +98,7 @@ def _take_runs_to_merge(
         ):
             break
         found = connection.execute(_BLOCKS_OF_RUN, (run,)).fetchall()
-        taken[:0] = [row for cells in found for row in Block(cells, name).rows()]
+        taken[:0] = [row for cells in with_pauses(found) for row in Block(cells, name).rows()]
         connection.execute("DELETE FROM past WHERE run = ?", (run,))
         gone = gone.plus(Total(sum(cells[3] for cells in found), sum(cells[5] for cells in found)))
         size += run_bytes

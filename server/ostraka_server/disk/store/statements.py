@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 
 from ostraka_server.disk.store.checksums import Total
 from ostraka_server.disk.store.errors import DamagedStore
+from ostraka_server.runner import is_paced, with_pauses
 
 T = TypeVar("T")
 
@@ -24,11 +25,21 @@ ROWS_MAX = 1024
 Each row has up to 7 parameters, and SQLite allows 32,766 parameters. Larger statements are no faster.
 """
 
+PACED_ROWS_MAX = 128
+"""The same limit for a paced flush, whose statements must be short. It has time to wait for the GIL after each one."""
+
 
 def parts(items: Sequence[T]) -> Iterator[Sequence[T]]:
-    """Split `items` into slices that each fit in one statement."""
-    for first in range(0, len(items), ROWS_MAX):
-        yield items[first : first + ROWS_MAX]
+    """Split `items` into slices that each fit in one statement. A paced flush pauses between the slices."""
+    return with_pauses(_slices(items))
+
+
+def _slices(items: Sequence[T]) -> Iterator[Sequence[T]]:
+    first = 0
+    while first < len(items):
+        end = first + (PACED_ROWS_MAX if is_paced() else ROWS_MAX)
+        yield items[first:end]
+        first = end
 
 
 def insert(connection: sqlite3.Connection, head: str, cells: Sequence[tuple[Any, ...]], tail: str = "") -> None:

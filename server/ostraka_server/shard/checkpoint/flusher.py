@@ -10,17 +10,24 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Protocol
 
 from ostraka.clock import Clock
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.metrics.histogram import seconds
-from ostraka_server.runner import Runner
+from ostraka_server.runner import Pace, Runner
 from ostraka_server.shard.applier import Applier
 from ostraka_server.values import Delta
 
 FLUSH_WAIT_S, FLUSH_POLL_S = 1.0, 0.02
 """How long `flush_through` waits for the store at most, and how often it checks."""
+
+PAUSES_SHARE_MAX = 0.4
+"""The share of the flush interval for which a background flush may pause."""
+
+PACED_ENTRIES_FACTOR = 1.25
+"""A flush stops pausing when the unflushed entries exceed the number that starts a flush by this factor."""
 
 
 class Checkpoint(Protocol):
@@ -150,13 +157,18 @@ class Flusher:
         self._work = asyncio.Event()
         self._urgent = asyncio.Event()
         self._delta: Delta | None = None  # The changes that are being written.
+        self._pace = Pace(0.0)  # The pace of the latest background flush.
+        self._is_hurried = False  # Whether the next background flush must run at full speed.
         self.busy = asyncio.Lock()
-        """Held while the store is being written or replaced."""
+        """Held while the store is being written or replaced. Urgent work obtains it from `exclusive`."""
         self.flushed = asyncio.Event()
         """An event that is set after changes were written to the store, and whenever it may have been replaced."""
         self.flush_seconds = seconds()
         self.checkpoint_seconds = seconds()
-        """The durations of writes to the store and of its syncs, including the wait for the shared worker thread."""
+        """The durations of writes to the store and of its syncs, including the wait for the shared worker thread.
+
+        The deliberate pauses of a write are not counted.
+        """
 
     def on_applied(self) -> None:
         """Schedule a write to the store if the log entries just applied have left changes in memory."""
@@ -165,16 +177,25 @@ class Flusher:
         machine = self._applier.machine
         if machine.unflushed_entries:
             self._work.set()
-        is_urgent = self._applier.memory.is_urgent(machine.unflushed_bytes)
-        is_urgent = is_urgent or machine.unflushed_entries >= self._urgent_entries
-        if is_urgent and self._delta is None:  # The counts include a flush in progress.
+        entries = machine.unflushed_entries  # The counts include a flush in progress.
+        is_near_limit = self._applier.memory.is_urgent(machine.unflushed_bytes)
+        is_near_limit = is_near_limit or entries >= PACED_ENTRIES_FACTOR * self._urgent_entries
+        if is_near_limit:
+            self._pace.end()
+        if (is_near_limit or entries >= self._urgent_entries) and self._delta is None:
+            self._is_hurried |= is_near_limit
             self._urgent.set()
         if machine.level != self.store.level:  # Older releases must reject the store from now on.
-            self._urgent.set()
+            self._flush_at_full_speed()
 
     def hurry(self) -> None:
         """Make the background task write the shard's changes to its store now, instead of after the interval."""
         self._work.set()
+        self._flush_at_full_speed()
+
+    def _flush_at_full_speed(self) -> None:
+        self._pace.end()
+        self._is_hurried = True
         self._urgent.set()
 
     async def flush_through(self, slot: int) -> bool:
@@ -199,7 +220,11 @@ class Flusher:
             timer.cancel()
             self._work.clear()
             self._urgent.clear()
-            await self.flush()
+            self._pace = Pace(0.0 if self._is_hurried else PAUSES_SHARE_MAX * self._interval_s)
+            self._is_hurried = False
+            async with self.busy:
+                if not self._is_forbidden:
+                    await self._write_all(self._pace)
             if self._is_forbidden:  # The node is stopping. Sleeping lets the event loop run.
                 await self._clock.sleep(self._interval_s)
             await self._shorten_log()
@@ -210,9 +235,14 @@ class Flusher:
 
         If this is cancelled, the next call first repeats the interrupted write, which is idempotent.
         """
-        async with self.busy:
+        async with self.exclusive():
             if not self._is_forbidden:
-                await self._write_all()
+                await self._write_all(Pace(0.0))
+
+    def exclusive(self) -> asyncio.Lock:
+        """Make a flush in progress finish at full speed, and return the lock `busy` for the caller to acquire."""
+        self._pace.end()
+        return self.busy
 
     @property
     def _is_forbidden(self) -> bool:
@@ -225,25 +255,25 @@ class Flusher:
         Log entries are applied again as soon as that state has been captured. The context yields False if the replica
         has no usable store. If it ends with an exception, writes to the store stay blocked.
         """
-        async with self.busy:
+        async with self.exclusive():
             self._applier.is_store_frozen = True
-            await self._write_all(self._applier.resume_after_split)
+            await self._write_all(Pace(0.0), self._applier.resume_after_split)
             yield not self._applier.lost
             self._applier.is_store_frozen = False
         self.on_applied()
 
-    async def _write_all(self, on_captured: Callable[[], None] = lambda: None) -> None:
+    async def _write_all(self, pace: Pace, on_captured: Callable[[], None] = lambda: None) -> None:
         """Write all applied changes to the store. `on_captured` is called once the set of changes is fixed."""
-        await self._write()
+        await self._write(pace)
         if not self._applier.lost:  # A lost machine may have applied a part of an entry.
             self._delta = self._applier.machine.begin_flush()
             on_captured()
-            await self._write()
+            await self._write(pace)
 
     @asynccontextmanager
     async def idle(self) -> AsyncIterator[None]:
         """Block writes to the store while the context is active, so that it and the state machine can be replaced."""
-        async with self.busy:
+        async with self.exclusive():
             self._delta = None
             yield
         self.flushed.set()
@@ -263,16 +293,16 @@ class Flusher:
         if durable is not None and not self._applier.lost:
             self._retention.truncate_behind(durable)
 
-    async def _write(self) -> None:
+    async def _write(self, pace: Pace) -> None:
         delta = self._delta
         if delta is None or self._applier.lost:
             return
-        began = self._clock.now()
+        began = self._clock.now() - pace.paused_s
         try:
-            await self._runner.run(lambda: self.store.write(delta))
+            await self._runner.run(partial(pace.run, lambda: self.store.write(delta)))
         except DamagedStore as damage:
             return self._applier.report_damage(damage)
-        self.flush_seconds.observe(self._clock.now() - began)
+        self.flush_seconds.observe(self._clock.now() - pace.paused_s - began)
         self._delta = None
         self._applier.on_flushed()
         self.flushed.set()
