@@ -42,9 +42,21 @@ async def test_a_batch_above_the_burst_is_admitted_after_the_retry_delay_and_is_
     caller, batch = node.caller("a"), Command(gets={"keys": [b"a/%d" % n for n in range(100)]})
     assert node.reason(caller, batch) == 0
     detail = node.send(caller, batch)[0].error.detail
-    assert (detail.reason, detail.surely_not_done, detail.retry_after_ms) == (OVERLOADED, True, 9000)
-    await clock.sleep(9.001)
+    assert (detail.reason, detail.surely_not_done, detail.retry_after_ms) == (OVERLOADED, True, 9100)
+    await clock.sleep(9.101)
     assert node.reason(caller, batch) == 0
+
+
+@virtual_time
+async def test_a_user_above_its_limit_is_admitted_in_groups_at_the_same_average_rate(clock: VirtualClock) -> None:
+    node, counts = GuardedNode(clock), []
+    node.set_user("a", operations_per_s=100)
+    admitted(node, GET, 101)
+    for _ in range(200):
+        await clock.sleep(0.01)
+        counts.append(admitted(node, GET, 15))
+    assert sum(counts) == pytest.approx(200, abs=11)
+    assert min(filter(None, counts)) >= 10
 
 
 @pytest.mark.parametrize("command", [GET, put(b"a/2", bytes(1000))], ids=["responses", "requests"])

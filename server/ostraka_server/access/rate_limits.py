@@ -18,6 +18,13 @@ from ostraka_server.commands.table import BATCH, LEASES, RANGE, RELEASE, RENEW, 
 BURST_S = 1.0
 """An idle user may use the allowance of this many seconds immediately."""
 
+REFILL_S = 0.1
+"""Once an allowance is used up, requests are rejected until the allowance of this many seconds has been refilled.
+
+The requests of a user above its limit are thus admitted in a few large groups. In a steady trickle, each would need a
+round of consensus of its own, which costs far more than the operation and delays the other users.
+"""
+
 POSITION_OPERATIONS = 20
 """The number of operations that reading the position of a range counts as, because it blocks writers.
 
@@ -61,15 +68,16 @@ class _Rate:
 class Allowance:
     """A limit on operations per second together with one on bytes per second."""
 
-    __slots__ = ("_user", "bytes", "operations")
+    __slots__ = ("_is_used_up", "_user", "bytes", "operations")
 
     def __init__(self, user: str) -> None:
         self._user = user
         self.operations, self.bytes = _Rate(), _Rate()
+        self._is_used_up = False
 
     def take(self, operations: int, size_bytes: int, now: float) -> bool:
         """Charge a request and return True, or return False if the allowance is used up."""
-        if self.operations.full_at >= now + BURST_S or self.bytes.full_at >= now + BURST_S:
+        if self._check_used_up(now):
             return False
         self.operations.charge(operations, now)
         self.bytes.charge(size_bytes, now)
@@ -77,12 +85,17 @@ class Allowance:
 
     def rejection(self, now: float) -> Reply | None:
         """Return the error for a request while the allowance is used up, or else None."""
-        rate = max(self.operations, self.bytes, key=lambda each: each.full_at)
-        if rate.full_at < now + BURST_S:
+        if not self._check_used_up(now):
             return None
-        wait_ms = min(max(ceil((rate.full_at - BURST_S - now) * 1000), RETRY_MS_MIN), RETRY_MS_MAX)
+        rate = max(self.operations, self.bytes, key=lambda each: each.full_at)
+        wait_ms = min(max(ceil((rate.full_at - BURST_S + REFILL_S - now) * 1000), RETRY_MS_MIN), RETRY_MS_MAX)
         unit = "operations" if rate is self.operations else "bytes"
         return _over_limit(self._user, f"{rate.per_s} {unit} per second", f"try again in {wait_ms} ms", wait_ms)
+
+    def _check_used_up(self, now: float) -> bool:
+        limit = now + (BURST_S - REFILL_S if self._is_used_up else BURST_S)
+        self._is_used_up = self.operations.full_at >= limit or self.bytes.full_at >= limit
+        return self._is_used_up
 
 
 class Usage:
