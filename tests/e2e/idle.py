@@ -1,4 +1,4 @@
-"""What a cluster costs that nobody uses."""
+"""Measures the CPU time and the memory that an idle cluster uses."""
 
 from __future__ import annotations
 
@@ -12,13 +12,15 @@ from ostraka.aio import Client
 from tests.e2e.harness import Cluster, running
 
 CORE_SHARE_MAX = 0.05
-"""Of one core, all nodes together."""
+"""The target for all nodes together, as a share of one core."""
 RESIDENT_MIB_MAX = 100.0
 KEYS = 10_000
 CALLERS = 100
 
 
-async def idle(directory: Path, *, settle_seconds: float, window_seconds: float) -> dict[str, object]:
+async def idle(
+    directory: Path, *, settle_seconds: float, window_seconds: float, core_share_max: float = CORE_SHARE_MAX
+) -> dict[str, object]:
     """Measure a cluster of 10,000 keys `settle_seconds` after its last write. Fail if it uses too much CPU or RAM."""
     async with running(directory) as cluster:
         async with cluster.client() as client:
@@ -28,7 +30,7 @@ async def idle(directory: Path, *, settle_seconds: float, window_seconds: float)
         await asyncio.sleep(window_seconds)
         share = (_cpu_seconds(cluster) - before) / (perf_counter() - since)
         resident = [_resident_mib(member.pid) for member in cluster]
-    assert share < CORE_SHARE_MAX, f"{share:.1%} of a core while idle"
+    assert share < core_share_max, f"{share:.1%} of a core while idle"
     assert max(resident) < RESIDENT_MIB_MAX, f"{max(resident):.0f} MiB resident"
     return {"share of a core": f"{share:.1%}", "resident MiB": [round(each) for each in resident]}
 
