@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import secrets
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,6 +16,7 @@ from ostraka.cli.dev.ports import find_free
 from tests.interop.programs import CommandFailed, Programs, until
 from tests.interop.store import SecuredStore, Store
 
+MANIFESTS = Path(__file__).parents[2] / "deploy" / "kubernetes"
 CONFIG_MAPS = "/api/v1/namespaces/default/configmaps"
 PAGE = 7
 BEFORE, DURING = ([f"{phase}-{number:02}" for number in range(30)] for phase in ("before", "during"))
@@ -151,3 +153,17 @@ def test_kubernetes_works_as_a_restricted_user_with_a_certificate(secured: Secur
     server.apply(BEFORE)
     assert server.names() == BEFORE
     assert "permission denied" not in programs.log("kube-apiserver")
+
+
+def test_kubernetes_accepts_the_manifests_and_creates_a_backup_job(store: Store, programs: Programs) -> None:
+    """There is no kubelet, so no pod starts. `tests/deploy/test_kubernetes.py` runs the commands of the pods."""
+    server = ApiServer(programs, f"--etcd-servers=http://{store.grpc[0]}", "--etcd-prefix=/registry-manifests")
+    server.kubectl("create", "namespace", "ostraka")
+    server.kubectl("label", "namespace", "ostraka", "pod-security.kubernetes.io/warn=restricted")
+    strictly = ("--namespace=ostraka", "--warnings-as-errors")
+    for name in ("backup", "network", "statefulset"):  # The certificates need cert-manager.
+        manifest = programs.write(f"{name}.yaml", (MANIFESTS / f"{name}.yaml").read_text())
+        server.kubectl(*strictly, "apply", "--validate=strict", f"--filename={manifest}")
+    server.kubectl(*strictly, "create", "job", "ostraka-backup-first", "--from=cronjob/ostraka-backup")
+    job = json.loads(server.kubectl(*strictly, "get", "job", "ostraka-backup-first", "--output=json"))
+    assert job["spec"]["template"]["spec"]["containers"][0]["command"][0] == "/opt/ostraka/backup.sh"
