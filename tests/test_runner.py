@@ -31,7 +31,9 @@ class FakeTime:
 
 @pytest.fixture
 def time(monkeypatch):
-    monkeypatch.setattr(runner, "time", fake := FakeTime())
+    fake = FakeTime()
+    monkeypatch.setattr(runner, "thread_cpu_seconds", fake.thread_time)
+    monkeypatch.setattr(runner, "block_thread", fake.sleep)
     return fake
 
 

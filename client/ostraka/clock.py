@@ -129,6 +129,16 @@ def cpu_seconds() -> float:
     return time.process_time()
 
 
+def thread_cpu_seconds() -> float:
+    """Return the CPU time that the calling thread has used, in seconds."""
+    return time.thread_time()
+
+
+def block_thread(seconds: float) -> None:
+    """Suspend the calling thread in real time. It must be a worker thread, without an event loop."""
+    time.sleep(seconds)
+
+
 class SystemWallClock:
     """The production `WallClock`, which reads the operating system's time."""
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from queue import SimpleQueue
 from typing import Any, NamedTuple, Protocol, TypeVar
+
+from ostraka.clock import block_thread, thread_cpu_seconds
 
 T = TypeVar("T")
 
@@ -90,7 +91,7 @@ class Pace:
 
     def run(self, work: Callable[[], T]) -> T:
         """Call `work` at this pace in the current thread."""
-        _thread.pace, self._resumed_at_cpu_s = self, time.thread_time()
+        _thread.pace, self._resumed_at_cpu_s = self, thread_cpu_seconds()
         try:
             return work()
         finally:
@@ -103,11 +104,11 @@ class Pace:
 
     def pause(self) -> None:
         """Sleep in proportion to the CPU time that the job has used since its last pause."""
-        if self.is_active and (used_s := time.thread_time() - self._resumed_at_cpu_s) >= STEP_S:
+        if self.is_active and (used_s := thread_cpu_seconds() - self._resumed_at_cpu_s) >= STEP_S:
             pause_s = min(used_s / PACED_SHARE - used_s, PAUSE_S_MAX)
-            time.sleep(pause_s)
+            block_thread(pause_s)
             self.paused_s += pause_s
-            self._resumed_at_cpu_s = time.thread_time()
+            self._resumed_at_cpu_s = thread_cpu_seconds()
 
 
 class _Thread(threading.local):
