@@ -5,17 +5,20 @@ leader and the same data. The cost is the CPU time of a put in the client and al
 three users, and again with 1,000 users and 10,000 grants, of which the measuring user has 1,000.
 
 Then one user sends puts at a low rate, alone and while another user offers ten times its rate limit. The other user's
-load generator is a separate process, which shares the machine's cores with the nodes.
+load generator is a separate process, which shares the machine's cores with the nodes. It either sends every put to the
+leader over gRPC, or calls the SDK, which backs off.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import os
 import statistics
 import sys
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
@@ -23,10 +26,12 @@ from multiprocessing import get_context
 from pathlib import Path
 from random import Random
 from time import process_time
+from typing import NamedTuple
 
 from bench import clusters, comparison, machine
 from bench.cost import cpu_s
 from bench.driver import Driver
+from bench.flood import flood
 from bench.histogram import Histogram
 from bench.interval import Interval
 from bench.processes import tune_gc
@@ -34,6 +39,8 @@ from bench.requests import requests
 from bench.workload import Workload
 from ostraka import Client, aio, tokens
 from ostraka.clock import BootClock
+from ostraka.tls import Tls
+from ostraka.transport.grpc import GrpcTransport
 from ostraka.v1 import access_pb2
 from ostraka.v1.access_pb2 import ACCESS_OFF, ACCESS_ON, AccessGrant, AccessMode, PolicyChange, Role
 
@@ -43,6 +50,12 @@ ROLES_OF_THE_MEASURING_USER = 100
 QUIET_RATE_PER_S = 200
 LIMIT_PER_S = 500
 OVERLOAD = 10
+FLOOD_STREAMS = 2
+"""A node reads a limited user's stream at less than the offered rate, so the flood needs more than one."""
+LATENCY_SECONDS = 20.0
+"""The length of a latency run. It must include flushes of the stores, which occur every 10 s."""
+STOLEN_SHARE_MAX, ATTEMPTS_MAX = 0.05, 3
+"""A latency run is repeated if the hypervisor withheld more than this share of the cores, whatever its result."""
 WARM_UP_S = 0.3
 CHANGES_PER_REQUEST = 100
 TIMEOUT_S = 30.0
@@ -60,11 +73,25 @@ class Caller:
         return aio.Client(self.endpoints, ca=self.ca, token=self.token, timeout=timeout_s)
 
 
+Noise = Callable[[Caller, Workload], tuple[int, int]]
+"""Runs a workload, and returns the numbers of admitted and of rejected puts."""
+
+
+class Disturbed(NamedTuple):
+    """The quiet user's latency in one run, and the figures of the noisy user's load generator."""
+
+    p99_ms: float
+    admitted_per_s: float
+    rejected_per_s: float
+    cores: float
+
+
 class Bench:
     """A running cluster with the users `admin`, `quiet` and `noisy`."""
 
     def __init__(self, cluster: clusters.Cluster) -> None:
         self._pids = cluster.pids
+        self.repeated_runs = 0
         self._anonymous = Caller(cluster.endpoints.split(","), cluster.data / "certs" / "ca.crt")
         self._admin, self._quiet, self._noisy = (replace(self._anonymous, token=tokens.generate()) for _ in range(3))
         self._change(
@@ -104,16 +131,30 @@ class Bench:
 
         return asyncio.run(measure())
 
-    def latency(self, seconds: float, other: ProcessPoolExecutor, with_noise: bool) -> tuple[float, float]:
-        """Return the quiet user's p99 latency in milliseconds, and the noisy user's successful puts per second."""
+    def latency(self, seconds: float, other: ProcessPoolExecutor, noise: Noise | None) -> Disturbed:
+        """Measure the quiet user's puts while the process `other` runs `noise` as the noisy user."""
+        for attempt in range(1, ATTEMPTS_MAX + 1):
+            before_s = machine.stolen_cpu_s()
+            result = self._latency(seconds, other, noise)
+            stolen = (machine.stolen_cpu_s() - before_s) / seconds / (os.cpu_count() or 1)
+            print(f"p99 {result.p99_ms:.1f} ms, {stolen:.0%} of the CPU time stolen", file=sys.stderr, flush=True)
+            if stolen <= STOLEN_SHARE_MAX or attempt == ATTEMPTS_MAX:
+                break
+            self.repeated_runs += 1
+        return result
+
+    def _latency(self, seconds: float, other: ProcessPoolExecutor, noise: Noise | None) -> Disturbed:
         self._change([PolicyChange(set_mode=ACCESS_ON)])
         quiet = Workload(mix={"put": 1}, rate_per_s=QUIET_RATE_PER_S, seconds=seconds, timeout_s=TIMEOUT_S)
         # The noise outlasts the measurement. With a caller for each request of one timeout, all requests are sent.
-        offered = OVERLOAD * LIMIT_PER_S
-        noisy = replace(quiet, rate_per_s=offered, callers=offered, timeout_s=1.0, seconds=seconds + 0.5)
-        noise = other.submit(_run, self._noisy, noisy) if with_noise else None
+        offered, noisy_s = OVERLOAD * LIMIT_PER_S, quiet.warm_up_seconds + seconds + 0.5
+        noisy = replace(quiet, rate_per_s=offered, callers=offered, timeout_s=1.0, seconds=noisy_s, warm_up_seconds=0)
+        before_s = other.submit(process_time).result()
+        running = other.submit(noise, self._noisy, noisy) if noise else None
         p99_ms = 1000 * _without_errors(_run(self._quiet, quiet)).at(0.99)
-        return p99_ms, noise.result().latencies["put"].count / noisy.seconds if noise else 0.0
+        admitted, rejected = running.result() if running else (0, 0)
+        used_s = other.submit(process_time).result() - before_s
+        return Disturbed(p99_ms, admitted / noisy_s, rejected / noisy_s, used_s / noisy_s)
 
     def _change(self, changes: list[PolicyChange]) -> None:
         admin = self._admin
@@ -146,6 +187,30 @@ def _run(caller: Caller, workload: Workload) -> Interval:
     return asyncio.run(run())
 
 
+def _through_sdk(caller: Caller, workload: Workload) -> tuple[int, int]:
+    interval = _run(caller, workload)
+    return interval.latencies["put"].count, interval.errors["put", "Overloaded"]
+
+
+def _through_grpc(caller: Caller, workload: Workload) -> tuple[int, int]:
+    async def run() -> list[Counter[str]]:
+        async with caller.connect(TIMEOUT_S) as client:
+            leader = (await client.shards()).shards[0].leader_address
+        transport = GrpcTransport(tls=Tls(ca=caller.ca))
+        share = replace(workload, rate_per_s=workload.rate_per_s / FLOOD_STREAMS)
+        try:
+            streams = [await transport.open(leader, token=caller.token) for _ in range(FLOOD_STREAMS)]
+            return await asyncio.gather(*(flood(each, share, Random(seed)) for seed, each in enumerate(streams)))
+        finally:
+            await transport.close()
+
+    outcomes = sum(asyncio.run(run()), Counter[str]())
+    return outcomes["admitted"], outcomes["rejected"]
+
+
+NOISES: dict[str, Noise] = {"grpc": _through_grpc, "sdk": _through_sdk}
+
+
 def _without_errors(interval: Interval) -> Histogram:
     """Return the latencies of the puts. Raises RuntimeError if any failed, because a rejected put is cheaper."""
     if interval.errors:
@@ -153,15 +218,18 @@ def _without_errors(interval: Interval) -> Histogram:
     return interval.latencies["put"]
 
 
-def _summary(name: str, pairs: Iterable[tuple[float, float]]) -> dict[str, object]:
-    firsts, seconds = zip(*pairs, strict=True)
-    ratios = [round(second / first, 3) for first, second in zip(firsts, seconds, strict=True)]
-    medians = [round(statistics.median(each), 1) for each in (firsts, seconds)]
-    print(f"{name}: {medians}, ratios {ratios}", file=sys.stderr, flush=True)
+def _limit_summary(name: str, pairs: Iterable[tuple[Disturbed, Disturbed]]) -> dict[str, object]:
+    alone, disturbed = zip(*pairs, strict=True)
+    ratios = [round(second.p99_ms / first.p99_ms, 2) for first, second in zip(alone, disturbed, strict=True)]
+    medians = [round(statistics.median(run.p99_ms for run in runs), 1) for runs in (alone, disturbed)]
+    print(f"{name}: p99 {medians} ms, ratios {ratios}", file=sys.stderr, flush=True)
     return {
-        name: medians,
-        f"{name}, ratio": round(statistics.median(ratios), 3),
-        f"{name}, ratios": [round(ratio, 2) for ratio in ratios],
+        f"{name}, p99 ms": medians,
+        f"{name}, ratio": round(statistics.median(ratios), 2),
+        f"{name}, ratios": ratios,
+        f"{name}, admitted/s": round(statistics.median(run.admitted_per_s for run in disturbed)),
+        f"{name}, rejected/s": round(statistics.median(run.rejected_per_s for run in disturbed)),
+        f"{name}, cores": round(statistics.median(run.cores for run in disturbed), 2),
     }
 
 
@@ -196,9 +264,10 @@ def measure(directory: Path, rounds: int, seconds: float) -> dict[str, object]:
         add_costs("small")
         with ProcessPoolExecutor(1, get_context("spawn")) as other:
             other.submit(tune_gc).result()
-            runs = comparison.alternate(False, True, partial(bench.latency, 8 * seconds, other), rounds // 4)
-        figures.update(_summary("p99 ms", ((alone, disturbed) for (alone, _), (disturbed, _) in runs)))
-        figures["noisy puts/s"] = round(statistics.median(admitted for _, (_, admitted) in runs))
+            for name, noise in NOISES.items():
+                pairs = comparison.alternate(None, noise, partial(bench.latency, LATENCY_SECONDS, other), rounds // 4)
+                figures.update(_limit_summary(name, pairs))
+        figures["repeated runs"] = bench.repeated_runs
         bench.enlarge_policy()
         add_costs("large")
     return figures | {"limit": LIMIT_PER_S, "offered": OVERLOAD * LIMIT_PER_S, "quiet puts/s": QUIET_RATE_PER_S}

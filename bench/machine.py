@@ -23,6 +23,11 @@ def file_system(path: Path) -> str:
     return answer.stdout.strip()
 
 
+def stolen_cpu_s() -> float:
+    """Return the CPU time that a hypervisor has withheld from all cores since boot: `steal` in proc(5)."""
+    return int(Path("/proc/stat").read_text().split()[8]) / os.sysconf("SC_CLK_TCK")
+
+
 def _processor() -> str:
     for line in Path("/proc/cpuinfo").read_text().splitlines():
         if line.startswith("model name"):

@@ -290,10 +290,28 @@ TABLES = {
         ],
     ),
     "access-limit": Measurements(
-        ("p99 alone (ms):", "p99 with the other user (ms):", "Ratio:", "Ratio in single rounds:"),
-        [("access", "{p99 ms[0]}", "{p99 ms[1]}", "{p99 ms, ratio:.2f}", "{p99 ms, ratios:range}")],
+        (
+            "The other user",
+            "Admitted/s:",
+            "Rejected/s:",
+            "Its client (cores):",
+            "p99 alone (ms):",
+            "p99 with it (ms):",
+            "Ratio:",
+            "Ratio in single rounds:",
+        ),
+        [
+            (
+                "access",
+                description,
+                *(f"{{{name}, {figure}}}" for figure in ("admitted/s:,", "rejected/s:,", "cores:.2f")),
+                *(f"{{{name}, {figure}}}" for figure in ("p99 ms[0]", "p99 ms[1]", "ratio:.2f", "ratios:range")),
+            )
+            for name, description in (("grpc", "Sends each put over gRPC"), ("sdk", "Calls the SDK"))
+        ],
         "The measured user sends {quiet puts/s} puts/s. The other user has a limit of {limit} operations/s per node "
-        "and offers {offered} puts/s, of which {noisy puts/s} succeed.",
+        "and offers {offered} puts/s. {repeated runs} runs were repeated because the hypervisor withheld more than 5% "
+        "of the CPU time.",
     ),
     "failures": Measurements(
         ("Event", "Repetitions:", "Longest pause (s):"),
