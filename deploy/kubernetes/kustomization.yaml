@@ -11,3 +11,5 @@ resources:
   - certificates.yaml
   - network.yaml
   - statefulset.yaml
+# Uncomment this line to open the ports of etcd's API. See "Serve etcd's API" in ../README.md.
+#components: [etcd]

@@ -26,6 +26,13 @@ class Host:
     enter: tuple[str, ...]
     """Begins a command that runs there."""
 
+    def output(self, *command: str) -> str:
+        """Run a local program in the host's network, with the names of all hosts, and return its output."""
+        with_names = ("unshare", "--mount", "sh", "-euc", 'mount --bind "$0" /etc/hosts; exec "$@"', self.names_file)
+        done = subprocess.run([*self.enter, *with_names, *command], capture_output=True, text=True)
+        assert done.returncode == 0, f"{command[0]} exited with {done.returncode}: {done.stderr}"
+        return done.stdout
+
 
 @contextmanager
 def network(directory: Path, *names: Sequence[str]) -> Iterator[list[Host]]:

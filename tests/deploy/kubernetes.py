@@ -34,10 +34,25 @@ def kustomization() -> Manifest:
     return document
 
 
-def named(kind: str, name: str) -> Manifest:
-    """One of them."""
+def named(kind: str, name: str, *components: str) -> Manifest:
+    """Return one manifest, with the patches of the given Kustomize components."""
     (found,) = (each for each in manifests() if (each["kind"], each["metadata"]["name"]) == (kind, name))
+    for component in components:
+        for patch in yaml.safe_load((DIRECTORY / component / "kustomization.yaml").read_text())["patches"]:
+            if patch["target"] == {"kind": kind, "name": name}:
+                for operation in yaml.safe_load(patch["patch"]):
+                    _append(found, operation)
     return found
+
+
+def _append(manifest: Manifest, operation: Manifest) -> None:
+    """Apply a JSON patch operation that appends to a list. `make interop` runs the real Kustomize."""
+    _, *path, last = operation["path"].split("/")
+    assert (operation["op"], last) == ("add", "-")
+    target: Any = manifest
+    for step in path:
+        target = target[int(step) if step.isdigit() else step]
+    target.append(operation["value"])
 
 
 class Secrets:
@@ -78,8 +93,8 @@ class Secrets:
 class Pods:
     """Those of the StatefulSet."""
 
-    def __init__(self, image: Image, directory: Path) -> None:
-        self.spec: Manifest = named("StatefulSet", "ostraka")["spec"]
+    def __init__(self, image: Image, directory: Path, *components: str) -> None:
+        self.spec: Manifest = named("StatefulSet", "ostraka", *components)["spec"]
         self.main: Manifest = self.spec["template"]["spec"]["containers"][0]
         self._image = image
         self._directory = directory

@@ -6,6 +6,7 @@ import asyncio
 import json
 import re
 import subprocess
+from base64 import b64encode
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -161,6 +162,53 @@ def test_pods_without_volumes_stay_alive_and_form_no_second_cluster(image: Image
         for name in names:
             assert containers[0].run(*_probe(pods, name, "livenessProbe")).returncode == 0
             assert containers[0].run(*_probe(pods, name)).returncode != 0
+
+
+@pytest.mark.e2e
+def test_with_the_etcd_component_an_application_reaches_every_pod_through_both_ports(image, tmp_path):
+    pods = kubernetes.Pods(image, tmp_path, "etcd")
+    names = pods.names()
+    numbers = {port["name"]: port["containerPort"] for port in pods.main["ports"]}
+    service = {port["name"]: port for port in kubernetes.named("Service", "ostraka-client", "etcd")["spec"]["ports"]}
+    assert {"ports": [{"port": "etcd"}, {"port": "etcd-http"}]} in (
+        kubernetes.named("NetworkPolicy", "ostraka", "etcd")["spec"]["ingress"]
+    )
+    grpc_port, json_port = (numbers[service[name]["targetPort"]] for name in ("etcd", "etcd-http"))
+    domain = "ostraka-client.ostraka.svc"
+    ca, certificate, key = (
+        str(tmp_path / "secrets" / name)
+        for name in ("ostraka-node/ca.crt", "ostraka-client/tls.crt", "ostraka-client/tls.key")
+    )
+    pod_names = ([name, pods.domain(name), *([domain] if name == names[1] else [])] for name in names)
+    with network(tmp_path, *pod_names, ["application"]) as (*hosts, application):
+        containers = [pods.container(name, host) for name, host in zip(names, hosts, strict=True)]
+        nodes = [
+            Node(container, pods.command(), container, _probe(pods, name))
+            for name, container in zip(names, containers, strict=True)
+        ]
+        with serving(nodes, client=containers[0]):
+            commands = _documented_in_a_pod("Kubernetes") + _documented_in_a_pod("Serve etcd's API")
+            containers[0].output("sh", "-euc", "\n".join(commands))
+
+            def etcdctl(endpoint, *arguments):
+                options = (f"--cacert={ca}", f"--cert={certificate}", f"--key={key}", "--command-timeout=1m")
+                return application.output(tool("etcdctl"), f"--endpoints={endpoint}", *options, *arguments)
+
+            def post(url, body):
+                options = ("--cacert", ca, "--cert", certificate, "--key", key, "--noproxy", "*", "--data", body)
+                return json.loads(application.output("curl", "--fail", "--silent", *options, url))
+
+            etcdctl(f"https://{domain}:{grpc_port}", "put", "/shop/greeting", "hello")
+            listed = json.loads(etcdctl(f"https://{domain}:{grpc_port}", "member", "list", "--write-out=json"))
+            values = [
+                etcdctl(member["clientURLs"][0], "get", "/shop/greeting", "--print-value-only")
+                for member in listed["members"]
+            ]
+            assert values == ["hello\n"] * len(names)
+            listed = post(f"https://{domain}:{json_port}/v3/cluster/member/list", "{}")
+            request = json.dumps({"key": b64encode(b"/shop/greeting").decode()})
+            counts = [post(f"{member['clientURLs'][0]}/v3/kv/range", request)["count"] for member in listed["members"]]
+            assert counts == ["1"] * len(names)
 
 
 def _documented_in_a_pod(heading: str) -> list[str]:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 import secrets
+import shutil
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
 import pytest
+import yaml
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
@@ -161,9 +163,17 @@ def test_kubernetes_accepts_the_manifests_and_creates_a_backup_job(store: Store,
     server.kubectl("create", "namespace", "ostraka")
     server.kubectl("label", "namespace", "ostraka", "pod-security.kubernetes.io/warn=restricted")
     strictly = ("--namespace=ostraka", "--warnings-as-errors")
-    for name in ("backup", "network", "statefulset"):  # The certificates need cert-manager.
-        manifest = programs.write(f"{name}.yaml", (MANIFESTS / f"{name}.yaml").read_text())
+    shutil.copytree(MANIFESTS, programs.directory / "manifests")
+    default = (MANIFESTS / "kustomization.yaml").read_text()
+    for kustomization in (default, default.replace("#components:", "components:")):
+        programs.write("manifests/kustomization.yaml", kustomization)
+        built = yaml.safe_load_all(programs.output("kubectl", "kustomize", "manifests"))
+        known = [each for each in built if not each["apiVersion"].startswith("cert-manager.io/")]
+        manifest = programs.write("built.yaml", yaml.safe_dump_all(known))
         server.kubectl(*strictly, "apply", "--validate=strict", f"--filename={manifest}")
+    pod = json.loads(server.kubectl(*strictly, "get", "statefulset", "ostraka", "--output=json"))["spec"]["template"]
+    variables = [each["name"] for each in pod["spec"]["containers"][0]["env"]]
+    assert variables.index("OSTRAKA_NODE") < variables.index("OSTRAKA_ADVERTISE_ETCD")  # Else it is not expanded.
     server.kubectl(*strictly, "create", "job", "ostraka-backup-first", "--from=cronjob/ostraka-backup")
     job = json.loads(server.kubectl(*strictly, "get", "job", "ostraka-backup-first", "--output=json"))
     assert job["spec"]["template"]["spec"]["containers"][0]["command"][0] == "/opt/ostraka/backup.sh"
