@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
 from unittest.mock import patch
 
 from ostraka.v1.common_pb2 import LINEARIZABLE
 from ostraka.v1.exchange_pb2 import Command
-from ostraka.v1.kv_pb2 import TxnRequest
 from ostraka.v1.transaction_pb2 import Attempt, OutcomeRequest, ResolveRequest, Staged, StageRequest
 from ostraka_server.calls.call import Call
 from ostraka_server.coordination.scatter import Slice
@@ -91,11 +91,11 @@ def writes_pass_claims() -> Patches:
     """A transaction within one shard changes what another one has staged there."""
     original = Participant.transact
 
-    def transact(self: Participant, request: TxnRequest, revision: int, digest: StateDigest) -> Applied:
+    def transact(self: Participant, *arguments: Any) -> Applied:
         claims = self._staging.claims
         if self.slot >= WAKES_AT:
             self._staging.claims = Claims()
-        answer = original(self, request, revision, digest)
+        answer = original(self, *arguments)
         self._staging.claims = claims
         return answer
 

@@ -36,7 +36,11 @@ def departures_missed():
 
 def barrier_counts_departed_parties():
     """A barrier opens without checking that its parties are still waiting."""
-    return [patch.object(barrier, "exists", lambda key: exists(prefix=key[: key.rindex(b"/") + 1]))]
+
+    def any_party_exists(key, *_arguments, **_options):
+        return exists(prefix=key[: key.rindex(b"/") + 1])
+
+    return [patch.object(barrier, "exists", any_party_exists)]
 
 
 def barrier_timeout_ignores_pass():

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
+from functools import wraps
 from typing import Any
 from unittest.mock import patch
 
@@ -48,6 +49,7 @@ def decided_through(holder: Any) -> int:
 def sleeping(sound: Function, bug: Function, decided: Callable[..., int] = decided_through) -> Function:
     """`sound` until `decided(first argument)` reaches `WAKES_AT`, from then on `bug`."""
 
+    @wraps(bug)
     def either(holder: Any, *arguments: Any, **named: Any) -> Any:
         function = bug if decided(holder) >= WAKES_AT else sound
         return function(holder, *arguments, **named)

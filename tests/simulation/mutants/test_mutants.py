@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import pkgutil
 from dataclasses import replace
 from typing import Any
@@ -35,6 +36,27 @@ def test_a_seeded_bug_replaces_existing_code_and_restores_it(name: str) -> None:
         assert all(targets(each) != original for each, original in zip(patches, before, strict=True))
     assert [targets(each) for each in patches] == before
     assert mutant.faults <= TIERS[mutant.tier].faults
+
+
+@pytest.mark.parametrize("name", MUTANTS)
+def test_a_seeded_bug_accepts_the_arguments_of_the_function_that_it_replaces(name: str) -> None:
+    for patcher in MUTANTS[name].patches():
+        originals = targets(patcher)
+        with patcher:
+            for original, bug in zip(originals, targets(patcher), strict=True):
+                if inspect.isfunction(original) and inspect.isfunction(bug):
+                    assert accepts_all_arguments(bug, original), f"update the patch of {original.__qualname__}"
+
+
+def accepts_all_arguments(bug: Any, original: Any) -> bool:
+    parameters = inspect.signature(original).parameters.values()
+    positional = [None for each in parameters if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)]
+    keywords = {each.name: None for each in parameters if each.kind is each.KEYWORD_ONLY}
+    try:
+        inspect.signature(bug).bind(*positional, **keywords)
+    except TypeError:
+        return False
+    return True
 
 
 def test_every_goal_is_a_mutant_or_pending_and_none_is_both() -> None:
