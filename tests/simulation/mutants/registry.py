@@ -32,6 +32,7 @@ from tests.simulation.mutants import (
 )
 from tests.simulation.mutants.mutant import Mutant, Patches
 from tests.simulation.stack import deletions
+from tests.simulation.stack.missed_split import crash_after_the_parents_snapshot
 from tests.simulation.stack.resent_increments import resend_increments
 from tests.simulation.stack.slow_child import seal_before_the_copy
 
@@ -202,8 +203,8 @@ MUTANTS: dict[str, Mutant] = {
     "raises before all know": _around(None, "Level", {Fault.OLDER_RELEASE}, surroundings.raises_before_all_know),
     "old directories welcome": _around(None, "P14", {Fault.STALE_DISK}, surroundings.old_directories_welcome),
     "foreign keys served": _splitting("P6 P10 P13", {Fault.PAUSE, Fault.PARTITION}, splitting.foreign_keys_served),
-    "snapshots overtake splits": _splitting(
-        "P6 P8 P10 P13", {Fault.LOST_STORE, Fault.SHORT_LOG, Fault.CRASH}, splitting.snapshots_overtake_splits
+    "snapshots overtake splits": replace(
+        _splitting("P8", set(), splitting.snapshots_overtake_splits), script=crash_after_the_parents_snapshot
     ),
     "sessions stay behind": _splitting("P6 P10 P13", {Fault.CRASH, Fault.PARTITION}, splitting.sessions_stay_behind),
     "shards without a store flushed": _splitting("P6 P10", {Fault.CRASH}, splitting.borrowers_flushed),

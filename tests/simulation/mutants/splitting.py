@@ -33,12 +33,10 @@ def foreign_keys_served() -> Patches:
 
 
 def snapshots_overtake_splits() -> Patches:
-    """A snapshot of the parent is installed while the new shard still needs what it replaces."""
+    """A snapshot of the parent is installed before the child shard has its own store."""
 
-    original = ChildShards.await_stores
-
-    async def await_stores(self: ChildShards, births: Iterable[ChildShard]) -> None:
-        await original(self, [birth for birth in births if birth.slot < WAKES_AT])
+    async def await_stores(self: ChildShards, splits: Iterable[ChildShard]) -> None:
+        pass
 
     return [patch.object(ChildShards, "await_stores", await_stores)]
 

@@ -1,4 +1,4 @@
-"""Replicas are deleted at awkward times without violating an invariant, and the same runs expose the seeded bugs."""
+"""The scripted runs violate no invariant, and the same runs expose their seeded bugs."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.simulation.mutants.registry import MUTANTS
 
 pytestmark = pytest.mark.simulation
 
-BUGS = [name for name, mutant in MUTANTS.items() if mutant.tier == "placement"]
+BUGS = [name for name, mutant in MUTANTS.items() if mutant.script is not None]
 
 
 @pytest.mark.parametrize("name", BUGS)
