@@ -305,6 +305,12 @@ class Cluster:
             await self.until(partial(self.is_level, number), within_s)
             assert len({group.machine.digest for group in self.groups(number)}) == 1
 
+    async def write_until_truncated(self, client: SimulatedClient, key: str, value: str, *, beyond: int) -> None:
+        """Write a key of the first shard until all its running replicas have truncated their logs beyond this slot."""
+        while min(group.applier.base for group in self.groups(FIRST_GROUP)) <= beyond:
+            await client.put(key, value)
+            await self.sleep(0.05)
+
     def is_level(self, number: int) -> bool:
         """Return whether every running voter has a replica of the group, and all replicas are at the same slot."""
         if any(node.serves and number not in node.up.replicas.groups for node in self.voters(number)):

@@ -100,9 +100,7 @@ async def snapshot_of_the_parent(cluster: Cluster, client: SimulatedClient, foll
     await _move_the_child(cluster, client, follower, outsider)
     behind = follower.up.group.replica.decided_through
     follower.kill()
-    while min(group.applier.base for group in cluster.groups(PARENT)) <= behind:
-        await client.put("b", "")
-        await cluster.sleep(0.05)
+    await cluster.write_until_truncated(client, "b", "", beyond=behind)
     follower.start()
 
 

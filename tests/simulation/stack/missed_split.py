@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 
 from ostraka_server.config import Store
-from ostraka_server.gateway.routing import FIRST_GROUP
 from tests.simulation.stack.cluster import LOG, Cluster, run
 
 
@@ -22,9 +21,7 @@ async def _scenario(cluster: Cluster) -> None:
     child = (await client.split("m")).shard
     await cluster.until(lambda: child in cluster.watch.births, 1.0)
     split_slot = cluster.watch.births[child][1].slot
-    while min(group.applier.base for group in cluster.groups(FIRST_GROUP)) <= split_slot:
-        await client.put("a", "in the parent")
-        await cluster.sleep(0.05)
+    await cluster.write_until_truncated(client, "a", "in the parent", beyond=split_slot)
     late.start()
     await cluster.until(lambda: late.serves and late.up.group.machine.applied_slot > split_slot, 20.0)
     late.kill()
