@@ -5,7 +5,17 @@ import tempfile
 from pathlib import Path
 
 from ostraka_server.config import Config
-from tests.compatibility import command_line, configuration, messages, metrics, output, sdk, server_process
+from tests.compatibility import (
+    cluster_output,
+    command_line,
+    configuration,
+    messages,
+    metrics,
+    modules,
+    output,
+    sdk,
+    server_process,
+)
 from tests.compatibility.comparison import save
 from tests.node.test_metric_definitions import exposed
 from tests.repo.sources import ROOT
@@ -13,7 +23,8 @@ from tests.repo.sources import ROOT
 
 def main(folder: Path) -> None:
     folder.mkdir(parents=True, exist_ok=True)
-    save(folder / "sdk.json", sdk.offered(sdk.public_names()))
+    save(folder / "sdk.json", sdk.offered(sdk.all_public_names()))
+    save(folder / "modules.json", modules.offered(modules.public_paths()))
     save(folder / "command_line.json", command_line.offered())
     save(folder / "output.json", output.offered())
     save(folder / "messages.json", messages.described(messages.compiled(ROOT / "proto")))
@@ -21,6 +32,8 @@ def main(folder: Path) -> None:
     save(folder / "metrics.json", metrics.described(exposed()))
     with tempfile.TemporaryDirectory() as data:
         save(folder / "server_process.json", server_process.offered(Path(data)))
+    with tempfile.TemporaryDirectory() as files:
+        save(folder / "cluster_output.json", cluster_output.offered(Path(files)))
 
 
 if __name__ == "__main__":

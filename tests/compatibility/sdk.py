@@ -32,8 +32,49 @@ MODULES = (
     "ostraka.checking",
     "ostraka.checking.transactions",
     "ostraka.checking.witness",
+    "ostraka.testing",
+    "ostraka.testing.plugin",
+    "ostraka.backup.errors",
 )
-"""What several of them offer is described under the first one's name."""
+"""The modules whose names are all public. An object in several of them is described under the first one's name."""
+
+SELECTED = {
+    "ostraka.access": ("Access", "CreatedToken"),
+    "ostraka.backup.create": ("create_backup", "create_stale_backup"),
+    "ostraka.backup.job": ("BackupRejected", "Observer", "Result"),
+    "ostraka.backup.model": ("Cut", "Lease", "Shard"),
+    "ostraka.backup.query": ("InvalidQuery", "query"),
+    "ostraka.backup.reader": ("BackupReader",),
+    "ostraka.backup.restore": ("Restored", "restore"),
+    "ostraka.backup.update": ("follow_backup", "update_backup"),
+    "ostraka.backup.verification": ("verify",),
+    "ostraka.balancing": ("EndpointState",),
+    "ostraka.cache": ("Cache",),
+    "ostraka.election": ("Election",),
+    "ostraka.locks": ("Lock",),
+    "ostraka.position": ("Position",),
+    "ostraka.prometheus": ("register",),
+    "ostraka.recipes.barrier": ("Barrier",),
+    "ostraka.recipes.permit": ("Permit",),
+    "ostraka.recipes.queue": ("Job", "PendingJob", "Queue"),
+    "ostraka.recipes.rwlock": ("ReadWriteLock",),
+    "ostraka.recipes.semaphore": ("Semaphore",),
+    "ostraka.sync_access": ("Access",),
+    "ostraka.sync_locks": ("Election", "Lease", "Lock"),
+    "ostraka.sync_queue": ("Job", "Queue"),
+    "ostraka.sync_recipes": ("Barrier", "Permit", "ReadWriteLock", "Semaphore"),
+    "ostraka.sync_transactions": ("Transaction",),
+    "ostraka.sync_watches": ("Cache", "Subscription", "Watch"),
+    "ostraka.testing.cluster": ("Cluster",),
+    "ostraka.testing.errors": ("ClusterError",),
+    "ostraka.testing.node": ("Node",),
+    "ostraka.transactions": ("Transaction",),
+    "ostraka.watches": ("Subscription", "Watch"),
+}
+"""The public names of the modules that also define helpers for the rest of the SDK."""
+
+FIXTURES = "ostraka.testing.plugin."
+"""The prefix of the test kit's fixtures. Programs name them, but never call them."""
 
 OPERATORS = (
     *("__enter__", "__exit__", "__aenter__", "__aexit__"),
@@ -49,6 +90,11 @@ Things = Iterator[tuple[str, dict[str, Any]]]
 def public_names(modules: Iterable[str] = MODULES) -> Names:
     """Of each module what stands in its `__all__`, and what it defines itself without an underscore."""
     return {name: sorted(_public_names(importlib.import_module(name))) for name in modules}
+
+
+def all_public_names() -> Names:
+    """Return the public names of this checkout, by module."""
+    return dict(sorted({**public_names(), **SELECTED}.items()))  # A stored record has this order too.
 
 
 def _public_names(module: types.ModuleType) -> Iterator[str]:
@@ -96,6 +142,8 @@ class _Sdk:
             yield path, {"is": known}
         elif isinstance(value, types.ModuleType):
             yield path, {"is": value.__name__}
+        elif path.startswith(FIXTURES):
+            yield path, {"is a fixture": "fixture" in type(value).__name__.lower()}
         elif is_union(value):
             yield path, {"one of": self._types(value, {})}
         elif isinstance(value, type):
@@ -214,4 +262,6 @@ def _plain(value: object) -> Any:
     """As JSON has it, where it has it."""
     if isinstance(value, enum.Enum):
         return str(value)
+    if " at 0x" in repr(value):  # The address differs between processes.
+        return f"a {type(value).__name__}"
     return value if value is None or isinstance(value, bool | int | float | str) else repr(value)

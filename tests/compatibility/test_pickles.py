@@ -1,4 +1,4 @@
-"""Pickles that the SDK of `1aee492` has made still load, and the module paths that it documented still import."""
+"""Pickles that the SDK of a release has made still load, and the private paths that it documented still import."""
 
 import importlib
 import inspect
@@ -25,6 +25,8 @@ def samples():
     found += [ostraka.TxnResult(8, True, (put,), (txn.Put("key", "value"),)), txn.Get("key"), txn.Delete(prefix="k")]
     found += [txn.Txn([txn.value("key") == "value"], then=[txn.Range("a", "b")], otherwise=[txn.Count(prefix="k")])]
     found += [ostraka.Position.at(9, b"a", b"z"), EndpointState("a:1", "n1", "", "serving", "", 1, 0, 1, 0, 0, 0)]
+    if hasattr(ostraka, "Event"):  # Since 0.3.
+        found += [txn.Increment("key"), txn.Expire("key", 5), txn.Put("key", "value", ttl=5)]
     kinds = [ostraka.OstrakaError]
     for kind in kinds:
         kinds += kind.__subclasses__()
@@ -32,8 +34,9 @@ def samples():
     return {type(each).__name__: each for each in reversed(found)}  # A private subclass has its base's name.
 
 
-def test_values_and_errors_that_a_release_has_pickled_equal_those_of_today():
-    wheel = releases.wheel(9)
+@pytest.mark.parametrize("level", [level for level in releases.RELEASED if level >= 9])
+def test_values_and_errors_that_a_release_has_pickled_equal_those_of_today(level):
+    wheel = releases.wheel(level)
     program = f"import pickle, sys\nsys.path.insert(0, sys.argv[1])\n{inspect.getsource(samples)}"
     program += "import ostraka\nsys.stdout.buffer.write(pickle.dumps((ostraka.__file__, samples())))"
     made = subprocess.run([sys.executable, "-c", program, wheel], stdout=subprocess.PIPE, check=True)

@@ -5,7 +5,17 @@ from pathlib import Path
 import pytest
 
 from ostraka_server.config import Config
-from tests.compatibility import command_line, configuration, messages, metrics, output, sdk, server_process
+from tests.compatibility import (
+    cluster_output,
+    command_line,
+    configuration,
+    messages,
+    metrics,
+    modules,
+    output,
+    sdk,
+    server_process,
+)
 from tests.compatibility.comparison import Offer, broken, load
 from tests.node.test_metric_definitions import exposed
 from tests.repo.sources import ROOT
@@ -18,6 +28,12 @@ def record(request):
     return request.param
 
 
+def recorded_in(name):
+    """Run a test once for each release whose record has the file `name`."""
+    files = [folder / name for folder in RECORDS if (folder / name).exists()]
+    return pytest.mark.parametrize("file", files, ids=lambda file: file.parent.name)
+
+
 def compare(recorded: Offer, offered: Offer) -> None:
     lines = broken(recorded, offered)
     assert not lines, "\n".join(["programs that rely on this break:", *lines])
@@ -26,6 +42,17 @@ def compare(recorded: Offer, offered: Offer) -> None:
 def test_the_sdk(record):
     recorded = load(record / "sdk.json")
     compare(recorded, sdk.offered(sdk.names_of(recorded)))
+
+
+@recorded_in("modules.json")
+def test_the_module_paths(file):
+    recorded = load(file)
+    compare(recorded, modules.offered(recorded))
+
+
+def test_a_module_path_that_no_longer_exists_is_reported():
+    recorded = {"ostraka.aio": {}, "ostraka.removed": {}}
+    assert broken(recorded, modules.offered(recorded)) == ["ostraka.removed is gone"]
 
 
 def test_the_command_line(record):
@@ -53,3 +80,9 @@ def test_the_metrics(record):
 @pytest.mark.e2e
 def test_the_process_of_a_node(record, tmp_path):
     compare(load(record / "server_process.json"), server_process.offered(tmp_path))
+
+
+@pytest.mark.e2e
+@recorded_in("cluster_output.json")
+def test_the_output_of_commands_on_a_real_cluster(file, tmp_path):
+    compare(load(file), cluster_output.offered(tmp_path))
