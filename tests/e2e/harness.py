@@ -24,7 +24,7 @@ from typing import Any
 import pytest
 
 from ostraka.aio import Client
-from ostraka.cli.dev.plan import HTTP_PORTS, REPLICA_PORTS, Node, node_toml, plan
+from ostraka.cli.dev.plan import Node, node_toml, plan, port_offsets
 from ostraka.cli.dev.ports import HOST
 from ostraka.errors import OstrakaError
 from ostraka.v1.cluster_pb2 import ReplicaStatus, StatusResponse
@@ -35,7 +35,8 @@ GROUP = SHARD = 1
 """The data group and its shard."""
 READY_SECONDS_MAX = 30.0
 POLL_SECONDS = 0.05
-_PORT_DISTANCES = (0, REPLICA_PORTS, HTTP_PORTS, HTTP_PORTS - REPLICA_PORTS)
+_PORT_OFFSETS = port_offsets(etcd=True)
+_PORT_DISTANCES = {first - second for first in _PORT_OFFSETS for second in _PORT_OFFSETS}
 """Two sets of nodes share a port if their base ports differ by one of these."""
 
 
@@ -59,7 +60,9 @@ async def until(holds: Callable[[], Awaitable[bool]], what: str, seconds: float 
 class Cluster:
     """Nodes that know each other. Made by `running`, or by `configured` where a test starts them itself."""
 
-    def __init__(self, directory: Path, size: int, wrapper: Wrapper, settings: str, certs: Path | None) -> None:
+    def __init__(
+        self, directory: Path, size: int, wrapper: Wrapper, settings: str, certs: Path | None, etcd: bool
+    ) -> None:
         self.directory = directory
         self.members: dict[str, Member] = {}
         self.former: list[Member] = []
@@ -68,8 +71,9 @@ class Cluster:
         self._wrapper = wrapper
         self._settings = settings
         self._certs = certs
+        self._etcd = etcd
         self._base_ports: set[int] = set()
-        nodes = self._plan(size)
+        nodes = self._plan(size) if size else []
         for node in nodes:
             self._configure(node, node_toml(node, nodes, CLUSTER))
 
@@ -103,8 +107,8 @@ class Cluster:
         """Plan nodes on ports that this cluster has never used."""
         while (base_port := _free_base_port(size)) in self._base_ports:
             pass
-        self._base_ports |= {base_port + sign * offset for sign in (-1, 1) for offset in _PORT_DISTANCES}
-        return plan(size, self.directory, base_port, self._certs)
+        self._base_ports |= {base_port + distance for distance in _PORT_DISTANCES}
+        return plan(size, self.directory, base_port, self._certs, etcd=self._etcd)
 
     def _configure(self, node: Node, text: str) -> Member:
         assert node.name not in self.members, f"the cluster already has a node named {node.name}"
@@ -190,11 +194,12 @@ def configured(
     wrapper: Wrapper = lambda node: (),
     settings: str = "",
     certs: Path | None = None,
+    etcd: bool = False,
 ) -> Iterator[Cluster]:
     """A cluster of which nothing runs yet, in an empty directory. What runs at the end is killed. `settings`: TOML that
     each node's configuration has beside what it needs; it ends in the section [tls] where there are `certs`, which
-    `ostraka certs` made."""
-    cluster = Cluster(directory, size, wrapper, settings, certs)
+    `ostraka certs` made. With `etcd`, the nodes also listen on the ports of etcd's API."""
+    cluster = Cluster(directory, size, wrapper, settings, certs, etcd)
     try:
         yield cluster
     except BaseException as error:
@@ -222,7 +227,7 @@ def _free_base_port(size: int) -> int:
     They lie below those that the kernel gives to outgoing connections. Of tests that run side by side, each worker of
     pytest-xdist (gw0, gw1, ...) has a tens digit of its own, which the ports of a cluster share."""
     ephemeral, _ = map(int, Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split())
-    offsets = [kind + node for kind in (0, REPLICA_PORTS, HTTP_PORTS) for node in range(1, size + 1)]
+    offsets = [kind + node for kind in _PORT_OFFSETS for node in range(1, size + 1)]
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
     for _ in range(1000):
         base = random.randrange(10_000, ephemeral - max(offsets) - 100, 100) + 10 * (worker % 10)

@@ -1,8 +1,7 @@
-"""Keeps a release for the tests of later ones: `python -m tests.upgrade.generate COMMIT`.
+"""Stores a release for the tests of later ones: `python -m tests.upgrade.generate COMMIT`.
 
-Builds the commit's wheel, and with it the data directories of clusters of one and of three nodes: stopped, and killed
-with entries that their stores did not have yet. All of it goes to the folder of the commit's feature level, which must
-not be there yet, and so do the commit's examples.
+The script builds the commit's wheel, and runs clusters of that wheel to create data directories and a backup. It writes
+them and the commit's examples to the folder of the commit's feature level, which must not exist yet.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from tests.e2e.harness import GROUP, Cluster, configured, data_replica, until
 from tests.e2e.member import Member
 from tests.e2e.packages import build
 from tests.repo.sources import ROOT
-from tests.upgrade import releases, sharded
+from tests.upgrade import administered, releases, sharded
 from tests.upgrade.api import Api
 from tests.upgrade.contents import Json, answer, fill, seen, stage
 from tests.upgrade.sessions import commands
@@ -46,6 +45,7 @@ def main() -> None:
             for end in ("stopped", "killed")
         ]
         archives.append(asyncio.run(keep_sharded(directory / "sharded", begins)))
+        archives += asyncio.run(keep_administered(directory / "administered", begins))
         folder = releases.folder(releases.level_of(directory / "stopped-1" / "n1" / "data"))
         folder.mkdir()
         for file in (wheel, *archives):
@@ -87,6 +87,25 @@ async def keep_sharded(directory: Path, begins: tuple[str, ...]) -> Path:
     archive = directory.with_name(sharded.ARCHIVE)
     releases.pack(archive, {member.name: member.node.directory / "data" for member in cluster}, contents)
     return archive
+
+
+async def keep_administered(directory: Path, begins: tuple[str, ...]) -> list[Path]:
+    """Return the archives of a cluster with the contents of `administered.py`: killed, stopped, and its backup."""
+    killed, stopped, backup = map(directory.with_name, (*administered.ARCHIVES, administered.BACKUP))
+    with configured(directory, wrapper=lambda node: begins, etcd=True) as cluster:
+        cluster.start()
+        contents = await administered.fill(cluster, begins, directory / "backup" / "backup.db")
+        data = {member.name: member.node.directory / "data" for member in cluster}
+        cluster.kill()
+        releases.pack(killed, data, contents)
+
+        cluster.start()
+        async with cluster.client(timeout=20.0, token=contents["tokens"]["ada"]) as client:
+            await cluster.until_ready(client)
+        assert set(cluster.terminate().values()) == {0}
+        releases.pack(stopped, data, contents)
+    releases.pack(backup, {"backup": directory / "backup"}, contents)
+    return [killed, stopped, backup]
 
 
 async def _fill(cluster: Cluster, client: Client) -> Json:

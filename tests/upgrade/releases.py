@@ -18,7 +18,7 @@ from tests.e2e.harness import GROUP
 
 HERE = Path(__file__).parent
 CONTENTS = "contents.json"
-RELEASED = (4, 9)
+RELEASED = (4, 9, 10)
 """The feature levels that were released."""
 
 

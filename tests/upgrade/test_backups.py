@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from types import SimpleNamespace
 
@@ -11,10 +12,12 @@ from ostraka.backup import source
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.restore import restore
 from ostraka.backup.schema import FORMAT
+from ostraka_server.levels import Level
 from tests.backup.files import append, create, delete, sql, verified_cuts
+from tests.e2e.harness import configured
 from tests.repo.sources import ROOT
 from tests.simulation.stack.cluster import run
-from tests.upgrade import backups
+from tests.upgrade import administered, backups, releases
 
 
 @pytest.fixture(params=range(1, FORMAT + 1))
@@ -56,6 +59,26 @@ def test_a_stored_backup_can_be_restored(stored):
         assert (await source.describe(client)).settings == backups.SETTINGS
 
     run(scenario, size=1)
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize("level", [level for level in releases.RELEASED if level >= Level.BACKUPS])
+def test_the_backup_of_a_release_restores_its_users_queues_and_etcd_keys(level, tmp_path):
+    contents = releases.unpack(releases.folder(level) / administered.BACKUP, tmp_path)
+    path = tmp_path / "backup" / "backup.db"
+    assert len(verified_cuts(path)) == 2
+
+    async def restore_and_verify(cluster):
+        async with cluster.client(timeout=30.0) as client:
+            await cluster.until_ready(client)
+        async with cluster.client(timeout=30.0, token=contents["tokens"]["ada"]) as client:
+            with BackupReader(path) as backup:
+                await restore(client, backup, wall=SimpleNamespace(unix_ms=lambda: backup.latest.time_ms))
+        await administered.verify_data(cluster, contents)
+
+    with configured(tmp_path / "cluster", size=1, etcd=True) as cluster:
+        cluster.start()
+        asyncio.run(restore_and_verify(cluster))
 
 
 def test_a_new_backup_has_the_tables_and_views_of_its_format(tmp_path):

@@ -9,7 +9,8 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import PutRequest
 from ostraka_server.levels import HIGHEST, Level
 from tests.e2e.harness import configured
-from tests.upgrade import releases, sharded
+from tests.e2e.upgrade import replicas_agree
+from tests.upgrade import administered, releases, sharded
 from tests.upgrade.api import Api
 from tests.upgrade.contents import Stage, answer, seen
 
@@ -55,6 +56,30 @@ def test_shards_leases_locks_and_transactions_in_flight_survive(level, tmp_path)
     with configured(tmp_path / "cluster", settings=ALL_HISTORY) as cluster:
         for member in cluster:
             (tmp_path / "kept" / member.name).rename(member.node.directory / "data")
+        cluster.start()
+        asyncio.run(verify(cluster))
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize("archive", administered.ARCHIVES)
+@pytest.mark.parametrize("level", [level for level in releases.RELEASED if level >= Level.MEMBERSHIP])
+def test_a_replaced_node_users_queues_and_the_etcd_prefix_survive(level, archive, tmp_path):
+    contents = releases.unpack(releases.folder(level) / archive, tmp_path / "kept")
+
+    async def verify(cluster):
+        async with cluster.client(timeout=30.0, token=contents["tokens"]["ada"]) as client:
+            await cluster.until_ready(client)
+            await administered.verify_nodes(client, contents)
+            assert await client.finish_upgrade() == HIGHEST
+            await administered.verify_data(cluster, contents)
+            await replicas_agree(cluster, client)
+
+    with configured(tmp_path / "cluster", size=0, settings=ALL_HISTORY, etcd=True) as cluster:
+        first = None
+        for name in administered.NODES:  # All addresses have changed, so the nodes find each other through `join`.
+            member = cluster.prepare_join(name, through=first)
+            first = first or member
+            (tmp_path / "kept" / name).rename(member.node.directory / "data")
         cluster.start()
         asyncio.run(verify(cluster))
 

@@ -155,12 +155,25 @@ async def with_cache(client):
 
 async def holding(permit):
     async with permit:
-        return permit.token
+        return permit.token > 0
+
+
+async def minutes_to_live(client):
+    seconds = await client.ttl("k/a")
+    return seconds and round(seconds / 300) * 5
 
 
 async def take_held_cut(client):
     async with source.held_cut(client) as hold:
-        return hold.cut
+        return hold.cut == await client.position()
+
+
+async def settings_of_source(client):
+    return set((await source.describe(client)).settings)
+
+
+async def has_leases(client):
+    return len([each async for each in source.leases(client)]) > 0
 
 
 async def with_job(client):
@@ -239,7 +252,7 @@ OTHER_CALLS = {
 LEVEL_10_CALLS = {
     "increment": lambda client: client.increment("counter", ttl=600),
     "expire": lambda client: client.expire("k/a", 600),
-    "ttl": lambda client: client.ttl("k/a"),
+    "ttl": minutes_to_live,
     "semaphore": lambda client: holding(client.semaphore("s", 1)),
     "rwlock": lambda client: holding(client.rwlock("rw").write()),
     "barrier": lambda client: client.barrier("b", 1).wait(),
@@ -248,15 +261,15 @@ LEVEL_10_CALLS = {
     "etcd_status": lambda client: done(client.etcd_status()),
     "enable_etcd": lambda client: done(client.enable_etcd("zz/")),
 }
-"""Calls that every release rejects. They come last, because they make the revisions of the two clusters differ."""
+"""Calls that releases before 0.3 reject. They come last, because the revisions of the two clusters then differ."""
 
 BACKUP_CALLS = {
     "held_cut": take_held_cut,
-    "describe": source.describe,
-    "leases": lambda client: anext(source.leases(client), None),
-    "record_backup": source.record_backup,
+    "describe": settings_of_source,
+    "leases": has_leases,
+    "record_backup": lambda client: done(source.record_backup(client)),
 }
-"""The requests of a backup, which every release rejects."""
+"""The requests of a backup, which releases before 0.3 reject."""
 
 WATCHES = ["watch", "on_change", "cache"]
 
@@ -308,8 +321,8 @@ def test_a_call_has_todays_result_or_raises_not_upgraded(release, tmp_path):
             rejected_others = await compare(others, *clients)
             if release.level >= Level.SHARDS:
                 rejected_reads += await compare(reads(), *clients)
-            assert await compare(LEVEL_10_CALLS.items(), *clients) == list(LEVEL_10_CALLS)
-            assert await compare(BACKUP_CALLS.items(), *clients) == list(BACKUP_CALLS)
+            for calls in (LEVEL_10_CALLS, BACKUP_CALLS):
+                assert await compare(calls.items(), *clients) == (list(calls) if release.level < 10 else [])
             async with source.held_cut(clients[0], required=False) as hold:  # This is how `dump` takes its cut.
                 assert hold.cut == await clients[0].position()
             return rejected_reads, rejected_others
@@ -318,7 +331,9 @@ def test_a_call_has_todays_result_or_raises_not_upgraded(release, tmp_path):
     if release.level == Level.FIRST:
         assert all(str(TWO_PARTS) in each or str(OTHER_KEYS) in each for each in rejected_reads)
         assert {"lock", "lease", "split", "transact", *WATCHES} <= set(rejected_others)
-    else:
+    elif release.level == Level.SHARDS:
         assert rejected_reads == []
         changes = ["add_node", "replace_node", "remove_nodes", "drain_node", "undrain_node", "move_replica"]
         assert rejected_others == [*WATCHES, "raise_token_floor", "nodes", *changes, "configure_placement"]
+    else:
+        assert rejected_reads == rejected_others == []
