@@ -129,7 +129,7 @@ def _stop_and_measure_stores(node: RunningNode) -> int:
 
 @contextmanager
 def _previous_release() -> Iterator[str]:
-    """Yield a directory that contains the release of feature level 9, whose SDK does not know where replicas are."""
+    """Yield a directory that contains release 0.2, whose SDK does not know where replicas are."""
     (wheel,) = (ROOT / "tests" / "upgrade" / "level-9").glob("*.whl")
     with tempfile.TemporaryDirectory(prefix="ostraka-release-") as directory, zipfile.ZipFile(wheel) as archive:
         archive.extractall(directory)

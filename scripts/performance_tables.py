@@ -168,7 +168,7 @@ TABLES = {
                 ("idle", "Idle"),
                 ("puts", "Puts"),
                 ("gets", "Gets"),
-                ("old gets", "Gets from the SDK of feature level 9"),
+                ("old gets", "Gets from the SDK of 0.2"),
             )
         ],
     ),

@@ -110,7 +110,7 @@ class AdminClient(process.Local):
             timeout: The time limit in seconds. The default is the client's.
 
         Raises:
-            NotUpgraded: The cluster is below feature level 10.
+            NotUpgraded: The cluster has not been upgraded to 0.3 or later.
             OutcomeUnknown: The floor may have been raised in only some shards. Repeat the call.
         """
         if isinstance(floor, bool) or not isinstance(floor, int):
@@ -230,7 +230,7 @@ class AdminClient(process.Local):
             The number and the first key of the new shard.
 
         Raises:
-            NotUpgraded: The cluster's feature level does not support splits.
+            NotUpgraded: The cluster has not been upgraded to 0.2 or later.
             OutcomeUnknown: The split may have happened. Check with `shards`.
         """
         if (key is None) == (shard is None):
@@ -241,7 +241,7 @@ class AdminClient(process.Local):
         deadline = self._clock.now() + self._seconds(timeout)
         while True:
             try:
-                with _newer_rpc("splitting a shard"):
+                with _newer_rpc("splitting a shard", since="0.2"):
                     return await self._caller.call_any(SPLIT, request, write=True, timeout=deadline - self._clock.now())
             except OutcomeUnknown:  # Only a split at a key is idempotent.
                 if not request.key or self._clock.now() + RETRY_PAUSE_S > deadline:
@@ -265,7 +265,7 @@ class AdminClient(process.Local):
 
         Raises:
             ChangeRejected: The API is enabled on another prefix, or a shard starts inside this one.
-            NotUpgraded: The cluster is below feature level 10.
+            NotUpgraded: The cluster has not been upgraded to 0.3 or later.
             OutcomeUnknown: The call was interrupted. Repeat it.
         """
         request = cluster_pb2.EnableEtcdRequest(prefix=as_bytes(prefix))
@@ -298,7 +298,7 @@ class AdminClient(process.Local):
             NotUpgraded: A node is down or runs an older release. The message names it.
         """
         request, seconds = cluster_pb2.FinishUpgradeRequest(without=_names(without)), self._seconds(timeout)
-        with _newer_rpc("finishing an upgrade"):
+        with _newer_rpc("finishing an upgrade", since="0.2"):
             return (await self._caller.call_any(FINISH_UPGRADE, request, write=True, timeout=seconds)).feature_level
 
     @traced("nodes")
@@ -343,7 +343,7 @@ class AdminClient(process.Local):
 
         Raises:
             ChangeRejected, NoSuchNode: The change is not possible. The message gives the remedy.
-            NotUpgraded: The cluster is below feature level 10.
+            NotUpgraded: The cluster has not been upgraded to 0.3 or later.
             ChangeIncomplete: The change was recorded, but the wait ended before it was complete.
             OutcomeUnknown: The change may have been recorded. Repeat the call.
 
@@ -632,12 +632,12 @@ class AdminClient(process.Local):
 
 
 @contextmanager
-def _newer_rpc(action: str) -> Iterator[None]:
-    """Raise NotUpgraded if the `with` block calls an RPC that a node's older release does not implement."""
+def _newer_rpc(action: str, since: str = "0.3") -> Iterator[None]:
+    """Raise NotUpgraded if the `with` block calls an RPC that a node of a release before `since` lacks."""
     try:
         yield
     except Unsupported as error:
-        why = f"a node runs an older release that does not support {action}: {error.why}"
+        why = f"a node runs an older release that does not support {action} (available since {since}): {error.why}"
         raise _RpcNotUpgraded(why, detail=error.detail) from None
 
 

@@ -50,7 +50,7 @@ async def hash_shard(
 
     Raises:
         Compacted: The revision was compacted before all rows were hashed.
-        NotUpgraded: The cluster is below feature level 10.
+        NotUpgraded: The cluster has not been upgraded to 0.3 or later.
     """
     request = HashRangeRequest(shard=shard, node=node, revision=revision, linearizable=True)
     total, keys, start = 0, 0, None
@@ -145,7 +145,7 @@ async def check_shards(
 
     Raises:
         NoSuchShard: `shard` does not exist.
-        NotUpgraded: The cluster is below feature level 10.
+        NotUpgraded: The cluster has not been upgraded to 0.3 or later.
         Retryable: No node has responded. If only some shards are unavailable, their results say so.
     """
     if shard is not None:

@@ -169,7 +169,7 @@ class KeyClient(WatchClient):
         Raises:
             Fenced, LockNotOwnedError: A lock in `fence` is no longer held. Nothing was written.
             NoSuchLease: `lease` has ended or was never granted.
-            NotUpgraded: The cluster is below feature level 10, which `keep_ttl`, or `ttl` with a condition, needs.
+            NotUpgraded: `keep_ttl`, or `ttl` with a condition, was used before the upgrade to 0.3 or later.
             TooLarge: The key or the value exceeds its size limit.
             Retryable: The cluster was unavailable, and the write was not applied.
             OutcomeUnknown: No response arrived in time. The write may have been applied.
@@ -334,7 +334,7 @@ class KeyClient(WatchClient):
 
         Raises:
             NotACounter: The value is not an integer, or the result would overflow. Nothing was written.
-            NotUpgraded: The cluster is below feature level 10.
+            NotUpgraded: The cluster has not been upgraded to 0.3 or later.
             Fenced, LockNotOwnedError: A lock in `fence` is no longer held. Nothing was written.
             Retryable: The cluster was unavailable, and the write was not applied.
             OutcomeUnknown: No response arrived in time. The write may have been applied.
@@ -373,7 +373,7 @@ class KeyClient(WatchClient):
             True if the key exists. Otherwise nothing is written.
 
         Raises:
-            NotUpgraded: The cluster is below feature level 10.
+            NotUpgraded: The cluster has not been upgraded to 0.3 or later.
             OstrakaError: The write failed, as in `put`.
 
         Example:
@@ -398,7 +398,7 @@ class KeyClient(WatchClient):
             The remaining seconds, `math.inf` if the key is permanent, or None if the key does not exist.
 
         Raises:
-            NotUpgraded: The cluster is below feature level 10.
+            NotUpgraded: The cluster has not been upgraded to 0.3 or later.
             Retryable: The cluster did not respond in time.
         """
         raw = as_bytes(key)
@@ -675,8 +675,8 @@ class KeyClient(WatchClient):
         reply = await self._caller.read(command.SerializeToString(), key, timeout=timeout, is_small=False)
         if request.HasField("position") and not command.range.revision and not reply.range.HasField("position"):
             raise NotUpgraded(
-                f"node {reply.range.header.node} runs an older release, which can read at a position only if the "
-                "position has one revision for the whole range"
+                f"node {reply.range.header.node} runs release 0.1, and reading at a position with several revisions "
+                "in the range is available since 0.2"
             )
         return reply.range
 

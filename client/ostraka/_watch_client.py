@@ -62,7 +62,7 @@ class WatchClient(AdminClient):
             Compacted: The cluster no longer keeps the changes after `after`. The iteration also raises this if the
                 consumer falls behind by more than the history, or if another cluster replaces the watched one.
             FutureRevision: `after` or `until` does not exist yet.
-            NotUpgraded: The cluster has not been upgraded to feature level 10.
+            NotUpgraded: The cluster has not been upgraded to 0.3 or later.
             Overloaded: The nodes already serve their maximum number of watches.
             Retryable: The cluster did not respond in time, so the watch has not started.
 

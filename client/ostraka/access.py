@@ -116,7 +116,7 @@ class Access:
         Raises:
             ChangeRejected, InvalidRequest: Nothing was changed. The message gives the cause.
             ChangeNotEnforced: The changes are committed, but fewer than a majority of the nodes have confirmed them.
-            NotUpgraded: The cluster is below feature level 10.
+            NotUpgraded: The cluster has not been upgraded to 0.3 or later.
             OutcomeUnknown: The changes may have been applied. Repeat the call.
         """
         client, request = self._client, pb.ChangePolicyRequest(changes=changes, if_version=if_version)

@@ -499,7 +499,7 @@ def from_wire(error: Error, *, write: bool, origin: str) -> OstrakaError:
     kind = _BY_REASON.get(detail.reason) or _BY_STATUS.get(error.code, ServerFault)
     why = f"{error.message or 'no reason given'} ({origin})"
     if kind is InvalidRequest and error.message.endswith(_UNKNOWN_TO_OLDER_NODES):
-        kind, why = NotUpgraded, f"a node runs an older release that does not have this feature: {why}"
+        kind, why = NotUpgraded, f"a node runs an older release, 0.1 or 0.2, that does not have this feature: {why}"
     if write and not detail.surely_not_done and not (kind.refusal or kind is AnswerLost):
         return OutcomeUnknown(f"{kind.what}: {why}", detail=detail)
     return kind(why, detail=detail)

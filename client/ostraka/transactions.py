@@ -161,7 +161,7 @@ class Transaction:
     ) -> None:
         """Set a key when the transaction commits. `ttl`, `keep_ttl` and `lease` work as in `Client.put`.
 
-        With `ttl` or `keep_ttl`, the commit needs feature level 10.
+        `ttl` and `keep_ttl` are available since 0.3.
 
         Raises:
             RuntimeError: The transaction has ended.
@@ -173,7 +173,7 @@ class Transaction:
         """Add to a counter when the transaction commits. The arguments are those of `Client.increment`.
 
         This does not read the key, so it does not conflict with other writes. `get` returns the new value, but makes
-        the commit depend on the key. The commit needs feature level 10, and can raise `NotACounter`.
+        the commit depend on the key. The commit can raise `NotACounter`. Available since 0.3.
 
         Raises:
             NotACounter: The transaction itself has put a value that is not an integer, or its increments overflow.

@@ -265,9 +265,9 @@ class Put(Operation[PutResult]):
     lease: Leased | int | None = None
     """The lease to attach the key to, or its id. The key is deleted when that lease ends."""
     ttl: Duration | None = None
-    """Delete the key after this many seconds. It needs feature level 10."""
+    """Delete the key after this many seconds. Available since 0.3."""
     keep_ttl: bool = False
-    """Keep the key's expiry or lease, if it has one. It needs feature level 10."""
+    """Keep the key's expiry or lease, if it has one. Available since 0.3."""
 
     writes = True
 
@@ -310,7 +310,7 @@ class Put(Operation[PutResult]):
 
 @dataclass(frozen=True, eq=False)
 class Increment(Operation[int]):
-    """Adds `by` to a counter, as `Client.increment` does. The result is the new value. It needs feature level 10.
+    """Adds `by` to a counter, as `Client.increment` does. The result is the new value. Available since 0.3.
 
     If the key's value is not an integer, or the sum overflows, the whole transaction raises `NotACounter`.
     """
@@ -340,7 +340,7 @@ class Increment(Operation[int]):
 class Expire(Operation[bool]):
     """Replaces a key's expiry, as `Client.expire` does. The result says whether the key exists.
 
-    A `ttl` of None makes the key permanent. It needs feature level 10.
+    A `ttl` of None makes the key permanent. Available since 0.3.
     """
 
     key: Bytes

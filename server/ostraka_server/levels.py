@@ -5,7 +5,8 @@
 3. A shard's level is part of its machine's state. Only an entry of a higher level raises it, and nothing lowers it.
 4. A feature is never proposed below its level. The command table and `calls/request_levels.py` declare the levels.
 
-For the rules at apply, see "Feature levels" in machine/DESIGN.md.
+Messages for users name a level's release instead; see `ostraka._releases`. For the rules at apply, see
+"Feature levels" in machine/DESIGN.md.
 """
 
 from __future__ import annotations
@@ -44,6 +45,9 @@ class Level(IntEnum):
 
     ETCD = 10
     """What etcd's API needs: pinned shards, grants that reject an existing id, and pages of a lease's keys."""
+
+    RELEASE_0_4 = 11
+    """The level that all features of release 0.4 share. Each feature adds its own name for it."""
 
 
 SUPPORTED: Final = frozenset(Level)

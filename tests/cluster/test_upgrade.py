@@ -173,7 +173,7 @@ def test_what_a_group_waits_for_is_said_by_name(connected: bool) -> None:
         node = Node(clock, NEW, OLD)
         if not connected:
             node.connections.heard.clear()
-        old, gone = "n3 supports only feature levels up to 4", "n2 " + ABSENT.format("n2")
+        old, gone = "n3 still runs release 0.1", "n2 " + ABSENT.format("n2")
         assert node.upgrade.waits_for(node.group) == (
             [old] if connected else [gone, f"{old} and {ABSENT.format('n3')}"]
         )

@@ -15,6 +15,7 @@ import sys
 from contextlib import asynccontextmanager
 from hashlib import sha256
 
+from ostraka._releases import RELEASES
 from ostraka_server.levels import HIGHEST, Level
 from tests.e2e.caller import TIMEOUT_S
 from tests.e2e.commands import output, run
@@ -45,6 +46,7 @@ async def rolls(directory, old_level, rounds, callers, records_max=None, *, shor
         async with cluster.client() as client:
             await cluster.until_ready(client)
             mixed = _Mixed(cluster, client, runs, directory)
+            assert await mixed.releases() == {RELEASES[old_level]}
             await mixed.ostraka(old, "load", str(directory / "cities.jsonl"))
             for number, release in enumerate((TODAY, old) * rounds):
                 before = mixed.snapshots()
@@ -136,7 +138,11 @@ class _Mixed:
     async def ostraka(self, release, *arguments):
         """Run a release's command line. A node would disconnect the test's client if this blocked the event loop."""
         endpoints = f"--endpoints={','.join(self._cluster.endpoints)}"
-        await asyncio.to_thread(output, *release, sys.executable, "-m", "ostraka.cli", endpoints, *arguments)
+        return await asyncio.to_thread(output, *release, sys.executable, "-m", "ostraka.cli", endpoints, *arguments)
+
+    async def releases(self):
+        """Return the releases of the nodes, as today's command line names them."""
+        return {node["release"] for node in json.loads(await self.ostraka(TODAY, "upgrade", "--json"))["nodes"]}
 
     async def hold_the_cities(self, release):
         """As the release's command line dumps them."""

@@ -130,7 +130,7 @@ async def test_a_node_that_is_leaving_is_not_promoted(clock):
 async def test_nothing_is_sealed_below_the_feature_level(clock):
     async with started(clock, level=Level.SHARDS) as nodes:
         nodes.request((1, 2))
-        assert await obstacle(nodes) == "the upgrade to feature level 10"
+        assert await obstacle(nodes) == "the upgrade to release 0.3 or later"
 
 
 @virtual_time

@@ -105,8 +105,8 @@ def test_the_newer_node_gets_the_name_during_a_replacement() -> None:
 @pytest.mark.parametrize(
     ("hello", "problem"),
     [
-        (hello_of(identity(5), (), feature_level=9), "too old: it supports feature level 9"),
-        (hello_of(identity(5), (), feature_level=0), "too old: it supports feature level 4"),
+        (hello_of(identity(5), (), feature_level=9), "too old: it runs release 0.2"),
+        (hello_of(identity(5), (), feature_level=0), "too old: it runs release 0.1"),
         (hello_of(Identity("n5", ((0, 2), (1, 5))), ()), "has the ID of another node"),
         (hello_of(identity(5), (), client_address="0.0.0.0:1"), "advertises an invalid address"),
         (hello_of(identity(5), (), problem="two\nclusters"), "two clusters"),

@@ -37,7 +37,7 @@ def test_a_node_that_does_not_know_the_clusters_level_is_refused_by_name() -> No
     levels.notice(5)
     for what in (lambda: levels.check("n2"), lambda: levels.hear("n2", OLD)):
         with pytest.raises(
-            PeerRejected, match="n2 knows feature levels up to 4 and the cluster has 5: install a release"
+            PeerRejected, match=r"n2 runs release 0\.1, but .* upgraded to the release of feature level 5: install"
         ):
             what()
     assert levels.outdated == {"n2"}

@@ -1,15 +1,19 @@
 """The data directories of every release open with nothing lost, at another path and with other ports."""
 
 import asyncio
+import re
 
 import pytest
 from google.protobuf.json_format import ParseDict
 
+import ostraka
+from ostraka._releases import RELEASES
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import PutRequest
-from ostraka_server.levels import HIGHEST, Level
+from ostraka_server.levels import HIGHEST, SUPPORTED, Level
 from tests.e2e.harness import configured
 from tests.e2e.upgrade import replicas_agree
+from tests.repo.sources import ROOT
 from tests.upgrade import administered, releases, sharded
 from tests.upgrade.api import Api
 from tests.upgrade.contents import Stage, answer, seen
@@ -23,6 +27,15 @@ def test_every_release_is_stored_and_unreleased_work_shares_one_level():
     assert sorted(releases.HERE.glob("level-*")) == sorted(map(releases.folder, releases.RELEASED))
     assert all(map(releases.archives, releases.RELEASED))
     assert HIGHEST - releases.RELEASED[-1] <= 1, "store the last release with `python -m tests.upgrade.generate COMMIT`"
+
+
+def test_every_level_has_a_version_and_every_earlier_version_has_a_record_and_a_changelog_section():
+    *earlier, current = RELEASES.values()
+    assert list(RELEASES) == [*releases.RELEASED, HIGHEST] == sorted(SUPPORTED)
+    assert ostraka.__version__.startswith(f"{current}.")
+    assert sorted(record.name for record in (ROOT / "tests/compatibility/records").iterdir()) == earlier
+    sections = re.findall(r"^## (\d+\.\d+)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
+    assert sections == [current, *reversed(earlier)]
 
 
 @pytest.mark.e2e

@@ -3,6 +3,7 @@
 The requests are generated from the `.proto` descriptors, and the releases' own state machines execute them.
 """
 
+import re
 from functools import cache
 from random import Random
 
@@ -99,7 +100,7 @@ def test_the_declarations_are_checked_one_by_one(release):
     """Each is checked against the last release that lacks it. An older one may lack the enclosing command as well."""
     following = min((level for level in releases.RELEASED if level > release.level), default=HIGHEST)
     newer = [name for name, feature in GUARDED.items() if release.level < feature.level <= following]
-    assert newer or release.level == HIGHEST
+    assert newer or following == HIGHEST, "only the unreleased level may have no requests yet"
     for name in newer:
         assert name in wrongly_declared(release, {key: GUARDED[key] for key in GUARDED.keys() - {name}})
 
@@ -178,6 +179,7 @@ def test_a_request_is_rejected_as_not_upgraded_exactly_below_its_level(level):
         reason = None if reply is None else reply.error.detail.reason
         if lacking:
             assert reason in (NOT_UPGRADED, INVALID) and not proposed, command
+            assert reason == INVALID or re.search(r"available since 0\.\d+:", reply.error.message)
             rejected |= lacking if reason == NOT_UPGRADED else set()
         else:
             assert reason != NOT_UPGRADED, command

@@ -49,7 +49,7 @@ async def create_backup(
         observer: Receives the progress.
 
     Raises:
-        NotUpgraded: The cluster is below feature level 10.
+        NotUpgraded: The cluster has not been upgraded to 0.3 or later.
         Retryable: The cluster was unavailable at the start, or for 60 seconds afterwards.
         Compacted: The cut was compacted manually, or after its hold could not be renewed.
         BackupRejected: The file is a backup that is damaged, belongs to another cluster, predates a recovery or has

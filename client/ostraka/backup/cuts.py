@@ -107,11 +107,11 @@ class Cuts:
 
 
 async def describe(client: Client) -> Source:
-    """Describe the cluster. Raises NotUpgraded, with the alternative to a backup, if it is below feature level 10."""
+    """Describe the cluster. Raises NotUpgraded, with the alternative to a backup, before the upgrade to 0.3."""
     try:
         return await sources.describe(client)
     except NotUpgraded as error:
-        why = f"backups need feature level 10, so use `ostraka dump` until the cluster is upgraded ({error.why})"
+        why = f"backups are available since 0.3, so use `ostraka dump` until the cluster is upgraded ({error.why})"
         raise NotUpgraded(why, detail=error.detail) from None
 
 

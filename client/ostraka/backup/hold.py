@@ -66,7 +66,7 @@ async def held_cut(client: Client, since: Position | None = None, *, required: b
         required: If false, take the cut without a hold if the cluster rejects holds.
 
     Raises:
-        NotUpgraded: The cluster is below feature level 10.
+        NotUpgraded: The cluster has not been upgraded to 0.3 or later.
         TooLarge: A shard already has the maximum number of holds.
         Retryable: A shard did not respond in time.
 

@@ -85,7 +85,7 @@ async def restore(
             backup needs; it has another prefix for etcd's API, or is split inside the backup's; the backup is stale;
             the clock is earlier than the backup; or the backup's access policy would lock out the client.
         RestoreIncomplete: The restore was interrupted after it had begun.
-        OstrakaError: The cluster could not be reached, or is below feature level 10. Nothing was changed.
+        OstrakaError: The cluster could not be reached, or has not been upgraded to 0.3. Nothing was changed.
 
     Example:
         with BackupReader("shop.db") as backup:

@@ -110,7 +110,7 @@ async def describe(client: Client) -> Source:
     Call it after taking a cut. Token parameters never decrease, so they then cover every token up to that cut.
 
     Raises:
-        NotUpgraded: The cluster is below feature level 10.
+        NotUpgraded: The cluster has not been upgraded to 0.3 or later.
         Retryable: The system group or a shard did not respond in time.
     """
 
@@ -134,7 +134,7 @@ async def leases(client: Client) -> AsyncIterator[list[LeaseFields]]:
     of a lock is included only if it has keys.
 
     Raises:
-        NotUpgraded: The cluster is below feature level 10.
+        NotUpgraded: The cluster has not been upgraded to 0.3 or later.
         Retryable: A shard did not respond in time.
     """
     request = pb.ExportLeasesRequest(key=SMALLEST_KEY)
@@ -152,7 +152,7 @@ async def record_backup(client: Client, time_ms: int = 0) -> None:
         time_ms: The Unix time of the backup's latest cut. The default is the current time.
 
     Raises:
-        NotUpgraded: The cluster is below feature level 10.
+        NotUpgraded: The cluster has not been upgraded to 0.3 or later.
         Retryable, OutcomeUnknown: The system group did not respond in time.
     """
     request = pb.RecordBackupRequest(unix_ms=time_ms)

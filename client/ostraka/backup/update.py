@@ -50,7 +50,7 @@ async def update_backup(
     Raises:
         NewBackupNeeded: Some changes were compacted, the backup is stale or belongs to another cluster, or the cluster
             was recovered from the loss of a quorum.
-        NotUpgraded: The cluster is below feature level 10.
+        NotUpgraded: The cluster has not been upgraded to 0.3 or later.
         Retryable: The cluster was unavailable at the start, or for 60 seconds afterwards.
         BackupFileError: The file is not a backup, is damaged, cannot be written, or was changed by another process.
     """

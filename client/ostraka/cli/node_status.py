@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Iterable
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
+from ostraka._releases import release_of_node
 from ostraka.cli.output.nodes import reported_leaders
 from ostraka.errors import OstrakaError, PermissionDenied, Unauthenticated
 from ostraka.v1.cluster_pb2 import NodesResponse
@@ -23,6 +24,11 @@ class NodeStatus(NamedTuple):
     node: str
     address: str
     response: StatusResponse | OstrakaError
+
+
+def release_of(status: StatusResponse) -> str:
+    """Return the version of the release that a node runs, such as "0.3" or "0.4.0"."""
+    return release_of_node(status.version, status.feature_level)
 
 
 async def request_each(client: Client, members: Iterable[Member], timeout: float | None = None) -> list[NodeStatus]:

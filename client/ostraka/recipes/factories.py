@@ -11,7 +11,7 @@ from ostraka.recipes.semaphore import Semaphore
 
 
 class RecipeFactories:
-    """A base class of `ostraka.aio.Client` that creates recipes. They need feature level 10."""
+    """A base class of `ostraka.aio.Client` that creates recipes. They are available since 0.3."""
 
     def semaphore(
         self: Store,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from ostraka._releases import RELEASES, release_of_level
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls.conditions import Condition
@@ -121,7 +122,7 @@ def cancelled() -> Reply:
 def needs_upgrade(what: str, level: int) -> Reply:
     """Build the error for a request that uses a feature that is disabled until the cluster's upgrade is finished."""
     return Condition.LEVEL_TOO_LOW.reply(
-        f"{what} needs feature level {level}: upgrade every node, then run `ostraka upgrade --finish`"
+        f"{what} is available since {RELEASES[level]}: upgrade every node, then run `ostraka upgrade --finish`"
     )
 
 
@@ -135,7 +136,7 @@ def newer_request(node: str) -> Reply:
 def upgrade_blocked(level: int, missing: Sequence[str]) -> Reply:
     """Build the error for an upgrade that cannot be finished yet. `missing` lists the unmet conditions."""
     return Condition.UPGRADE_BLOCKED.reply(
-        f"the cluster cannot be raised to feature level {level} yet: {'; '.join(missing)}"
+        f"the upgrade to {release_of_level(level)} cannot be finished yet: {'; '.join(missing)}"
     )
 
 
@@ -304,7 +305,7 @@ def no_shard_number(shard: int) -> Reply:
     """Build the error for a split that cannot start because no number has been allocated for the new shard yet."""
     return Condition.NO_SHARD_NUMBER.reply(
         f"shard {shard} cannot be split yet, because no number has been allocated for the new shard: check that "
-        "the system group has a leader with free disk space and is at the latest feature level (see `ostraka "
+        "the system group has a leader with free disk space and that the upgrade is finished (see `ostraka "
         "upgrade`), then try again"
     )
 

@@ -15,6 +15,7 @@ from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from math import inf
 
+from ostraka._releases import RELEASES, release_of_level
 from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
@@ -132,7 +133,8 @@ class Upgrade:
             return errors.needs_upgrade(what, level)
         obstacles = f" ({'; '.join(missing)})" if (missing := self.missing) else ""
         return Condition.FORMING.reply(
-            f"{what} needs feature level {level}, to which the cluster is still being raised{obstacles}: try again"
+            f"{what} is available since {RELEASES[level]}, and the upgrade is still being finished{obstacles}: "
+            "try again"
         )
 
     def waits_for(self, group: Group) -> Sequence[str]:
@@ -175,7 +177,7 @@ class Upgrade:
 
     def _obstacle(self, node: str) -> str:
         known = self._levels.known.get(node)
-        found = [f"supports only feature levels up to {known.level}"] if known and known.level < self.goal else []
+        found = [f"still runs {release_of_level(known.level)}"] if known and known.level < self.goal else []
         if not self._is_connected(node):
             found.append(
                 f"is not connected (if it is permanently down, use `ostraka upgrade --finish --without {node}`)"

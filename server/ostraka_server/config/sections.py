@@ -145,7 +145,7 @@ class Upgrade:
     finish_after_ms: Annotated[
         int,
         About(
-            "Finish an upgrade automatically once all nodes have supported the new feature level for this long. "
+            "Finish an upgrade automatically once all nodes have run the new release for this long. "
             "After that, the cluster cannot be downgraded. With 0, only `ostraka upgrade --finish` finishes an "
             "upgrade.",
             low=0,

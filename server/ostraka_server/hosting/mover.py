@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 from math import inf
 
+from ostraka._releases import release_of_level
 from ostraka.clock import Clock
 from ostraka_server.epochs import Voters
 from ostraka_server.gateway.routing import SYSTEM_GROUP
@@ -172,7 +173,7 @@ class Mover:
         if not group.has_own_store:
             return "the leader to finish copying its store"
         if group.machine.level < Level.MEMBERSHIP:
-            return f"the upgrade to feature level {Level.MEMBERSHIP.value}"
+            return f"the upgrade to {release_of_level(Level.MEMBERSHIP)} or later"
         behind = {}
         for replica, name in voters.items():
             is_new = replica not in group.voters

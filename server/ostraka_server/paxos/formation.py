@@ -112,7 +112,7 @@ class Formation:
                 f"the data directory of node {name!r} is new, but node {theirs.identity.node!r} has recorded "
                 f"another directory for {name!r}. A member's directory cannot be replaced by an empty one, "
                 "because it held the member's votes. Restore the old directory. If it is lost, the cluster needs "
-                f"feature level 10 to replace the node: {replacement_after_upgrade(name)}"
+                f"release 0.3 or later to replace the node: {replacement_after_upgrade(name)}"
             )
         self._check_replicas(theirs.identity)
 

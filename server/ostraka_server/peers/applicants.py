@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+from ostraka._releases import release_of_level
 from ostraka.clock import Clock
 from ostraka_server.config import Address
 from ostraka_server.levels import Level
@@ -85,8 +86,8 @@ class Applicants:
         level, needed = greeting.hello.feature_level or Level.FIRST, max(Level.MEMBERSHIP, self._levels.cluster)
         if level < needed:
             return (
-                f"the release of node {record.name} is too old: it supports feature level {level}, but joining needs "
-                f"{needed}. Install the release that the other nodes run"
+                f"the release of node {record.name} is too old: it runs {release_of_level(level)}, but joining needs "
+                f"{release_of_level(needed)}. Install the release that the other nodes run"
             )
         if self._roster.directory.node(record.id) or self._roster.directory.node(record.system_replica):
             return f"node {record.name} has the ID of another node: start it with an empty data directory"

@@ -26,7 +26,7 @@ RESPONSE_TIMEOUT_S = 5.0
 
 _NOT_A_REPLICA_PORT = (
     "check that this is a replica port and not a client or HTTP port, that both nodes use TLS or neither does, and "
-    "that the node's release supports feature level 10"
+    "that the node runs release 0.3 or later"
 )
 
 log = logging.getLogger("ostraka.peers")

@@ -105,7 +105,7 @@ class Application:
                 if node in cluster.names
                 else f"upgrade all nodes, run `ostraka upgrade --finish`, and then run `ostraka node add {node}`"
             )
-            return f"node {node} cannot join until the cluster has feature level {Level.MEMBERSHIP}: {remedy}"
+            return f"node {node} cannot join until the cluster is upgraded to 0.3 or later: {remedy}"
         if self._objections:
             return f"node {node} cannot be admitted yet: {min(self._objections.items())[1]}"
         if node in cluster.names:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from ostraka._releases import release_of_level
 from ostraka.clock import Clock
 from ostraka_server.levels import HIGHEST, Level, UnknownLevel
 from ostraka_server.paxos.formation import PeerRejected
@@ -74,8 +75,8 @@ class MemberLevels:
         """Raise PeerRejected if the node does not support the cluster's level."""
         if node in self.outdated:
             raise PeerRejected(
-                f"{node} knows feature levels up to {self.known[node].level} and the cluster has {self.cluster}: "
-                "install a release on that node that supports the cluster's level"
+                f"{node} runs {release_of_level(self.known[node].level)}, but the cluster has been upgraded to "
+                f"{release_of_level(self.cluster)}: install that release or a later one on {node}"
             )
 
     def form(self) -> None:

@@ -104,7 +104,7 @@ def test_an_upgrade_is_finished_or_refused_with_what_is_missing() -> None:
             node.upgrade.missing = ["n1 is old", "n3 is down"]
             code, message, detail = await refusal(stub.FinishUpgrade(pb.FinishUpgradeRequest()))
         assert (code, detail.reason) == (grpc.StatusCode.FAILED_PRECONDITION, Reason.NOT_UPGRADED)
-        assert message == "the cluster cannot be raised to feature level 5 yet: n1 is old; n3 is down"
+        assert message == "the upgrade to the release of feature level 5 cannot be finished yet: n1 is old; n3 is down"
         assert node.upgrade.deadlines == [node.clock.now() + FINISH_TIMEOUT_S] * 2
 
     asyncio.run(main())

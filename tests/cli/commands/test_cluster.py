@@ -90,7 +90,7 @@ def test_status_as_json(cluster: Runner) -> None:
 def test_a_node_that_is_not_part_of_a_cluster_yet_is_shown(cluster: Runner, client: FakeClient) -> None:
     client.statuses["h:7401"] = StatusResponse(version="0.1.0")
     row = cluster("status", "--replicas").out.decode().splitlines()[-3]
-    assert row.split() == ["n1", "h:7401", "not", "ready", "0.1.0"]
+    assert row.split() == ["n1", "h:7401", "not", "ready", "0.1"]
 
 
 def test_status_without_any_node_is_unavailable(ostraka: Runner, client: FakeClient) -> None:
@@ -181,7 +181,7 @@ def test_upgrade_shows_what_each_node_knows_and_what_groups_wait_for(cluster: Ru
     status.replicas[0].upgrade_waits_for.extend(["n1 is old", "n3 is down"])
     lines = [line.split() for line in cluster("upgrade").out.decode().splitlines()]
     assert lines[1:4] == [
-        ["n1", "h:7401", "up", "0.1.0", "4"],
+        ["n1", "h:7401", "up", "0.1", "4"],
         ["n2", "h:7402", "up", "0.1.0", "5"],
         ["n3", "h:7403", "down"],
     ]
@@ -191,8 +191,24 @@ def test_upgrade_shows_what_each_node_knows_and_what_groups_wait_for(cluster: Ru
     assert document["groups"] == [{"group": 1, "feature_level": 4, "waits_for": ["n1 is old", "n3 is down"]}]
 
 
+@pytest.mark.parametrize(
+    ("version", "level", "release"),
+    [("0.1.0", 0, "0.1"), ("0.1.0", 9, "0.2"), ("0.1.0", 10, "0.3"), ("0.4.1", 11, "0.4.1")],
+    [("0.1.0", 0, "0.1"), ("0.1.0", 9, "0.2"), ("0.1.0", 10, "0.3"), ("0.4.1", 11, "0.4.1")],
+)
+@pytest.mark.parametrize("command", ["status", "status --replicas", "upgrade"])
+def test_earlier_releases_are_named_by_their_feature_level(cluster, client, command, version, level, release):
+    status = client.statuses["h:7402"]
+    status.version, status.feature_level = version, level
+    rows = [line.split() for line in cluster(*command.split()).out.decode().splitlines()]
+    assert release in next(row for row in rows if row[:1] == ["n2"])
+    node = json.loads(cluster(*command.split(), "--json").out)["nodes"][1]
+    assert (node["version"], node["release"]) == (version, release)
+
+
 def test_upgrade_finish(ostraka: Runner, client: FakeClient) -> None:
-    assert ostraka("upgrade", "--finish") == (0, b"all groups have feature level 5\n", b"")
+    finished = b"the upgrade to the release of feature level 5 is finished: all groups have feature level 5\n"
+    assert ostraka("upgrade", "--finish") == (0, finished, b"")
     assert ostraka("upgrade", "--finish", "--json").out == b'{"feature_level":5}\n'
     client.failures = [NotUpgraded("n3 is not connected")]
     outcome = ostraka("upgrade", "--finish")

@@ -26,7 +26,7 @@ def healthy(client: FakeClient) -> None:
         client.members_response.members.add(node=node, client_address=f"{node}:1", reachable=True)
         client.statuses[f"{node}:1"] = StatusResponse(
             header=ResponseHeader(cluster=9, node=node),
-            version="0.1.0",
+            version="0.4.0",
             uptime_ms=200_000,
             ready=True,
             replicas=[ReplicaStatus(group=shard, shard=shard, leader_node=name) for shard, name in LEADERS.items()],
@@ -43,9 +43,9 @@ def test_status_starts_with_the_verdict_and_has_one_row_for_each_node(ostraka: R
         "healthy: 3 of 3 nodes ready, 2 of 2 shards with a leader",
         "",
         "NODE  ADDRESS  STATE  LEADS SHARDS  VERSION  UPTIME",
-        "n1    n1:1     ready  1             0.1.0    3 min",
-        "n2    n2:1     ready  2             0.1.0    3 min",
-        "n3    n3:1     ready  none          0.1.0    3 min",
+        "n1    n1:1     ready  1             0.4.0    3 min",
+        "n2    n2:1     ready  2             0.4.0    3 min",
+        "n3    n3:1     ready  none          0.4.0    3 min",
     ]
 
 

@@ -52,7 +52,7 @@ def test_another_owners(path: Path, owner: Owner, says: str) -> None:
 @pytest.mark.parametrize(
     ("change", "says"),
     [
-        ("UPDATE meta SET value = '2' WHERE name = 'format'", "store format 2; .* 4, 9, 10: install a release"),
+        ("UPDATE meta SET value = '2' WHERE name = 'format'", "store format 2; .* 4, 9, 10, 11: install a release"),
         (
             "UPDATE meta SET value = '99' WHERE name = 'format'",
             "store format 99; .* install a release that supports the data's level. The data",

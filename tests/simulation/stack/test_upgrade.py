@@ -63,7 +63,7 @@ def test_nodes_are_replaced_and_put_back_until_the_upgrade_is_finished() -> None
         await replace(cluster, two, older=True)
         assert (await client.get("key")).value == b"n3"  # type: ignore[union-attr]
         await cluster.sleep(1.0)
-        with pytest.raises(NotUpgraded, match="n2 supports only feature levels up to 4"):
+        with pytest.raises(NotUpgraded, match=r"n2 still runs release 0\.1"):
             await cluster.client(one.address).finish_upgrade()
         assert levels(cluster) == {4}
         await replace(cluster, two)

@@ -92,7 +92,7 @@ def create(session: Session, file: Path, stale: bool, overwrite: bool, should_ve
            has found damage.
       3    The cluster was unavailable at the start, or for 60 s afterwards.
       4    FILE is a backup that --overwrite must allow to be replaced, the
-           cluster is below feature level 10, or the cut was compacted.
+           cluster has not been upgraded to 0.3 or later, or the cut was compacted.
       130  Interrupted by Ctrl-C. After SIGTERM, the code is 143.
       141  The program that reads the output exited before the end.
 

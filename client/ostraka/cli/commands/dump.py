@@ -39,7 +39,7 @@ def dump(session: Session, file: Path, prefix: str | None) -> None:
 
     The dump is a consistent snapshot of one point in time, even if other clients write while it runs. The nodes keep
     that snapshot for up to 6 hours. The dump fails with exit code 4 if the snapshot is compacted, for example by
-    `ostraka compact`. Below feature level 10, that also happens if it takes longer than the nodes retain history.
+    `ostraka compact`. Before the upgrade to 0.3, that also happens if it takes longer than the nodes retain history.
     The same applies to a user without the permission admin.
 
     A regular file is replaced only when the dump is complete, and keeps its permissions. Symbolic links are followed. A

@@ -85,8 +85,8 @@ class LoadResult:
     "floor",
     type=token_floor.from_option,
     metavar="FLOOR",
-    help="Make future fencing tokens greater than this number. Use `legacy` for a dump written by a release of feature "
-    "level 9, or 0 to leave tokens unchanged. [default: the contents of FILE.token-floor]",
+    help="Make future fencing tokens greater than this number. Use `legacy` for a dump written by release 0.2, "
+    "or 0 to leave tokens unchanged. [default: the contents of FILE.token-floor]",
 )
 @click.option(
     "--prefix",

@@ -60,7 +60,9 @@ def list_(session: Session) -> None:
     for note in move_notes(report):
         click.echo(note, err=True)
     if not report.version:
-        click.echo("Nodes can be changed once the cluster has feature level 10; see `ostraka upgrade`.", err=True)
+        click.echo(
+            "Nodes can be changed once the cluster is upgraded to 0.3 or later; see `ostraka upgrade`.", err=True
+        )
 
 
 def _row(entry: Node, report: NodesResponse) -> tuple[object, ...]:

@@ -63,7 +63,7 @@ def placement(session: Session, replicas: int | None, yes: bool, pause: bool, re
     else:
         _show(report)
     if not report.version:
-        click.echo("Replicas can move once the cluster has feature level 10; see `ostraka upgrade`.", err=True)
+        click.echo("Replicas can move once the cluster is upgraded to 0.3 or later; see `ostraka upgrade`.", err=True)
 
 
 def _show(report: NodesResponse) -> None:

@@ -9,6 +9,7 @@ import click
 
 from ostraka.cli.exits import Exit
 from ostraka.cli.health import SYSTEM_GROUP, Health, Survey, Verdict
+from ostraka.cli.node_status import release_of
 from ostraka.cli.output.console import printable, write_json, write_table, write_text
 from ostraka.cli.output.messages import as_json
 from ostraka.cli.output.nodes import by_name, has_only_voters, nodes_json, notes
@@ -179,7 +180,7 @@ def _node_json(node: str, address: str, response: StatusResponse | OstrakaError)
     if isinstance(response, OstrakaError):
         is_up = isinstance(response, PermissionDenied | Unauthenticated)
         return {"node": node, "client_address": address, "up": is_up, "error": str(response)}
-    return {"node": node, "client_address": address, "up": True} | as_json(response)
+    return {"node": node, "client_address": address, "up": True} | as_json(response) | {"release": release_of(response)}
 
 
 def _node_rows(found: Survey) -> Iterator[tuple[object, ...]]:
@@ -191,14 +192,14 @@ def _node_rows(found: Survey) -> Iterator[tuple[object, ...]]:
             continue
         led = sorted(shard for shard, leader in leaders.items() if leader == node and shard != SYSTEM_GROUP)
         state = "diverged" if node in diverged else states[node]
-        yield node, address, state, numbers(led) or "none", response.version, duration(response.uptime_ms // 1000)
+        yield node, address, state, numbers(led) or "none", release_of(response), duration(response.uptime_ms // 1000)
 
 
 def _replica_rows(found: Survey) -> Iterator[tuple[object, ...]]:
     states, mismatches = found.states(), found.mismatches()
     for node, address, response in found.nodes:
         if isinstance(response, OstrakaError) or not response.replicas:
-            version = "" if isinstance(response, OstrakaError) else response.version
+            version = "" if isinstance(response, OstrakaError) else release_of(response)
             yield node, address, states[node], *[""] * (len(REPLICA_COLUMNS) - 5), version, ""
             continue
         for replica in response.replicas:
@@ -214,6 +215,6 @@ def _replica_rows(found: Survey) -> Iterator[tuple[object, ...]]:
                 replica.applied_slot,
                 replica.checkpoint_slot,
                 replica.revision,
-                response.version,
+                release_of(response),
                 replica.feature_level or "",
             )

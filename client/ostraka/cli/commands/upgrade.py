@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ostraka.cli.node_status import request_all, responses
+from ostraka._releases import FIRST_LEVEL, release_of_level
+from ostraka.cli.node_status import release_of, request_all, responses
 from ostraka.cli.output.console import write, write_json, write_table
 from ostraka.cli.parameters import valid_name
 from ostraka.cli.session import Session, pass_session
@@ -16,8 +17,14 @@ from ostraka.errors import OstrakaError, PermissionDenied, Unauthenticated
 if TYPE_CHECKING:
     from ostraka.v1.cluster_pb2 import StatusResponse
 
-FIRST_LEVEL = 4
-"""The feature level (version of the replicated features) assumed for a node or group that reports none."""
+NODE_COLUMNS = {
+    "NODE": "node",
+    "ADDRESS": "client_address",
+    "STATE": "state",
+    "RELEASE": "release",
+    "KNOWS LEVEL": "feature_level",
+}
+"""The JSON field that each column of the table of nodes shows."""
 
 
 @click.command()
@@ -37,9 +44,8 @@ FIRST_LEVEL = 4
 def upgrade(session: Session, finish: bool, without: tuple[str, ...]) -> None:
     """Show the progress of an upgrade, or finish it.
 
-    Each release supports features up to a certain feature level. A replication group keeps its old level until all
-    nodes support the new level and you run `ostraka upgrade --finish`. Until then, nodes can be downgraded to the old
-    release. See docs/upgrading.md for the procedure.
+    The features of a new release stay disabled until all nodes run it and you run `ostraka upgrade --finish`. Until
+    then, nodes can be downgraded to the old release. See docs/upgrading.md for the procedure and the output.
 
     \b
     Examples:
@@ -51,17 +57,15 @@ def upgrade(session: Session, finish: bool, without: tuple[str, ...]) -> None:
         raise click.UsageError("--without requires --finish")
     if finish:
         level = session.run(lambda client: client.finish_upgrade(without=without))
-        session.print({"feature_level": level}, f"all groups have feature level {level}")
+        text = f"the upgrade to {release_of_level(level)} is finished: all groups have feature level {level}"
+        session.print({"feature_level": level}, text)
         return
     statuses = session.run(request_all)
     nodes, groups = [_node(*status) for status in statuses], _groups(responses(statuses))
     if session.json:
         write_json({"nodes": nodes, "groups": groups})
         return
-    write_table(
-        ("NODE", "ADDRESS", "STATE", "RELEASE", "KNOWS LEVEL"),
-        [["" if cell is None else cell for cell in node.values()] for node in nodes],
-    )
+    write_table(tuple(NODE_COLUMNS), [[node[field] or "" for field in NODE_COLUMNS.values()] for node in nodes])
     write(b"\n")
     write_table(
         ("GROUP", "LEVEL", "WAITS FOR"),
@@ -75,11 +79,13 @@ def _node(node: str, address: str, response: StatusResponse | OstrakaError) -> d
         return identity | {
             "state": "denied" if isinstance(response, PermissionDenied | Unauthenticated) else "down",
             "version": None,
+            "release": None,
             "feature_level": None,
         }
     return identity | {
         "state": "up",
         "version": response.version,
+        "release": release_of(response),
         "feature_level": response.feature_level or FIRST_LEVEL,
     }
 

@@ -30,7 +30,7 @@ async def start_pending(client: Client, clock: Clock, data_dir: Path, request: R
 
     report = await _wait_for(client, clock, lambda report: report.version > 0, DIRECTORY_S)
     if report is None:
-        why = "the cluster does not have feature level 10 yet: run `ostraka upgrade --finish`, and try again"
+        why = "the cluster has not been upgraded to 0.3 or later: run `ostraka upgrade --finish`, and try again"
         raise Failure(why, Exit.REFUSED)
     if is_pending(report):  # An earlier command has wiped the node.
         return

@@ -53,7 +53,7 @@ def from_option(text: str) -> int:
 def legacy_floor(unix_ms: int) -> int:
     """Return the value of `--token-floor legacy`, for dumps from older releases that recorded no fencing tokens.
 
-    It exceeds all fencing tokens of every cluster that such a release (feature level 9) formed until `unix_ms`.
+    It exceeds all fencing tokens of every cluster that release 0.2 formed until `unix_ms`.
     """
     return (max(0, unix_ms - _START_OF_2026_MS) // _HOUR_MS + 1) << _LEGACY_REVISION_BITS
 
@@ -110,7 +110,7 @@ def read(dump: Path) -> int | None:
 async def apply(client: Client, floor: int, *, required: bool) -> None:
     """Make the cluster issue only fencing tokens that are greater than `floor`.
 
-    A cluster that has not been upgraded to feature level 10 cannot do this, and neither can a user without the
+    A cluster that has not been upgraded to 0.3 or later cannot do this, and neither can a user without the
     permission `admin`. That raises the SDK's error if `required` is true, and otherwise prints a warning.
     """
     try:
