@@ -49,7 +49,7 @@ BUILDERS = [
 ]
 SAMPLES = {
     "str": "n7",
-    "int": 7,
+    "int": 9,
     "bool": True,
     "Sequence[str]": ["n7 is old"],
     "Sequence[int]": [1, 2],

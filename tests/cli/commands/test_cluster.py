@@ -194,7 +194,6 @@ def test_upgrade_shows_what_each_node_knows_and_what_groups_wait_for(cluster: Ru
 @pytest.mark.parametrize(
     ("version", "level", "release"),
     [("0.1.0", 0, "0.1"), ("0.1.0", 9, "0.2"), ("0.1.0", 10, "0.3"), ("0.4.1", 11, "0.4.1")],
-    [("0.1.0", 0, "0.1"), ("0.1.0", 9, "0.2"), ("0.1.0", 10, "0.3"), ("0.4.1", 11, "0.4.1")],
 )
 @pytest.mark.parametrize("command", ["status", "status --replicas", "upgrade"])
 def test_earlier_releases_are_named_by_their_feature_level(cluster, client, command, version, level, release):

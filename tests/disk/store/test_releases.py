@@ -1,4 +1,4 @@
-"""Stores and snapshots pass between this code and each release, although their page sizes differ."""
+"""Stores and snapshots pass between this code and each release, even if their page sizes differ."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 from ostraka_server.disk.store import FileFactory, Owner, Store, complete, copy_for_child, take
 from ostraka_server.disk.store.factory import PAGE_BYTES
 from ostraka_server.values import Delta, MachineState, PastRow, Row
-from tests.upgrade.releases import wheel
+from tests.upgrade.releases import BY_TIER, wheel
 
 NEW, OLD = Owner("c", "new", 1), Owner("c", "old", 1)
 KEYS = [b"%04d" % number for number in range(1200)]
@@ -23,15 +23,23 @@ RELEASE = """
 import sys
 from pathlib import Path
 from types import SimpleNamespace
-from ostraka_server import store as package
-from ostraka_server.store import FileFactory, Owner, Store, complete, take
+try:
+    from ostraka_server.disk import store as package
+    lease = (0,)
+except ImportError:  # Before 0.3, the package had another path, and rows had no lease.
+    from ostraka_server import store as package
+    lease = ()
+
+FileFactory, Owner, Store, complete, take = (
+    getattr(package, name) for name in ("FileFactory", "Owner", "Store", "complete", "take")
+)
 
 assert ".whl" in package.__file__
 keys = [b"%04d" % number for number in range(1200)]
 new, old = Owner("c", "new", 1), Owner("c", "old", 1)
 
 def write(store, slot, values):
-    rows = {key: (key, value, 4, 4, 1) for key, value in values.items()}
+    rows = {key: (key, value, 4, 4, 1, *lease) for key, value in values.items()}
     state = getattr(package, "StoredState", None) or package.store.MachineState  # The releases name it differently.
     store.write(SimpleNamespace(changes=rows, past=(), records={}, state=state(slot, 4, bytes(16))))
 
@@ -77,7 +85,7 @@ def check_and_empty(factory: FileFactory, owner: Owner) -> None:
         assert factory.size < 100_000
 
 
-@pytest.mark.parametrize("level", [4, 9])
+@pytest.mark.parametrize("level", BY_TIER)
 def test_stores_and_snapshots_pass_in_both_directions(level: int, tmp_path: Path) -> None:
     new, old, receiver, child = (FileFactory(tmp_path / f"{name}.db") for name in ("new", "old", "mine", "child"))
     with closing(Store.open(new, NEW)) as store:
