@@ -35,11 +35,14 @@ class Reach:
     test: str
     seconds: float
     functions: frozenset[str]
+    is_long: bool = False
+    """Whether the test belongs to the long tier."""
 
 
 def read(path: Path) -> list[Reach]:
     """What the plugin wrote."""
-    return [Reach(test, seconds, frozenset(functions)) for test, seconds, functions in json.loads(path.read_text())]
+    stored = json.loads(path.read_text())
+    return [Reach(test, seconds, frozenset(functions), is_long) for test, seconds, functions, is_long in stored]
 
 
 def callers_of(function: str, reaches: Iterable[Reach]) -> list[str]:
@@ -58,6 +61,7 @@ class _Recorder:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._runs = list[tuple[str, float, set[CodeType]]]()
+        self._long = set[str]()
         self._begin(IMPORTS)
         threading.settrace(self._notice)
         sys.settrace(self._notice)
@@ -70,6 +74,9 @@ class _Recorder:
         """Of a call; as this returns None, of nothing within it."""
         self._called.add(frame.f_code)
 
+    def pytest_collection_finish(self, session: pytest.Session) -> None:
+        self._long = {item.nodeid for item in session.items if item.get_closest_marker("long")}
+
     def pytest_runtest_logstart(self, nodeid: str) -> None:
         self._begin(nodeid)
 
@@ -77,13 +84,17 @@ class _Recorder:
         sys.settrace(None)
         self._begin("")  # the end of the last
         written = [
-            (test, after - began, sorted({_name(code) for code in called if code.co_flags & CO_NEWLOCALS} - {""}))
+            (test, after - began, _names(called), test in self._long)
             for (test, began, called), (_, after, _) in pairwise(self._runs)
         ]
         self._path.write_text(json.dumps(written))
 
 
 FOLDERS = tuple(f"{ROOT / folder}/" for folder in SHIPPED)
+
+
+def _names(called: set[CodeType]) -> list[str]:
+    return sorted({_name(code) for code in called if code.co_flags & CO_NEWLOCALS} - {""})
 
 
 def _name(code: CodeType) -> str:

@@ -37,9 +37,11 @@ def passed(result: dict[str, Any]) -> bool:
 def render(result: dict[str, Any]) -> str:
     """The score by package, in Markdown."""
     noticed, total = killed(result)
+    short = sum(counts[Verdict.TESTS] + counts[Verdict.HANGS] for counts in result["packages"].values())
     lines = [
         f"{noticed} of {total} mutants killed, {noticed / total:.1%}, in the sample drawn by "
         f"`make mutants SAMPLE={total} SEED={result['seed']}`.",
+        f"The short tier alone killed at least {short}.",
         "",
         f"| package | mutants | {' | '.join(Verdict)} | killed |",
         f"|---|{'---:|' * (len(Verdict) + 2)}",

@@ -59,6 +59,8 @@ def test_tests_tell_a_mutant_from_what_is_the_same() -> None:
 
     assert verdict("members >= 0") == (Verdict.TESTS, test)
     assert verdict("members >= 1") == (Verdict.SURVIVED, "")
+    reached["tests/paxos"] = [Reach(test, 0.1, frozenset({f"{QUORUM}:majority"}), is_long=True)]
+    assert verdict("members >= 0") == (Verdict.LONG_TESTS, test)
 
 
 def test_what_is_called_by_imports_matters_to_all_tests_and_short_ones_come_first() -> None:
@@ -77,4 +79,5 @@ def test_the_report_has_the_score_and_lists_the_survivors() -> None:
     result = score.summary([(mutant, Verdict.SURVIVED), (mutant, Verdict.HANGS)], 17)
     assert score.killed(result) == (1, 2) and not score.passed(result)
     assert "1 of 2 mutants killed, 50.0%" in score.render(result)
+    assert "short tier alone killed at least 1." in score.render(result)
     assert score.render_survivors(result) == f"survived: {QUORUM} majority: a < b => a <= b"

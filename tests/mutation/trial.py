@@ -16,7 +16,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from tests.mutation import clusters, hook, reach
-from tests.mutation.reach import Reach, callers_of
+from tests.mutation.reach import IMPORTS, Reach, callers_of
 from tests.mutation.sample import PACKAGES, Mutant
 from tests.repo.sources import ROOT
 
@@ -27,8 +27,10 @@ class Verdict(StrEnum):
     """Who noticed, if anybody did."""
 
     TESTS = "tests"
-    SIMULATOR = "simulator"
     HANGS = "hangs"
+    """A test of the short tier did not end."""
+    LONG_TESTS = "long tier"
+    SIMULATOR = "simulator"
     SURVIVED = "survived"
 
 
@@ -49,12 +51,17 @@ def record(tests: str, first_seed: int) -> list[Reach]:
 def judge(mutant: Mutant, reached: Mapping[str, Sequence[Reach]], first_seed: int) -> tuple[Verdict, str]:
     """The verdict, and the test that told. `reached` is what `record` found for each file or folder of tests."""
     of_package = next(package.tests for package in PACKAGES if package.name == mutant.package)
-    for folders, verdict in ((of_package, Verdict.TESTS), ((CLUSTERS,), Verdict.SIMULATOR)):
-        reaches = [reach for folder in folders for reach in reached[folder]]
+    of_tests = [reach for folder in of_package for reach in reached[folder]]
+    stages = {
+        Verdict.TESTS: [reach for reach in of_tests if not reach.is_long],
+        Verdict.LONG_TESTS: [reach for reach in of_tests if reach.is_long or reach.test == IMPORTS],
+        Verdict.SIMULATOR: reached[CLUSTERS],
+    }
+    for verdict, reaches in stages.items():
         if tests := callers_of(f"{mutant.file}:{mutant.edit.function}", reaches):
             status, output = _try(hook.Trial(mutant.file, mutant.edit, tests), first_seed)
             if status:
-                return Verdict.HANGS if status < 0 else verdict, _failed(output)
+                return Verdict.HANGS if status < 0 and verdict is Verdict.TESTS else verdict, _failed(output)
     return Verdict.SURVIVED, ""
 
 
