@@ -10,17 +10,21 @@ DEV := .venv/.dev
 PIP := $(BIN)/python -m pip --disable-pip-version-check --no-input install --no-deps
 NO_PACKAGES := { echo 'Installation failed. Check that pip can reach its package index (see `pip config list`), or set PIP_INDEX_URL.' >&2; exit 1; }
 CORES := $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
-# The number of pytest workers in `make test`. End-to-end tests often wait for timers, and an extra worker keeps the cores busy meanwhile.
+# The number of pytest workers. End-to-end tests often wait for timers, and an extra worker keeps the cores busy meanwhile.
 WORKERS ?= $(shell expr $(CORES) + 1)
+# Each file runs on one worker, so that its tests share their fixtures. Files start in the order of tests/tiers.py.
+PYTEST := $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
+# Container images often disable the bytecode cache, and every process would then compile its imports again.
+unexport PYTHONDONTWRITEBYTECODE
 # Variables that `make sim` passes to `python -m tests.simulation` as options. They are read from the command line, not the environment.
 SIM := TIER SEEDS HOURS FIRST SEED KEEP WITHOUT SECONDS MEMBERS LOAD MUTANT
 
 .DELETE_ON_ERROR:
-.PHONY: help venv run check static unit test interop soak sim mutants bench report tools proto format clean
+.PHONY: help venv run check static unit test test-long interop soak sim mutants bench report tools proto format clean
 
 help: ## List the targets
-	@sed -n 's/^\([a-z]*\):[^#]*## \(.*\)/\1|\2/p' $(MAKEFILE_LIST) | while IFS='|' read -r target what; do \
-		printf '  make %-8s %s\n' "$$target" "$$what"; done
+	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/\1|\2/p' $(MAKEFILE_LIST) | while IFS='|' read -r target what; do \
+		printf '  make %-9s %s\n' "$$target" "$$what"; done
 
 # This file is a symbolic link to a specific Python version. If that version is uninstalled, .venv is recreated.
 $(BIN)/python:
@@ -37,7 +41,7 @@ $(RUN): $(BIN)/python requirements/run.txt pyproject.toml
 
 $(DEV): $(BIN)/python requirements/dev.txt | $(RUN)
 	@echo 'Installing the development dependencies'
-	@$(PIP) --require-hashes --requirement requirements/dev.txt || $(NO_PACKAGES)
+	@$(PIP) --no-compile --require-hashes --requirement requirements/dev.txt || $(NO_PACKAGES)
 	@touch $@
 
 venv: $(DEV) ## Install all Python dependencies into .venv (other targets do this as needed)
@@ -68,12 +72,14 @@ static-types-darwin:
 static-types-win32:
 	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 -p ostraka --exclude 'cli/(dev/|commands/(dev|serve))|ostraka/testing/'
 
-unit: tools $(DEV) ## Run all tests except the simulation, fuzz and end-to-end tests
-	$(BIN)/python -m pytest -q -n auto --dist worksteal -m 'not simulation and not fuzz and not e2e'
+unit: $(DEV) ## Run the short tier without its simulation, fuzz and end-to-end tests
+	$(PYTEST) -q -m 'not long and not simulation and not fuzz and not e2e'
 
-test: tools static ## Run the static checks and all tests, as CI does (about 20 minutes)
-	$(BIN)/python -m pytest -n $(WORKERS) --dist worksteal -m 'not alone'
-	$(BIN)/python -m pytest -m alone tests/e2e
+test: static ## Run the static checks and the short tier of tests, which needs only Python (under 8 minutes)
+	$(PYTEST) -m 'not long'
+
+test-long: tools $(DEV) ## Run all other tests, and install the programs that they need (under 20 minutes)
+	$(PYTEST) -m long
 
 interop: $(DEV) ## Run Kubernetes, Patroni and other programs against the etcd API; select with ONLY=patroni
 	@tests/interop/install >/dev/null
@@ -94,7 +100,7 @@ bench: $(RUN) ## Benchmark a temporary cluster; LOAD=--help lists the options, a
 report: $(DEV) ## Run the benchmarks (about an hour) and update the figures in docs/; select with PARTS="cost tls"
 	$(BIN)/python -m scripts.report $(PARTS)
 
-tools: $(BIN)/python ## Install the programs that the tests need: Debian packages, and grpcurl from conda-forge
+tools: $(BIN)/python ## Install the programs that the long tier needs: Debian packages, and grpcurl from conda-forge
 	@scripts/tools
 
 proto: $(DEV) ## Generate the stubs in client/ostraka/v1 and server/ostraka_server/wire

@@ -13,6 +13,8 @@ from typing import TypeVar
 import pytest
 from hypothesis import settings
 
+from tests import tiers
+from tests.e2e import member
 from tests.processes import kill_descendants, ticks_since_boot
 
 TIMEOUT_REPEAT_SECONDS = 10.0
@@ -24,6 +26,9 @@ PHASE_STARTED = pytest.StashKey[int]()
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
+# A node fills its first log segment when it starts. With the default of 64 MiB, that is a fifth of a start's CPU time.
+member.VARIABLES["OSTRAKA_LOG_SEGMENT_BYTES"] = str(9 * 2**20)
+
 settings.register_profile("repeatable", derandomize=True, deadline=None, database=None)
 settings.load_profile("repeatable")
 
@@ -33,12 +38,18 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "long: takes a minute or more, so it starts before the other tests")
+    # Collecting tests and forming simulated clusters allocate many objects, but leave few reference cycles.
+    gc.set_threshold(20_000, 20, 20)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Start the longest tests first, so that a parallel run does not end with one of them running alone."""
-    items.sort(key=lambda item: item.get_closest_marker("long") is None)
+    items.sort(key=tiers.start_order)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    is_in_a_tier = item.path.name.startswith("test_")  # `make interop` runs files with another prefix.
+    tiers.short_test = item.nodeid if is_in_a_tier and item.get_closest_marker("long") is None else None
 
 
 def pytest_collection_finish() -> None:

@@ -22,6 +22,7 @@ MODULES = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("ci", "outcome"),
     [("true", "1 failed, 1 passed, 1 xfailed, 3 errors"), ("", "1 passed, 4 skipped, 1 xfailed")],

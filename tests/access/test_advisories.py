@@ -111,6 +111,7 @@ def test_not_even_an_admin_reaches_the_policy_through_the_key_value_api() -> Non
     run(scenario, size=1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_slow", [False, True], ids=["prompt reader", "slow reader"])
 @pytest.mark.parametrize(
     "revocation", [PolicyChange(remove_role="alice"), PolicyChange(remove_user="alice")], ids=["role", "user"]

@@ -238,6 +238,7 @@ def test_each_request_needs_the_same_permissions_when_it_is_nested_fenced_or_bat
     check(cases.nested_probes(guarded), size=1, allowed=lambda probe: True, valid=True)
 
 
+@pytest.mark.long
 def test_no_other_option_changes_the_permissions(guarded: list[str]) -> None:
     """An admin does not send the generated options, because they would reconfigure the cluster."""
     check(cases.option_probes(guarded), size=1, allowed=lambda probe: probe.needs != cases.ADMIN, valid=False)

@@ -23,7 +23,7 @@ from tests.simulation.stack.access_setup import ROOT, as_user, new_user, turn_on
 from tests.simulation.stack.cluster import LIMITS, Cluster, run
 from tests.simulation.stack.rpcs import execute
 
-pytestmark = pytest.mark.simulation
+pytestmark = [pytest.mark.simulation, pytest.mark.long]
 
 COMMANDS = 1200
 RANGES = {READ: (b"d", b"p"), WRITE: (b"h", b"t"), LOCK: (b"f", b"n")}

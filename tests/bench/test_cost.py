@@ -7,6 +7,7 @@ import pytest
 from bench.cost import OPERATIONS, costs
 
 
+@pytest.mark.long
 @pytest.mark.e2e
 def test_the_cpu_time_of_each_node_is_measured(tmp_path: Path) -> None:
     found = costs(tmp_path, rounds=1, seconds=0.5)

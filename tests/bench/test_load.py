@@ -37,6 +37,7 @@ def test_what_is_no_terminal_gets_none(monkeypatch: pytest.MonkeyPatch, capsys: 
     assert _measured(monkeypatch, capsys, terminal=False) == ""
 
 
+@pytest.mark.long
 @pytest.mark.e2e
 def test_a_load_by_two_processes_on_a_cluster_of_its_own(tmp_path: Path) -> None:
     command = [

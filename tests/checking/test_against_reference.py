@@ -38,6 +38,7 @@ SHAPES = [
 of_every_shape = pytest.mark.parametrize("shape", SHAPES, ids=lambda shape: shape.name)
 
 
+@pytest.mark.long
 @of_every_shape
 def test_verdict_is_the_definitions(shape: Shape) -> None:
     rng = random.Random(shape.name)

@@ -141,6 +141,7 @@ def interrupted_at(step, work, *, spares=lambda frame: False):
     return False
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 @pytest.mark.parametrize("kind", ["lock", "election", "lease"])
 def test_an_exception_at_any_point_of_a_block_leaves_nothing_renewed(client, cluster, kind):

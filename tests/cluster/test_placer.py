@@ -31,6 +31,7 @@ def system_leader(cluster: Cluster) -> Host:
     return leader
 
 
+@pytest.mark.long
 def test_new_nodes_get_replicas_without_delay_and_then_leaders() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await sharded(cluster, "bcdefghij")
@@ -45,6 +46,7 @@ def test_new_nodes_get_replicas_without_delay_and_then_leaders() -> None:
     run(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("keys", ["", "bcd"])
 def test_a_drained_node_leads_nothing_and_is_not_repaired_until_the_drain_expires(keys: str) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -82,6 +84,7 @@ def test_a_pause_outlasts_the_leader_and_every_node_reports_the_blocked_repair()
     run(scenario, size=4, placement=Placement(replicas=3, dead_after_ms=2000))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("end", ["stuck", "target dies", "done"])
 def test_a_requested_move_is_cancelled_when_it_fails_and_forgotten_when_it_expires(
     end: str, monkeypatch: pytest.MonkeyPatch

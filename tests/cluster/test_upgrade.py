@@ -97,6 +97,7 @@ async def test_a_new_clusters_groups_begin_with_what_all_its_nodes_know(clock: V
     await node.stop()
 
 
+@pytest.mark.long
 @virtual_time
 async def test_a_leader_waits_for_its_time_once_all_know_a_level(clock: VirtualClock) -> None:
     node = Node(clock, NEW, OLD)

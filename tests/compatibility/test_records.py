@@ -77,9 +77,14 @@ def test_the_metrics(record):
     compare(load(record / "metrics.json"), metrics.described(exposed()))
 
 
+@pytest.fixture(scope="module")
+def process(tmp_path_factory):
+    return server_process.offered(tmp_path_factory.mktemp("process"))
+
+
 @pytest.mark.e2e
-def test_the_process_of_a_node(record, tmp_path):
-    compare(load(record / "server_process.json"), server_process.offered(tmp_path))
+def test_the_process_of_a_node(record, process):
+    compare(load(record / "server_process.json"), process)
 
 
 @pytest.mark.e2e

@@ -16,7 +16,7 @@ from tests.deploy.hosts import network
 from tests.deploy.image import Image
 from tests.e2e.harness import tool, until
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.first]
 
 NODES = ("n1", "n2", "n3")
 SERVICES = ("certs", *NODES, "prometheus")

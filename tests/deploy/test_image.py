@@ -9,7 +9,7 @@ import pytest
 from tests.deploy.container import Mount
 from tests.deploy.image import Image
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 NODE = {
     "OSTRAKA_CLUSTER": "lone",

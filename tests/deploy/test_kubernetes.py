@@ -45,6 +45,7 @@ def test_every_file_is_applied() -> None:
     assert files == {*kubernetes.kustomization()["resources"], "kustomization.yaml"}
 
 
+@pytest.mark.long
 @pytest.mark.e2e
 def test_its_pods_are_scraped_and_backed_up_with_access_control_on(image: Image, tmp_path: Path) -> None:
     pods = kubernetes.Pods(image, tmp_path)
@@ -98,6 +99,7 @@ def test_a_backup_pod_is_isolated_and_is_not_counted_as_a_node(template: kuberne
     assert {"ports": [{"port": 7401}], "to": [{"podSelector": nodes}]} in policy["spec"]["egress"]
 
 
+@pytest.mark.long
 @pytest.mark.e2e
 def test_a_pod_without_its_volume_replaces_itself_and_a_further_pod_joins_and_leaves(
     image: Image, tmp_path: Path
@@ -141,6 +143,7 @@ def test_a_pod_without_its_volume_replaces_itself_and_a_further_pod_joins_and_le
             assert client.output("ostraka", "get", "greeting") == "hello\n"
 
 
+@pytest.mark.long
 @pytest.mark.e2e
 def test_pods_without_volumes_stay_alive_and_form_no_second_cluster(image: Image, tmp_path: Path) -> None:
     pods = kubernetes.Pods(image, tmp_path)
@@ -164,6 +167,7 @@ def test_pods_without_volumes_stay_alive_and_form_no_second_cluster(image: Image
             assert containers[0].run(*_probe(pods, name)).returncode != 0
 
 
+@pytest.mark.long
 @pytest.mark.e2e
 def test_with_the_etcd_component_an_application_reaches_every_pod_through_both_ports(image, tmp_path):
     pods = kubernetes.Pods(image, tmp_path, "etcd")

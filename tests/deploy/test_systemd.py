@@ -22,7 +22,7 @@ from tests.e2e.harness import tool
 from tests.e2e.packages import export
 from tests.repo.sources import ROOT
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.first]
 
 UNITS = [f"/etc/systemd/system/{path.name}" for path in sorted(systemd.FILE.parent.iterdir())]
 EXPOSURE_MAX = 1.1
@@ -57,7 +57,6 @@ def test_a_service_is_exposed_to_little(unit: Path) -> None:
     assert float(exposure[1]) <= EXPOSURE_MAX
 
 
-@pytest.mark.long
 def test_servers_become_a_cluster_that_does_nothing_which_the_unit_forbids(tmp_path: Path) -> None:
     if os.geteuid() != 0:
         pytest.skip("only root can set up a server: run it as root")

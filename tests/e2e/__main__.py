@@ -39,15 +39,15 @@ from tests.upgrade import releases
 SEED = random.getrandbits(32)
 
 PARTS = {
-    "kill-leader": partial(kill_rounds, victims=Victims.LEADER, rounds=20),
-    "kill-random": partial(kill_rounds, victims=Victims.RANDOM, rounds=20),
-    "kill-all": partial(kill_rounds, victims=Victims.ALL, rounds=20),
+    "kill-leader": partial(kill_rounds, victims=Victims.LEADER, rounds=20, writes=20_000, timed=True),
+    "kill-random": partial(kill_rounds, victims=Victims.RANDOM, rounds=20, writes=20_000),
+    "kill-all": partial(kill_rounds, victims=Victims.ALL, rounds=20, writes=20_000),
     "durability": partial(traced_writes, writes=5000),
     "power-loss": partial(survives_power_losses, of_a_kind=500),
     "real-data": partial(load_kill_dump),
     "idle": partial(idle, settle_seconds=60, window_seconds=30),
-    "stop": partial(stops_and_transfers, rounds=10),
-    "away": partial(comes_back, writes=100_000),
+    "stop": partial(stops_and_transfers, rounds=10, writes=20_000, timed=True),
+    "away": partial(comes_back, writes=100_000, timed=True),
     "many-keys": partial(holds_many_keys, keys=1_000_000),
     "compaction": partial(compacts_under_load, revisions=1_000_000),
     "overload": partial(bear_overload, seconds=60),

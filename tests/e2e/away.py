@@ -12,7 +12,7 @@ from ostraka.aio import Client
 from ostraka.checking import Outcome
 from ostraka.errors import OstrakaError, OutcomeUnknown
 from tests.e2e.harness import GROUP, Cluster, configured, data_replica, until
-from tests.e2e.load import Load
+from tests.e2e.load import BACKGROUND_PAUSE_S, Load
 from tests.e2e.member import Member
 from tests.e2e.proof import prove
 
@@ -22,39 +22,46 @@ FLUSH_MS = 1000
 ALONE_SECONDS = 5.0
 AFTER_SECONDS = 3.0
 SLOWER_AT_MOST = 5.0
+"""The target for the rise in p99 latency. Only `make soak` checks it, because it depends on the machine."""
 SNAPSHOT = "snapshot installed"
 BACK_SECONDS_MAX = 120.0
 
 
-async def comes_back(directory: Path, writes: int) -> dict[str, object]:
-    """Figures of one such return. AssertionError where it does not come back, or the others suffer."""
+async def comes_back(directory: Path, writes: int, *, timed: bool = False) -> dict[str, object]:
+    """Return figures, or raise AssertionError if the replica does not catch up. `timed` also limits the latency."""
     settings = f"[log]\nretain_entries = {RETAINED_ENTRIES}\n[store]\nflush_interval_ms = {FLUSH_MS}\n"
     with configured(directory, settings=settings) as cluster:
         cluster.start()
         async with cluster.client() as client:
             await cluster.until_ready(client)
-            return await _comes_back(cluster, client, directory, writes)
+            return await _comes_back(cluster, client, directory, writes, timed)
 
 
-async def _comes_back(cluster: Cluster, client: Client, directory: Path, writes: int) -> dict[str, object]:
+async def _comes_back(cluster: Cluster, client: Client, directory: Path, writes: int, timed: bool) -> dict[str, object]:
+    async def is_truncated() -> bool:
+        others = (member for member in cluster if member is not away)
+        return all(member.metric("ostraka_log_base_slot", f'group="{GROUP}"') > last_slot for member in others)
+
     away = await cluster.follower(client)
     await client.put("before", "it goes")
+    last_slot = data_replica(await client.status((await cluster.leader(client)).endpoint)).decided_through
     away.signal(signal.SIGKILL)
     away.wait()
     await _write(client, writes)
-    load = Load(client, "load/", callers=50)
+    await until(is_truncated, "the other nodes have truncated what the replica lacks")
+    load = Load(client, "load/", callers=50, pause_s=0.0 if timed else BACKGROUND_PAUSE_S)
     async with load:
         begin = load.now()
-        await load.run(ALONE_SECONDS)
+        await (load.run(ALONE_SECONDS) if timed else load.until_written(100))
         alone = _p99(load, begin, load.now())
         begin = load.now()
         away.start()
         await until(_Level(cluster, client, away).is_reached, "the replica that was away is level", BACK_SECONDS_MAX)
         took = load.now() - begin
-        await load.run(AFTER_SECONDS)
+        await (load.run(AFTER_SECONDS) if timed else load.until_written(100))
         meanwhile = _p99(load, begin, load.now())
     assert SNAPSHOT in away.log_text(), "it had everything from the log"
-    assert meanwhile <= SLOWER_AT_MOST * alone, f"p99 rose from {alone:.3f} to {meanwhile:.3f} s"
+    assert not timed or meanwhile <= SLOWER_AT_MOST * alone, f"p99 rose from {alone:.3f} to {meanwhile:.3f} s"
     await prove(load, directory / "history.jsonl")
     return {
         "writes missed": writes,

@@ -20,10 +20,10 @@ from tests.e2e.proof import prove
 TIMEOUT_S = 5.0
 
 
-async def call(endpoints, prefix, callers, keep):
+async def call(endpoints, prefix, callers, keep, pause_s):
     """Ask until told to stop. Returns the figures; AssertionError where something is lost or was never so."""
-    async with Client(endpoints, timeout=TIMEOUT_S) as client, _features(endpoints, prefix) as features:
-        load = Load(client, prefix, callers=callers)
+    async with Client(endpoints, timeout=TIMEOUT_S) as client, _features(endpoints, prefix, pause_s) as features:
+        load = Load(client, prefix, callers=callers, pause_s=pause_s)
         async with load:
             tell({"sdk": ostraka.__file__})
             await asyncio.to_thread(sys.stdin.read)
@@ -40,7 +40,7 @@ async def call(endpoints, prefix, callers, keep):
 
 
 @asynccontextmanager
-async def _features(endpoints, prefix):
+async def _features(endpoints, prefix, pause_s):
     """Run a `FeatureLoad` if this SDK has the features. Yields a dictionary that holds its counts afterwards."""
     counts = {"completed": {}, "rejected": {}}
     if not hasattr(Client, "transact"):
@@ -51,7 +51,7 @@ async def _features(endpoints, prefix):
     async with Client(endpoints, timeout=TIMEOUT_S) as client, Client(endpoints, timeout=TIMEOUT_S) as second:
         # The SDK of feature level 9 raises Aborted if a revoke meets a claim while it is batched with a lock request.
         lease_client = client if hasattr(Client, "raise_token_floor") else second
-        async with FeatureLoad(client, lease_client, f"{prefix}features/") as load:
+        async with FeatureLoad(client, lease_client, f"{prefix}features/", extra_pause_s=4 * pause_s) as load:
             yield counts
         await load.verify()
     counts.update(completed=load.completed, rejected=load.rejected)
@@ -68,6 +68,7 @@ if __name__ == "__main__":
     parser.add_argument("--callers", type=int, required=True)
     parser.add_argument("--prefix", required=True, help="of the keys, which must be absent")
     parser.add_argument("--keep", type=Path, required=True, help="file for a history that is not linearizable")
+    parser.add_argument("--pause", type=float, default=0.0, help="average seconds between the calls of a caller")
     parser.add_argument("endpoints", nargs="+")
     given = parser.parse_args()
-    tell(asyncio.run(call(given.endpoints, given.prefix, given.callers, given.keep)))
+    tell(asyncio.run(call(given.endpoints, given.prefix, given.callers, given.keep, given.pause)))

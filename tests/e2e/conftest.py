@@ -10,9 +10,9 @@ import pytest
 from tests.e2e.harness import Cluster, configured
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Ready. Shared: whoever kills or stops nodes runs a cluster of their own."""
+    """A ready cluster that the tests of this package share, so none of them may stop its nodes."""
 
     async def until_ready(cluster: Cluster) -> None:
         async with cluster.client() as client:

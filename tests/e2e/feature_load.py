@@ -12,18 +12,19 @@ from ostraka import NotUpgraded
 TIMEOUT_S = 30.0
 PAUSE_S = 0.05
 """Limits the rate of each operation, so that the list that is read in every append stays short."""
-ROUNDS_BEFORE_SPLIT = 20
+ROUNDS_BEFORE_SPLIT = 8
 
 
 class FeatureLoad:
     """Repeats each operation in a task of its own while the context manager is entered."""
 
-    def __init__(self, client, lease_client, prefix):
+    def __init__(self, client, lease_client, prefix, *, extra_pause_s=0.0):
         self.completed = Counter()
         self.rejected = Counter()
         self._client = client
         self._lease_client = lease_client
         self._prefix = prefix
+        self._pause_s = PAUSE_S + extra_pause_s
         self._tasks = []
         self._stopping = False
         self._tokens = [0]
@@ -49,7 +50,7 @@ class FeatureLoad:
                 self.rejected[operation.__name__] += 1
             else:
                 self.completed[operation.__name__] += 1
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(self._pause_s)
 
     async def append(self):
         async def append_to_list(tx):

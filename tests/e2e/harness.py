@@ -28,6 +28,7 @@ from ostraka.cli.dev.plan import Node, node_toml, plan, port_offsets
 from ostraka.cli.dev.ports import HOST
 from ostraka.errors import OstrakaError
 from ostraka.v1.cluster_pb2 import ReplicaStatus, StatusResponse
+from tests import tiers
 from tests.e2e.member import Member, Wrapper
 
 CLUSTER = "e2e"
@@ -41,7 +42,8 @@ _PORT_DISTANCES = {first - second for first in _PORT_OFFSETS for second in _PORT
 
 
 def tool(name: str) -> str:
-    """The path of a program that a test needs. Without it the test is left out, which fails in CI (conftest.py)."""
+    """Return the path of a program that a test needs. Without it, the test is skipped, which fails in CI."""
+    tiers.require_long_tier(name)
     beside = Path(sys.executable).with_name(name)
     found = str(beside) if beside.exists() else shutil.which(name)
     if found is None:
@@ -212,9 +214,11 @@ def configured(
 
 
 @asynccontextmanager
-async def running(directory: Path, *, size: int = 3, wrapper: Wrapper = lambda node: ()) -> AsyncIterator[Cluster]:
+async def running(
+    directory: Path, *, size: int = 3, wrapper: Wrapper = lambda node: (), settings: str = ""
+) -> AsyncIterator[Cluster]:
     """A cluster that is ready, in an empty directory. What runs at the end is killed."""
-    with configured(directory, size=size, wrapper=wrapper) as cluster:
+    with configured(directory, size=size, wrapper=wrapper, settings=settings) as cluster:
         cluster.start()
         async with cluster.client() as client:
             await cluster.until_ready(client)

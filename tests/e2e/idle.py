@@ -19,10 +19,15 @@ CALLERS = 100
 
 
 async def idle(
-    directory: Path, *, settle_seconds: float, window_seconds: float, core_share_max: float = CORE_SHARE_MAX
+    directory: Path,
+    *,
+    settle_seconds: float,
+    window_seconds: float,
+    core_share_max: float = CORE_SHARE_MAX,
+    settings: str = "",
 ) -> dict[str, object]:
     """Measure a cluster of 10,000 keys `settle_seconds` after its last write. Fail if it uses too much CPU or RAM."""
-    async with running(directory) as cluster:
+    async with running(directory, settings=settings) as cluster:
         async with cluster.client() as client:
             await _fill(client)
         await asyncio.sleep(settle_seconds)

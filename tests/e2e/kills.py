@@ -18,9 +18,7 @@ from tests.e2e.member import Member
 from tests.e2e.proof import prove
 
 GAP_SECONDS_MAX = 3.0
-BEFORE_SECONDS = 1.5
-AFTER_SECONDS = 4.5
-"""Longer than the longest gap allowed, so that a longer one shows as such."""
+"""The target for the pause after a leader is killed. Only `make soak` checks it, because it depends on the machine."""
 
 
 class Victims(Enum):
@@ -41,17 +39,22 @@ class Survived:
     """The longest time around the kill in which no write was acknowledged."""
 
 
-async def kill_rounds(directory: Path, victims: Victims, rounds: int, *, seed: int = 0) -> dict[str, object]:
-    """Figures of so many rounds on one cluster. AssertionError where one does not hold what is promised."""
+async def kill_rounds(
+    directory: Path, victims: Victims, rounds: int, *, writes: int, seed: int = 0, timed: bool = False
+) -> dict[str, object]:
+    """Run the rounds on one cluster, and return figures. Raises AssertionError if a check fails.
+
+    `writes` are acknowledged before each kill, after it, and after the restart. `timed` also limits the pause.
+    """
     chance = random.Random(seed)
     survived = []
     async with running(directory) as cluster, cluster.client() as client:
         for number in range(rounds):
             load = Load(client, f"round {number}/", seed=chance.randrange(2**32))
-            survived.append(await _round(cluster, client, load, victims, chance))
+            survived.append(await _round(cluster, client, load, victims, chance, writes))
             await prove(load, directory / f"history-{victims.value}-{number}.jsonl")
     longest = max(each.gap_seconds for each in survived)
-    if victims is Victims.LEADER:
+    if timed and victims is Victims.LEADER:
         assert longest <= GAP_SECONDS_MAX, f"{longest:.2f} s without an acknowledged write"
     return {
         "rounds": rounds,
@@ -61,24 +64,27 @@ async def kill_rounds(directory: Path, victims: Victims, rounds: int, *, seed: i
     }
 
 
-async def _round(cluster: Cluster, client: Client, load: Load, victims: Victims, chance: random.Random) -> Survived:
+async def _round(
+    cluster: Cluster, client: Client, load: Load, victims: Victims, chance: random.Random, writes: int
+) -> Survived:
     async with load:
-        await load.run(BEFORE_SECONDS)
+        await load.until_written(writes // 2)
+        warm_at = load.now()
+        await load.until_written(writes // 2)
         dead = await _chosen(cluster, client, victims, chance)
-        killed_at = load.now()
         for member in dead:  # none of them has time to see another one die
             member.signal(signal.SIGKILL)
         for member in dead:
             member.wait()
         if victims is Victims.ALL:
             cluster.start()
-        await load.run(AFTER_SECONDS)
+        await load.until_written(writes)
         over_at = load.now()
         if victims is not Victims.ALL:
             dead[0].start()
         await cluster.until_ready(client)
-        await load.run(BEFORE_SECONDS)
-    gap = load.gap(killed_at - BEFORE_SECONDS / 2, over_at)
+        await load.until_written(writes)
+    gap = load.gap(warm_at, over_at)
     return Survived(load.acknowledged_writes(), load.unknown(), gap.seconds)
 
 

@@ -13,7 +13,7 @@ from types import TracebackType
 from typing import Self
 
 from ostraka.aio import Client
-from ostraka.checking import Gap, History, Kind, Operation, Outcome, longest_gap
+from ostraka.checking import Gap, History, Kind, Outcome, longest_gap
 from ostraka.clock import BootClock
 from tests.recorded_calls import ask, read
 
@@ -21,13 +21,16 @@ CALLERS_PER_KEY = 10
 KEYS_PER_TEN_CALLERS = 12
 VALUE_BYTES = 128
 PUTS, GETS, DELETES = 50, 40, 10  # per cent
+BACKGROUND_PAUSE_S = 0.04
+"""The pause for a load that accompanies a scenario. Without it, the load uses all CPU time while the test waits."""
+WRITTEN_WITHIN_S = 60.0
 
 
 class Load:
     """Runs while it is entered. Errors other than those of an unreachable or busy cluster end it, and are raised."""
 
-    def __init__(self, client: Client, prefix: str, *, callers: int = 100, seed: int = 0) -> None:
-        """The keys begin with `prefix` and must be absent."""
+    def __init__(self, client: Client, prefix: str, *, callers: int = 100, seed: int = 0, pause_s: float = 0.0) -> None:
+        """The keys begin with `prefix` and must be absent. `pause_s` is a caller's average pause between calls."""
         self.now = BootClock().now
         self.history = History(self.now)
         self.errors: list[str] = []
@@ -36,6 +39,8 @@ class Load:
         self._prefix = prefix
         self._callers = callers
         self._seed = seed
+        self._pause_s = pause_s
+        self._written = 0
         self._going = True
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -54,9 +59,16 @@ class Load:
         """Keep asking for so long."""
         await asyncio.sleep(seconds)
 
+    async def until_written(self, writes: int) -> None:
+        """Return once this many further writes have been acknowledged."""
+        enough, deadline = self._written + writes, self.now() + WRITTEN_WITHIN_S
+        while self._written < enough:
+            assert self.now() < deadline, f"{writes} writes were not acknowledged within {WRITTEN_WITHIN_S:.0f} s"
+            await asyncio.sleep(0.02)
+
     def acknowledged_writes(self) -> int:
         """So far."""
-        return sum(map(_is_acknowledged_write, self.history.operations()))
+        return self._written
 
     def unknown(self) -> int:
         """Writes of which nobody can say whether they took effect. Ask when the load has ended."""
@@ -83,10 +95,10 @@ class Load:
             value = f"{caller}:{number}:".ljust(VALUE_BYTES, ".").encode()
             if error := await ask(self._client, self.history, caller, kind, key, value):
                 self.errors.append(f"{datetime.now(UTC).time().isoformat('milliseconds')} {kind.value}: {error!r}")
+            elif kind is not Kind.GET:
+                self._written += 1
+            if self._pause_s:
+                await asyncio.sleep(chance.uniform(0, 2 * self._pause_s))
 
     def _key(self, caller: int, chance: random.Random) -> bytes:
         return f"{self._prefix}{caller // CALLERS_PER_KEY}/{chance.randrange(KEYS_PER_TEN_CALLERS)}".encode()
-
-
-def _is_acknowledged_write(operation: Operation) -> bool:
-    return operation.kind is not Kind.GET and operation.outcome is Outcome.OK

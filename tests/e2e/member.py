@@ -20,6 +20,9 @@ LOG_LINES = 15
 DIES_WITH_US = ("setpriv", "--pdeathsig", "KILL", "--")
 """Begins the command of a process that the kernel is to kill when the one that started it ends, however it ends."""
 
+VARIABLES: dict[str, str] = {}
+"""Settings for every node, as environment variables. pytest adds some (`tests/conftest.py`), and `make soak` none."""
+
 Wrapper = Callable[[Node], Sequence[str]]
 """What begins a node's command: a program that becomes the node, such as a tracer."""
 
@@ -69,7 +72,7 @@ class Member:
         with self.node.log_file.open("ab") as log:
             self._process = subprocess.Popen(
                 [*DIES_WITH_US, *self._wrapper(self.node), *command],
-                env=environment(),
+                env=environment() | VARIABLES,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

@@ -117,12 +117,7 @@ async def _callers(
 async def _progress(loads: Sequence[Load]) -> None:
     """Return once callers at each place have had more writes acknowledged."""
     for load in loads:
-        enough = load.acknowledged_writes() + WRITES
-
-        async def written(load: Load = load, enough: int = enough) -> bool:
-            return load.acknowledged_writes() >= enough
-
-        await until(written, f"{WRITES} more writes acknowledged")
+        await load.until_written(WRITES)
 
 
 async def _die(cluster: Cluster, client: Client, member: Member, loads: Sequence[Load]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 import sqlite3
 from contextlib import closing
@@ -14,18 +15,21 @@ from tests.e2e.member import Member
 from tests.e2e.proof import prove
 
 GAP_SECONDS_MAX = 0.5
-AROUND_SECONDS = 1.5
+"""The target for the pause during a handover. Only `make soak` checks it, because it depends on the machine."""
 
 
-async def stops_and_transfers(directory: Path, rounds: int) -> dict[str, object]:
-    """Figures of so many stops and transfers under load, and a stop of all. AssertionError where one is not smooth."""
+async def stops_and_transfers(directory: Path, rounds: int, *, writes: int, timed: bool = False) -> dict[str, object]:
+    """Stop the leader and transfer leadership under load, then stop all nodes. Return figures, or raise AssertionError.
+
+    `writes` are acknowledged before and after each handover. `timed` also limits the pauses.
+    """
     stop_gaps, transfer_gaps, unknown = [], [], 0
     async with running(directory) as cluster, cluster.client() as client:
         for number in range(rounds):
             load = Load(client, f"round {number}/", seed=number)
             async with load:
-                stop_gaps.append(await _stop_leader(cluster, client, load))
-                transfer_gaps.append(await _transfer(cluster, client, load))
+                stop_gaps.append(await _stop_leader(cluster, client, load, writes))
+                transfer_gaps.append(await _transfer(cluster, client, load, writes))
             await prove(load, directory / f"history-{number}.jsonl")
             unknown += load.unknown()
         await _stop_all(cluster, client)
@@ -33,8 +37,9 @@ async def stops_and_transfers(directory: Path, rounds: int) -> dict[str, object]
         await cluster.until_ready(client)
         await prove(load, directory / "history-after-restart.jsonl")
     assert unknown == 0, f"{unknown} writes of unknown outcome: what is under way is to be answered first"
-    assert max(stop_gaps) < GAP_SECONDS_MAX, f"a stop of the leader held up writes for {max(stop_gaps):.2f} s"
-    assert max(transfer_gaps) < GAP_SECONDS_MAX, f"a transfer held up writes for {max(transfer_gaps):.2f} s"
+    if timed:
+        assert max(stop_gaps) < GAP_SECONDS_MAX, f"a stop of the leader held up writes for {max(stop_gaps):.2f} s"
+        assert max(transfer_gaps) < GAP_SECONDS_MAX, f"a transfer held up writes for {max(transfer_gaps):.2f} s"
     return {
         "rounds": rounds,
         "longest gap s, stop": round(max(stop_gaps), 2),
@@ -42,33 +47,35 @@ async def stops_and_transfers(directory: Path, rounds: int) -> dict[str, object]
     }
 
 
-async def _stop_leader(cluster: Cluster, client: Client, load: Load) -> float:
+async def _stop_leader(cluster: Cluster, client: Client, load: Load, writes: int) -> float:
     """SIGTERM to the leader; it is started again. The longest time without an acknowledged write, in seconds."""
     leader = await cluster.leader(client)
     begin = load.now()
-    await load.run(AROUND_SECONDS)
+    await load.until_written(writes)
     leader.signal(signal.SIGTERM)
-    await load.run(AROUND_SECONDS)
-    gap = load.gap(begin, load.now()).seconds
 
     async def ended() -> bool:
         return leader.ended
 
     await until(ended, f"{leader.name} stopped")
+    await load.until_written(writes)
+    gap = load.gap(begin, load.now()).seconds
     assert leader.wait() == 0
+    last_leader = re.findall(rf"leader group={GROUP} node=(\S+)", leader.log_text())[-1]
+    assert last_leader in cluster.members.keys() - {leader.name}, f"{leader.name} stopped before it had a successor"
     leader.start()
     await cluster.until_ready(client)
     return gap
 
 
-async def _transfer(cluster: Cluster, client: Client, load: Load) -> float:
+async def _transfer(cluster: Cluster, client: Client, load: Load, writes: int) -> float:
     """Hand leadership to another node. The longest time without an acknowledged write, in seconds."""
     leader = await cluster.leader(client)
     heir = next(member for member in cluster if member is not leader)
     begin = load.now()
-    await load.run(AROUND_SECONDS)
+    await load.until_written(writes)
     await client.transfer_leader(SHARD, heir.name)
-    await load.run(AROUND_SECONDS)
+    await load.until_written(writes)
     gap = load.gap(begin, load.now()).seconds
     assert await cluster.leader(client) is heir
     return gap

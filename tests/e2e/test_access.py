@@ -23,7 +23,7 @@ from tests.e2e.harness import Cluster, configured, tool
 from tests.e2e.member import Member, environment
 from tests.upgrade import releases
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 NODES = ("n1", "n2", "n3")
 TIMEOUT_S = 60

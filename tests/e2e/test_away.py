@@ -11,7 +11,7 @@ from tests.e2e.away import comes_back
 
 
 @pytest.mark.e2e
-@pytest.mark.alone
+@pytest.mark.long
 def test_a_replica_that_was_away_comes_back_by_snapshot_under_load(tmp_path: Path) -> None:
     figures = asyncio.run(comes_back(tmp_path / "cluster", writes=20_000))
     assert figures["writes missed"] == 20_000

@@ -18,7 +18,7 @@ from tests.e2e.commands import OSTRAKA, output
 from tests.e2e.harness import Cluster, running
 from tests.repo.sources import ROOT
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 KEYS = 3000
 TIMEOUT_S = 60

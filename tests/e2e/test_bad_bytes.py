@@ -78,6 +78,7 @@ async def _send(port: int, data: bytes, *, then_end: bool = False) -> bytes:
     return answer
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", REPLICA_BYTES)
 def test_a_replica_connection_that_makes_no_sense_is_refused(cluster: Cluster, tmp_path: Path, name: str) -> None:
     data, why = REPLICA_BYTES[name]
@@ -93,6 +94,7 @@ def test_a_replica_connection_that_makes_no_sense_is_refused(cluster: Cluster, t
     assert re.search(rf"replica connection refused.*{re.escape(why)}", victim.log_text())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "why"),
     [
@@ -122,6 +124,7 @@ def test_an_unknown_node_is_not_accepted_as_a_peer(cluster: Cluster, tmp_path: P
     assert re.search(rf"replica connection refused.*{re.escape(why)}", victim.log_text())
 
 
+@pytest.mark.long
 def test_noise_on_every_port_disturbs_nobody(cluster: Cluster, tmp_path: Path) -> None:
     async def noise() -> None:
         async with undisturbed(cluster, tmp_path):

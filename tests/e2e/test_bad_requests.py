@@ -20,6 +20,7 @@ GARBAGE = b"\xff" * 100
 TOO_LARGE = bytes(5 << 20)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("arguments", "code", "message"),
     [

@@ -50,6 +50,7 @@ def test_every_node_answers_and_tells_how_busy_it_is(tmp_path: Path) -> None:
     with_follower(scenario, tmp_path)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("balancer", ["round_robin", "weighted"])
 def test_a_dead_node_costs_no_read_and_gets_its_share_again(tmp_path: Path, balancer: str) -> None:
     async def scenario(cluster: Cluster, client: Client, follower: Member) -> None:
@@ -75,6 +76,7 @@ def test_a_dead_node_costs_no_read_and_gets_its_share_again(tmp_path: Path, bala
     with_follower(scenario, tmp_path, balancer=balancer)
 
 
+@pytest.mark.long
 def test_a_node_that_hangs_delays_one_read_for_a_second(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster, client: Client, follower: Member) -> None:
         await read(client, 30)

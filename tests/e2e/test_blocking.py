@@ -25,6 +25,7 @@ async def leader_of(cluster: Cluster) -> Member:
         return await cluster.leader(client)
 
 
+@pytest.mark.long
 @pytest.mark.e2e
 def test_the_calls_of_one_thread_are_linearizable_when_the_leader_is_killed(tmp_path: Path) -> None:
     history, numbers = History(time.perf_counter), itertools.count(1)

@@ -12,7 +12,7 @@ import pytest
 from tests.e2e.commands import output
 from tests.e2e.harness import Cluster, configured, tool
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 
 async def use(cluster: Cluster) -> None:

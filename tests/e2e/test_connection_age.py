@@ -12,7 +12,7 @@ from tests.e2e.harness import configured
 from tests.e2e.load import Load
 from tests.e2e.proof import prove
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 AGE_MS = 200
 SECONDS = 3.0

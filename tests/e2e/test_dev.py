@@ -52,6 +52,7 @@ def _nodes(directory: Path) -> list[dict[str, Any]]:
     return nodes
 
 
+@pytest.mark.long
 @pytest.mark.e2e
 def test_a_dead_node_is_restarted_and_all_nodes_exit_with_the_command(tmp_path: Path) -> None:
     """The restart delay of at most one second is checked on virtual time, in tests/cli/dev/test_supervisor.py."""
@@ -114,6 +115,7 @@ def test_nodes_are_replaced_while_the_cluster_runs_and_it_restarts_with_them(tmp
     asyncio.run(run())
 
 
+@pytest.mark.long
 @pytest.mark.e2e
 def test_etcd_is_served_with_tls_by_added_nodes_and_after_a_restart(tmp_path: Path) -> None:
     directory, options = tmp_path / "data", ("--nodes=1", "--etcd", "--tls", "--split-at=m")

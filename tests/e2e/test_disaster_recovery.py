@@ -15,7 +15,7 @@ from tests.e2e.commands import OSTRAKA, output
 from tests.e2e.harness import running
 from tests.repo.sources import ROOT
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 GUIDE = (ROOT / "docs" / "disaster-recovery.md").read_text()
 TIMEOUT_S = 60

@@ -54,6 +54,7 @@ def test_every_example_is_run() -> None:
     assert {path.name for path in sources.python_files("examples")} == set(SAYS)
 
 
+@pytest.mark.long
 @pytest.mark.e2e
 def test_the_examples_do_what_they_say(tmp_path: Path) -> None:
     async def run_all() -> None:

@@ -71,6 +71,7 @@ def output_of(process: subprocess.Popen[str]) -> str:
     return printed
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "program",
     [
@@ -91,12 +92,14 @@ def test_a_child_works_and_its_parent_is_unaffected(cluster: Cluster, program: s
         assert output_of(process) == ""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("patched", ["first", "later", "forked"])
 def test_greenlets_behave_like_threads(cluster: Cluster, patched: str) -> None:
     with python(cluster, "-m", "tests.e2e.forking.greenlets", patched) as process:
         assert output_of(process) == "done\n"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("preload", [False, True])
 @pytest.mark.parametrize("worker", ["sync", "gthread", "gevent"])
 def test_gunicorn(cluster: Cluster, worker: str, preload: bool, tmp_path: Path) -> None:

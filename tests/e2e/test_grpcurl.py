@@ -13,7 +13,7 @@ from tests.e2e.commands import run
 from tests.e2e.grpcurl import REQUESTS, VALUE, Answer, call, check_every_rpc, encoded, grpcurl, messages
 from tests.e2e.harness import Cluster, running, tool
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 # Each RPC that cannot succeed in this cluster, with a request, its status, and a part of its message.
 CHANGES: dict[str, tuple[Answer, str, str]] = {

@@ -22,6 +22,7 @@ def _page(member: Member, path: str) -> str:
     return text
 
 
+@pytest.mark.long
 def test_metrics_are_as_promtool_wants_them(cluster: Cluster) -> None:
     for member in cluster:
         metrics = _page(member, "/metrics")

@@ -15,10 +15,13 @@ The CPU time of a wake-up varies severalfold between machines, so the 5 % target
 """
 
 
+@pytest.mark.long
 @pytest.mark.e2e
 def test_an_idle_cluster_uses_little_memory_and_has_no_busy_loop(tmp_path: Path) -> None:
-    # A flush starts 10 s after the first write (`store.flush_interval_ms`), and pauses for up to 4 s.
+    settings = "[store]\nflush_interval_ms = 1000\n"  # The last flush must end before the measurement begins.
     figures = asyncio.run(
-        idle(tmp_path / "cluster", settle_seconds=16, window_seconds=10, core_share_max=BUSY_LOOP_SHARE)
+        idle(
+            tmp_path / "cluster", settle_seconds=4, window_seconds=4, core_share_max=BUSY_LOOP_SHARE, settings=settings
+        )
     )
     assert figures["share of a core"]

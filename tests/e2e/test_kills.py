@@ -6,13 +6,13 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.kills import Victims, kill_rounds
+from tests.tiers import short_and_long
 
 
 @pytest.mark.e2e
 @pytest.mark.parametrize(
-    "victims",
-    [pytest.param(each, id=each.value, marks=[pytest.mark.alone] * (each is Victims.LEADER)) for each in Victims],
+    "victims", short_and_long([Victims.LEADER], [Victims.RANDOM, Victims.ALL]), ids=lambda each: each.value
 )
 def test_nothing_acknowledged_is_lost_by_kill_9(victims: Victims, tmp_path: Path) -> None:
-    figures = asyncio.run(kill_rounds(tmp_path / "cluster", victims, rounds=1))
+    figures = asyncio.run(kill_rounds(tmp_path / "cluster", victims, rounds=1, writes=2000))
     assert figures["acknowledged writes"]

@@ -16,7 +16,7 @@ from ostraka.v1.lease_pb2_grpc import LeaseStub
 from tests.e2e.commands import run
 from tests.e2e.harness import running, tool, until
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 KEYS = ["a", "n", "u", "z"]
 TTL_MS = 600_000

@@ -19,7 +19,7 @@ from ostraka_server.config import Limits
 from tests.e2e.harness import SHARD, Cluster, configured, tool
 from tests.e2e.undisturbed import undisturbed
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 EXCHANGE = "/ostraka.v1.Exchange/Exchange"
 MiB = 1 << 20

@@ -130,6 +130,7 @@ def bash(cluster: Cluster, script: str, directory: Path) -> subprocess.Completed
     )
 
 
+@pytest.mark.long
 def test_losing_the_lock_stops_detached_processes_that_ignore_sigterm(cluster: Cluster) -> None:
     script = f"trap '' TERM; {DETACHES}; sleep 60"
     with started(cluster, "lock", "--ttl", "3", "--kill-after", "0.1", "taken", "--", "sh", "-c", script) as process:
@@ -139,6 +140,7 @@ def test_losing_the_lock_stops_detached_processes_that_ignore_sigterm(cluster: C
     assert not runs(detached)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("holder", [("lock", "outlived"), ("elect", "outlived", "me")])
 def test_the_lock_is_held_until_a_detached_process_exits(cluster: Cluster, holder: tuple[str, ...]) -> None:
     with started(cluster, *holder, "--", "sh", "-c", f"echo $$; {DETACHES}; exit 9") as process:
@@ -162,6 +164,7 @@ def test_leave_background_releases_the_lock_when_the_command_exits(cluster: Clus
             os.kill(int(detached), signal.SIGKILL)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR1])
 def test_a_signal_that_ends_the_command_also_stops_its_detached_processes(cluster: Cluster, number: int) -> None:
     with started(cluster, "lock", "ended", "--", "sh", "-c", f"{DETACHES}; sleep 60") as process:
@@ -182,6 +185,7 @@ def test_sigkill_of_the_wrapper_kills_the_process_tree(cluster: Cluster, kill: C
         assert finish(process) == ("", "", -signal.SIGKILL)
 
 
+@pytest.mark.long
 def test_a_killed_supervisor_is_reported(cluster: Cluster) -> None:
     script = "trap 'kill -KILL $PPID' USR1; kill -USR1 $PPID; while :; do sleep 0.05; done"
     with started(cluster, "lock", "unsupervised", "--", "sh", "-c", script) as process:
@@ -189,6 +193,7 @@ def test_a_killed_supervisor_is_reported(cluster: Cluster) -> None:
         assert finish(process) == ("", warning, 128 + signal.SIGKILL)
 
 
+@pytest.mark.long
 def test_every_catchable_signal_is_forwarded(cluster: Cluster) -> None:
     uncatchable = {signal.SIGKILL, signal.SIGSTOP}
     not_forwarded = {signal.SIGCHLD, signal.SIGCONT, signal.SIGPIPE, signal.SIGXFSZ}
@@ -202,6 +207,7 @@ def test_every_catchable_signal_is_forwarded(cluster: Cluster) -> None:
         assert on_lock(cluster, "signalled", "locked")
 
 
+@pytest.mark.long
 def test_the_tree_is_suspended_with_the_wrapper_and_resumed_only_under_the_lock(cluster: Cluster) -> None:
     with started(cluster, "lock", "--ttl", "3", "suspended", "--", "sh", "-c", f"{DETACHES}; sleep 60") as process:
         detached = line(process)
@@ -213,6 +219,7 @@ def test_the_tree_is_suspended_with_the_wrapper_and_resumed_only_under_the_lock(
     assert not runs(detached)
 
 
+@pytest.mark.long
 def test_a_short_suspension_keeps_the_lock(cluster: Cluster) -> None:
     with started(cluster, "lock", "--ttl", "600", "resumed", "--", "sh", "-c", f"{DETACHES}; sleep 60") as process:
         detached = line(process)
@@ -224,6 +231,7 @@ def test_a_short_suspension_keeps_the_lock(cluster: Cluster) -> None:
         assert finish(process) == ("", "", 128 + signal.SIGTERM)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "script",
     [
@@ -262,6 +270,7 @@ def test_ctrl_c_ends_a_shell_loop(cluster: Cluster, is_waiting: bool) -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.long
 def test_without_a_subreaper_known_descendants_are_stopped_and_no_more_is_claimed(cluster: Cluster) -> None:
     without = (sys.executable, "-c", RUNS_WITHOUT.format(names="SIGCHLD pthread_sigmask"))
     with started(cluster, "lock", "--ttl", "3", "polled", "--", *STARTS_ANOTHER, before=without) as process:
@@ -272,6 +281,7 @@ def test_without_a_subreaper_known_descendants_are_stopped_and_no_more_is_claime
     assert not runs(sleeping)
 
 
+@pytest.mark.long
 def test_a_command_runs_without_the_signals_that_windows_lacks(cluster: Cluster) -> None:
     names = "SIGHUP SIGQUIT SIGKILL SIGCHLD SIGSTOP SIGCONT SIGTSTP SIGTTIN SIGTTOU pthread_sigmask sigwaitinfo"
     without = (sys.executable, "-c", RUNS_WITHOUT.format(names=names))
@@ -282,6 +292,7 @@ def test_a_command_runs_without_the_signals_that_windows_lacks(cluster: Cluster)
     assert not runs(sleeping)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGUSR1])
 @pytest.mark.parametrize("waiting", [("lock", "{}", "--", "true"), ("elect", "{}", "me", "--", "true")])
 def test_a_waiter_that_receives_a_signal_leaves_the_queue(
@@ -306,6 +317,7 @@ def test_a_waiter_that_receives_a_signal_leaves_the_queue(
     asyncio.run(scenario())
 
 
+@pytest.mark.long
 def test_an_interrupted_process_group_ends_silently_with_130(cluster: Cluster) -> None:
     with ExitStack() as all_of_them:
         processes = [
@@ -319,6 +331,7 @@ def test_an_interrupted_process_group_ends_silently_with_130(cluster: Cluster) -
     assert ends == [("", "", 130)] * INTERRUPTED
 
 
+@pytest.mark.long
 def test_in_a_terminal_the_command_is_in_front_and_ctrl_c_reaches_it_once(cluster: Cluster) -> None:
     keyboard, terminal = pty.openpty()
     command = ("lock", "typed", "--", sys.executable, "-c", COUNTS)

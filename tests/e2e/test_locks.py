@@ -104,6 +104,7 @@ def test_a_holder_that_was_stopped_past_its_time_is_refused(cluster: Cluster) ->
     asyncio.run(scenario())
 
 
+@pytest.mark.long
 def test_waiters_are_served_in_order_through_kills_of_the_leader(tmp_path: Path) -> None:
     async def scenario() -> None:
         served: list[int] = []

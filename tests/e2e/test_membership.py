@@ -9,20 +9,24 @@ import pytest
 from ostraka.cli.exits import Exit
 from tests.e2e.commands import OSTRAKA, output, run
 from tests.e2e.harness import configured
-from tests.e2e.load import Load
+from tests.e2e.load import BACKGROUND_PAUSE_S, Load
 from tests.e2e.membership import REMOVED, SETTINGS, Operator, exits_as_removed, replace_every_node
 from tests.e2e.proof import prove
 from tests.e2e.upgrade import TODAY, end_node, replicas_agree
 from tests.upgrade import releases
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.first]
 
 
+@pytest.mark.long
 def test_a_dead_a_wiped_and_a_running_node_are_replaced_under_load(tmp_path):
-    figures = asyncio.run(replace_every_node(tmp_path / "run", rounds=1, callers=20, records_max=2000))
+    figures = asyncio.run(
+        replace_every_node(tmp_path / "run", rounds=1, callers=8, records_max=2000, pause_s=BACKGROUND_PAUSE_S)
+    )
     assert len(figures["replacements s"]) == 3
 
 
+@pytest.mark.long
 def test_one_node_grows_to_three_with_tls_and_survives_a_change_of_all_addresses(tmp_path):
     certs = tmp_path / "certs"
 
@@ -35,7 +39,7 @@ def test_one_node_grows_to_three_with_tls_and_survives_a_change_of_all_addresses
             await cluster.until_ready(client)
             await client.split("city/M")
             await operator.load_cities(500)
-            async with Load(client, "load/", callers=5) as load:
+            async with Load(client, "load/", callers=5, pause_s=BACKGROUND_PAUSE_S) as load:
                 await add("n2")
                 assert await operator.voters() == {"n1"}
                 await add("n3")
@@ -88,6 +92,7 @@ def test_the_data_directory_of_a_removed_node_is_rejected(tmp_path):
     assert f"{removed.node.directory / 'data'} is no longer needed" in alone.stderr
 
 
+@pytest.mark.long
 def test_the_previous_release_is_upgraded_with_a_dead_node_which_is_then_replaced(tmp_path):
     old_release = releases.install(releases.wheel(9), tmp_path / "old")
     runs = dict.fromkeys(("n1", "n2", "n3"), old_release)
@@ -109,7 +114,7 @@ def test_the_previous_release_is_upgraded_with_a_dead_node_which_is_then_replace
         rejected = await asyncio.to_thread(run, OSTRAKA, f"--endpoints={cluster.endpoints[0]}", "upgrade", "--finish")
         assert rejected.returncode != 0
         assert "--without n3" in rejected.stderr
-        async with Load(client, "load/", callers=5) as load:
+        async with Load(client, "load/", callers=5, pause_s=BACKGROUND_PAUSE_S) as load:
             await operator.run("upgrade", "--finish", "--without", "n3")
             await operator.admit(cluster.join("n4", through=cluster["n1"]), "replace", "n3", "n4")
         await prove(load, tmp_path / "history.jsonl")

@@ -18,7 +18,7 @@ from tests.e2e.monitored import queries
 from tests.e2e.prometheus import Prometheus, prometheus
 from tests.e2e.splits import until_whole
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 CALLERS = 4
 KEYS = 20

@@ -18,7 +18,7 @@ from ostraka.v1.kv_pb2 import RangeRequest, RangeResponse
 from tests.e2e.harness import Cluster, configured, until
 from tests.e2e.member import Member
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 REFUSED = 4
 SETTINGS = "[log]\nretain_entries = 10\nsegment_bytes = 16777216\n[store]\nflush_interval_ms = 50\n"

@@ -12,7 +12,7 @@ from tests.e2e.harness import Cluster, configured, running, until
 from tests.e2e.member import Member
 from tests.e2e.overload import NODE_MIB_MAX
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 SMALL, LARGE = Offer(100_000, 128, frame_calls=200), Offer(200, 1_000_000, frame_calls=1)
 BURSTS = 5

@@ -18,7 +18,7 @@ from tests.e2e.member import DIES_WITH_US, environment
 from tests.e2e.packages import Built, Environment, build, export, tracked, wheel_of
 from tests.repo.sources import ROOT
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
 

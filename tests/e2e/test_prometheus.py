@@ -16,7 +16,7 @@ from tests.e2e.harness import GROUP, configured, tool, until
 from tests.e2e.prometheus import OFFERED, prometheus
 from tests.node.test_metric_definitions import exposed
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 PUTS = 500
 REGISTRATIONS = 1

@@ -28,6 +28,8 @@ from tests.e2e.member import DIES_WITH_US, environment
 from tests.e2e.network import private_network
 from tests.repo.sources import ROOT
 
+pytestmark = pytest.mark.first
+
 # The README's first block is not executed like the others: the test starts `make run`, and `make test` starts the test.
 BEGIN = ["make run", "make test"]
 _READ_SETTINGS = """

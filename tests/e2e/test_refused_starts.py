@@ -20,7 +20,7 @@ from tests.e2e.harness import Cluster, configured
 from tests.e2e.member import Member
 from tests.e2e.undisturbed import undisturbed
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 USAGE, REFUSED = 2, 4
 

@@ -10,14 +10,14 @@ from ostraka import OstrakaError
 from tests.e2e.commands import output
 from tests.e2e.grpcurl import check_every_rpc
 from tests.e2e.harness import SHARD, configured, until
-from tests.e2e.load import Load
+from tests.e2e.load import BACKGROUND_PAUSE_S, Load
 from tests.e2e.membership import WAIT, Operator
 from tests.e2e.proof import prove
 from tests.e2e.scale_out import SETTINGS, grow_and_shrink, stored_shards, until_placed, voters_by_shard
 from tests.e2e.upgrade import TODAY, replicas_agree
 from tests.upgrade import releases
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.first]
 
 BOUNDARY = "m"
 SHARDS = 2
@@ -91,6 +91,7 @@ def _send_every_request(release, member):
     assert not release or sdk.startswith(release[-1].removeprefix("PYTHONPATH="))
 
 
+@pytest.mark.long
 def test_a_node_without_the_shard_handles_every_request_of_both_sdks(arranged, old_release):
     _, outsider, _ = arranged
     for release in (old_release, TODAY):
@@ -98,12 +99,14 @@ def test_a_node_without_the_shard_handles_every_request_of_both_sdks(arranged, o
     assert not stored_shards(outsider)
 
 
+@pytest.mark.long
 def test_a_node_without_the_shard_handles_every_rpc_from_grpcurl(arranged):
     cluster, outsider, shared_voters = arranged
     check_every_rpc(cluster, outsider.endpoint, voter=shared_voters[0], shards=SHARDS)
     assert not stored_shards(outsider)
 
 
+@pytest.mark.long
 def test_a_node_without_the_shard_handles_requests_while_the_system_group_has_no_leader(arranged, old_release):
     cluster, outsider, shared_voters = arranged
 
@@ -131,7 +134,7 @@ def test_the_shards_of_a_killed_node_return_to_three_live_voters_without_a_comma
         async with cluster.client(timeout=30) as client:
             await client.transfer_leader(SHARD, victim)
             await Operator(cluster).run("placement", "--resume")
-            async with Load(client, "load/", callers=2) as load:
+            async with Load(client, "load/", callers=2, pause_s=BACKGROUND_PAUSE_S) as load:
                 assert stored_shards(cluster[victim])
                 cluster[victim].kill()
                 await until(lambda: is_repaired(client), f"no group depends on {victim}", 60)
@@ -145,6 +148,9 @@ def test_the_shards_of_a_killed_node_return_to_three_live_voters_without_a_comma
     asyncio.run(scenario())
 
 
+@pytest.mark.long
 def test_no_request_fails_while_a_cluster_grows_from_three_nodes_to_six_and_shrinks_back(tmp_path):
-    figures = asyncio.run(grow_and_shrink(tmp_path / "run", rounds=1, callers=4, records_max=500))
+    figures = asyncio.run(
+        grow_and_shrink(tmp_path / "run", rounds=1, callers=4, records_max=500, pause_s=BACKGROUND_PAUSE_S)
+    )
     assert figures["nodes"] == ["n4", "n5", "n6"]

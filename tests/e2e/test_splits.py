@@ -16,6 +16,7 @@ ALL_HISTORY = "\n[history]\nage_ms = 0\nrevisions = 0\n"
 """Else what was replaced long ago is compacted as soon as somebody leads."""
 
 
+@pytest.mark.long
 def test_nothing_is_lost_where_shards_are_split_in_use_and_then_nodes_die(tmp_path):
     figures = asyncio.run(splits_and_kills(tmp_path / "splits", callers=20, records_max=2000))
     assert figures["kills"] == 3
@@ -40,6 +41,7 @@ def test_nodes_that_start_again_find_the_same_shards(tmp_path):
     asyncio.run(run())
 
 
+@pytest.mark.long
 def test_a_directory_of_the_first_release_is_split(tmp_path):
     """Once it is raised to today's feature level. What it held is there, now and then."""
     archive = releases.folder(releases.RELEASED[0]) / "killed-3.tar.xz"

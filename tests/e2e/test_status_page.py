@@ -22,7 +22,7 @@ from ostraka.cli.dev.ports import HOST
 from tests.e2e.browser import browser
 from tests.e2e.harness import Cluster, running, until
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 BYTES_MAX = 100_000
 HARMFUL = "<img src=x onerror=document.title='broken'>\n\x1b[31m"

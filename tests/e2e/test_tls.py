@@ -13,7 +13,7 @@ from ostraka.errors import ConnectionLost
 from tests.certificates import EXPIRED, made
 from tests.e2e.commands import OSTRAKA, output, run
 from tests.e2e.harness import Cluster, configured, tool, until
-from tests.e2e.load import Load
+from tests.e2e.load import BACKGROUND_PAUSE_S, Load
 from tests.e2e.proof import prove
 
 pytestmark = pytest.mark.e2e
@@ -37,6 +37,7 @@ async def refusal(cluster: Cluster, **files: Path) -> str:
     return str(lost.value)
 
 
+@pytest.mark.long
 def test_only_who_shows_a_good_certificate_is_let_in(tmp_path: Path) -> None:
     certs = made(tmp_path / "certs", *NODES, clients=("shop",))
     foreign = made(tmp_path / "foreign", *NODES, clients=("shop",))
@@ -69,6 +70,7 @@ def test_only_who_shows_a_good_certificate_is_let_in(tmp_path: Path) -> None:
         assert len(json.loads(told)["members"]) == 3
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("stranger", "days", "why"),
     [
@@ -94,6 +96,7 @@ def test_a_node_without_its_own_good_certificate_is_refused_by_name_of_the_cause
         assert "serving" not in cluster["n3"].log_text()
 
 
+@pytest.mark.long
 def test_a_node_with_the_wrong_files_does_not_start_and_says_why(tmp_path: Path) -> None:
     certs = made(tmp_path / "certs", *NODES)
     with configured(tmp_path / "cluster", certs=certs) as cluster:
@@ -109,7 +112,7 @@ def test_certificates_are_replaced_under_load_and_no_call_is_lost(tmp_path: Path
     async def rotate() -> None:
         async with cluster.client(cert=certs / "shop.crt", key=certs / "shop.key") as client:
             await cluster.until_ready(client)
-            load = Load(client, "rotating/", callers=50)
+            load = Load(client, "rotating/", callers=10, pause_s=BACKGROUND_PAUSE_S)
             async with load:
                 for _ in range(ROTATIONS):
                     made(certs, *NODES, clients=("shop",))

@@ -8,6 +8,8 @@ import pytest
 from tests.e2e.power_loss import survives_power_losses
 from tests.e2e.traced import traced_writes
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.e2e
 def test_what_is_said_to_be_accepted_was_synced_before(tmp_path: Path) -> None:

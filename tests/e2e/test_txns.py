@@ -6,10 +6,12 @@ import pytest
 
 from tests.e2e.dying import MOMENTS
 from tests.e2e.txns import die_between_steps
+from tests.tiers import short_and_long
 
 pytestmark = pytest.mark.e2e
 
 
-def test_whoever_dies_between_two_steps_leaves_all_of_a_transaction_or_nothing(tmp_path):
-    figures = asyncio.run(die_between_steps(tmp_path, callers=10, deaths=len(MOMENTS)))
-    assert figures["transfers"] > 10
+@pytest.mark.parametrize("deaths", short_and_long([2], [len(MOMENTS)]))
+def test_whoever_dies_between_two_steps_leaves_all_of_a_transaction_or_nothing(tmp_path, deaths):
+    figures = asyncio.run(die_between_steps(tmp_path, callers=10, deaths=deaths))
+    assert figures["transfers"] > deaths

@@ -10,6 +10,7 @@ from tests.e2e.watch_sizes import large_delete, many_watchers, stopped_consumers
 pytestmark = pytest.mark.e2e
 
 
+@pytest.mark.long
 def test_watchers_deliver_the_committed_history_through_a_split_a_leader_kill_and_a_replacement(tmp_path):
     figures = asyncio.run(follow_through_faults(tmp_path / "cluster", kills=1))
     assert figures["shards"] == 2
@@ -20,6 +21,7 @@ def test_many_watchers_of_one_key_receive_every_event_in_order(cluster):
     assert asyncio.run(many_watchers(cluster, watchers=100, events=50))["events delivered"] == 5000
 
 
+@pytest.mark.long
 def test_stopped_consumers_are_sent_nothing_delay_nobody_and_then_catch_up(cluster):
     assert asyncio.run(stopped_consumers(cluster, puts=128, seconds=0))["MiB missed by each"] == 2
 

@@ -9,11 +9,12 @@ from uuid import uuid4
 
 from ostraka.checking import Outcome
 from tests.e2e.harness import Cluster
-from tests.e2e.load import Load
+from tests.e2e.load import BACKGROUND_PAUSE_S, Load
 from tests.e2e.proof import prove
 
 CALLERS = 4
-ALONE_SECONDS = 0.3
+WRITES = 8
+"""The number of writes that must be acknowledged before and after the disturbance."""
 
 
 @asynccontextmanager
@@ -21,11 +22,11 @@ async def undisturbed(cluster: Cluster, keep: Path) -> AsyncIterator[None]:
     """AssertionError where a node that runs at the beginning ends, a call fails, or something is lost meanwhile."""
     pids = {member.name: member.pid for member in cluster if member.runs}
     async with cluster.client() as client:
-        load = Load(client, f"undisturbed {uuid4()}/", callers=CALLERS)
+        load = Load(client, f"undisturbed {uuid4()}/", callers=CALLERS, pause_s=BACKGROUND_PAUSE_S)
         async with load:
-            await load.run(ALONE_SECONDS)
+            await load.until_written(WRITES)
             yield
-            await load.run(ALONE_SECONDS)
+            await load.until_written(WRITES)
         assert {member.name: member.pid for member in cluster if member.runs} == pids
         failed = [operation for operation in load.history.operations() if operation.outcome is not Outcome.OK]
         assert not failed, f"{len(failed)} calls did not succeed, such as {failed[:3]}"

@@ -31,7 +31,7 @@ SHORT_LOG = "\n[log]\nretain_entries = 20\n[store]\nflush_interval_ms = 200\n"
 FEATURES = {"append", "transfer", "lease", "lock", "read_position", "split"}
 
 
-async def rolls(directory, old_level, rounds, callers, records_max=None, *, short_log=False):
+async def rolls(directory, old_level, rounds, callers, records_max=None, *, short_log=False, pause_s=0.0):
     """Figures of so many upgrades and downgrades. AssertionError where something is lost, or a call not answered.
 
     With a short log, nodes that were away take snapshots of those of the other release."""
@@ -50,12 +50,12 @@ async def rolls(directory, old_level, rounds, callers, records_max=None, *, shor
             await mixed.ostraka(old, "load", str(directory / "cities.jsonl"))
             for number, release in enumerate((TODAY, old) * rounds):
                 before = mixed.snapshots()
-                async with callers_of_both_releases(cluster, str(number), callers, old, told):
+                async with callers_of_both_releases(cluster, str(number), callers, old, told, pause_s):
                     await mixed.become(release)
                     await mixed.hold_the_cities(release)
                 await replicas_agree(cluster, client)
                 assert mixed.snapshots() > before or not short_log, "nobody took a snapshot"
-            async with callers_of_both_releases(cluster, "last", callers, old, told):
+            async with callers_of_both_releases(cluster, "last", callers, old, told, pause_s):
                 await mixed.become(TODAY)
                 await mixed.finish(old, old_level)
                 await mixed.hold_the_cities(old)
@@ -181,10 +181,10 @@ def _stores(member):
 
 
 @asynccontextmanager
-async def callers_of_both_releases(cluster, name, count, old, told):
+async def callers_of_both_releases(cluster, name, count, old, told, pause_s):
     """Callers with the SDKs of both releases, while this is entered. What came of their calls is added to `told`."""
     sdks = {f"{name} old": old, f"{name} today": TODAY}
-    started = [await _start_callers(cluster, each, count // 2, release) for each, release in sdks.items()]
+    started = [await _start_callers(cluster, each, count // 2, release, pause_s) for each, release in sdks.items()]
     try:
         yield
         ended = await asyncio.gather(*map(_end_callers, started))
@@ -199,9 +199,10 @@ async def callers_of_both_releases(cluster, name, count, old, told):
         told.append(figures)
 
 
-async def _start_callers(cluster, name, callers, release):
+async def _start_callers(cluster, name, callers, release, pause_s):
     """Callers in a process of their own, once they ask."""
     options = (f"--callers={callers}", f"--prefix={name}/", f"--keep={cluster.directory / name}.jsonl")
+    options += (f"--pause={pause_s}",)
     command = (*DIES_WITH_US, *release, sys.executable, "-m", "tests.e2e.caller", *options, *cluster.endpoints)
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(*command, env=environment(), stdin=pipe, stdout=pipe)

@@ -21,17 +21,26 @@ BLIND_BELOW = 60
 
 
 @pytest.mark.fuzz
+def test_a_short_campaign_breaks_no_decoder() -> None:
+    tally = attack(1, range(1000))
+    _expect_none(tally)
+    assert tally.cases.total() == 1000
+
+
+@pytest.mark.long
+@pytest.mark.fuzz
 def test_every_decoder_decodes_or_refuses_by_name() -> None:
     tally = attack(2, range(MESSAGES))
     _expect_none(tally)
     with all_decoders() as decoders:
         assert {decoder.name for decoder in decoders} == tally.cases.keys()
         for decoder in decoders:
-            cases, refused = tally.cases[decoder.name], tally.refused[decoder.name]
-            if decoder.refusals and cases >= BLIND_BELOW:
-                assert 0 < refused < cases, f"{decoder.name}: {refused} of {cases} were refused"
+            tried, refused = tally.cases[decoder.name], tally.refused[decoder.name]
+            if decoder.refusals and tried >= BLIND_BELOW:
+                assert 0 < refused < tried, f"{decoder.name}: {refused} of {tried} were refused"
 
 
+@pytest.mark.long
 @pytest.mark.fuzz
 def test_replicas_keep_to_their_promises_whatever_they_are_told() -> None:
     tally = endure(1, range(MESSAGES // TOLD))

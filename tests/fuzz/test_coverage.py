@@ -5,6 +5,8 @@ from __future__ import annotations
 import ast
 from collections.abc import Iterator
 
+import pytest
+
 from tests.fuzz.campaign import all_decoders
 from tests.repo import sources
 
@@ -59,6 +61,7 @@ def _found() -> set[str]:
     return found
 
 
+@pytest.mark.long
 def test_every_function_that_reads_bytes_is_named_by_a_decoder() -> None:
     with all_decoders() as decoders:
         named = {site for decoder in decoders for site in decoder.sites}

@@ -34,6 +34,7 @@ def test_a_life_follows_from_its_seed_and_number() -> None:
     assert lives[0].told == lives[1].told != lives[2].told
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", Kind)
 def test_a_bug_is_found_and_told_by_few_messages(kind: Kind) -> None:
     of_kind = [number for number in range(60) if kind_of(number) is kind]

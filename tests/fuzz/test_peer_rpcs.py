@@ -18,7 +18,7 @@ from tests.fuzz.shapes import fill
 from tests.peers.test_unary import responder, send
 from tests.simulation.stack.cluster import Cluster, run
 
-pytestmark = pytest.mark.fuzz
+pytestmark = [pytest.mark.fuzz, pytest.mark.long]
 
 CASES = 30
 """The number of requests for each RPC."""

@@ -79,6 +79,7 @@ async def test_a_shard_moves_away_and_back_without_losing_a_write(clock):
         await nodes.until(lambda: (nodes[1].stores, nodes[2].stores) == ([1], []))
 
 
+@pytest.mark.long
 @virtual_time
 async def test_the_learner_of_an_abandoned_move_is_deleted_after_a_minute(clock):
     async with started(clock) as nodes:
@@ -95,6 +96,7 @@ async def test_the_learner_of_an_abandoned_move_is_deleted_after_a_minute(clock)
         assert learner.shards == []
 
 
+@pytest.mark.long
 @virtual_time
 async def test_outdated_notices_neither_reopen_a_deleted_replica_nor_delete_a_voter(clock):
     async with started(clock) as nodes:

@@ -140,6 +140,7 @@ SABOTAGE: Mapping[str, tuple[type, str, Callable[..., Any]]] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("bug", SABOTAGE)
 def test_a_bug_is_found(monkeypatch: pytest.MonkeyPatch, bug: str) -> None:
     _put_in(bug, monkeypatch)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import shutil
 import subprocess
 from collections.abc import Sequence
 from typing import cast
@@ -19,6 +18,7 @@ from ostraka_server.disk.store import DamagedStore
 from ostraka_server.metrics.registry import Metric
 from ostraka_server.node import metric_definitions
 from ostraka_server.shard.divergence import Mismatch
+from tests.e2e.harness import tool
 from tests.metered_node import FREE, NEEDED, SYNC_S, MeteredNode
 
 DECLARED = [
@@ -250,11 +250,9 @@ def exposed() -> str:
     return text
 
 
+@pytest.mark.long
 def test_promtool_finds_nothing_to_complain_of() -> None:
-    promtool = shutil.which("promtool")
-    if promtool is None:
-        pytest.fail("promtool is missing: `make tools` installs it")
-    checked = subprocess.run([promtool, "check", "metrics"], input=exposed(), capture_output=True, text=True)
+    checked = subprocess.run([tool("promtool"), "check", "metrics"], input=exposed(), capture_output=True, text=True)
     assert (checked.returncode, checked.stdout + checked.stderr) == (0, "")
 
 

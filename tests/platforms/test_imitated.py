@@ -13,7 +13,7 @@ import pytest
 from tests.e2e.member import DIES_WITH_US, STOP_SECONDS_MAX, environment
 from tests.platforms.imitation import MACOS, WINDOWS, imitating
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 CLI = ("-m", "ostraka.cli")
 Python = Callable[..., subprocess.CompletedProcess[bytes]]

@@ -22,7 +22,7 @@ INDEX = "docs/README.md"
 # Only code blocks and code spans are searched for commands, because prose such as "make sure" is not a command.
 CODE = "\n".join("\n".join(re.findall(r"```.*?```|`[^`\n]+`", text, flags=re.DOTALL)) for text in DOCUMENTS.values())
 MAKEFILE = (sources.ROOT / "Makefile").read_text()
-TARGETS = set(re.findall(r"^([a-z]+):", MAKEFILE, flags=re.MULTILINE))
+TARGETS = set(re.findall(r"^((?!static-)[a-z-]+):", MAKEFILE, flags=re.MULTILINE))
 UNFINISHED = re.compile("TO" + r"DO|FIX" + r"ME|\bX" + r"XX\b")
 LINK = re.compile(r"\]\(([^)\s]+)\)")
 SERVER = sources.ROOT / "server" / "ostraka_server"
@@ -36,7 +36,7 @@ def mentioned(pattern: str) -> set[str]:
 
 
 def test_the_make_targets_in_the_documents_exist() -> None:
-    assert mentioned(r"\bmake ([a-z]+)") - TARGETS == set()
+    assert mentioned(r"\bmake ([a-z][a-z-]*)") - TARGETS == set()
 
 
 def test_the_ostraka_commands_in_the_documents_exist() -> None:
@@ -55,7 +55,7 @@ def test_the_parts_in_the_documents_exist() -> None:
 
 
 def test_make_help_lists_every_target() -> None:
-    listed = set(re.findall(r"^([a-z]+):.*## ", MAKEFILE, flags=re.MULTILINE))
+    listed = set(re.findall(r"^([a-z-]+):.*## ", MAKEFILE, flags=re.MULTILINE))
     assert listed == TARGETS
     phony = re.search(r"^\.PHONY: (.*)$", MAKEFILE, flags=re.MULTILINE)
     assert phony and set(phony[1].split()) == TARGETS

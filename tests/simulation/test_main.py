@@ -36,6 +36,7 @@ def test_the_trace_is_every_event(capsys: pytest.CaptureFixture[str]) -> None:
     assert capsys.readouterr().out.count("\n") > SUBJECT.run(SUBJECT.draw(0)).events > 100
 
 
+@pytest.mark.long
 def test_a_violation_is_told_with_its_invariant_the_events_before_it_and_the_line_that_repeats_it(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
@@ -49,6 +50,7 @@ def test_a_violation_is_told_with_its_invariant_the_events_before_it_and_the_lin
     assert failed.failure is not None and failed.failure.last_events[-1] in told
 
 
+@pytest.mark.long
 @pytest.mark.simulation
 def test_a_campaign_shrinks_what_fails_draws_it_and_ends_in_a_line_of_json(
     capsys: pytest.CaptureFixture[str], tmp_path: Path

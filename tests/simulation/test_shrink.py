@@ -96,6 +96,7 @@ def test_the_budget_holds_in_runs_and_in_time() -> None:
     assert shrinker.runs == 5
 
 
+@pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize("name", ["accepted before sync", "own vote before sync", "nothing adopted"])
 def test_a_mutants_schedule_shrinks_to_few_injections(name: str) -> None:

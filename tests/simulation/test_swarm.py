@@ -35,6 +35,7 @@ def test_the_order_of_runs_counts_in_the_combined_hash() -> None:
     assert summary(ran(1), ran(2)).digest != summary(ran(2), ran(1)).digest
 
 
+@pytest.mark.long
 @pytest.mark.simulation
 def test_a_campaign_runs_each_seed_once_and_a_sample_twice_wherever_they_run() -> None:
     size = Size(3, Unit.SEEDS)

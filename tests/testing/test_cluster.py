@@ -107,6 +107,7 @@ def test_a_broken_lock_fences_its_holder_also_in_a_coroutine(cluster):
         cluster.break_lock(b"\xffjob")
 
 
+@pytest.mark.long
 def test_a_reset_undoes_everything_that_a_test_has_left(cluster):
     client = cluster.client(timeout=60)
     for number in range(18):
@@ -150,6 +151,7 @@ def test_a_reset_frees_a_lock_that_has_waiters(cluster):
     assert (info.HasField("holder"), info.waiter_count) == (False, 0)
 
 
+@pytest.mark.long
 def test_a_cluster_with_more_nodes_than_replicas_can_be_reset_after_a_move():
     with Cluster(4, replicas=3, zones=2) as cluster:
         client = cluster.client(timeout=60)
@@ -165,6 +167,7 @@ def test_a_cluster_with_more_nodes_than_replicas_can_be_reset_after_a_move():
         assert client.get("key") is None
 
 
+@pytest.mark.long
 def test_a_failure_shows_the_logs_and_leaves_nothing(temporary, monkeypatch):
     monkeypatch.setenv("OSTRAKA_MISSPELLED", "a node would reject this variable")
     with pytest.raises(KeyError) as failure, Cluster(1) as cluster:  # noqa: PT012
@@ -180,6 +183,7 @@ def test_a_failure_shows_the_logs_and_leaves_nothing(temporary, monkeypatch):
             call()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("options", "problem", "logged"),
     [
@@ -194,6 +198,7 @@ def test_a_failed_start_shows_the_logs_and_leaves_nothing(temporary, options, pr
     assert list(temporary.iterdir()) == []
 
 
+@pytest.mark.long
 def test_the_start_is_repeated_if_another_program_takes_a_port(monkeypatch):
     with socket.create_server((ports.HOST, 0)) as other:
         taken = [other.getsockname()[1]]
@@ -235,6 +240,7 @@ with Cluster(1) as cluster:
 """
 
 
+@pytest.mark.long
 def test_nothing_is_left_when_the_test_process_is_killed(tmp_path):
     reader, writer = os.pipe()
     with open(reader), open(writer, "w"):

@@ -95,6 +95,7 @@ def test_a_cluster_is_replaced_only_if_it_cannot_be_reset():
 """
 
 
+@pytest.mark.long
 def test_the_guide_and_the_isolation_of_tests_with_xdist(run):
     """The guide's examples and the untidy tests pass, and the fenced example fails without its fence."""
     (fenced,) = (text for text in EXAMPLES if ", fence=lock" in text)

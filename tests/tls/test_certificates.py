@@ -13,6 +13,7 @@ from ostraka.tls import CertificateError
 from ostraka_server.config import Tls
 from ostraka_server.tls.certificates import Certificates, names_in
 from tests.certificates import made
+from tests.e2e.harness import tool
 
 
 def settings(certs: Path, node: str = "n1", **others: Path) -> Tls:
@@ -68,9 +69,10 @@ def test_the_expiry_is_that_of_the_certificate_which_is_shown(tmp_path: Path) ->
     assert certificates.expiry() == before, "its key has not come yet"
 
 
+@pytest.mark.long
 def test_a_kind_of_key_that_grpc_does_not_know_is_refused(tmp_path: Path) -> None:
     certs = made(tmp_path, "n1")
-    command = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=n1 -keyout n1.key -out n1.crt"
+    command = f"{tool('openssl')} req -x509 -newkey ed25519 -nodes -subj /CN=n1 -keyout n1.key -out n1.crt"
     subprocess.run(command.split(), cwd=certs, check=True, capture_output=True)
     with pytest.raises(CertificateError, match=r"n1\.crt has a key type that gRPC does not support \(Ed25519\)"):
         Certificates(settings(certs))

@@ -26,6 +26,7 @@ from ostraka_server import config
 from ostraka_server.api.grpc.server import listen, new_server
 from ostraka_server.tls.certificates import Certificates
 from tests.certificates import authority, made
+from tests.e2e.harness import tool
 
 EC = "ec -pkeyopt ec_paramgen_curve:"
 NEW_KEY = {
@@ -48,7 +49,8 @@ GRPC_ROOTS = "GRPC_DEFAULT_SSL_ROOTS_FILE_PATH"
 
 def issue(directory: Path, name: str, new_key: str) -> None:
     """Write NAME.crt and NAME.key. The name "ca" gives a root CA, which signs all others."""
-    command = f"openssl req -x509 -newkey {new_key} -nodes -subj /CN={name} -keyout {name}.key -out {name}.crt"
+    command = f"{tool('openssl')} req -x509 -newkey {new_key} -nodes -subj /CN={name}"
+    command += f" -keyout {name}.key -out {name}.crt"
     if name != "ca":
         command += " -CA ca.crt -CAkey ca.key -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"
     subprocess.run(command.split(), cwd=directory, check=True, capture_output=True)
@@ -83,6 +85,7 @@ def certs(tmp_path: Path) -> Path:
     return made(tmp_path / "certs", "n1")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("of_ca", "own"),
     [*((each, "ECDSA P-256") for each in FOR_CAS), *(("ECDSA P-256", each) for each in FOR_HANDSHAKES)],
@@ -93,6 +96,7 @@ def test_every_accepted_key_type_works_for_nodes_and_clients(tmp_path: Path, of_
     assert connects(node(tmp_path, client_ca=tmp_path / "ca.crt"), mutual(tmp_path))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("key_type", TYPES[len(FOR_HANDSHAKES) :])
 def test_other_key_types_are_rejected_by_name_at_startup_and_on_renewal(
     certs: Path, key_type: str, caplog: pytest.LogCaptureFixture
@@ -109,6 +113,7 @@ def test_other_key_types_are_rejected_by_name_at_startup_and_on_renewal(
     assert f"({key_type})" in caplog.text
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("key_type", TYPES[len(FOR_CAS) :])
 def test_an_unsupported_ca_is_rejected_unless_it_is_one_of_several(certs: Path, tmp_path: Path, key_type: str) -> None:
     issue(tmp_path, "ca", NEW_KEY[key_type])
@@ -122,6 +127,7 @@ def test_an_unsupported_ca_is_rejected_unless_it_is_one_of_several(certs: Path, 
         node(certs)
 
 
+@pytest.mark.long
 def test_ostraka_certs_does_not_issue_certificates_from_an_unsupported_ca(tmp_path: Path) -> None:
     issue(tmp_path, "ca", NEW_KEY["ECDSA secp256k1"])
     with pytest.raises(ValueError, match=r"the CA in .*\(ECDSA secp256k1\)"):
@@ -146,11 +152,13 @@ def test_an_invalid_copy_of_a_ca_does_not_hide_the_valid_one(certs: Path, days: 
     assert connects(node(certs, client_ca=certs / "ca.crt"), mutual(certs))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("anchor", "trusted"), [("root.crt", True), ("ca.crt", True), ("n1.crt", True), ("n2.crt", False)]
 )
 def test_a_client_may_trust_any_certificate_of_the_chain(tmp_path: Path, anchor: str, trusted: bool) -> None:
-    command = f"openssl req -x509 -newkey {EC}P-256 -nodes -subj /CN={{0}} -keyout {{0}}.key -out {{0}}.crt"
+    command = f"{tool('openssl')} req -x509 -newkey {EC}P-256 -nodes -subj /CN={{0}}"
+    command += " -keyout {0}.key -out {0}.crt"
     for each in (command.format("root"), command.format("ca") + " -CA root.crt -CAkey root.key"):
         subprocess.run(each.split(), cwd=tmp_path, check=True, capture_output=True)
     for name in ("n1", "n2"):

@@ -41,7 +41,7 @@ class Release:
         return json.loads(done.stdout)
 
 
-@pytest.fixture(scope="session", params=releases.RELEASED, ids=lambda level: f"release-{level}")
+@pytest.fixture(scope="session", params=releases.BY_TIER, ids=lambda level: f"release-{level}")
 def release(request, tmp_path_factory):
     """Each release in turn."""
     return Release(request.param, tmp_path_factory.mktemp("release"))

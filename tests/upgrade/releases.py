@@ -15,11 +15,14 @@ from typing import Any
 
 from tests.e2e.commands import output
 from tests.e2e.harness import GROUP
+from tests.tiers import short_and_long
 
 HERE = Path(__file__).parent
 CONTENTS = "contents.json"
 RELEASED = (4, 9, 10)
 """The feature levels that were released."""
+BY_TIER = short_and_long(RELEASED[-1:], RELEASED[:-1])
+"""The same levels as test parameters. Only the latest release is in the short tier."""
 
 
 def folder(level: int) -> Path:

@@ -14,11 +14,13 @@ from ostraka_server.levels import HIGHEST, SUPPORTED, Level
 from tests.e2e.harness import configured
 from tests.e2e.upgrade import replicas_agree
 from tests.repo.sources import ROOT
+from tests.tiers import short_and_long
 from tests.upgrade import administered, releases, sharded
 from tests.upgrade.api import Api
 from tests.upgrade.contents import Stage, answer, seen
 
 ARCHIVES = [archive for level in releases.RELEASED for archive in releases.archives(level)]
+LATEST_KILLED = releases.folder(releases.RELEASED[-1]) / "killed-3.tar.xz"
 ALL_HISTORY = "\n[history]\nage_ms = 0\nrevisions = 0\n"
 """Disables automatic compaction, which would discard the stored history as soon as a leader is elected."""
 
@@ -39,7 +41,11 @@ def test_every_level_has_a_version_and_every_earlier_version_has_a_record_and_a_
 
 
 @pytest.mark.e2e
-@pytest.mark.parametrize("archive", ARCHIVES, ids=lambda archive: f"{archive.parent.name}-{archive.name[:-7]}")
+@pytest.mark.parametrize(
+    "archive",
+    short_and_long([LATEST_KILLED], [each for each in ARCHIVES if each != LATEST_KILLED]),
+    ids=lambda archive: f"{archive.parent.name}-{archive.name[:-7]}",
+)
 def test_a_directory_opens_whole(archive, tmp_path):
     contents = releases.unpack(archive, tmp_path / "kept")
     with configured(tmp_path / "cluster", size=contents["nodes"], settings=ALL_HISTORY) as cluster:
@@ -57,6 +63,7 @@ def test_a_directory_opens_whole(archive, tmp_path):
 
 
 @pytest.mark.e2e
+@pytest.mark.long
 @pytest.mark.parametrize("level", [level for level in releases.RELEASED if level >= Level.SHARDS])
 def test_shards_leases_locks_and_transactions_in_flight_survive(level, tmp_path):
     contents = releases.unpack(releases.folder(level) / sharded.ARCHIVE, tmp_path / "kept")
@@ -74,7 +81,7 @@ def test_shards_leases_locks_and_transactions_in_flight_survive(level, tmp_path)
 
 
 @pytest.mark.e2e
-@pytest.mark.parametrize("archive", administered.ARCHIVES)
+@pytest.mark.parametrize("archive", short_and_long(administered.ARCHIVES[:1], administered.ARCHIVES[1:]))
 @pytest.mark.parametrize("level", [level for level in releases.RELEASED if level >= Level.MEMBERSHIP])
 def test_a_replaced_node_users_queues_and_the_etcd_prefix_survive(level, archive, tmp_path):
     contents = releases.unpack(releases.folder(level) / archive, tmp_path / "kept")

@@ -11,7 +11,7 @@ from tests.e2e.harness import running
 from tests.e2e.test_leases_by_id import with_stubs
 from tests.upgrade.conftest import Release
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 PROGRAM = """
 import sys

@@ -169,7 +169,7 @@ def test_a_request_is_rejected_before_it_is_proposed_or_a_release_executes_it_id
         assert_same(log, replay(log), theirs)
 
 
-@pytest.mark.parametrize("level", sorted({*releases.RELEASED, HIGHEST}))
+@pytest.mark.parametrize("level", [*releases.BY_TIER, HIGHEST])
 def test_a_request_is_rejected_as_not_upgraded_exactly_below_its_level(level):
     rejected = set()
     for command, reply, proposed in serve(level)[1]:

@@ -25,7 +25,7 @@ from tests.e2e.harness import configured, tool, until
 from tests.e2e.member import DIES_WITH_US
 from tests.upgrade import releases
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 MIB = 2**20
 TIMEOUT_S = 30.0

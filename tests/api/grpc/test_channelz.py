@@ -55,6 +55,7 @@ def test_it_shows_the_calls_of_a_server_beside_it() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_grpcurl_needs_no_proto_files_for_it() -> None:
     async def main() -> None:
         async with channelz() as address:

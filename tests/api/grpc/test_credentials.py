@@ -43,6 +43,7 @@ def test_a_token_needs_tls_or_a_loopback_peer(peer: str, security: bytes, is_acc
     assert bool(credentials_of(context).token_hash) == is_accepted
 
 
+@pytest.mark.long
 def test_a_service_runs_as_the_user_of_the_token_or_else_of_the_certificate(tmp_path: Path) -> None:
     for name in ("ca", "n1", "a.example"):
         issue(tmp_path, name, EC + "P-256")

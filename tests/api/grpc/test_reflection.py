@@ -57,6 +57,7 @@ async def grpcurl(*arguments: str) -> str:
     return output.decode()
 
 
+@pytest.mark.long
 def test_grpcurl_lists_describes_and_calls_without_proto_files() -> None:
     async def main() -> None:
         async with serving(add_all) as address:

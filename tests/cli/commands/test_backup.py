@@ -192,6 +192,7 @@ def test_invalid_arguments_change_nothing(backup, line: str, message: str) -> No
     assert message in outcome.err.decode()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("line", ["create shop.db", "create -", "update shop.db --follow"])
 def test_a_full_disk_leaves_the_previous_backup(backup, cluster, line: str) -> None:
     backup("create shop.db")
@@ -203,6 +204,7 @@ def test_a_full_disk_leaves_the_previous_backup(backup, cluster, line: str) -> N
     assert b"free space" in outcome.err and b"Traceback" not in outcome.err
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("line", "kind", "method", "number", "code"),
     [

@@ -184,6 +184,7 @@ def test_what_cannot_be_read_is_named_with_its_line(data: bytes, problem: str) -
     assert problem in str(caught.value)
 
 
+@pytest.mark.long
 @given(
     st.lists(st.tuples(st.binary(min_size=1, max_size=9), st.binary() | st.text().map(str.encode)), max_size=9),
     st.data(),

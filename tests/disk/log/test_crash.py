@@ -12,6 +12,7 @@ from ostraka_server.disk.log import AcceptorLog, FaultySlot, LogFailed, LogRefus
 from ostraka_server.disk.log.format import BLOCK, DATA_AT, MARKS_AT, MAX_RECORDS, SECTOR, digest
 from tests import audit
 from tests.disk.log.workload import Contents, PowerLoss, Workload, contents, reopen
+from tests.tiers import short_and_long
 
 
 def run_until_stopped(directory: MemoryDirectory, workload: Workload, *, truncating: bool = False) -> AcceptorLog:
@@ -27,7 +28,7 @@ def run_until_stopped(directory: MemoryDirectory, workload: Workload, *, truncat
 
 
 @pytest.mark.parametrize("truncating", [False, True])
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", short_and_long(range(12), range(12, 40)))
 def test_a_log_survives_power_loss_after_power_loss(seed: int, truncating: bool) -> None:
     random = Random(seed)
     directory, workload = MemoryDirectory(), Workload(random)

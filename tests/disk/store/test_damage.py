@@ -81,6 +81,7 @@ def damaged(image: bytes, random: Random) -> bytes:
     return bytes(result)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("page_bytes", [4096, PAGE_BYTES])
 def test_a_store_that_can_be_read_is_the_store_that_was_written(page_bytes: int) -> None:
     image = written_image(page_bytes)

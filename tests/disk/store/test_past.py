@@ -12,6 +12,7 @@ from ostraka_server.disk.store import ConnectionFactory, FileFactory, MemoryFact
 from ostraka_server.values import END, Delta, MachineState, PastRow
 from tests.disk.store.histories import History
 from tests.machine.bases import DictBase
+from tests.tiers import short_and_long
 
 OWNER = Owner("c", "n1", 1)
 
@@ -60,7 +61,7 @@ def same(store: Store, twin: DictBase, revision: int, start: bytes, end: bytes |
     assert store.count_at(start, end, revision) == twin.count_at(start, end, revision)
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", short_and_long([0], [1]))
 def test_any_revision_is_read_as_it_was(factory: ConnectionFactory, seed: int) -> None:
     history, twin, store = History(Random(seed)), DictBase(), Store.open(factory, OWNER)
     for _ in range(20):
@@ -109,7 +110,7 @@ def test_a_flush_on_the_way_does_not_change_what_is_scanned(tmp_path: Path) -> N
     store.close()
 
 
-@pytest.mark.parametrize("blocks_max", [1, 3, 1000])
+@pytest.mark.parametrize("blocks_max", short_and_long([1], [1000]))
 def test_what_was_compacted_is_removed_bite_by_bite_and_nothing_else(
     factory: ConnectionFactory, blocks_max: int
 ) -> None:

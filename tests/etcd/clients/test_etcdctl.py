@@ -17,7 +17,7 @@ from tests.e2e.member import DIES_WITH_US
 from tests.etcd.differential.connection import TIMEOUT_S, Connection
 from tests.etcd.servers import DevCluster, wait_for, without_etcd_settings
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 
 class Etcdctl:

@@ -14,7 +14,7 @@ from tests.etcd.differential.programs import LONG_TTL_S, Step, program_of
 from tests.etcd.differential.runner import messages_in
 from tests.etcd.servers import DevCluster
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 SEEDS = range(10)
 

@@ -9,21 +9,21 @@ from tests.simulation.protocol.tier import ProtocolTier
 from tests.simulation.report import describe
 from tests.simulation.subject import Subject
 from tests.simulation.swarm import Size, Summary, Unit, campaign
+from tests.tiers import short_and_long
 
-pytestmark = [pytest.mark.simulation, pytest.mark.long]
+pytestmark = pytest.mark.simulation
 
 SUBJECT = Subject("protocol")
-CPU_MINUTES = 3.0
 EVENTS = (
     "election", "nack", "catch-up", "no-op fill", "take-over", "snapshot installed",
     "seal adopted", "host removed", "all voters replaced", "1 to 3 voters", "3 to 5 voters", "5 to 3 voters",
 )  # fmt: skip
 
 
-@pytest.fixture(scope="module")
-def summary() -> Summary:
-    """What as many seeds amount to as fit."""
-    return campaign(SUBJECT, Size(CPU_MINUTES, Unit.CPU_MINUTES))
+@pytest.fixture(scope="module", params=short_and_long([range(80)], [range(80, 780)]), ids=len)
+def summary(request: pytest.FixtureRequest) -> Summary:
+    """The result of a campaign. The tiers use different seeds."""
+    return campaign(SUBJECT, Size(len(request.param), Unit.SEEDS), first=request.param.start)
 
 
 def test_no_invariant_breaks(summary: Summary) -> None:

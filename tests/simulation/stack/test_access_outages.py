@@ -111,6 +111,7 @@ def test_an_isolated_node_rejects_clients_after_the_limit_but_accepts_its_admin_
     run(scenario, access=access)
 
 
+@pytest.mark.long
 def test_splits_moves_membership_changes_and_replica_checks_work() -> None:
     async def scenario(cluster: Cluster) -> None:
         await with_users(cluster)

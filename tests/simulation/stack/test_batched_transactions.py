@@ -150,6 +150,7 @@ def test_a_batch_that_a_split_has_divided_is_applied_once(sent):
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_claimed_key_delays_only_its_own_transaction(sent):
     async def scenario(cluster):
         client, other = await three_shards(cluster), await connected(cluster)

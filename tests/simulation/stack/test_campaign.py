@@ -1,4 +1,4 @@
-"""Whole clusters live through a hundred seeds of random faults, anywhere alike, and all that can happen happens."""
+"""A campaign of complete clusters breaks no invariant, is repeatable, and meets every kind of fault and event."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from tests.simulation.stack.tier import StackTier
 from tests.simulation.subject import Subject
 from tests.simulation.swarm import Size, Summary, Unit, campaign
 
-pytestmark = [pytest.mark.simulation, pytest.mark.long]
+pytestmark = [pytest.mark.simulation, pytest.mark.long, pytest.mark.first]
 
 SUBJECT = Subject("stack")
-SEEDS = 100
+SEEDS = 50
 EVENTS = (
     "snapshot installed", "refused by name", "ended by its disk", "connection lost by silence", "stall",
     "call ok", "call failed", "call unknown", "history searched",

@@ -166,6 +166,7 @@ def test_a_cluster_below_the_feature_level_rejects_a_check_and_runs_none():
     run(scenario, Check(interval_ms=1000), older_releases=True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_leader", [False, True], ids=["follower", "leader"])
 @pytest.mark.parametrize("corruption", CORRUPTIONS)
 def test_the_periodic_comparison_finds_and_repairs_a_row_without_failing_a_write(corruption, is_leader):
@@ -211,6 +212,7 @@ def test_a_leader_whose_digest_is_outvoted_hands_over_and_is_repaired():
     run(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("second_key", "finding"), [(KEYS[25], "NO_MAJORITY"), (KEYS[5], "DIVERGED")], ids=["one range", "two ranges"]
 )
@@ -304,6 +306,7 @@ def test_a_replica_that_has_diverged_neither_leads_nor_sends_a_snapshot_for_a_mo
     run(scenario, ALERT_ONLY, size=4)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_leader", [False, True], ids=["follower", "leader"])
 def test_an_outvoted_replica_serves_no_reads_but_its_rows_can_be_saved(tmp_path, is_leader):
     async def values_through(cluster: Cluster, host: Host) -> set[bytes]:
@@ -353,6 +356,7 @@ def test_a_learner_is_repaired_before_it_votes():
     run(scenario, size=4)
 
 
+@pytest.mark.long
 def test_a_copy_of_a_replica_that_has_diverged_does_not_become_a_voter(monkeypatch):
     monkeypatch.setattr(checker, "RECHECK_INTERVAL_S", 5.0)
 
@@ -382,6 +386,7 @@ def test_a_check_is_incomplete_while_a_voter_is_down():
     run(scenario)
 
 
+@pytest.mark.long
 def test_checks_finish_without_false_alarms_during_writes_compaction_and_splits(monkeypatch):
     monkeypatch.setattr(compaction, "CHECK_INTERVAL_S", 0.05)
     monkeypatch.setattr(compaction, "NEW_LEADER_GRACE_S", 0.0)

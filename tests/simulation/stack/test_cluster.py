@@ -130,6 +130,7 @@ def test_load_over_a_rough_network_is_linearizable() -> None:
     run(scenario, seed=3)
 
 
+@pytest.mark.long
 def test_five_nodes_agree_as_three_do() -> None:
     async def scenario(cluster: Cluster) -> None:
         load = Load(cluster)
@@ -157,6 +158,7 @@ def test_a_lone_node_is_a_cluster() -> None:
     run(scenario, size=1)
 
 
+@pytest.mark.long
 def test_a_slow_store_slows_the_leader_down_and_nothing_grows() -> None:
     unflushed_max = 20
 
@@ -229,9 +231,9 @@ def test_equal_seeds_are_equal_runs_and_others_are_not() -> None:
     assert digest(2) != first
 
 
-@pytest.mark.parametrize("hash_seed", ["1", "4711"])
-def test_the_hash_of_strings_decides_nothing(hash_seed: str) -> None:
-    assert digest_elsewhere(__name__, 1, hash_seed) == digest(1)
+@pytest.mark.long
+def test_the_hash_of_strings_decides_nothing() -> None:
+    assert digest_elsewhere(__name__, 1, "4711") == digest(1)
 
 
 def test_a_timer_that_is_cancelled_while_it_waits_for_a_busy_process_is_not_called() -> None:

@@ -11,7 +11,7 @@ from ostraka_server.shard.checkpoint.compaction import CHECK_INTERVAL_S
 from ostraka_server.shard.checkpoint.holds import NEW_LEADER_GRACE_S
 from tests.simulation.stack.cluster import Cluster, run
 
-pytestmark = pytest.mark.simulation
+pytestmark = [pytest.mark.simulation, pytest.mark.long]
 
 SHORT = History(age_ms=10_000, revisions=200)
 """Leaders compact in the course of a run."""

@@ -36,6 +36,7 @@ def test_a_wrong_history_is_detected(history):
     assert list(problems_of(history))
 
 
+@pytest.mark.long
 def test_resent_increments_take_effect_once():
     resend_increments(1)
     with MUTANTS["increments not saved"].alive(), pytest.raises(Violation, match="counter"):
@@ -57,6 +58,7 @@ def test_a_cross_shard_transaction_reports_its_updates():
     run(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("text", "az")
 def test_a_failed_increment_in_any_shard_cancels_the_transaction_and_its_leases(text):
     async def scenario(cluster):

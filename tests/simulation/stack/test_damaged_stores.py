@@ -67,6 +67,7 @@ def test_a_damaged_row_is_not_served_and_the_read_is_answered_elsewhere(leads: b
     run(scenario, seed=1, store=COLD)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("leads", [False, True])
 @pytest.mark.parametrize("statement", [WRONG_VALUE, WRONG_STATE], ids=["at apply", "at a flush"])
 def test_damage_met_by_writes_loses_none_of_them(leads: bool, statement: str) -> None:
@@ -87,6 +88,7 @@ def test_damage_met_by_writes_loses_none_of_them(leads: bool, statement: str) ->
     run(scenario, seed=2, store=COLD, log=SHORT)
 
 
+@pytest.mark.long
 def test_damage_met_by_a_snapshot_stays_where_it_is() -> None:
     """The leader, which is asked for it, has damage that nothing else read."""
 
@@ -127,6 +129,7 @@ def test_the_layout_that_is_known_holds_while_the_system_groups_store_is_rebuilt
     run(scenario, seed=6, store=COLD)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("truncated", [False, True])
 def test_a_store_found_damaged_at_a_start_is_rebuilt(truncated: bool) -> None:
     """From this node's own log where it goes back to the beginning, else from the others."""

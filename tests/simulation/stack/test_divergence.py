@@ -62,6 +62,7 @@ def start_writes(cluster: Cluster) -> list[asyncio.Task[None]]:
     return [asyncio.create_task(write(cluster.client(), key)) for key in "anz"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_loaded", [False, True], ids=["idle", "loaded"])
 @pytest.mark.parametrize("is_leader", [False, True], ids=["follower", "leader"])
 def test_every_node_names_the_replica_that_has_diverged(is_leader, is_loaded, caplog):
@@ -82,6 +83,7 @@ def test_every_node_names_the_replica_that_has_diverged(is_leader, is_loaded, ca
     assert caplog.messages.count("replica diverged") == 3, "each node logs it once"
 
 
+@pytest.mark.long
 def test_the_report_survives_a_leader_change_and_restarts_and_clears_after_a_rebuild():
     async def scenario(cluster: Cluster) -> None:
         client, first, (odd, second) = cluster.client(), cluster.must_lead, cluster.followers
@@ -133,6 +135,7 @@ def test_the_status_page_names_the_replica():
     run(scenario)
 
 
+@pytest.mark.long
 def test_restarts_snapshots_splits_and_leader_changes_cause_no_false_alarm(caplog):
     async def scenario(cluster: Cluster) -> None:
         client, writes = cluster.client(), start_writes(cluster)

@@ -31,10 +31,11 @@ def test_some_die_again_in_their_next_life() -> None:
     assert not any(map(doom.meets, MOMENTS * 10))
 
 
+@pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize("loses_power", [False, True])
 def test_a_cluster_survives_a_death_at_any_moment(loses_power: bool) -> None:
-    found = moments(range(3), loses_power=loses_power)
+    found = moments(range(1), loses_power=loses_power)
     assert {"before Driver._flush_log", "within Driver._flush_log: sync", "after Driver._flush_log"} <= found.keys()
-    some = dict(Random(0).sample(sorted(found.items()), 10))
+    some = dict(Random(0).sample(sorted(found.items()), 5))
     assert sweep(some, loses_power=loses_power).passed

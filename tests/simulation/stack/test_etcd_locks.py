@@ -39,6 +39,7 @@ async def keys(port: Port) -> list[bytes]:
     return [kv.key for kv in (await port.call("Range", key=b"n/", range_end=b"n0")).kvs]
 
 
+@pytest.mark.long
 def test_waiters_acquire_in_order_through_a_leader_kill_and_a_compaction():
     async def scenario(cluster: Cluster) -> None:
         port = await start(cluster)
@@ -82,6 +83,7 @@ def test_a_waiter_that_has_lost_its_key_does_not_acquire_or_let_its_successor_ac
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_cancelled_call_removes_its_key_but_not_that_of_a_retry_or_a_holder():
     async def cancelled(port: Port, lease: int, after_s: float) -> None:
         task = port.call("Lock", name=b"n", lease=lease)
@@ -105,6 +107,7 @@ def test_a_cancelled_call_removes_its_key_but_not_that_of_a_retry_or_a_holder():
     run(scenario)
 
 
+@pytest.mark.long
 def test_an_observer_sees_each_leader_and_value_once():
     async def scenario(cluster: Cluster) -> None:
         port = await start(cluster)

@@ -158,6 +158,7 @@ def test_only_idle_watches_that_ask_for_it_are_notified_of_progress(monkeypatch)
     run(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_replica", [True, False])
 def test_events_and_progress_are_exact_through_leader_kills_moves_and_compactions(has_replica):
     async def scenario(cluster: Cluster) -> None:
@@ -270,6 +271,7 @@ def test_no_watch_passes_the_revision_of_a_progress_request_that_waits_for_anoth
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_slow_reader_costs_bounded_memory_and_misses_nothing(monkeypatch):
     monkeypatch.setattr(watch, "QUEUED_BYTES_MAX", 20_000)
     sizes, add = [], watch._Outbox.add
@@ -353,6 +355,7 @@ def test_only_streams_that_require_a_leader_end_without_one():
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_node_that_restarts_or_lags_does_not_report_that_there_is_no_leader(monkeypatch):
     """etcd's Go client gives up its watches after that error, and resumes them after any other UNAVAILABLE."""
 

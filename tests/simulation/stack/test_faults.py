@@ -14,6 +14,7 @@ from ostraka_server.gateway.routing import FIRST_SHARD
 from tests.simulation.network import Conditions
 from tests.simulation.stack.callers import Load
 from tests.simulation.stack.cluster import ROUGH, Cluster, run
+from tests.tiers import short_and_long
 
 pytestmark = pytest.mark.simulation
 
@@ -132,6 +133,7 @@ def test_a_node_that_stops_hands_over_and_nobody_notices() -> None:
     run(scenario, seed=9)
 
 
+@pytest.mark.long
 def test_a_node_that_stops_puts_everything_into_its_store() -> None:
     async def scenario(cluster: Cluster) -> None:
         for node in cluster.nodes:
@@ -164,6 +166,7 @@ def test_leadership_goes_where_it_is_told_to() -> None:
     run(scenario, seed=11)
 
 
+@pytest.mark.long
 def test_a_disk_that_fails_ends_its_node_and_loses_nothing() -> None:
     async def scenario(cluster: Cluster) -> None:
         load = Load(cluster)
@@ -266,7 +269,7 @@ def test_who_gives_up_connecting_leaves_no_stream_behind() -> None:
     run(scenario)
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", short_and_long([0], [1, 2]))
 def test_misfortunes_over_a_rough_network(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         cluster.wires.frames.conditions = ROUGH

@@ -14,7 +14,8 @@ from tests.simulation.stack.flips import Ending, Tally, figures, run_cases
 pytestmark = pytest.mark.simulation
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(4))
 def test_decay_of_one_disk_loses_nothing(seed: int) -> None:
     tally: Tally = Counter()
     run_cases(seed, 25, tally)

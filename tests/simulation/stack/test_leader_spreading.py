@@ -29,6 +29,7 @@ async def shared_by(cluster, nodes):
     await cluster.sleep(0.5)
 
 
+@pytest.mark.long
 def test_a_node_that_was_drained_by_hand_stays_so_for_a_while(monkeypatch):
     monkeypatch.setattr(leader_balancer, "DRAINED_S", 30.0)
     monkeypatch.setattr(leader_balancer, "COOLDOWN_S", 5.0)
@@ -46,6 +47,7 @@ def test_a_node_that_was_drained_by_hand_stays_so_for_a_while(monkeypatch):
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_shard_that_was_moved_by_hand_is_not_the_one_to_be_handed_on():
     async def scenario(cluster: Cluster) -> None:
         client, named, (one, other) = cluster.client(), cluster.must_lead, cluster.followers
@@ -60,6 +62,7 @@ def test_a_shard_that_was_moved_by_hand_is_not_the_one_to_be_handed_on():
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_node_that_would_refuse_writes_gets_no_shards_until_it_has_space():
     async def scenario(cluster: Cluster) -> None:
         client, first, (full, other) = cluster.client(), cluster.must_lead, cluster.followers
@@ -77,6 +80,7 @@ def test_a_node_that_would_refuse_writes_gets_no_shards_until_it_has_space():
     run(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_disk_full", [False, True], ids=["balancing", "full disk"])
 def test_a_node_that_is_not_ready_gets_shards_only_from_a_leader_that_must_leave(monkeypatch, is_disk_full):
     async def not_ready(*_):
@@ -97,6 +101,7 @@ def test_a_node_that_is_not_ready_gets_shards_only_from_a_leader_that_must_leave
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_node_whose_disk_is_full_has_others_lead_so_that_writes_go_on():
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
@@ -110,6 +115,7 @@ def test_a_node_whose_disk_is_full_has_others_lead_so_that_writes_go_on():
     run(scenario)
 
 
+@pytest.mark.long
 def test_nodes_that_are_all_full_keep_their_shards():
     async def scenario(cluster: Cluster) -> None:
         await six_shards(cluster, cluster.client())
@@ -124,6 +130,7 @@ def test_nodes_that_are_all_full_keep_their_shards():
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_drained_node_that_is_given_a_shard_gets_its_share_again():
     async def scenario(cluster: Cluster) -> None:
         client, drained, (named, _) = cluster.client(), cluster.must_lead, cluster.followers
@@ -157,6 +164,7 @@ def test_a_status_from_another_cluster_is_not_used(monkeypatch):
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_node_that_was_not_ready_is_reported_once_if_it_declines_for_another_reason(monkeypatch, caplog):
     status = StatusResponse(ready=False)
 

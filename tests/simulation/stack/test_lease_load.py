@@ -12,7 +12,7 @@ from ostraka._leases.protocol import FIRST_KEY
 from ostraka.v1.exchange_pb2 import Command
 from tests.simulation.stack.tier import LeasesTier
 
-pytestmark = pytest.mark.simulation
+pytestmark = [pytest.mark.simulation, pytest.mark.long]
 
 
 async def revoke_in_first_shard(call, held):

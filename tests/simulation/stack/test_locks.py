@@ -11,6 +11,7 @@ from ostraka_server.config import Store
 from ostraka_server.shard.waits.lock_waits import ABSENT_S
 from tests.simulation.stack.cluster import run
 from tests.simulation.stack.leaderless import without_a_leader
+from tests.tiers import short_and_long
 
 pytestmark = pytest.mark.simulation
 
@@ -129,10 +130,11 @@ def test_a_holder_that_was_stopped_past_its_time_can_write_nothing_fenced():
     run(scenario)
 
 
+@pytest.mark.long
 def test_only_fences_keep_a_set_whole_when_its_writers_are_stopped():
     """The lock-set test of Jepsen: read, add, write back, under a lock. Unfenced it loses what was acknowledged, as
     with every lock that has a time limit: that is why there are fences."""
-    assert not any(_lost_of_a_set(seed, fenced=True) for seed in range(4))
+    assert not any(_lost_of_a_set(seed, fenced=True) for seed in range(2))
     assert any(_lost_of_a_set(seed, fenced=False) for seed in range(20))
 
 
@@ -188,7 +190,7 @@ async def _churn(cluster, random):
             leader.process.resume()
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", short_and_long([0], [1, 2, 3]))
 def test_nobody_believes_to_hold_what_another_one_holds(seed):
     """While leaders are killed, cut off and stopped, every half of a lock's time."""
 

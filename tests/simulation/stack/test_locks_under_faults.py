@@ -17,6 +17,7 @@ from tests.simulation.stack.leaderless import without_a_leader
 pytestmark = pytest.mark.simulation
 
 
+@pytest.mark.long
 def test_an_on_lost_that_raises_is_logged_and_costs_no_other_lock(caplog):
     def fail(_):
         raise RuntimeError("of the user")
@@ -67,6 +68,7 @@ def test_one_renewal_tells_of_all_locks_that_are_lost():
     run(scenario)
 
 
+@pytest.mark.long
 def test_no_lock_is_taken_for_lost_because_a_split_has_moved_it():
     async def scenario(cluster):
         other = cluster.client()
@@ -79,6 +81,7 @@ def test_no_lock_is_taken_for_lost_because_a_split_has_moved_it():
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_lock_that_is_often_extended_by_a_little_is_still_renewed():
     async def scenario(cluster):
         lock = cluster.client().lock("door", timeout=10)
@@ -142,6 +145,7 @@ def test_without_renewal_it_is_not_believed_beyond_what_a_cancelled_call_has_lef
     run(scenario)
 
 
+@pytest.mark.long
 def test_it_can_be_extended_again_after_a_cancelled_call_has_shortened_it():
     async def scenario(cluster):
         lock = cluster.client().lock("door", timeout=60, renew=False)
@@ -155,6 +159,7 @@ def test_it_can_be_extended_again_after_a_cancelled_call_has_shortened_it():
     run(scenario)
 
 
+@pytest.mark.long
 def test_the_late_answer_to_an_earlier_renewal_does_not_undo_a_shortening():
     async def scenario(cluster):
         client = cluster.client()
@@ -171,6 +176,7 @@ def test_the_late_answer_to_an_earlier_renewal_does_not_undo_a_shortening():
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_renewal_that_overtakes_a_shortening_is_not_believed_beyond_that():
     async def scenario(cluster):
         lock = cluster.client().lock("door", timeout=60)
@@ -196,6 +202,7 @@ def test_a_time_that_is_refused_as_too_short_costs_no_lock():
     run(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("after_s", [0.5, 2.5, 3.0, 3.2])
 @pytest.mark.parametrize("fault", ["cut off", "paused"])
 def test_a_holder_outlives_a_leader_that_hangs(fault, after_s):
@@ -213,6 +220,7 @@ def test_a_holder_outlives_a_leader_that_hangs(fault, after_s):
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_holder_outlives_a_cluster_that_takes_nearly_half_the_time_to_live_for_each_answer():
     async def scenario(cluster):
         call, lock = Caller.call, cluster.client().lock("door", timeout=10)
@@ -235,6 +243,7 @@ def leader_of(cluster, shard):
     return next(node for node in cluster.nodes if node.up.replicas.groups[shard].replica.serving)
 
 
+@pytest.mark.long
 def test_a_revoke_is_in_doubt_where_one_shard_refuses_it_and_the_answer_of_another_is_lost():
     async def scenario(cluster):
         client, other = cluster.client(), cluster.client()
@@ -256,6 +265,7 @@ def test_a_revoke_is_in_doubt_where_one_shard_refuses_it_and_the_answer_of_anoth
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_new_time_to_live_that_only_one_shard_has_taken_is_in_doubt():
     async def scenario(cluster):
         client = cluster.client()
@@ -271,6 +281,7 @@ def test_a_new_time_to_live_that_only_one_shard_has_taken_is_in_doubt():
     run(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("named_by", ["a put", "a split"])
 def test_what_is_renewed_with_a_lease_is_not_lost_with_a_shard_of_that_lease(named_by):
     async def scenario(cluster):
@@ -289,6 +300,7 @@ def test_what_is_renewed_with_a_lease_is_not_lost_with_a_shard_of_that_lease(nam
     run(scenario)
 
 
+@pytest.mark.long
 def test_leases_that_a_split_has_copied_are_not_renewed_one_by_one():
     async def scenario(cluster):
         client = cluster.client()
@@ -303,6 +315,7 @@ def test_leases_that_a_split_has_copied_are_not_renewed_one_by_one():
     run(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("change", ["transfer", "kill"])
 def test_a_waiter_keeps_its_place_when_the_leader_changes(change):
     async def scenario(cluster):
@@ -329,6 +342,7 @@ def test_a_waiter_keeps_its_place_when_the_leader_changes(change):
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_waiter_keeps_its_place_however_short_its_timeout_is_beside_its_wait():
     async def scenario(cluster):
         holder, served = cluster.client().lock("door"), []
@@ -349,6 +363,7 @@ def test_a_waiter_keeps_its_place_however_short_its_timeout_is_beside_its_wait()
     run(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("by_id", [False, True])
 def test_concurrent_puts_bring_their_lease_to_each_shard_once(by_id):
     async def scenario(cluster):

@@ -29,6 +29,7 @@ async def keys_of(scan):
     return [kv.key async for kv in scan]
 
 
+@pytest.mark.long
 def test_splits_at_once_make_no_more_groups_than_a_log_takes(monkeypatch) -> None:
     monkeypatch.setattr("ostraka_server.disk.log.acceptor.MAX_GROUPS", 8)
     monkeypatch.setattr("ostraka_server.gateway.routing.MAX_GROUPS", 8)
@@ -80,6 +81,7 @@ async def ask_of_32_keys(cluster, ask, a_second):
         await ask(client, number)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("splits_when_busy")
 @pytest.mark.parametrize(
     ("ask", "a_second", "made"),
@@ -121,6 +123,7 @@ def test_revisions_of_one_past_are_compared() -> None:
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_compaction_of_some_shards_does_not_say_that_nothing_was_done() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
@@ -196,6 +199,7 @@ def far_from_clients(seconds):
         yield
 
 
+@pytest.mark.long
 def test_a_lease_outlives_a_long_chain_of_splits() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
@@ -212,6 +216,7 @@ def test_a_lease_outlives_a_long_chain_of_splits() -> None:
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_lease_is_not_lost_with_a_shard_that_was_only_guessed_to_have_it() -> None:
     async def scenario(cluster: Cluster) -> None:
         holder, other = cluster.client(), cluster.client()
@@ -227,6 +232,7 @@ def test_a_lease_is_not_lost_with_a_shard_that_was_only_guessed_to_have_it() -> 
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_lease_is_brought_to_all_shards_of_a_transaction_at_once() -> None:
     async def scenario(cluster: Cluster) -> None:
         keys, client = await many_shards(cluster, 12), cluster.client()
@@ -240,6 +246,7 @@ def test_a_lease_is_brought_to_all_shards_of_a_transaction_at_once() -> None:
     run(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("first_is_led", [True, False])
 def test_a_lease_that_is_revoked_while_its_shards_are_guessed_is_let_go(first_is_led) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -260,6 +267,7 @@ def test_a_lease_that_is_revoked_while_its_shards_are_guessed_is_let_go(first_is
     run(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("descending", [False, True])
 @pytest.mark.parametrize("written", ["a", "m"])
 @pytest.mark.parametrize("limit", [1, 2, 3])

@@ -39,6 +39,7 @@ async def failing(call):
         await call
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_reads_of_a_silent_leaders_shard_do_not_send_other_writes_to_it(seed):
     async def scenario(cluster):
@@ -53,6 +54,7 @@ def test_reads_of_a_silent_leaders_shard_do_not_send_other_writes_to_it(seed):
     run(scenario, seed=seed)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("number", "key"), [(1, "a"), (2, "i")])
 def test_no_node_is_ejected_for_a_shard_that_has_no_leader_anywhere(number, key):
     async def scenario(cluster):
@@ -65,6 +67,7 @@ def test_no_node_is_ejected_for_a_shard_that_has_no_leader_anywhere(number, key)
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_node_that_hears_no_leader_at_all_is_ejected():
     async def scenario(cluster):
         client, alone = await three_shards(cluster), cluster.nodes[0]
@@ -102,6 +105,7 @@ async def cancel_one_of_a_batch(cluster, client, after_s):
     return other
 
 
+@pytest.mark.long
 def test_a_cancelled_put_does_not_overwrite_a_later_transaction_that_begins_in_another_shard():
     async def scenario(cluster):
         client = await three_shards(cluster)
@@ -114,6 +118,7 @@ def test_a_cancelled_put_does_not_overwrite_a_later_transaction_that_begins_in_a
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_cancelled_put_holds_back_the_writes_of_its_shard_only():
     async def scenario(cluster):
         client = await three_shards(cluster)
@@ -128,6 +133,7 @@ def test_a_cancelled_put_holds_back_the_writes_of_its_shard_only():
     run(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("writes", [False, True])
 def test_a_claim_that_lasts_does_not_fail_the_other_keys_of_a_batch(writes):
     async def scenario(cluster):
@@ -147,6 +153,7 @@ def test_a_claim_that_lasts_does_not_fail_the_other_keys_of_a_batch(writes):
     run(scenario)
 
 
+@pytest.mark.long
 def test_calls_that_wait_for_a_leader_are_no_overload_for_other_shards():
     async def scenario(cluster):
         client = await three_shards(cluster)
@@ -162,6 +169,7 @@ def test_calls_that_wait_for_a_leader_are_no_overload_for_other_shards():
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_node_that_passes_a_split_on_to_a_dead_leader_is_not_taken_for_dead():
     async def scenario(cluster):
         await three_shards(cluster)

@@ -16,7 +16,7 @@ from tests.simulation.stack.cluster import Cluster, run
 from tests.simulation.stack.injectors.messages import Withholder
 from tests.simulation.stack.test_spread_transactions import nothing_is_left, three_shards
 
-pytestmark = pytest.mark.simulation
+pytestmark = [pytest.mark.simulation, pytest.mark.long]
 
 KEY, END, NEIGHBOR = "y", "yy", "q"
 """The key that is written and read, the end of a range around it, and another key in the same shard."""

@@ -197,6 +197,7 @@ def test_a_wiped_node_under_a_lost_name_does_not_count_as_running() -> None:
     run(scenario)
 
 
+@pytest.mark.long
 def test_only_groups_without_a_quorum_change_and_a_shard_without_a_copy_needs_consent() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (n1, n2, n3, _, n5, n6, n7) = await paused(cluster, "h", "p"), cluster.nodes
@@ -230,6 +231,7 @@ def test_only_groups_without_a_quorum_change_and_a_shard_without_a_copy_needs_co
     run(scenario, size=7)
 
 
+@pytest.mark.long
 def test_missed_splits_are_repeated_without_overriding_a_surviving_child() -> None:
     async def scenario(cluster: Cluster) -> None:
         plan = await recover(cluster, await miss_two_splits(cluster))
@@ -247,6 +249,7 @@ def test_missed_splits_are_repeated_without_overriding_a_surviving_child() -> No
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_child_that_is_created_again_keeps_the_entries_of_a_survivor_without_a_store() -> None:
     async def scenario(cluster: Cluster) -> None:
         lost, (_, n4) = await miss_two_splits(cluster), cluster.nodes
@@ -332,6 +335,7 @@ SHORT_LOGS = {
 }
 
 
+@pytest.mark.long
 def test_entries_that_only_a_survivor_without_a_store_has_are_kept() -> None:
     async def scenario(cluster: Cluster) -> None:
         await recover(cluster, await _lose_all_but_a_copy_and_a_log(cluster))
@@ -347,6 +351,7 @@ def test_entries_that_only_a_survivor_without_a_store_has_are_kept() -> None:
         run(scenario, **SHORT_LOGS)
 
 
+@pytest.mark.long
 def test_a_staged_transaction_whose_anchor_is_lost_releases_its_keys() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (n1, n2, n3, n4, n5) = await paused(cluster, "m"), cluster.nodes
@@ -404,12 +409,14 @@ def test_two_operators_confirm_at_the_same_time_and_the_nodes_finish_without_the
     run(scenario, size=5, placement=Placement(replicas=5))
 
 
+@pytest.mark.long
 def test_a_recovery_resumes_after_a_survivor_has_crashed() -> None:
     points = crash_points()
     for number, point in points[len(points) // 6 :: len(points) // 3]:
         survive_crash(number, point)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(1, 3))
 def test_random_losses_under_load_with_splits(seed: int) -> None:
     random_loss(seed)

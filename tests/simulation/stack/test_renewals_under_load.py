@@ -40,6 +40,7 @@ def test_a_slow_leader_receives_each_renewal_once():
     run(scenario)
 
 
+@pytest.mark.long
 def test_slow_renewals_leave_room_for_other_calls():
     holders = 4
 

@@ -46,6 +46,7 @@ async def starts(cluster: Cluster, node: Host, damaged: list[tuple[str, int]]) -
     return True
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_decayed_entries_are_had_from_the_others_and_nothing_acknowledged_is_lost(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:

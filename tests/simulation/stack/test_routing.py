@@ -15,7 +15,7 @@ from tests.simulation.stack.cluster import Cluster, run
 from tests.simulation.stack.health import DETECTION_S
 from tests.simulation.stack.host import Host
 
-pytestmark = pytest.mark.simulation
+pytestmark = [pytest.mark.simulation, pytest.mark.long]
 
 
 async def two_shards(cluster: Cluster) -> None:

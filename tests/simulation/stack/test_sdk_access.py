@@ -34,6 +34,7 @@ def denials(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> list[tuple[obj
     return seen
 
 
+@pytest.mark.long
 def test_a_user_with_one_prefix_can_use_everything_on_it(monkeypatch):
     async def scenario(cluster: Cluster) -> None:
         admin, token = await secure(cluster)
@@ -110,6 +111,7 @@ def test_invalid_credentials_fail_without_a_retry_and_blame_no_node(token):
     run(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("pause", [0.0, 3.0])
 def test_a_replaced_token_fails_no_request_watch_lease_or_lock_wait(tmp_path, pause):
     async def scenario(cluster: Cluster) -> None:
@@ -137,6 +139,7 @@ def test_a_replaced_token_fails_no_request_watch_lease_or_lock_wait(tmp_path, pa
     run(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("error", [Unauthenticated, PermissionDenied])
 def test_a_loss_of_access_ends_watches_caches_lock_waits_and_renewals(error):
     async def scenario(cluster: Cluster) -> None:
@@ -192,6 +195,7 @@ def test_a_rate_limit_delays_requests_but_fails_none():
     run(scenario)
 
 
+@pytest.mark.long
 def test_ten_times_the_rate_limit_causes_no_retry_storm_and_no_unknown_outcome():
     async def scenario(cluster: Cluster) -> None:
         admin, token = await secure(cluster)
@@ -210,6 +214,7 @@ def test_ten_times_the_rate_limit_causes_no_retry_storm_and_no_unknown_outcome()
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_low_rate_limit_lets_positions_through_and_is_named_in_timeouts():
     async def scenario(cluster: Cluster) -> None:
         admin, token = await secure(cluster)

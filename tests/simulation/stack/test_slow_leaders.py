@@ -21,6 +21,7 @@ async def fall_behind(cluster, node):
         put_behind(node, 0.09)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size", [3, 5])
 def test_a_leader_that_is_far_behind_has_another_lead(size):
     async def scenario(cluster: Cluster) -> None:
@@ -50,6 +51,7 @@ def test_the_quickest_follower_takes_over_if_it_can(may_lead):
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_node_that_stays_behind_is_given_no_shards():
     async def scenario(cluster: Cluster) -> None:
         slow, client = cluster.must_lead, cluster.client()
@@ -64,6 +66,7 @@ def test_a_node_that_stays_behind_is_given_no_shards():
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_leader_that_is_late_now_and_then_stays():
     async def scenario(cluster: Cluster) -> None:
         leader = cluster.must_lead

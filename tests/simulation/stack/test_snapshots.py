@@ -12,6 +12,7 @@ from ostraka_server.gateway.routing import FIRST_GROUP
 from tests.simulation.stack.callers import Load
 from tests.simulation.stack.cluster import ROUGH, Cluster, KiB, run
 from tests.simulation.stack.host import Host
+from tests.tiers import short_and_long
 
 pytestmark = pytest.mark.simulation
 
@@ -33,6 +34,7 @@ async def until_truncated(cluster: Cluster, slot: int) -> None:
     await cluster.until(lambda: all(base(node) > slot for node in cluster.nodes if node.serves), 30.0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_a_replica_that_was_away_comes_back_by_snapshot_under_load(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -88,6 +90,7 @@ def test_a_snapshot_brings_the_past_that_is_kept_and_no_other() -> None:
     run(scenario, seed=8, store=FLUSHING, log=SHORT)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("everywhere", [False, True])
 def test_a_lost_store_is_rebuilt_and_its_replica_votes_meanwhile(everywhere: bool) -> None:
     """With `everywhere` every node loses its store, one after the other."""
@@ -132,7 +135,7 @@ def test_one_of_two_that_has_lost_its_store_still_makes_a_quorum() -> None:
     run(scenario, seed=6, store=FLUSHING, log=SHORT)
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", short_and_long([0], [1, 2]))
 def test_power_may_fail_at_any_moment_of_a_transfer(seed: int) -> None:
     """At the receiver and at whoever sends; in the end all agree, and nothing acknowledged is lost."""
 

@@ -34,6 +34,7 @@ def test_a_shard_is_split_and_both_go_on() -> None:
     run(scenario)
 
 
+@pytest.mark.long
 def test_without_the_system_group_nothing_waits() -> None:
     """Nor does a further split of each shard, whose number was set aside."""
 
@@ -113,6 +114,7 @@ def test_a_range_in_more_shards_than_a_stream_takes_calls_is_answered() -> None:
     run(scenario, limits=replace(LIMITS, calls_per_stream_max=1))
 
 
+@pytest.mark.long
 def test_a_shard_at_rest_applies_what_was_decided_behind_a_snapshot() -> None:
     """Groups at rest take no turn for heartbeats once there are several shards."""
 

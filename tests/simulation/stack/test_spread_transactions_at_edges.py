@@ -25,6 +25,7 @@ def without_leader_balancing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LeaderBalancer, "_choose", lambda balancer, system: None)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("without_leader_balancing")
 def test_a_leader_that_has_not_come_to_the_split_yet_answers_a_repeated_transaction_truly() -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -125,6 +126,7 @@ def test_a_range_without_keys_is_not_changed_by_a_split() -> None:
     run(scenario)
 
 
+@pytest.mark.long
 def test_large_answers_are_read_and_refused_by_name_where_the_log_would_have_to_hold_them() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await three_shards(cluster)
@@ -144,6 +146,7 @@ def test_large_answers_are_read_and_refused_by_name_where_the_log_would_have_to_
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_key_expires_in_time_though_transactions_read_it_all_the_while() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await three_shards(cluster)
@@ -163,6 +166,7 @@ def test_a_key_expires_in_time_though_transactions_read_it_all_the_while() -> No
     run(scenario)
 
 
+@pytest.mark.long
 def test_writers_of_a_key_are_as_quick_after_a_transaction_as_before() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, written = await three_shards(cluster), []

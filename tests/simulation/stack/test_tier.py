@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import cache
 
 import pytest
 
@@ -18,30 +19,39 @@ pytestmark = pytest.mark.simulation
 
 TIER = StackTier()
 SECONDS = 8.0
-TRIES = 4
+TRIES = 6
+GROUP_COUNT = 12
 
 NEEDS = {Fault.POWER_LOSS: {Fault.CRASH}, Fault.STALE_DISK: {Fault.SHORT_LOG}}
 """Classes that show only together with others."""
 
 
-def only(fault: Fault, seed: int) -> StackPlan:
-    """Three nodes and this class alone, often."""
-    faults = {fault} | NEEDS.get(fault, set())
+GROUPS = [sorted(TIER.faults)[first::GROUP_COUNT] for first in range(GROUP_COUNT)]
+"""Every class is in one group. The groups are small, so that no class crowds out another."""
+
+
+def only(chosen: set[Fault], seed: int) -> StackPlan:
+    """Return a plan with three nodes in which only these classes are injected, and often."""
+    faults = chosen.union(*(NEEDS.get(fault, ()) for fault in chosen))
     plan = TIER.draw(seed)
     injections = draw_injections(seed, faults - LASTING, 0.7, SECONDS)
     return replace(plan, members=3, duration_s=SECONDS, lasting=frozenset(faults & LASTING), injections=injections)
 
 
-@pytest.mark.parametrize("fault", sorted(TIER.faults))
-def test_a_fault_class_alone_fires_and_breaks_nothing(fault: Fault) -> None:
+@pytest.mark.parametrize("group", GROUPS, ids="+".join)
+def test_every_fault_class_fires_and_breaks_nothing(group: list[Fault]) -> None:
+    """This is the short tier's campaign. A class that has not fired yet is tried again with the next seed."""
+    missing = set(group)
     for seed in range(TRIES):
-        outcome = TIER.run(only(fault, seed))
+        outcome = TIER.run(only(missing, seed))
         assert outcome.failure is None, outcome.failure.detail
-        if outcome.counts[fault]:
+        missing = {fault for fault in missing if not outcome.counts[fault]}
+        if not missing:
             return
-    pytest.fail(f"it did nothing in {TRIES} seeds")
+    pytest.fail(f"{sorted(missing)} did nothing in {TRIES} seeds")
 
 
+@cache
 def digest(seed: int) -> str:
     """The event hash of a run with a bit of everything."""
     outcome = TIER.run(replace(TIER.draw(seed, TIER.faults), members=3, duration_s=6.0))
@@ -49,12 +59,12 @@ def digest(seed: int) -> str:
     return outcome.digest
 
 
-def test_equal_seeds_are_equal_runs_and_others_are_not() -> None:
-    first = digest(1)
-    assert digest(1) == first
-    assert digest(2) != first
+@pytest.mark.long
+def test_different_seeds_are_different_runs() -> None:
+    assert digest(2) != digest(1)
 
 
+@pytest.mark.long
 def test_a_recorded_run_is_the_same_run_and_shows_who_sends_what_and_who_leads() -> None:
     plan = replace(TIER.draw(1, TIER.faults), members=3, duration_s=6.0)
     recording = Recording()
@@ -65,6 +75,6 @@ def test_a_recorded_run_is_the_same_run_and_shows_who_sends_what_and_who_leads()
     assert {note.host for note in recording.notes if note.text.startswith("log ")} >= {1, 2, 3}
 
 
-@pytest.mark.parametrize("hash_seed", ["1", "4711"])
-def test_another_process_and_another_hash_of_strings_change_nothing(hash_seed: str) -> None:
-    assert digest_elsewhere(__name__, 3, hash_seed) == digest(3)
+@pytest.mark.long
+def test_another_process_and_another_hash_of_strings_change_nothing() -> None:
+    assert digest_elsewhere(__name__, 1, "4711") == digest(1)

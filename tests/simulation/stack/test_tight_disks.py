@@ -5,7 +5,7 @@ import pytest
 from ostraka_server.config import KiB, Log
 from tests.simulation.stack.cluster import run
 
-pytestmark = pytest.mark.simulation
+pytestmark = [pytest.mark.simulation, pytest.mark.long]
 
 SHORT_LOG = Log(segment_bytes=512 * KiB, retain_entries=10)
 

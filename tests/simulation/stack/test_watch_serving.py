@@ -130,6 +130,7 @@ async def add_outsider(cluster: Cluster) -> Host:
 # The changes command
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size", [3, 5])
 def test_a_watcher_on_any_follower_sees_a_put_within_50_ms(size: int) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -163,6 +164,7 @@ def test_an_idle_request_reports_progress_after_30_s_and_an_unwatched_shard_drop
     run(scenario, size=1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("role", ["leader", "follower", "outsider"])
 def test_a_node_that_is_cut_off_releases_its_watchers_and_rejects_their_next_requests(role: str) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -366,6 +368,7 @@ def test_a_stream_continues_through_two_splits_and_each_position_resumes_it_on_a
     run(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_outsider", [False, True])
 def test_a_stream_continues_through_elections(is_outsider: bool) -> None:
     async def scenario(cluster: Cluster) -> None:

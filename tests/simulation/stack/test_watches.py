@@ -234,6 +234,7 @@ def test_a_watch_with_an_end_position_delivers_whole_transactions_and_then_ends(
     run(scenario, size=1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", ["frozen", "cut off", "unreachable"])
 @pytest.mark.parametrize("is_leader", [False, True])
 def test_a_watch_leaves_a_node_that_gets_no_more_changes(fault: str, is_leader: bool) -> None:

@@ -15,7 +15,7 @@ from tests.simulation.stack.injectors.messages import CLEANUP_S, Withholder
 from tests.simulation.stack.test_spread_transactions import nothing_is_left, three_shards
 from tests.simulation.subject import Subject
 
-pytestmark = pytest.mark.simulation
+pytestmark = [pytest.mark.simulation, pytest.mark.long]
 
 KEYS = "a", "i", "z"
 """One key in each shard. The first is the anchor."""
@@ -69,7 +69,9 @@ def withhold_and_check(case: str, *, deliver: bool = False, restart: bool = Fals
 @pytest.mark.parametrize(
     ("case", "ending"),
     [
-        *((case, ending) for case in CASES for ending in ("lost", "delivered late")),
+        *((case, "lost") for case in CASES),
+        # A late reply is dropped in the same way for every kind of request, so one case stands for all.
+        *((case, "delivered late") for case in CASES if case == "stage reply" or not case.endswith("reply")),
         *((case, "all nodes restart") for case in ("abort", "resolve", "outcome", "forget")),
     ],
 )

@@ -22,6 +22,7 @@ async def keys(client):
     return [each.key async for each in client.range(prefix="_recipes/")]
 
 
+@pytest.mark.long
 def test_a_semaphore_admits_in_order_through_a_split_a_compaction_and_a_leader_change():
     async def scenario(cluster):
         client = cluster.client()
@@ -124,6 +125,7 @@ def test_a_waiter_that_loses_its_lease_joins_again_and_a_holder_reports_the_loss
     run(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("end", "error"),
     [("cancel", WaitCancelled), ("task", asyncio.CancelledError), ("close", ClientClosed)],
@@ -186,6 +188,7 @@ def test_a_party_that_is_paused_beyond_its_ttl_still_learns_that_it_has_passed()
     run(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_cancelled", [False, True])
 def test_a_party_that_waits_again_after_an_outage_is_not_counted_twice(is_cancelled):
     async def scenario(cluster):
