@@ -1,4 +1,4 @@
-"""Tests of the rules for the whole test run: skips in CI, inherited signal handling and timeouts."""
+"""Tests of the rules for the whole test run: skips in CI, the tiers, inherited signal handling and timeouts."""
 
 from __future__ import annotations
 
@@ -47,6 +47,23 @@ def _pytest(module: str, directory: Path, *options: str, before: tuple[str, ...]
     apart = ["-c", os.devnull, "--rootdir", str(directory), "-p", "no:cacheprovider", "-p", "tests.conftest"]
     command = [*before, sys.executable, "-m", "pytest", *apart, *options, str(directory)]
     return subprocess.run(command, capture_output=True, text=True).stdout
+
+
+USES_A_PROGRAM = """
+import pytest
+from tests.e2e.harness import tool
+
+def test_short(): tool("sh")
+
+@pytest.mark.long
+def test_long(): tool("sh")
+"""
+
+
+def test_only_a_test_of_the_long_tier_may_use_another_program(tmp_path: Path) -> None:
+    output = _pytest(USES_A_PROGRAM, tmp_path)
+    assert "1 failed, 1 passed" in output
+    assert "test_short uses sh" in output
 
 
 IGNORES_AND_BLOCKS = """

@@ -110,7 +110,8 @@ def test_stores_and_snapshots_pass_in_both_directions(level: int, tmp_path: Path
     copy_for_child(old, OLD.group, image, OLD._replace(group=2))
     child.replace(image)
 
-    assert [page_bytes(each) for each in (new, old, receiver, child)] == [PAGE_BYTES, 4096, 4096, 4096]
+    released_page_bytes = 4096 if level < 10 else 8192
+    assert [page_bytes(each) for each in (new, old, receiver, child)] == [PAGE_BYTES, *[released_page_bytes] * 3]
     check_and_empty(new, NEW)
     check_and_empty(FileFactory(tmp_path / "receiver.db"), OLD)
     check_and_empty(old, OLD)
