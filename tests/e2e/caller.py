@@ -51,7 +51,7 @@ async def _features(endpoints, prefix, pause_s):
     async with Client(endpoints, timeout=TIMEOUT_S) as client, Client(endpoints, timeout=TIMEOUT_S) as second:
         # The SDK of feature level 9 raises Aborted if a revoke meets a claim while it is batched with a lock request.
         lease_client = client if hasattr(Client, "raise_token_floor") else second
-        async with FeatureLoad(client, lease_client, f"{prefix}features/", extra_pause_s=4 * pause_s) as load:
+        async with FeatureLoad(client, lease_client, f"{prefix}features/", extra_pause_s=10 * pause_s) as load:
             yield counts
         await load.verify()
     counts.update(completed=load.completed, rejected=load.rejected)

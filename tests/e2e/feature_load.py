@@ -12,7 +12,7 @@ from ostraka import NotUpgraded
 TIMEOUT_S = 30.0
 PAUSE_S = 0.05
 """Limits the rate of each operation, so that the list that is read in every append stays short."""
-ROUNDS_BEFORE_SPLIT = 8
+ROUNDS_BEFORE_SPLIT = 3
 
 
 class FeatureLoad:

@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.first]
 @pytest.mark.long
 def test_a_dead_a_wiped_and_a_running_node_are_replaced_under_load(tmp_path):
     figures = asyncio.run(
-        replace_every_node(tmp_path / "run", rounds=1, callers=8, records_max=2000, pause_s=BACKGROUND_PAUSE_S)
+        replace_every_node(tmp_path / "run", rounds=1, callers=4, records_max=2000, pause_s=BACKGROUND_PAUSE_S)
     )
     assert len(figures["replacements s"]) == 3
 

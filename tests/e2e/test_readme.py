@@ -16,6 +16,7 @@ import shlex
 import shutil
 import signal
 import subprocess
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -26,7 +27,7 @@ from tests.e2e.foreground import in_foreground, make_run
 from tests.e2e.harness import tool
 from tests.e2e.member import DIES_WITH_US, environment
 from tests.e2e.network import private_network
-from tests.repo.sources import ROOT
+from tests.repo.sources import ROOT, name
 
 pytestmark = pytest.mark.first
 
@@ -57,6 +58,7 @@ INSTALLS = "pip install"
 """A block that contains this text runs outside the private network, because it downloads packages."""
 KILLS_A_NODE = "getting-started.md"
 """This page runs last, because other pages have commands that need every node."""
+README = ROOT / "README.md"
 ETCD_GUIDE = ROOT / "docs" / "etcd.md"
 NEEDS_PYTEST = "import pytest"
 """A block that contains this text is a test module of a user. tests/testing/test_plugin.py runs it with pytest."""
@@ -115,26 +117,50 @@ def test_output_is_compared_by_whole_lines_in_order(expected: str, matches: bool
     assert has_lines("revision 7\nhello\n", expected) == matches
 
 
+def test_the_readme_begins_with_the_two_commands() -> None:
+    first = examples(README.read_text())[0]
+    assert (first.language, [line.partition("#")[0].strip() for line in first.code.splitlines()]) == ("sh", BEGIN)
+
+
+def _examples_of(page: Path) -> list[Example]:
+    return examples(page.read_text())[page == README :]
+
+
+def _pages() -> list[Path]:
+    """Return the pages that have examples for the cluster of `make run`, in the order in which they must run."""
+    guides = sorted({*(ROOT / "docs").glob("*.md")} - {ETCD_GUIDE}, key=lambda page: (page.name == KILLS_A_NODE, page))
+    return [page for page in (README, ROOT / "client" / "README.md", *guides) if _examples_of(page)]
+
+
+@pytest.fixture(scope="module")
+def checkout(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    directory = _checkout(tmp_path_factory.mktemp("manual") / "checkout")
+    install(directory, environment())  # Only what `make run` installs: an example must not need a test dependency.
+    for program in ("grpcurl", "etcdctl", "etcd"):  # The guides ask the reader to install these.
+        (directory / ".venv" / "bin" / program).symlink_to(tool(program))
+    return directory
+
+
 @pytest.mark.e2e
 @pytest.mark.long
-def test_every_block_runs_as_written(tmp_path: Path) -> None:
-    pages = sorted({*(ROOT / "docs").glob("*.md")} - {ETCD_GUIDE}, key=lambda page: (page.name == KILLS_A_NODE, page))
-    documents = (ROOT / "README.md", ROOT / "client" / "README.md", *pages)
-    first, *others = (example for document in documents for example in examples(document.read_text()))
-    assert (first.language, [line.partition("#")[0].strip() for line in first.code.splitlines()]) == ("sh", BEGIN)
-    assert others
-    checkout = _checkout(tmp_path / "checkout")
-    install(checkout, environment())  # Only what `make run` installs: an example must not need a test dependency.
-    for name in ("grpcurl", "etcdctl", "etcd"):  # The guides ask the reader to install these.
-        (checkout / ".venv" / "bin" / name).symlink_to(tool(name))
-    with private_network() as within, make_run(checkout, within, environment()):
-        for example in others:
+class TestWithMakeRun:
+    @pytest.fixture(scope="class")
+    @staticmethod
+    def within(checkout: Path) -> Iterator[list[str]]:
+        """Start `make run` in a private network, and return the prefix of a command that runs in that network."""
+        with private_network() as prefix, make_run(checkout, prefix, environment()):
+            yield prefix
+        shutil.rmtree(checkout / "data")
+
+    @pytest.mark.parametrize("page", _pages(), ids=name)
+    def test_every_block_runs_as_written(self, page: Path, checkout: Path, within: list[str]) -> None:
+        for example in _examples_of(page):
             _run(example, checkout, within)
-    shutil.rmtree(checkout / "data")
-    _follow_the_etcd_guide(checkout)
 
 
-def _follow_the_etcd_guide(checkout: Path) -> None:
+@pytest.mark.e2e
+@pytest.mark.long
+def test_every_block_of_the_etcd_guide_runs_as_written(checkout: Path) -> None:
     start, *others = examples(ETCD_GUIDE.read_text())
     with (
         private_network() as within,

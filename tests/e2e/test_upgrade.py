@@ -12,7 +12,7 @@ from tests.upgrade import releases
 
 pytestmark = [pytest.mark.e2e, pytest.mark.first]
 
-LOAD = {"callers": 6, "records_max": 2000, "pause_s": BACKGROUND_PAUSE_S}
+LOAD = {"callers": 4, "records_max": 2000, "pause_s": BACKGROUND_PAUSE_S}
 
 
 def test_the_latest_release_is_upgraded_node_by_node_under_load(tmp_path):

@@ -19,7 +19,7 @@ from ostraka._releases import RELEASES
 from ostraka_server.levels import HIGHEST, Level
 from tests.e2e.caller import TIMEOUT_S
 from tests.e2e.commands import output, run
-from tests.e2e.harness import configured, until
+from tests.e2e.harness import GROUP, configured, data_replica, until
 from tests.e2e.member import DIES_WITH_US, environment
 from tests.e2e.real_data import write_cities
 from tests.upgrade import releases
@@ -27,7 +27,7 @@ from tests.upgrade import releases
 TODAY = ()
 """Begins a command that is to run today's code."""
 REFUSED = 4
-SHORT_LOG = "\n[log]\nretain_entries = 20\n[store]\nflush_interval_ms = 200\n"
+SHORT_LOG = "\n[log]\nretain_entries = 20\n[store]\nflush_interval_ms = 500\n"
 FEATURES = {"append", "transfer", "lease", "lock", "read_position", "split"}
 
 
@@ -51,7 +51,7 @@ async def rolls(directory, old_level, rounds, callers, records_max=None, *, shor
             for number, release in enumerate((TODAY, old) * rounds):
                 before = mixed.snapshots()
                 async with callers_of_both_releases(cluster, str(number), callers, old, told, pause_s):
-                    await mixed.become(release)
+                    await mixed.become(release, by_snapshot=short_log)
                     await mixed.hold_the_cities(release)
                 await replicas_agree(cluster, client)
                 assert mixed.snapshots() > before or not short_log, "nobody took a snapshot"
@@ -80,12 +80,28 @@ class _Mixed:
         self._runs = runs
         self._directory = directory
 
-    async def become(self, release):
-        """Replace one by one, the leader last. The first is killed, the others are stopped."""
+    async def become(self, release, *, by_snapshot=False):
+        """Restart the nodes one by one with a release, the leader last. The first is killed, the others are stopped.
+
+        With `by_snapshot`, the first node stays down until the others have truncated the entries that it lacks.
+        """
         leader = await self._cluster.leader(self._client)
         for number, member in enumerate(sorted(self._cluster, key=lambda each: each is leader)):
             await end_node(member, signal.SIGTERM if number else signal.SIGKILL)
+            if by_snapshot and not number:
+                await self._write_until_truncated(leader)
             await self._start(member, release)
+
+    async def _write_until_truncated(self, leader):
+        slot = data_replica(await self._client.status(leader.endpoint)).decided_through
+
+        async def is_truncated():
+            for _ in range(10):
+                await self._client.put("!", "", timeout=30)  # This key is in the first shard.
+            running = (member for member in self._cluster if member.runs)
+            return all(member.metric("ostraka_log_base_slot", f'group="{GROUP}"') > slot for member in running)
+
+        await until(is_truncated, "the running nodes have truncated their logs")
 
     async def finish(self, old, old_level):
         """From here on the old release refuses the stores of a node, by name, and leaves them as they are."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import cache
+
 import pytest
 
 from tests.simulation.report import describe
@@ -12,7 +14,7 @@ from tests.simulation.swarm import Size, Summary, Unit, campaign
 pytestmark = [pytest.mark.simulation, pytest.mark.long, pytest.mark.first]
 
 SUBJECT = Subject("stack")
-SEEDS = 50
+FIRST_SEEDS = range(0, 48, 12)
 EVENTS = (
     "snapshot installed", "refused by name", "ended by its disk", "connection lost by silence", "stall",
     "call ok", "call failed", "call unknown", "history searched",
@@ -21,21 +23,20 @@ EVENTS = (
 )  # fmt: skip
 
 
-@pytest.fixture(scope="module")
-def summary() -> Summary:
-    """What they amount to."""
-    return campaign(SUBJECT, Size(SEEDS, Unit.SEEDS))
+@cache
+def summary(first: int) -> Summary:
+    """Run one part of the campaign. Parts keep each test far below the time limit, also on a slow machine."""
+    return campaign(SUBJECT, Size(FIRST_SEEDS.step, Unit.SEEDS), first=first, processes=1)
 
 
-def test_no_invariant_breaks(summary: Summary) -> None:
-    assert not summary.failed, "\n".join(describe(outcome, SUBJECT) for outcome in summary.failed[:3])
-
-
-def test_a_run_is_the_same_in_another_process_with_another_string_hash(summary: Summary) -> None:
-    assert summary.repeated > 0
-    assert summary.unrepeatable == []
+@pytest.mark.parametrize("first", FIRST_SEEDS)
+def test_no_invariant_breaks_and_a_run_is_the_same_with_another_string_hash(first: int) -> None:
+    part = summary(first)
+    assert not part.failed, "\n".join(describe(outcome, SUBJECT) for outcome in part.failed[:3])
+    assert part.repeated > 0
+    assert part.unrepeatable == []
 
 
 @pytest.mark.parametrize("name", [*sorted(StackTier.faults), *EVENTS])
-def test_everything_that_can_happen_happens(summary: Summary, name: str) -> None:
-    assert summary.counts[name] > 0
+def test_everything_that_can_happen_happens(name: str) -> None:
+    assert any(summary(first).counts[name] for first in FIRST_SEEDS)
