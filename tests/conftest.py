@@ -37,11 +37,6 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--rewrite", action="store_true", help="update transcripts and generated files")
 
 
-def pytest_configure(config: pytest.Config) -> None:
-    # Collecting tests and forming simulated clusters allocate many objects, but leave few reference cycles.
-    gc.set_threshold(20_000, 20, 20)
-
-
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=tiers.start_order)
 
@@ -52,9 +47,15 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     tiers.short_test = item.nodeid if is_in_a_tier and item.get_closest_marker("long") is None else None
 
 
-def pytest_collection_finish() -> None:
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
     """Exclude the imported modules and the collected tests from garbage collection, which would rescan them often."""
-    gc.freeze()
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -26,7 +26,7 @@ import pytest
 from ostraka.aio import Client
 from ostraka.cli.dev.plan import Node, node_toml, plan, port_offsets
 from ostraka.cli.dev.ports import HOST
-from ostraka.errors import OstrakaError
+from ostraka.errors import ConnectionLost, DeadlineExceeded, OstrakaError
 from ostraka.v1.cluster_pb2 import ReplicaStatus, StatusResponse
 from tests import tiers
 from tests.e2e.member import Member, Wrapper
@@ -57,6 +57,19 @@ async def until(holds: Callable[[], Awaitable[bool]], what: str, seconds: float 
     while not await holds():
         assert perf_counter() < deadline, f"not within {seconds:.0f} s: {what}"
         await asyncio.sleep(POLL_SECONDS)
+
+
+async def connection_error(client: Client) -> str:
+    """Return the message of the ConnectionLost error with which a client's requests fail.
+
+    The client reports it when the timeout expires. If no connection attempt has ended by then, try a longer timeout.
+    """
+    for timeout_s in (1.0, 4.0, 16.0):
+        with pytest.raises((ConnectionLost, DeadlineExceeded)) as raised:
+            await client.get("key", timeout=timeout_s)
+        if isinstance(raised.value, ConnectionLost):
+            return str(raised.value)
+    raise raised.value
 
 
 class Cluster:

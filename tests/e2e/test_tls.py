@@ -9,10 +9,9 @@ from pathlib import Path
 import pytest
 
 from ostraka.checking import Outcome
-from ostraka.errors import ConnectionLost
 from tests.certificates import EXPIRED, made
 from tests.e2e.commands import OSTRAKA, output, run
-from tests.e2e.harness import Cluster, configured, tool, until
+from tests.e2e.harness import Cluster, configured, connection_error, tool, until
 from tests.e2e.load import BACKGROUND_PAUSE_S, Load
 from tests.e2e.proof import prove
 
@@ -31,10 +30,8 @@ def settings(certs: Path, more: str = "") -> str:
 
 async def refusal(cluster: Cluster, **files: Path) -> str:
     """What a client hears that connects with these files."""
-    with pytest.raises(ConnectionLost) as lost:
-        async with cluster.client(timeout=1.0, **files) as client:
-            await client.get("key")
-    return str(lost.value)
+    async with cluster.client(**files) as client:
+        return await connection_error(client)
 
 
 @pytest.mark.long

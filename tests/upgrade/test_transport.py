@@ -21,7 +21,7 @@ from ostraka import aio
 from ostraka.transport import link
 from ostraka.transport.http2 import WINDOW_BYTES, Http2
 from tests.certificates import made
-from tests.e2e.harness import configured, tool, until
+from tests.e2e.harness import configured, connection_error, tool, until
 from tests.e2e.member import DIES_WITH_US
 from tests.upgrade import releases
 
@@ -176,8 +176,7 @@ def test_client_certificates_over_ipv6(secure, files, kind, traffic):
                 await write_and_read(client)
         assert traffic.was_direct == (kind is Threaded)
         async with connected(kind, secure.endpoint, ca=files["ca"]) as client:
-            with pytest.raises(ostraka.ConnectionLost, match="requires a client certificate"):
-                await client.get("key", timeout=1.0)
+            assert "requires a client certificate" in await connection_error(client)
 
     asyncio.run(main())
 
@@ -273,9 +272,8 @@ def test_nginx_reports_a_node_that_is_down_as_a_lost_connection(proxied, certs):
             keys = {client: await write_and_read(client) for client in (first, second)}
             node.kill()
             try:
-                for client, key in keys.items():
-                    with pytest.raises(ostraka.ConnectionLost, match="502"):
-                        await client.get(key, timeout=1.0)
+                for client in keys:
+                    assert "502" in await connection_error(client)
             finally:
                 node.start()
             for client, key in keys.items():
