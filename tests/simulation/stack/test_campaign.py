@@ -18,7 +18,7 @@ FIRST_SEEDS = range(0, 48, 12)
 EVENTS = (
     "snapshot installed", "refused by name", "ended by its disk", "connection lost by silence", "stall",
     "call ok", "call failed", "call unknown", "history searched",
-    "healed but for one that is down", "healed but for one that is slow", "healed but for one that is far behind",
+    "healed but for one that is down", "healed but for one that is slow",
     "read by strength", "compacted", "refused as compacted", "upgrade finished", "upgrade refused",
 )  # fmt: skip
 

@@ -51,6 +51,17 @@ def test_every_fault_class_fires_and_breaks_nothing(group: list[Fault]) -> None:
     pytest.fail(f"{sorted(missing)} did nothing in {TRIES} seeds")
 
 
+@pytest.mark.long
+def test_the_cluster_heals_without_a_node_that_falls_behind_the_truncated_log() -> None:
+    """Few random plans end this way, so the campaign cannot require it."""
+    for seed in range(20):
+        outcome = TIER.run(only({Fault.SHORT_LOG}, seed))
+        assert outcome.failure is None, outcome.failure.detail
+        if outcome.counts["healed but for one that is far behind"]:
+            return
+    pytest.fail("no node fell behind in 20 seeds")
+
+
 @cache
 def digest(seed: int) -> str:
     """The event hash of a run with a bit of everything."""
