@@ -12,13 +12,13 @@ from tests.etcd.differential.runner import clear
 from tests.etcd.servers import DevCluster, running_etcd, running_ostraka
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def real_etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Connection]:
     with running_etcd(tmp_path_factory.mktemp("etcd")) as address, closing(Connection(address)) as connection:
         yield connection
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def dev_etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevCluster]:
     with running_ostraka(tmp_path_factory.mktemp("ostraka")) as cluster:
         yield cluster
