@@ -26,7 +26,7 @@ PHASE_STARTED = pytest.StashKey[int]()
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
-# A node fills its first log segment when it starts. With the default of 64 MiB, that is a fifth of a start's CPU time.
+# A node fills its first log segment when it starts. At the default of 64 MiB, that takes about 20 % of a start.
 member.VARIABLES["OSTRAKA_LOG_SEGMENT_BYTES"] = str(9 * 2**20)
 
 settings.register_profile("repeatable", derandomize=True, deadline=None, database=None)
