@@ -1,17 +1,12 @@
 """The fields of the `--json` output of the commands that the fake client of `output.py` cannot serve."""
 
-import json
-import shlex
 from contextlib import chdir
 from pathlib import Path
 
-from click.testing import CliRunner
-
-from ostraka.cli.app import ostraka
 from ostraka.cli.session import Session
 from ostraka.testing import Cluster
 from tests.compatibility.comparison import Offer
-from tests.compatibility.output import fields
+from tests.compatibility.output import json_fields, printed
 
 COMMANDS = (
     *("increment counter", "expire counter 3600", "ttl counter", "position", "ping"),
@@ -43,7 +38,4 @@ def offered(directory: Path) -> Offer:
 
 
 def _fields_printed(cluster: Cluster, command: str) -> list[str]:
-    words = ["--endpoints", cluster.endpoints, "--timeout", "30", *shlex.split(command), "--json"]
-    result = CliRunner().invoke(ostraka, words, obj=Session(), catch_exceptions=False)
-    assert result.exit_code == 0, f"ostraka {command} fails: {result.output}"
-    return sorted({field for line in result.stdout.splitlines() for field in fields(json.loads(line))})
+    return json_fields(printed(f"--endpoints {cluster.endpoints} --timeout 30 {command} --json", Session()))

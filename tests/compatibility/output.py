@@ -30,7 +30,12 @@ def offered() -> Offer:
 
 
 def _fields_printed(command: str) -> list[str]:
-    documents = [json.loads(line) for line in _printed(f"{command} --json").splitlines()]
+    return json_fields(_printed(f"{command} --json"))
+
+
+def json_fields(text: str) -> list[str]:
+    """Return the fields of all JSON documents in `text`, which has one document on each line."""
+    documents = [json.loads(line) for line in text.splitlines()]
     return sorted({field for document in documents for field in fields(document)})
 
 
@@ -47,9 +52,12 @@ def fields(document: object, path: str = "") -> Iterator[str]:
 
 
 def _printed(command: str) -> str:
-    words = shlex.split(command)
-    session = Session(connect=lambda endpoints, timeout: _client())
-    result = CliRunner().invoke(ostraka, words, input=TXN, obj=session, catch_exceptions=False)
+    return printed(command, Session(connect=lambda endpoints, timeout: _client()))
+
+
+def printed(command: str, session: Session) -> str:
+    """Run a command in this process, and return its standard output. The command must succeed."""
+    result = CliRunner().invoke(ostraka, shlex.split(command), input=TXN, obj=session, catch_exceptions=False)
     assert result.exit_code == 0, f"ostraka {command} fails: {result.output}"
     return result.stdout
 

@@ -39,8 +39,7 @@ async def comes_back(directory: Path, writes: int, *, timed: bool = False) -> di
 
 async def _comes_back(cluster: Cluster, client: Client, directory: Path, writes: int, timed: bool) -> dict[str, object]:
     async def is_truncated() -> bool:
-        others = (member for member in cluster if member is not away)
-        return all(member.metric("ostraka_log_base_slot", f'group="{GROUP}"') > last_slot for member in others)
+        return cluster.has_truncated(last_slot)
 
     away = await cluster.follower(client)
     await client.put("before", "it goes")

@@ -156,6 +156,11 @@ class Cluster:
             member.signal(signal.SIGTERM)
         return {member.name: member.wait() for member in self}
 
+    def has_truncated(self, slot: int) -> bool:
+        """Return whether every running node has truncated the log of the data group beyond `slot`."""
+        running = (member for member in self if member.runs)
+        return all(member.metric("ostraka_log_base_slot", f'group="{GROUP}"') > slot for member in running)
+
     def client(self, *, timeout: float = 5.0, **options: Any) -> Client:
         """An SDK client that knows all nodes."""
         return Client(self.endpoints, timeout=timeout, ca=self.ca, **options)

@@ -19,7 +19,7 @@ from ostraka._releases import RELEASES
 from ostraka_server.levels import HIGHEST, Level
 from tests.e2e.caller import TIMEOUT_S
 from tests.e2e.commands import output, run
-from tests.e2e.harness import GROUP, configured, data_replica, until
+from tests.e2e.harness import configured, data_replica, until
 from tests.e2e.member import DIES_WITH_US, environment
 from tests.e2e.real_data import write_cities
 from tests.upgrade import releases
@@ -98,8 +98,7 @@ class _Mixed:
         async def is_truncated():
             for _ in range(10):
                 await self._client.put("!", "", timeout=30)  # This key is in the first shard.
-            running = (member for member in self._cluster if member.runs)
-            return all(member.metric("ostraka_log_base_slot", f'group="{GROUP}"') > slot for member in running)
+            return self._cluster.has_truncated(slot)
 
         await until(is_truncated, "the running nodes have truncated their logs")
 

@@ -35,9 +35,9 @@ def test_every_decoder_decodes_or_refuses_by_name() -> None:
     with all_decoders() as decoders:
         assert {decoder.name for decoder in decoders} == tally.cases.keys()
         for decoder in decoders:
-            tried, refused = tally.cases[decoder.name], tally.refused[decoder.name]
-            if decoder.refusals and tried >= BLIND_BELOW:
-                assert 0 < refused < tried, f"{decoder.name}: {refused} of {tried} were refused"
+            cases, refused = tally.cases[decoder.name], tally.refused[decoder.name]
+            if decoder.refusals and cases >= BLIND_BELOW:
+                assert 0 < refused < cases, f"{decoder.name}: {refused} of {cases} were refused"
 
 
 @pytest.mark.long

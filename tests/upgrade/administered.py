@@ -1,4 +1,4 @@
-"""The contents of a stored cluster that has replaced a node, and has users, queues, recipes and etcd's API."""
+"""The contents of a stored cluster that has replaced a node, and has users, a queue and etcd's API."""
 
 import asyncio
 import sys
@@ -9,7 +9,7 @@ import pytest
 from ostraka import PermissionDenied, QueueEmpty, Unauthenticated
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.e2e.commands import output
-from tests.e2e.harness import until
+from tests.e2e.membership import Operator
 
 ARCHIVES = ("administered-killed.txz", "administered-stopped.txz")
 BACKUP = "administered-backup.txz"
@@ -54,13 +54,7 @@ async def fill(cluster, release, backup):
 
 async def _replace_a_node(cluster, client):
     cluster.retire("n3").kill()
-    new = cluster.join("n4", through=cluster["n1"])
-
-    async def is_pending():
-        return "ostraka node replace" in new.log_text()
-
-    await until(is_pending, "n4 waits to be admitted")
-    await client.replace_node("n3", "n4", wait_timeout=120)
+    await Operator(cluster).admit(cluster.join("n4", through=cluster["n1"]), "replace", "n3", "n4")
     await cluster.until_ready(client)
 
 

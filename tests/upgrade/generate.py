@@ -17,7 +17,7 @@ from google.protobuf.json_format import MessageToDict
 
 from ostraka.aio import Client
 from ostraka.v1.cluster_pb2 import ReplicaStatus
-from tests.e2e.harness import GROUP, Cluster, configured, data_replica, until
+from tests.e2e.harness import Cluster, configured, data_replica, until
 from tests.e2e.member import Member
 from tests.e2e.packages import build
 from tests.repo.sources import ROOT
@@ -116,7 +116,7 @@ async def _fill(cluster: Cluster, client: Client) -> Json:
     stages = await fill(client)
 
     async def checkpointed() -> bool:
-        truncated = all(member.metric("ostraka_log_base_slot", f'group="{GROUP}"') for member in cluster if member.runs)
+        truncated = cluster.has_truncated(0)
         return truncated and all(each.checkpoint_slot == each.applied_slot for each in _replicas(cluster))
 
     async def installed() -> bool:
