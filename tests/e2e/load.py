@@ -23,7 +23,7 @@ VALUE_BYTES = 128
 PUTS, GETS, DELETES = 50, 40, 10  # per cent
 BACKGROUND_PAUSE_S = 0.08
 """The pause for a load that accompanies a scenario. Without it, the load uses all CPU time while the test waits."""
-WRITTEN_WITHIN_S = 60.0
+WRITTEN_WITHIN_S = 30.0
 
 
 class Load:

@@ -120,10 +120,12 @@ def test_output_is_compared_by_whole_lines_in_order(expected: str, matches: bool
 def test_the_readme_begins_with_the_two_commands() -> None:
     first = examples(README.read_text())[0]
     assert (first.language, [line.partition("#")[0].strip() for line in first.code.splitlines()]) == ("sh", BEGIN)
+    assert _pages()
 
 
 def _examples_of(page: Path) -> list[Example]:
-    return examples(page.read_text())[page == README :]
+    found = examples(page.read_text())
+    return found[1:] if page == README else found
 
 
 def _pages() -> list[Path]:

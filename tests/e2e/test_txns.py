@@ -6,12 +6,11 @@ import pytest
 
 from tests.e2e.dying import MOMENTS
 from tests.e2e.txns import die_between_steps
-from tests.tiers import short_and_long
 
 pytestmark = pytest.mark.e2e
 
 
-@pytest.mark.parametrize("deaths", short_and_long([2], [len(MOMENTS)]))
-def test_whoever_dies_between_two_steps_leaves_all_of_a_transaction_or_nothing(tmp_path, deaths):
+@pytest.mark.parametrize(("deaths", "transfers"), [(2, 2), pytest.param(len(MOMENTS), 10, marks=pytest.mark.long)])
+def test_whoever_dies_between_two_steps_leaves_all_of_a_transaction_or_nothing(tmp_path, deaths, transfers):
     figures = asyncio.run(die_between_steps(tmp_path, callers=10, deaths=deaths))
-    assert figures["transfers"] > deaths
+    assert figures["transfers"] > transfers
