@@ -41,6 +41,7 @@ from ostraka_server.logging_setup import LogLimiter, fields
 from ostraka_server.membership.directory import State
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.node.surroundings import Surroundings
+from ostraka_server.peers.clock_offsets import ClockOffsets
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.discovery import Discovery
 from ostraka_server.peers.handshake import Handshake
@@ -123,6 +124,8 @@ class Node:
         )
         self.remote = LegacyAdapter(self.peers, self.handshake, clients, addresses, clock, surroundings.random)
         self.links = Links(config.node, book.addresses, surroundings.wall.unix_ms(), self.peers, clock)
+        self.clocks = ClockOffsets(config.node, clock, surroundings.wall)
+        self.peers.report_listeners.append(self.clocks.receive)
         self.access = self._policy_source()
         self._samples = CallSamples(self.gateway.tally, clock, surroundings.cpu_seconds)
         self.status = NodeStatus(
@@ -314,6 +317,7 @@ class Node:
         """Run all long-lived tasks until one of them fails, or until the node has been stopped and has retired."""
         serving = self.serving = self._assemble(replicas)
         log.info("serving", extra=fields(cluster=f"{replicas.cluster:016x}", groups=len(replicas.groups)))
+        serving.reporter.contributors.append(self.clocks.add_to)
         ports.serve(serving)
         recovery = self.services.recovery.recovery = self._recovery_for(serving)
         self.services.backup.backups = Backups(

@@ -1000,6 +1000,26 @@ class Report(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class ClockLeadsMsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     INCARNATION_FIELD_NUMBER: _builtins.int
     HAS_JOINED_FIELD_NUMBER: _builtins.int
     PEERS_FIELD_NUMBER: _builtins.int
@@ -1008,10 +1028,14 @@ class Report(_message.Message):
     NOTICES_FIELD_NUMBER: _builtins.int
     CHECKS_FIELD_NUMBER: _builtins.int
     ACCESS_FIELD_NUMBER: _builtins.int
+    SENT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    CLOCK_LEADS_MS_FIELD_NUMBER: _builtins.int
     incarnation: _builtins.int
     """Identifies the sender's process."""
     has_joined: _builtins.bool
     """True if the sender's links have been sufficient at some time since it started."""
+    sent_unix_ms: _builtins.int
+    """The sender's wall clock when it sent the report. See peers/clock_offsets.py."""
     @_builtins.property
     def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerState]:
         """The nodes from which the sender receives messages."""
@@ -1034,6 +1058,10 @@ class Report(_message.Message):
 
     @_builtins.property
     def access(self) -> Global___AccessState: ...
+    @_builtins.property
+    def clock_leads_ms(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """For each node, the least by which its wall clock is ahead of the sender's. The value may be negative."""
+
     def __init__(
         self,
         *,
@@ -1045,10 +1073,12 @@ class Report(_message.Message):
         notices: _membership_pb2.Notices | None = ...,
         checks: _abc.Iterable[Global___GroupCheck] | None = ...,
         access: Global___AccessState | None = ...,
+        sent_unix_ms: _builtins.int = ...,
+        clock_leads_ms: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "notices", b"notices"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "checks", b"checks", "digest_requests", b"digest_requests", "digests", b"digests", "has_joined", b"has_joined", "incarnation", b"incarnation", "notices", b"notices", "peers", b"peers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "checks", b"checks", "clock_leads_ms", b"clock_leads_ms", "digest_requests", b"digest_requests", "digests", b"digests", "has_joined", b"has_joined", "incarnation", b"incarnation", "notices", b"notices", "peers", b"peers", "sent_unix_ms", b"sent_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1063,23 +1093,35 @@ class AccessState(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     MODE_FIELD_NUMBER: _builtins.int
     CONFIRMED_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    CONTACT_AGE_MS_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """The newest version that the sender knows to have been committed, and its ostraka.v1.AccessMode."""
     mode: _builtins.int
     confirmed: _builtins.int
     """The version that the sender enforces, and would enforce after a restart."""
+    epoch: _builtins.int
+    """The latest epoch of the system group that may have begun with the sender's vote. It is 0 before release 0.4, and
+    until the sender has opened its replicas.
+    """
+    contact_age_ms: _builtins.int
+    """The time since the sender last heard from a majority of the system group's voters itself, if it ever has."""
     def __init__(
         self,
         *,
         version: _builtins.int = ...,
         mode: _builtins.int = ...,
         confirmed: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+        contact_age_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_contact_age_ms", b"_contact_age_ms", "contact_age_ms", b"contact_age_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["confirmed", b"confirmed", "mode", b"mode", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_contact_age_ms", b"_contact_age_ms", "confirmed", b"confirmed", "contact_age_ms", b"contact_age_ms", "epoch", b"epoch", "mode", b"mode", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__contact_age_ms: _TypeAlias = _typing.Literal["contact_age_ms"]  # noqa: Y015
+    _WhichOneofArgType__contact_age_ms: _TypeAlias = _typing.Literal["_contact_age_ms", b"_contact_age_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__contact_age_ms) -> _WhichOneofReturnType__contact_age_ms | None: ...
 
 Global___AccessState: _TypeAlias = AccessState  # noqa: Y015
 

@@ -1,0 +1,78 @@
+"""Compares this node's wall clock with those of the other nodes, using the time in their periodic reports.
+
+A report is older when it arrives than when it was sent, so it shows the least by which the sender's clock is ahead.
+Each node sends these lower bounds back, which gives the other side an upper bound. Only a difference that the bounds
+prove counts as an offset, so a slow network or a paused process is never mistaken for a wrong clock.
+"""
+
+from __future__ import annotations
+
+from statistics import median_low
+from typing import NamedTuple
+
+from ostraka.clock import Clock, WallClock
+from ostraka_server.membership.directory import NodeRecord
+from ostraka_server.wire.replica_pb2 import Report
+
+OFFSET_MS_MAX = 1000
+"""Two clocks agree if they differ by at most this much."""
+
+DISTRUST_MS = 10_000
+"""The distance from the median at which `unix_ms` disregards this node's clock. It exceeds the delay of a report."""
+
+EXPIRY_S = 30.0
+"""A node's last report is disregarded once it is this old."""
+
+
+class _Sample(NamedTuple):
+    at: float
+    unix_ms: int
+    """The other node's time according to the report, which arrived at `at` on this node's monotonic clock."""
+    lead_ms: int
+    """The least by which the other node's clock was ahead."""
+    offset_ms: int
+    """The proven offset of the other node's clock: positive if it is ahead, negative if it is behind, or else 0."""
+
+
+class ClockOffsets:
+    """The offsets of the other nodes' wall clocks. It is also a `WallClock` that tolerates one wrong clock."""
+
+    def __init__(self, node: str, clock: Clock, wall: WallClock) -> None:
+        self._node = node
+        self._clock = clock
+        self._wall = wall
+        self._samples: dict[str, _Sample] = {}
+
+    def add_to(self, report: Report) -> None:
+        """Add this node's time and its measurements to a report that is about to be sent."""
+        self._samples = self._current()
+        report.sent_unix_ms = max(0, self._wall.unix_ms())
+        report.clock_leads_ms.update({node: sample.lead_ms for node, sample in self._samples.items()})
+
+    def receive(self, peer: NodeRecord, report: Report) -> None:
+        """Measure the sender's clock. Releases before 0.4 send no time."""
+        if 0 < report.sent_unix_ms < 1 << 62:
+            lead_ms = report.sent_unix_ms - self._wall.unix_ms()
+            offset_ms = lead_ms if lead_ms > 0 else min(0, -report.clock_leads_ms.get(self._node, 0))
+            self._samples[peer.name] = _Sample(self._clock.now(), report.sent_unix_ms, lead_ms, offset_ms)
+
+    def offsets_ms(self) -> dict[str, int]:
+        """Return how far the clock of each other node is ahead of this node's. A negative value means behind."""
+        return {node: sample.offset_ms for node, sample in self._current().items()}
+
+    def disagreements(self) -> dict[str, int]:
+        """Return the offsets that are too large, unless a majority of the known clocks agrees with this node's."""
+        offsets = self.offsets_ms()
+        large = {node: offset_ms for node, offset_ms in offsets.items() if abs(offset_ms) > OFFSET_MS_MAX}
+        return large if 2 * len(large) > len(offsets) else {}
+
+    def unix_ms(self) -> int:
+        """Return this node's time, or the median of at least three clocks if this node's is far from that."""
+        own, now = self._wall.unix_ms(), self._clock.now()
+        others = [each.unix_ms + round(1000 * (now - each.at)) for each in self._current().values()]
+        median = median_low([own, *others]) if len(others) > 1 else own
+        return median if abs(median - own) > DISTRUST_MS else own
+
+    def _current(self) -> dict[str, _Sample]:
+        oldest = self._clock.now() - EXPIRY_S
+        return {node: sample for node, sample in self._samples.items() if sample.at >= oldest}
