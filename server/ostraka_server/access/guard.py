@@ -38,8 +38,8 @@ PUSH_BACK_S: Final = 0.01
 EXPIRY_CHECK_S: Final = 1.0
 """The longest time between two looks at the wall clock, which can jump, while a request waits and tokens expire."""
 
-_BEFORE_FORMATION: Final = frozenset({"/ostraka.v1.Cluster/Status", "/ostraka.v1.Cluster/Members"})
-"""The RPCs that a node serves before it has any policy. They show why a node does not start or join."""
+_BEFORE_FORMATION: Final = frozenset(f"/ostraka.v1.Cluster/{name}" for name in ("Init", "Status", "Members"))
+"""The RPCs that a node serves before it has any policy. They form a cluster, or show why the node is not in one."""
 
 _AUDITS_ITSELF: Final = "/ostraka.v1.Access/ChangePolicy"
 _NO_RIGHTS: Final = Rights(())

@@ -49,7 +49,7 @@ _SERVICES: Mapping[str, Mapping[Audience, str]] = {
         Audience.USERS: "Members Shards EtcdStatus",
         Audience.MONITORS: "Status Nodes",
         Audience.ADMINS: "TransferLeader Split FinishUpgrade AddNode ReplaceNode RemoveNodes DrainNode MoveReplica "
-        "ConfigurePlacement EnableEtcd",
+        "ConfigurePlacement EnableEtcd Init",
     },
     "ostraka.v1.Recovery": {Audience.ADMINS: "Recover Inspect ReadLog"},
     "ostraka.v1.Backup": {Audience.ADMINS: "Describe Record DescribeNode ReadReplica ReadReplicaLeases"},
