@@ -94,8 +94,8 @@ def check_sqlite() -> None:
         _create(connection, Owner("", "", 0))
     except sqlite3.Error as error:
         raise StoreError(
-            f"this Python uses SQLite {sqlite3.sqlite_version}, but Ostraka needs 3.37 or later ({error}): run the "
-            f"node with a newer Python, such as one that uv or pyenv installs"
+            f"this Python uses SQLite {sqlite3.sqlite_version}, but Ostraka needs 3.37 or later ({error}): upgrade "
+            "the system's SQLite library, or use a Python that includes its own, as deploy/README.md describes"
         ) from error
     finally:
         connection.close()
