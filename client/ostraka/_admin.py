@@ -38,6 +38,7 @@ from ostraka.transport import (
     ENABLE_ETCD,
     ETCD_STATUS,
     FINISH_UPGRADE,
+    INIT,
     MEMBERS,
     MOVE_REPLICA,
     NODES,
@@ -281,6 +282,17 @@ class AdminClient(process.Local):
         request, seconds = cluster_pb2.EtcdStatusRequest(), self._seconds(timeout)
         with _newer_rpc("etcd's API"):
             return await self._caller.call_any(ETCD_STATUS, request, write=False, timeout=seconds)
+
+    @traced("init_cluster")
+    async def init_cluster(self, *, timeout: Duration | None = None) -> cluster_pb2.InitResponse:
+        """Form a new cluster of the nodes in `members`, which wait for this call if they have `join`. It is idempotent.
+
+        Raises:
+            ChangeRejected: Some of the nodes belong to a cluster, or have found one.
+            Retryable: A node in `members` or `join` does not respond.
+        """
+        request, deadline = cluster_pb2.InitRequest(), self._clock.now() + self._seconds(timeout)
+        return await self._record(INIT, request, deadline, write=True, action="`ostraka init`", since="0.4")
 
     @traced("finish_upgrade")
     async def finish_upgrade(self, *, without: str | Iterable[str] = (), timeout: Duration | None = None) -> int:
@@ -590,12 +602,13 @@ class AdminClient(process.Local):
         *,
         write: bool,
         action: str = "changing nodes and their replicas",
+        since: str = "0.3",
     ) -> Response:
         """Send an idempotent request until its outcome is known, or until the deadline."""
         doubt: OutcomeUnknown | None = None
         while True:
             try:
-                with _newer_rpc(action):
+                with _newer_rpc(action, since):
                     return await self._caller.call_any(
                         method, request, write=write, timeout=deadline - self._clock.now()
                     )

@@ -334,6 +334,7 @@ class Client(Wrapper[aio.Client], ClientFactories):
     split = blocking_method(aio.Client.split)
     enable_etcd = blocking_method(aio.Client.enable_etcd)
     etcd_status = blocking_method(aio.Client.etcd_status)
+    init_cluster = blocking_method(aio.Client.init_cluster)
     finish_upgrade = blocking_method(aio.Client.finish_upgrade)
     nodes = blocking_method(aio.Client.nodes)
     add_node = _changing(aio.Client.add_node)

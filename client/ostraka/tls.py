@@ -35,6 +35,9 @@ KEY_TYPES: Final = ("ECDSA P-256", "ECDSA P-384", "RSA")
 CA_KEY_TYPES: Final = (*KEY_TYPES, "ECDSA P-224", "ECDSA P-521", "Ed25519")
 """The key types whose signatures on certificates gRPC can verify."""
 
+NODE_NAME: Final = "node.ostraka.internal"
+"""The name that `ostraka certs` puts into every node's certificate, for the setting `tls.node_names`."""
+
 _logger: Final = logging.getLogger("ostraka")
 
 Made = TypeVar("Made")
@@ -169,7 +172,7 @@ def client_contexts(tls: Tls) -> MadeOfFiles[ssl.SSLContext]:
     def make() -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.set_alpn_protocols(["h2"])
-        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # As in other gRPC clients, `ca` need not be a root.
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # The default CAs need not be roots either.
         tls.load_into(context)
         for ca in certificates(default_cas(defaults)) if defaults else ():
             with suppress(ssl.SSLError):  # One malformed CA of the system must not disable the others.
@@ -263,7 +266,11 @@ def _read(file: Path) -> bytes:
 
 
 def trust(context: ssl.SSLContext, ca: Path) -> None:
-    """Make `context` trust the CAs in the file `ca`. Raises CertificateError if it is unreadable or invalid."""
+    """Make `context` trust the CAs in the file `ca`. As in gRPC, they need not be root CAs.
+
+    Raises CertificateError if the file is unreadable or invalid.
+    """
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     try:
         context.load_verify_locations(ca)
     except ssl.SSLError as error:
@@ -306,7 +313,6 @@ def flaw_of(cert: Path, key: Path) -> str | None:
     """
     server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname, client.verify_mode, server.verify_mode = False, ssl.CERT_NONE, ssl.CERT_REQUIRED
-    server.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     for context in (server, client):
         show(context, cert, key)
     trust(server, cert)

@@ -101,7 +101,7 @@ _ADMIN_REQUESTS = (
     cluster.ConfigurePlacementRequest, recovery.RecoverRequest, recovery.InspectRequest, recovery.ReadLogRequest,
     check.HashRangeRequest, check.CompareRangeRequest, backup.DescribeClusterRequest, backup.RecordBackupRequest,
     backup.ReadReplicaRequest, backup.ReadReplicaLeasesRequest, restore.RestoreSettingsRequest,
-    cluster.EnableEtcdRequest,
+    cluster.EnableEtcdRequest, cluster.InitRequest,
 )  # fmt: skip
 
 CASES = (

@@ -6,12 +6,14 @@ from collections.abc import Collection
 from dataclasses import replace
 from types import SimpleNamespace as Fake
 from typing import Any
+from unittest.mock import create_autospec
 
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.api.v1.cluster_service import ClusterService
 from ostraka_server.cluster.admin import Admin
 from ostraka_server.config import Address, Member
 from ostraka_server.paxos.formation import Announcement, Identity, Stage
+from ostraka_server.peers.founding import Founding
 from ostraka_server.shard.divergence import DigestCheck
 from ostraka_server.shard.group import Group
 from ostraka_server.status.node_status import NodeStatus
@@ -90,7 +92,7 @@ class ClusterNode:
             roster=self.roster,
             access=self.access,
         )
-        self.service = ClusterService(self.status, self.gateway)
+        self.service = ClusterService(self.status, self.gateway, create_autospec(Founding, instance=True))
 
     def _serving(self) -> Any:
         assert self.gateway.backend is not None

@@ -24,6 +24,7 @@ GIVEN = {
     "cluster": "shop",
     "node": "n1",
     "data_dir": "/var/lib/ostraka",
+    "join": ["db1:7501", "db2:7501", "db3:7501"],
     "listen_client": "0.0.0.0:7401",
     "advertise_client": "db1:7401",
     "listen_replica": "0.0.0.0:7501",
@@ -34,6 +35,7 @@ GIVEN = {
     "tls.cert": "/etc/ostraka/n1.crt",
     "tls.key": "/etc/ostraka/n1.key",
     "tls.ca": "/etc/ostraka/ca.crt",
+    "tls.node_names": ["node.ostraka.internal"],
     "tls.client_ca": "/etc/ostraka/client-ca.crt",
     "access.admin_token_file": "/etc/ostraka/admin.token",
 }
@@ -70,7 +72,7 @@ def _settings(settings: Iterable[Setting]) -> Iterator[str]:
 
 
 def _members() -> str:
-    about = "All nodes of the cluster, including this one. The list must be the same on every node."
+    about = "The nodes that `ostraka init` forms the cluster of. A node that is added later need not be in the list."
     table = '[[members]]\nnode = "n{0}"\nreplica_address = "db{0}:7501"\nclient_address = "db{0}:7401"\n'
     return _comment(about) + "\n".join(map(table.format, (1, 2, 3)))
 

@@ -172,7 +172,7 @@ async def test_nodes_with_join_never_form_a_cluster(cluster: Cluster) -> None:
     await cluster.sleep(5.0)
     assert readyz(one) == (
         "node a has not found a running cluster to join (a:2: this is the node's own address; "
-        "b:2: node b does not belong to a running cluster either)"
+        "b:2: node b does not belong to a running cluster either): to form a new, empty cluster, run `ostraka init`"
     )
     other.kill()
     other.config = replace(other.config, join=())

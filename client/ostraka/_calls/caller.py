@@ -35,11 +35,11 @@ from ostraka.errors import (
     from_wire,
     to_wire,
 )
-from ostraka.transport import MEMBERS, Method, Transport, TransportError, process
+from ostraka.transport import INIT, MEMBERS, Method, Transport, TransportError, process
 from ostraka.transport.connection import Connection, ConnectionPool, Pending
 from ostraka.transport.identity import OneCluster, OtherCluster
 from ostraka.v1.cluster_pb2 import MembersRequest, MembersResponse, SplitRequest, TransferLeaderRequest
-from ostraka.v1.common_pb2 import DEADLINE, NO_LEADER, OVERLOADED, SHUTTING_DOWN, ErrorDetail
+from ostraka.v1.common_pb2 import DEADLINE, NO_LEADER, NOT_READY, OVERLOADED, SHUTTING_DOWN, ErrorDetail
 from ostraka.v1.exchange_pb2 import Error, Reply
 
 REFRESH_POLL_S: Final = 0.01
@@ -186,7 +186,7 @@ class Caller:
         async def send(address: str, remaining: float) -> Response:
             nonlocal is_in_doubt
             if write:
-                remaining -= await self._seconds_to_reach(address, remaining)
+                remaining -= await self._seconds_to_reach(address, remaining, needs_cluster=method is not INIT)
             if not is_repeatable:
                 response = await method.call(self._transport, address, request, remaining)
             elif isinstance(outcome := await self._call_unary(method, request, address, remaining), Error):
@@ -557,7 +557,7 @@ class Caller:
             self._discovery.poll()
             self._has_warned = False
 
-    async def _seconds_to_reach(self, address: str, timeout: float) -> float:
+    async def _seconds_to_reach(self, address: str, timeout: float, *, needs_cluster: bool) -> float:
         """Check that a node responds before sending it a unary write, and return the time that the check took.
 
         If a unary call fails, it is unknown whether it was sent. If this check raises TransportError instead, the write
@@ -570,8 +570,9 @@ class Caller:
             if failed.error.code == Status.UNAUTHENTICATED or failed.error.detail.reason == OVERLOADED:
                 failed.error.detail.surely_not_done = True  # The node has responded.
                 raise
-            why = f"the node cannot be reached: {failed.error.message}"
-            raise TransportError(to_wire(Status.UNAVAILABLE, why, surely_not_done=True)) from None
+            if needs_cluster or failed.error.detail.reason != NOT_READY:
+                why = f"the node cannot be reached: {failed.error.message}"
+                raise TransportError(to_wire(Status.UNAVAILABLE, why, surely_not_done=True)) from None
         return self._clock.now() - began
 
 

@@ -67,6 +67,7 @@ TOPICS = {
     "Run and administer a cluster": {
         "dev": "dev:dev",
         "serve": "serve:serve",
+        "init": "init:init",
         "certs": "certs:certs",
         "node": "node:node",
         "move": "placement:move",

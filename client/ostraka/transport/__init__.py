@@ -29,6 +29,7 @@ from ostraka.v1.cluster_pb2 import (
     ChangeResponse,
     EtcdStatusResponse,
     FinishUpgradeResponse,
+    InitResponse,
     MembersResponse,
     NodesResponse,
     ShardsResponse,
@@ -116,6 +117,7 @@ class Method(Generic[Response]):
             raise TransportError(to_wire(Status.INTERNAL, why)) from None
 
 
+INIT: Final = Method("/ostraka.v1.Cluster/Init", InitResponse)
 STATUS: Final = Method("/ostraka.v1.Cluster/Status", StatusResponse)
 MEMBERS: Final = Method("/ostraka.v1.Cluster/Members", MembersResponse)
 SHARDS: Final = Method("/ostraka.v1.Cluster/Shards", ShardsResponse)

@@ -35,6 +35,11 @@ class ClusterStub(object):
         Args:
             channel: A grpc.Channel.
         """
+        self.Init = channel.unary_unary(
+                '/ostraka.v1.Cluster/Init',
+                request_serializer=ostraka_dot_v1_dot_cluster__pb2.InitRequest.SerializeToString,
+                response_deserializer=ostraka_dot_v1_dot_cluster__pb2.InitResponse.FromString,
+                _registered_method=True)
         self.Status = channel.unary_unary(
                 '/ostraka.v1.Cluster/Status',
                 request_serializer=ostraka_dot_v1_dot_cluster__pb2.StatusRequest.SerializeToString,
@@ -115,6 +120,15 @@ class ClusterStub(object):
 class ClusterServicer(object):
     """Inspects and administers the cluster. The results reflect the view of the node that receives the call.
     """
+
+    def Init(self, request, context):
+        """Forms a new cluster of the nodes in the setting `members`, which wait for this call if they also have `join`. It
+        returns once the cluster is formed, and fails if only some of these nodes belong to a cluster. Repeating it changes
+        nothing. Available since 0.4.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
 
     def Status(self, request, context):
         """Returns the status of the node and of each of its replicas.
@@ -233,6 +247,11 @@ class ClusterServicer(object):
 
 def add_ClusterServicer_to_server(servicer, server):
     rpc_method_handlers = {
+            'Init': grpc.unary_unary_rpc_method_handler(
+                    servicer.Init,
+                    request_deserializer=ostraka_dot_v1_dot_cluster__pb2.InitRequest.FromString,
+                    response_serializer=ostraka_dot_v1_dot_cluster__pb2.InitResponse.SerializeToString,
+            ),
             'Status': grpc.unary_unary_rpc_method_handler(
                     servicer.Status,
                     request_deserializer=ostraka_dot_v1_dot_cluster__pb2.StatusRequest.FromString,
@@ -319,6 +338,33 @@ def add_ClusterServicer_to_server(servicer, server):
 class Cluster(object):
     """Inspects and administers the cluster. The results reflect the view of the node that receives the call.
     """
+
+    @staticmethod
+    def Init(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/ostraka.v1.Cluster/Init',
+            ostraka_dot_v1_dot_cluster__pb2.InitRequest.SerializeToString,
+            ostraka_dot_v1_dot_cluster__pb2.InitResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
 
     @staticmethod
     def Status(request,

@@ -120,7 +120,8 @@ class Config:
     members: Annotated[
         tuple[Member, ...],
         About(
-            "The nodes that form a new cluster, including this one. Optional if join is set. Write "
+            "The nodes that form a new cluster, including this one. Without join, they form it as soon as all of them "
+            "run. With join, this setting is optional, and they form it only when you run `ostraka init`. Write "
             "NODE=REPLICA_ADDRESS/CLIENT_ADDRESS,... or, in the file, one [[members]] table per node with the keys "
             "node, replica_address and client_address. Once the cluster is formed, this only provides addresses.",
             parse=parse_members,
@@ -132,7 +133,7 @@ class Config:
         About(
             "Replica addresses of nodes of an existing cluster. Write HOST:PORT,... or, in the file, a list. The "
             "default port is 7501, and every address of a DNS name is tried. With this setting, a node with an empty "
-            "data directory asks to be admitted, and never forms a new cluster.",
+            "data directory asks to be admitted, and never forms a cluster automatically.",
             parse=parse_join,
             default="none",
         ),
@@ -228,6 +229,11 @@ class Config:
             raise ConfigError(problem)
 
     @property
+    def is_in_members(self) -> bool:
+        """Whether `members` lists this node, so that it can take part in forming a cluster."""
+        return any(member.node == self.node for member in self.members)
+
+    @property
     def client_ports(self) -> list[Address]:
         """The listen addresses at which clients send requests and credentials."""
         return [each for each in (self.listen_client, self.listen_etcd, self.listen_etcd_http) if each is not None]
@@ -270,7 +276,7 @@ class Config:
                 "members is required to form a new cluster, or join to enter an existing one: set one of them in the "
                 "file, as OSTRAKA_MEMBERS or OSTRAKA_JOIN, or with --members or --join"
             )
-        elif self.node not in {member.node for member in self.members}:
+        elif not self.is_in_members:
             yield (
                 f"members does not list this node, {self.node}: add it to members, correct the node setting, or set "
                 "join to enter an existing cluster"
@@ -293,7 +299,7 @@ class Config:
 
     def _problems_of_tls(self) -> Iterator[str]:
         tls = self.tls
-        if any((tls.cert, tls.key, tls.ca, tls.client_ca, tls.http_ca)) and not (tls.cert and tls.key and tls.ca):
+        if tls != Tls() and not (tls.cert and tls.key and tls.ca):
             yield "the TLS settings are incomplete: set tls.cert, tls.key and tls.ca, or remove all tls settings"
         if self.placement.admit == "auto" and not tls.cert:
             yield (

@@ -113,6 +113,18 @@ def parse_keys(raw: object) -> tuple[bytes, ...]:
     return tuple(sorted({each.encode() for each in texts}))
 
 
+def parse_name_patterns(raw: object) -> tuple[str, ...]:
+    """Parse a list of names in certificates, which may contain `*`. A common name may also contain spaces."""
+    texts = [each for each in raw.split(",") if each.strip()] if isinstance(raw, str) else raw
+    if not isinstance(texts, list) or not all(isinstance(each, str) for each in texts):
+        raise ValueError(f"expected NAME,... or a list of strings, got {raw!r}")
+    for text in texts:
+        check_unquoted(text.strip())
+        if not text.strip(" *."):
+            raise ValueError(f"{text!r} does not restrict the names: use a name, or a pattern such as *.db.example.com")
+    return tuple(text.strip() for text in texts)
+
+
 def parse_join(raw: object) -> tuple[Address, ...]:
     """Parse a list of replica addresses whose ports are optional. An empty list is the same as no setting."""
     texts = [raw] if isinstance(raw, str) else raw

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Literal
 
-from ostraka_server.config.parsers import parse_file
+from ostraka_server.config.parsers import parse_file, parse_name_patterns
 from ostraka_server.config.settings import About
 
 KiB = 1024
@@ -359,6 +359,16 @@ class Tls:
     ] = None
     key: Annotated[Path | None, _file("PEM file with the private key for tls.cert.")] = None
     ca: Annotated[Path | None, _file("PEM file with the certificates of the CAs that sign node certificates.")] = None
+    node_names: Annotated[
+        tuple[str, ...],
+        About(
+            "A certificate from tls.ca counts as a node only if its common name or one of its DNS names is in this "
+            "list. Write NAME,... or, in the file, a list. A * matches any characters except dots. `ostraka certs` "
+            "gives every node the name node.ostraka.internal. If the list is empty, every name is allowed.",
+            parse=parse_name_patterns,
+            default="none",
+        ),
+    ] = ()
     client_ca: Annotated[
         Path | None,
         _file(

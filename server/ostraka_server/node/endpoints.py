@@ -79,7 +79,9 @@ class MachinePorts:
             add = partial(
                 add_services, front_end=front_end, health=self._health, load=load, reflection=config.reflection
             )
-            self._servers[name] = new_server(config.limits, add, self._rpcs, self._load, self._node.guard)
+            self._servers[name] = new_server(
+                config.limits, add, self._rpcs, self._load, self._node.guard, certificates=self._certificates
+            )
             bound[name] = listen(self._servers[name], address, f"listen_{name}", self._certificates)
         if self._etcd is not None:  # The handshakes on the replica port advertise these addresses.
             bound |= await self._etcd.open()

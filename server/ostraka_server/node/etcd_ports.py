@@ -62,7 +62,7 @@ class EtcdPorts:
         """Start listening, and return the bound address of each port by its name. Raises PortTaken."""
         config, bound = self._node.config, dict[str, Address]()
         if config.listen_etcd is not None:
-            self._grpc = etcd_server(config, self.api, self._health, self._stats, self._node.guard)
+            self._grpc = etcd_server(config, self.api, self._health, self._stats, self._node.guard, self._certificates)
             bound["etcd"] = listen(self._grpc, config.listen_etcd, "listen_etcd", self._certificates)
             await self._grpc.start()
         if config.listen_etcd_http is not None:

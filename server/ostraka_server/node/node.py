@@ -44,6 +44,7 @@ from ostraka_server.node.surroundings import Surroundings
 from ostraka_server.peers.clock_offsets import ClockOffsets
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.discovery import Discovery
+from ostraka_server.peers.founding import Founding
 from ostraka_server.peers.handshake import Handshake
 from ostraka_server.peers.legacy import LegacyAdapter
 from ostraka_server.peers.links import Links
@@ -142,9 +143,7 @@ class Node:
         self.load = NodeLoad(self.gateway, clock, surroundings.cpu_seconds, lambda: self.serving)
         self.audit = AuditLog(clock)
         self.guard = Guard(self.access, self.audit, clock, surroundings.wall, config.access.admin_token_file)
-        self.services = Services(
-            self.gateway, self.status, self.load, config.limits, clock, surroundings.random, self.access, self.audit
-        )
+        self.services = self._services()
         self.rpcs: PeerTransport = self._peer_transport()
         """Carries the unary RPCs between this node and the others."""
 
@@ -160,6 +159,13 @@ class Node:
         self.handshake.hello_listeners.append(source.receive)
         self.peers.report_listeners.append(source.receive)
         return source
+
+    def _services(self) -> Services:
+        clock, random = self.surroundings.clock, self.surroundings.random
+        founding = Founding(self.config, self.handshake, self.peers, self.surroundings.sockets, clock)
+        return Services(
+            self.gateway, self.status, self.load, self.config.limits, clock, random, self.access, self.audit, founding
+        )
 
     def _peer_transport(self) -> PeerTransport:
         return PeerTransport(

@@ -36,8 +36,19 @@ FIRST_INTERVAL_S, INTERVAL_S = 0.1, 1.0
 log = logging.getLogger("ostraka.node")
 
 
-class _Rejected(PeerRejected):
+class Rejected(PeerRejected):
     """A node has responded with a rejection and without its Hello, so it does not belong to this node's cluster."""
+
+
+async def exchange_hellos(peers: Peers, address: Address) -> tuple[hellos.Greeting, str]:
+    """Return the Hello and any rejection of the node at `address`. Raises OSError or PeerRejected without a Hello."""
+    response = await peers.probe(address)
+    rejection = hellos.printable(response.rejection)
+    if not response.HasField("hello"):
+        if rejection:
+            raise Rejected(rejection)
+        raise PeerRejected("the response is not a Hello: check that the peer is an Ostraka node")
+    return hellos.parse(response.hello), rejection
 
 
 class Discovery:
@@ -128,10 +139,10 @@ class Discovery:
 
     async def _probe(self, address: Address) -> None:
         try:
-            greeting, rejection = await self._exchange(address)
+            greeting, rejection = await exchange_hellos(self._peers, address)
         except (OSError, PeerRejected) as error:
             self._report(address, failure=cause(error))
-            if isinstance(error, _Rejected):
+            if isinstance(error, Rejected):
                 self._warn_of_other_cluster(address, str(error))
             return
         if self._standing.cluster and greeting.cluster not in (0, self._standing.cluster):
@@ -155,21 +166,11 @@ class Discovery:
 
     async def _verify(self, applicant: NodeRecord, address: Address) -> None:
         try:
-            greeting, _ = await self._exchange(address)
+            greeting, _ = await exchange_hellos(self._peers, address)
             failure = "" if greeting.sender.id == applicant.id else f"node {greeting.sender.name} listens there"
         except (OSError, PeerRejected) as error:
             failure = cause(error)
         self._handshake.applicants.probed(applicant, failure)
-
-    async def _exchange(self, address: Address) -> tuple[hellos.Greeting, str]:
-        """Return the Hello and any rejection of the node at `address`. Raises OSError or PeerRejected without one."""
-        response = await self._peers.probe(address)
-        rejection = hellos.printable(response.rejection)
-        if not response.HasField("hello"):
-            if rejection:
-                raise _Rejected(rejection)
-            raise PeerRejected("the response is not a Hello: check that the peer is an Ostraka node")
-        return hellos.parse(response.hello), rejection
 
     def _report(self, address: Address, *, failure: str = "", objection: str = "") -> None:
         if (application := self._standing.application) is not None:

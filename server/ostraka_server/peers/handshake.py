@@ -119,6 +119,15 @@ class Handshake:
         self.standing.advance()
         self._report_progress()
 
+    def found(self, others: Sequence[Announcement]) -> None:
+        """Begin to form a cluster with these pending nodes. Raises PeerRejected, also after a fatal disk error."""
+        self.standing.found(others)
+        try:
+            self.form()
+        except (OSError, LogError) as error:
+            self._fail(error)
+        self.book.refresh(has_changed=True)
+
     def serve(self, log: AcceptorLog, groups: Iterable[Group], deliver: Deliver) -> None:
         """Start passing replica messages to `deliver`, and check this node's log against its peers' observations."""
         self._log, self._deliver = log, deliver
@@ -168,6 +177,7 @@ class Handshake:
             addresses=[wire.PeerAddress(node=n, replica_address=str(at)) for n, at in self.book.advertised.items()],
             joins=bool(self._config.join) or application is not None,
             problem=application.problem if application else "",
+            found_cluster=application.cluster if application else 0,
             free_bytes=application.free_bytes if application else None,
         )
         hello.MergeFrom(hellos.describe(self.announcement))
@@ -255,7 +265,8 @@ class Handshake:
             )
         standing = self.standing
         announcement, application = standing.announcement, standing.application
-        if greeting.sender.name in standing.missing:
+        is_invited = application is not None and announcement.identity in greeting.announcement.members
+        if is_invited or greeting.sender.name in standing.missing:
             self.levels.note(greeting.sender.name, greeting.hello)  # This Hello may complete the formation.
         standing.hear(greeting)
         if (standing.announcement, standing.application) != (announcement, application):

@@ -33,10 +33,12 @@ class _Cluster:
 class Application:
     """The state of this node's request to join a cluster. It is kept only in memory."""
 
-    def __init__(self, node: str, clock: Clock) -> None:
+    def __init__(self, node: str, clock: Clock, *, is_founder: bool = False) -> None:
+        """Create an empty view. `is_founder` says whether `ostraka init` can form a cluster with this node."""
         self.free_bytes: int | None = None
         """This node's free disk space beyond its reserve, once it has been measured."""
         self._node = node
+        self._is_founder = is_founder
         self._clock = clock
         self._clusters: dict[int, _Cluster] = {}
         self._failures: dict[Address, str] = {}
@@ -79,6 +81,11 @@ class Application:
         return list(dict.fromkeys(address for each in told for address in each))[:ADDRESSES_MAX]
 
     @property
+    def cluster(self) -> int:
+        """The ID of a running cluster that this node has recently heard from, or 0."""
+        return min(self._current(), default=0)
+
+    @property
     def problem(self) -> str:
         """Why this node must not join any cluster, or an empty string."""
         if len(clusters := self._current()) < 2:
@@ -98,7 +105,8 @@ class Application:
         if cluster is None:
             failures = sorted(self._failures.items())[:FAILURES_SHOWN]
             causes = "; ".join(f"{address}: {why}" for address, why in failures) or "no node has responded yet"
-            return f"node {node} has not found a running cluster to join ({causes})"
+            remedy = ": to form a new, empty cluster, run `ostraka init`" if self._is_founder else ""
+            return f"node {node} has not found a running cluster to join ({causes}){remedy}"
         if cluster.level < Level.MEMBERSHIP:
             remedy = (
                 replacement_after_upgrade(node)

@@ -1,7 +1,8 @@
 """This node's place in a cluster: it is forming one, waiting to be admitted to one, admitted, or removed.
 
 Rule 1: each step is durable before it is announced, and the log is created before the last one.
-Rule 2: a node with an empty data directory never forms a cluster if it has `join` or has found a running cluster.
+Rule 2: a node with an empty data directory forms no cluster while it hears from a running one. If it has `join`, it
+forms one only after `ostraka init` (`founding.py`).
 Rule 3: a node records a cluster's founders only when that cluster's directory lists it. Until then it stores nothing.
 Rule 4: a directory is adopted only from a node with the same founders.
 """
@@ -9,7 +10,8 @@ Rule 4: a directory is adopted only from a node with the same founders.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from ostraka.clock import Clock
@@ -59,7 +61,7 @@ class Standing:
         elif own.stage is Stage.RECORDED:
             self._formation = Formation(own, frozenset(each.node for each in own.members))
         elif config.join:
-            self.application = Application(config.node, clock)
+            self.application = Application(config.node, clock, is_founder=config.is_in_members)
         else:
             self._formation = Formation(own, frozenset(each.node for each in config.members))
 
@@ -97,6 +99,17 @@ class Standing:
         listed = self.roster.directory.named(node.name)
         return listed is not None and identity_of(listed) == identity_of(node) and node.name != self._config.node
 
+    def found(self, others: Sequence[Announcement]) -> None:
+        """Stop waiting for admission, and form a cluster with the nodes that have sent these announcements.
+
+        Call `advance` next. Raises PeerRejected if their identities are not distinct.
+        """
+        own = self.announcement
+        formation = Formation(own, frozenset(each.identity.node for each in (own, *others)))
+        for each in others:
+            formation.receive(each)
+        self._formation, self.application = formation, None
+
     def advance(self) -> None:
         """Record the progress of the cluster's formation. Raises OSError and LogError."""
         if self._formation is not None and (step := self._formation.announcement) != self.announcement:
@@ -125,8 +138,10 @@ class Standing:
         """Switch between forming and joining if the Hello shows that the configuration chose the wrong one."""
         own, theirs = self.announcement, greeting.announcement
         if own.identity in theirs.members:
-            if self._formation is None:  # This directory began to form the cluster before `join` was set.
-                self._formation = Formation(own, frozenset(each.node for each in theirs.members))
+            # The sender has run `init`, or this directory began to form the cluster before `join` was set.
+            if self.application is not None and not self.application.cluster:
+                step = replace(theirs, identity=own.identity) if theirs.stage is Stage.RECORDED else own
+                self._formation = Formation(step, frozenset(each.node for each in theirs.members))
                 self.application = None
         elif self.application is None and theirs.stage is Stage.STARTED and greeting.supports_joining:
             log.info("found a running cluster, so this node joins it", extra=fields(node=greeting.sender.name))
@@ -149,7 +164,7 @@ class Standing:
         elif greeting.hello.joins and not theirs.members and theirs.identity not in own.members:
             raise PeerRejected(
                 f"node {self._config.node} is still forming a new cluster, but node {greeting.sender.name} only joins "
-                "an existing one: start all founders with members and without join"
+                "an existing one: set join on all founders and run `ostraka init`, or on none of them"
             )
         else:
             formation.receive(theirs)

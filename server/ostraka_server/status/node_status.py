@@ -269,6 +269,7 @@ class NodeStatus:
             ready=self.ready,
             feature_level=HIGHEST,
             samples=self._samples if with_samples else (),
+            trusts_any_name=self._config.tls.cert is not None and not self._config.tls.node_names,
         )
         if (serving := self.serving()) is not None:
             groups = (group for number, group in sorted(self.groups.items()) if number in serving.replicas.hosted)

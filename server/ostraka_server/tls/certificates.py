@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.exceptions import UnsupportedAlgorithm
 
 from ostraka.tls import CertificateError, MadeOfFiles, Tls, show, trust
 from ostraka_server.config import Config
 from ostraka_server.config import Tls as Settings
 from ostraka_server.config.parsers import is_loopback
+from ostraka_server.tls.node_names import Check, NameCheck, descends, enforce, has_signed, parse
 
 
 class Certificates:
@@ -31,16 +33,26 @@ class Certificates:
         self.client_authorities = (settings.client_ca, ca) if settings.client_ca is not None else ()
         """The CAs of the certificates that the client port accepts. If empty, clients need no certificate."""
         http_authorities = () if settings.http_ca is None else (settings.http_ca, ca)
-        self.replicas = _contexts(ssl.PROTOCOL_TLS_SERVER, cert, key, (ca,))
-        self.to_replicas = _contexts(ssl.PROTOCOL_TLS_CLIENT, cert, key, (ca,))
-        self.http = _contexts(ssl.PROTOCOL_TLS_SERVER, cert, key, http_authorities)
-        self._period = MadeOfFiles([cert, key], partial(_period, cert, key))
+        names = settings.node_names
+        check_node = NameCheck(names) if names else None
+        check_http = NameCheck(names, settings.http_ca) if names and settings.http_ca else None
+        self.check_client = NameCheck(names, settings.client_ca) if names and settings.client_ca else None
+        """The check of a client's certificate in addition to `client_authorities`, if there is one."""
+        self.replicas = _contexts(ssl.PROTOCOL_TLS_SERVER, cert, key, (ca,), check_node)
+        self.to_replicas = _contexts(ssl.PROTOCOL_TLS_CLIENT, cert, key, (ca,), check_node)
+        self.http = _contexts(ssl.PROTOCOL_TLS_SERVER, cert, key, http_authorities, check_http)
+        self._period = MadeOfFiles([cert, key, ca], partial(_period, cert, key, ca))
+        if check_node is not None and (problem := check_node(self.as_client.read().cert)):
+            raise CertificateError(
+                f"the other nodes would reject {cert}, because {problem}: add one of its names to that setting on all "
+                "nodes, or issue a certificate with an allowed name"
+            )
 
     def for_clients(self) -> MadeOfFiles[ssl.SSLContext]:
         """Return the contexts for a port that is not served by gRPC and accepts the same clients as the client port."""
         cert, key = self.as_client.cert, self.as_client.key
         assert cert is not None and key is not None
-        return _contexts(ssl.PROTOCOL_TLS_SERVER, Path(cert), Path(key), self.client_authorities)
+        return _contexts(ssl.PROTOCOL_TLS_SERVER, Path(cert), Path(key), self.client_authorities, self.check_client)
 
     def expiry(self) -> float:
         """Return the earliest expiry of the node's certificate and its intermediate CAs, in seconds since 1970."""
@@ -68,38 +80,33 @@ def replica_port_problem(config: Config) -> str:
 
 def shared_ca_problem(settings: Settings) -> str:
     """Return a warning if the replica port would accept the certificates of clients, or else ""."""
+    if settings.node_names:
+        return ""
     for name, path in ("tls.client_ca", settings.client_ca), ("tls.http_ca", settings.http_ca):
         if path is None or settings.ca is None:
             continue
         try:
             of_nodes, of_clients = (x509.load_pem_x509_certificates(each.read_bytes()) for each in (settings.ca, path))
-            is_shared = any(_vouches_for(one, other) for one in of_nodes for other in of_clients)
+            known = x509.load_pem_x509_certificates(settings.cert.read_bytes())[1:] if settings.cert else []
+            keys = [each.public_key() for each in of_nodes]
+            is_shared = any(each.public_key() in keys or descends(each, of_nodes, known) for each in of_clients)
         except (OSError, ValueError, UnsupportedAlgorithm) as error:
             return f"cannot check that {name} and tls.ca are different CAs ({error}): correct these files"
         if is_shared:
             return (
                 f"a CA in {name} is also in tls.ca or was signed by it, so a client certificate can act as a node: "
-                "sign client certificates with a separate root CA, as `ostraka certs` does"
+                "set tls.node_names, or sign client certificates with a separate CA, as `ostraka certs` does"
             )
     return ""
 
 
-def _vouches_for(trusted: x509.Certificate, ca: x509.Certificate) -> bool:
-    """Return whether `ca` has the key of `trusted`, or was signed with that key."""
-    if trusted.public_key() == ca.public_key():
-        return True
-    try:
-        ca.verify_directly_issued_by(trusted)
-    except (ValueError, TypeError, InvalidSignature):
-        return False
-    return True
+def _contexts(
+    side: int, cert: Path, key: Path, authorities: Sequence[Path], check: Check | None
+) -> MadeOfFiles[ssl.SSLContext]:
+    return MadeOfFiles([cert, key, *authorities], partial(_context, side, cert, key, authorities, check))
 
 
-def _contexts(side: int, cert: Path, key: Path, authorities: Sequence[Path]) -> MadeOfFiles[ssl.SSLContext]:
-    return MadeOfFiles([cert, key, *authorities], partial(_context, side, cert, key, authorities))
-
-
-def _context(side: int, cert: Path, key: Path, authorities: Sequence[Path]) -> ssl.SSLContext:
+def _context(side: int, cert: Path, key: Path, authorities: Sequence[Path], check: Check | None) -> ssl.SSLContext:
     context = ssl.SSLContext(side)
     context.check_hostname = False  # Peers are verified by node name instead; see `names_in`.
     context.minimum_version = ssl.TLSVersion.TLSv1_2
@@ -107,16 +114,23 @@ def _context(side: int, cert: Path, key: Path, authorities: Sequence[Path]) -> s
     for authority in authorities:
         trust(context, authority)
         context.verify_mode = ssl.CERT_REQUIRED
+    if check is not None:
+        enforce(context, check)
     return context
 
 
-def _period(cert: Path, key: Path) -> tuple[float, float]:
-    """Return the validity period of the certificate that expires first in the node's chain."""
-    pem = Tls(cert=cert, key=key).read().cert
-    try:
-        chain = x509.load_pem_x509_certificates(pem)
-    except ValueError as error:
-        raise CertificateError(f"cannot read {cert}: {error}") from error
+def _period(cert: Path, key: Path, ca: Path) -> tuple[float, float]:
+    """Return the validity period of the certificate that expires first in the node's chain, without its root CA.
+
+    An intermediate CA counts even if it is only in `ca`. Of several copies there, the one that lasts longest counts.
+    """
+    pem = Tls(ca, cert, key).read()
+    chain, trusted = parse(pem.cert, cert), []
+    with suppress(CertificateError):  # OpenSSL accepts some CAs that `cryptography` cannot parse.
+        trusted = [each for each in parse(pem.ca, ca) if each.issuer != each.subject]
+    while issuers := [each for each in trusted if has_signed(each, chain[-1])]:
+        chain.append(max(issuers, key=lambda each: each.not_valid_after_utc))
+        trusted = [each for each in trusted if each not in issuers]
     first = min(chain, key=lambda each: each.not_valid_after_utc)
     return first.not_valid_before_utc.timestamp(), first.not_valid_after_utc.timestamp()
 

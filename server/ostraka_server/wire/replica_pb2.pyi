@@ -1406,6 +1406,7 @@ class Hello(_message.Message):
     ACCESS_EXPOSURE_FIELD_NUMBER: _builtins.int
     ETCD_ADDRESS_FIELD_NUMBER: _builtins.int
     ETCD_HTTP_ADDRESS_FIELD_NUMBER: _builtins.int
+    FOUND_CLUSTER_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     cluster_name: _builtins.str
     stage: Global___Stage.ValueType
@@ -1430,7 +1431,7 @@ class Hello(_message.Message):
     directory: _builtins.bytes
     """The newest stored version of the node directory that the sender knows, as a serialized Directory, if there is one."""
     joins: _builtins.bool
-    """True if the sender never forms a new cluster, because `join` is set or it has found a running cluster."""
+    """True if the sender forms no cluster automatically, because `join` is set or it has found a running cluster."""
     problem: _builtins.str
     """Set by a pending node: why it must not be admitted, if it knows a reason."""
     free_bytes: _builtins.int
@@ -1440,6 +1441,8 @@ class Hello(_message.Message):
     etcd_address: _builtins.str
     """The advertised addresses of etcd's API over gRPC and over HTTP. Each is empty if the sender does not serve it."""
     etcd_http_address: _builtins.str
+    found_cluster: _builtins.int
+    """Set by a pending node: the ID of a running cluster that it has found, if there is one."""
     @_builtins.property
     def self(self) -> Global___Identity: ...
     @_builtins.property
@@ -1488,10 +1491,11 @@ class Hello(_message.Message):
         access_exposure: _builtins.str = ...,
         etcd_address: _builtins.str = ...,
         etcd_http_address: _builtins.str = ...,
+        found_cluster: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "access", b"access", "free_bytes", b"free_bytes", "self", b"self"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "access", b"access", "access_exposure", b"access_exposure", "addresses", b"addresses", "asked_level", b"asked_level", "asked_without", b"asked_without", "client_address", b"client_address", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "directory", b"directory", "etcd_address", b"etcd_address", "etcd_http_address", b"etcd_http_address", "feature_level", b"feature_level", "format", b"format", "free_bytes", b"free_bytes", "http_address", b"http_address", "joins", b"joins", "members", b"members", "problem", b"problem", "receiver", b"receiver", "replica_address", b"replica_address", "seen", b"seen", "self", b"self", "sends_reports", b"sends_reports", "stage", b"stage", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "access", b"access", "access_exposure", b"access_exposure", "addresses", b"addresses", "asked_level", b"asked_level", "asked_without", b"asked_without", "client_address", b"client_address", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "directory", b"directory", "etcd_address", b"etcd_address", "etcd_http_address", b"etcd_http_address", "feature_level", b"feature_level", "format", b"format", "found_cluster", b"found_cluster", "free_bytes", b"free_bytes", "http_address", b"http_address", "joins", b"joins", "members", b"members", "problem", b"problem", "receiver", b"receiver", "replica_address", b"replica_address", "seen", b"seen", "self", b"self", "sends_reports", b"sends_reports", "stage", b"stage", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__free_bytes: _TypeAlias = _typing.Literal["free_bytes"]  # noqa: Y015
     _WhichOneofArgType__free_bytes: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes"]  # noqa: Y015

@@ -28,7 +28,15 @@ def test_each_certificate_is_signed_by_the_authority_of_its_kind(ostraka: Runner
     )
     assert made.code == 0 and b"n1.crt" in made.out
     certs = tmp_path / "new" / "certs"
-    assert names(certs / "n1.crt") == ["n1", "db1", "10.0.0.1", "localhost", "127.0.0.1", "::1"]
+    assert names(certs / "n1.crt") == [
+        "n1",
+        "db1",
+        "10.0.0.1",
+        "node.ostraka.internal",
+        "localhost",
+        "127.0.0.1",
+        "::1",
+    ]
     assert names(certs / "shop.crt") == ["shop"]
     for name, authority in (("n1", "ca"), ("n2", "ca"), ("shop", "client-ca")):
         certificate(certs / f"{name}.crt").verify_directly_issued_by(certificate(certs / f"{authority}.crt"))

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from ostraka._codec import key_or_range
-from ostraka.cli.access_requests import EXIT_CODES, Keys, key_options, keys_of, report, request
+from ostraka.cli.access_requests import EXIT_CODES, Keys, key_options, keys_of, report, request, warn
 from ostraka.cli.exits import Exit
+from ostraka.cli.node_status import request_all, responses
 from ostraka.cli.output import access as output
 from ostraka.cli.output.console import write_json, write_text
 from ostraka.cli.output.phrases import counted
@@ -152,13 +154,25 @@ def on(session: Session) -> None:
     """Enforce permissions and rate limits.
 
     Run the command with the token or certificate of an admin, so that it cannot lock you out. Clients without valid
-    credentials are rejected from then on.
+    credentials are rejected from then on. The command warns if a node uses TLS without the setting tls.node_names.
 
     \b
     Example:
       ostraka --token-file alice.token access on
     """
     _set_mode(session, "on")
+    _warn_of_any_name(session)
+
+
+def _warn_of_any_name(session: Session) -> None:
+    """Warn about the nodes that accept any certificate of their CA as a node, because a node bypasses all checks."""
+    with suppress(Failure):  # The mode has been changed, so the command must succeed.
+        statuses = responses(session.run(request_all, reports_outages=True))
+        if nodes := [each.header.node for each in statuses if each.trusts_any_name]:
+            warn(
+                f"tls.node_names is not set on {output.listed(nodes)}, so any certificate from tls.ca counts as a node "
+                "and can bypass access control. Set it to the names in the nodes' certificates; see docs/tls.md."
+            )
 
 
 def _set_mode(session: Session, mode: Mode) -> None:

@@ -17,6 +17,7 @@ from ostraka.cli.output.console import write_json, write_table
 from ostraka.cli.parameters import valid_name
 from ostraka.cli.session import Failure
 from ostraka.parsing.addresses import several
+from ostraka.tls import NODE_NAME
 
 LOOPBACK = ("localhost", "127.0.0.1", "::1")
 """Loopback names, which are included in every node certificate."""
@@ -120,6 +121,7 @@ def certs(directory: Path, nodes: tuple[Subject, ...], clients: tuple[Subject, .
       ca = "ca.crt"
       cert = "n1.crt"
       key = "n1.key"
+      node_names = ["node.ostraka.internal"]  # a name of every node certificate
       client_ca = "client-ca.crt"  # only to require client certificates
     """
     if problem := missing(FOR_NODES):
@@ -166,6 +168,6 @@ def create_certificates(
                 raise ValueError(f"the name {name} is reserved for a CA; choose another name")
             crt, key = directory / f"{name}.crt", directory / f"{name}.key"
             authority.check_issued(crt, key)
-            local = LOOPBACK if subjects is nodes else ()
+            local = (NODE_NAME, *LOOPBACK) if subjects is nodes else ()
             created.append((crt, name, authority.sign(crt, key, name, (*hosts, *local), days)))
     return created

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from ostraka.cli.dev.plan import CLUSTER, Node, Placement, create_admin_token, node_toml, plan_named, write_cluster_json
 from ostraka.cli.dev.ports import in_use
+from ostraka.tls import NODE_NAME
 
 
 @dataclass
@@ -69,7 +70,14 @@ class ClusterFiles:
             partial = node.config_file.with_suffix(".partial")  # A restarting node may be reading the file.
             join = bool(self.founders)
             text = node_toml(
-                node, self.nodes, CLUSTER, self.split_at, join=join, placement=self.placement, admin_token=True
+                node,
+                self.nodes,
+                CLUSTER,
+                self.split_at,
+                join=join,
+                placement=self.placement,
+                admin_token=True,
+                node_names=[NODE_NAME],
             )
             partial.write_text(text, "utf-8")
             partial.replace(node.config_file)

@@ -56,6 +56,7 @@ def _request_readiness(node: Node) -> tuple[bool, bytes]:
         connection = http.client.HTTPConnection(HOST, node.http_port, timeout=_HTTP_TIMEOUT_S)
     else:
         context = ssl.create_default_context(cafile=node.certs / "ca.crt")
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # The CA need not be a root.
         connection = http.client.HTTPSConnection(HOST, node.http_port, timeout=_HTTP_TIMEOUT_S, context=context)
     try:
         connection.request("GET", "/readyz")

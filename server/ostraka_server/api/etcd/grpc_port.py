@@ -26,6 +26,7 @@ from ostraka_server.api.grpc.interceptor import Conventions, Handler, Malformed,
 from ostraka_server.api.grpc.server import Server, new_server
 from ostraka_server.calls.caller import current_caller
 from ostraka_server.config import Config
+from ostraka_server.tls.certificates import Certificates
 
 OVERHEAD_BYTES: Final = 512 << 10
 """A request may exceed its limit by this much and still get etcd's error. gRPC itself rejects a larger one."""
@@ -45,14 +46,23 @@ _OPTIONS: Final = {
 _REQUIRES_LEADER: Final = ("hasleader", "true")
 
 
-def etcd_server(config: Config, api: EtcdApi, health: Health, stats: RpcStats, guard: Guard) -> Server:
+def etcd_server(
+    config: Config,
+    api: EtcdApi,
+    health: Health,
+    stats: RpcStats,
+    guard: Guard,
+    certificates: Certificates | None = None,
+) -> Server:
     """Return a gRPC server, without ports, for etcd's methods and for health checks."""
 
     def add(server: Server) -> None:
         server.add_generic_rpc_handlers((*services_of(api), health.handler()))
 
     options = _OPTIONS | {"grpc.max_receive_message_length": config.etcd.request_bytes_max + OVERHEAD_BYTES}
-    return new_server(config.limits, add, stats, None, guard, conventions=CONVENTIONS, options=options)
+    return new_server(
+        config.limits, add, stats, None, guard, conventions=CONVENTIONS, options=options, certificates=certificates
+    )
 
 
 def services_of(api: EtcdApi) -> list[grpc.GenericRpcHandler]:

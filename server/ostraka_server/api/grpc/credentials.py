@@ -31,6 +31,12 @@ def credentials_with(context: Any, authorization: Sequence[str]) -> Credentials:
     return Credentials(authorization, names, is_private=has_tls or is_loopback, peer=peer)
 
 
+def chain_of(context: Any) -> bytes:
+    """Return the client's certificate in PEM, followed by the intermediate CAs that it has sent."""
+    session = context.auth_context()
+    return b"\n".join((*session.get("x509_pem_cert", ()), *session.get("x509_pem_cert_chain", ())))
+
+
 @lru_cache(maxsize=1024)
 def _parse_peer(uri: str) -> tuple[str, bool]:
     """Convert gRPC's name of a peer, such as `ipv6:%5B::1%5D:5000`, to `host:port`, and say whether it is loopback."""

@@ -24,11 +24,13 @@ from ostraka.clock import Clock, next_turn
 from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.access.guard import ClientCaller, Credentials, Guard
 from ostraka_server.api.grpc.context import Context, abort, seconds_left
-from ostraka_server.api.grpc.credentials import credentials_of
+from ostraka_server.api.grpc.credentials import chain_of, credentials_of
 from ostraka_server.api.grpc.orca import Load, Trailers
 from ostraka_server.calls import errors
 from ostraka_server.calls.caller import set_caller
+from ostraka_server.calls.conditions import Condition
 from ostraka_server.metrics.histogram import seconds
+from ostraka_server.tls.node_names import Check
 
 Handler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"  # The class is generic only in the type stubs.
 
@@ -118,12 +120,15 @@ class Interceptor(grpc.GenericRpcHandler):
         load: Load | None = None,
         guard: Guard | None = None,
         conventions: Conventions = NATIVE,
+        check_client: Check | None = None,
     ) -> None:
         """Create the dispatcher that counts, limits and checks the RPCs of one gRPC server.
 
         `rpcs_max` limits the number of concurrent RPCs. Reports from `load` go into the trailers of unary RPCs.
-        Without a `guard`, every RPC is allowed.
+        Without a `guard`, every RPC is allowed. `check_client` is applied to each RPC, because gRPC has no hook for
+        handshakes.
         """
+        self.check_client = check_client
         self.guard = guard
         self.conventions = conventions
         self.rpcs_max = rpcs_max
@@ -208,6 +213,9 @@ class _Rpc:
     def admit(self, method: str, request: Any) -> Error | None:
         """Make the client the current caller, and count the RPC as running or return the error that rejects it."""
         interceptor = self._interceptor
+        if interceptor.check_client is not None and (problem := interceptor.check_client(chain_of(self._context))):
+            why = f"the client certificate was rejected, because {problem}: use a certificate from tls.client_ca"
+            return Condition.UNAUTHENTICATED.reply(why).error
         if interceptor.guard is not None:
             credentials = partial(interceptor.conventions.credentials_of, self._context)
             caller = self.caller = ClientCaller(interceptor.guard, credentials)

@@ -48,11 +48,13 @@ def new_server(
     *,
     conventions: Conventions = NATIVE,
     options: Mapping[str, int] | None = None,
+    certificates: Certificates | None = None,
 ) -> Server:
     """Return a server, without ports, for the services that `add` registers.
 
     Its RPCs are counted in `stats`, and reports from `load` go into the trailers of unary RPCs. Without a
     `guard`, every RPC is allowed. `options` replace the gRPC channel arguments that suit `ostraka.v1`.
+    `certificates` must be those that are passed to `listen`.
     """
     defaults = [
         ("grpc.so_reuseport", 0),  # Otherwise a second node on the same port would silently get half of the RPCs.
@@ -81,7 +83,8 @@ def new_server(
     ]
     server = grpc.aio.server(options=list({**dict(defaults), **(options or {})}.items()))
     stats = RpcStats() if stats is None else stats
-    Interceptor(limits.rpcs_max, BootClock(), stats, load, guard, conventions).install(server, add)
+    check_client = None if certificates is None else certificates.check_client
+    Interceptor(limits.rpcs_max, BootClock(), stats, load, guard, conventions, check_client).install(server, add)
     return server
 
 

@@ -23,11 +23,13 @@ from ostraka_server.calls.conditions import Condition
 from ostraka_server.cluster.etcd_pin import EtcdPin
 from ostraka_server.cluster.node_changes import ChangeRequest
 from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.peers.founding import Founding
 from ostraka_server.status.node_status import NodeStatus
 from ostraka_server.status.serving import Serving
 
 Response = TypeVar(
     "Response",
+    pb.InitResponse,
     pb.TransferLeaderResponse,
     pb.SplitResponse,
     pb.FinishUpgradeResponse,
@@ -42,15 +44,19 @@ FINISH_TIMEOUT_S = SPLIT_TIMEOUT_S = CHANGE_TIMEOUT_S = 10.0
 class ClusterService(ClusterServicer):
     """Implements `ostraka.v1.Cluster`, the gRPC service for status, leader transfers, splits, upgrades and membership.
 
-    Any node serves these RPCs. Only Status and Members work before the cluster is formed. A removed node serves only
-    Status, which describes the node itself, and Members and Shards, which SDKs need to find the other nodes.
+    Any node serves these RPCs. Only Init, Status and Members work before the cluster is formed. A removed node serves
+    only Status, which describes the node itself, and Members and Shards, which SDKs need to find the other nodes.
     """
 
-    def __init__(self, status: NodeStatus, gateway: Gateway) -> None:
+    def __init__(self, status: NodeStatus, gateway: Gateway, founding: Founding) -> None:
         self._status = status
         self._gateway = gateway
+        self._founding = founding
         self.etcd: EtcdPin | None = None
         """Set while the node serves."""
+
+    async def Init(self, request: pb.InitRequest, context: Any) -> pb.InitResponse:
+        return await self._respond(context, await self._founding.init(timeout_s(context, CHANGE_TIMEOUT_S)))
 
     async def Status(self, request: pb.StatusRequest, context: Any) -> pb.StatusResponse:
         report = self._status.report(with_samples=request.samples)

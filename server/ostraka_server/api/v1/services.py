@@ -45,6 +45,7 @@ from ostraka_server.api.v1.restore_service import RestoreService
 from ostraka_server.api.v1.watch_service import WatchService
 from ostraka_server.config import Limits
 from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.peers.founding import Founding
 from ostraka_server.status.node_load import NodeLoad
 from ostraka_server.status.node_status import NodeStatus
 
@@ -80,6 +81,7 @@ class Services:
         random: Random,
         policy: PolicySource,
         audit: AuditLog,
+        founding: Founding,
     ) -> None:
         self.kv = KvService(gateway, clock)
         self.watch = WatchService(gateway, limits, clock)
@@ -87,7 +89,7 @@ class Services:
         self.lock = LockService(gateway, clock, random)
         self.session = SessionService(gateway)
         self.exchange = ExchangeService(gateway, limits, clock, random, load)
-        self.cluster = ClusterService(status, gateway)
+        self.cluster = ClusterService(status, gateway, founding)
         self.recovery = RecoveryService(status, gateway)
         self.check = CheckService(status, gateway)
         self.backup = BackupService(status, gateway)

@@ -1,0 +1,171 @@
+"""Executes `ostraka init`, which forms a new cluster of nodes that have both `members` and `join`.
+
+Rule 1: nothing is recorded until every address in `members` and `join` has shown that its node has an empty data
+directory and has found no running cluster.
+Rule 2: this node then records the founders. The others record them when they receive its Hello, so the formation
+continues without the caller, also after a crash.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Mapping
+from typing import Final, TypeAlias
+
+from ostraka.clock import Clock
+from ostraka.v1.cluster_pb2 import InitResponse
+from ostraka.v1.exchange_pb2 import Reply
+from ostraka_server.calls.conditions import Condition
+from ostraka_server.config import Address, Config
+from ostraka_server.levels import Level
+from ostraka_server.paxos.formation import PeerRejected, Stage
+from ostraka_server.peers.connections import Peers
+from ostraka_server.peers.dialing import cause
+from ostraka_server.peers.discovery import Rejected, exchange_hellos
+from ostraka_server.peers.handshake import Handshake
+from ostraka_server.peers.hellos import Greeting
+from ostraka_server.peers.sockets import Sockets
+from ostraka_server.shard.transfer import within
+
+PROBE_SHARE, WAIT_SHARE = 0.6, 0.9
+"""The shares of the caller's timeout after which the probes end, and after which the node responds."""
+
+_REMEDY: Final = (
+    "To return an empty node to that cluster, run `ostraka node replace`. To form a new cluster instead, stop all "
+    "nodes of that cluster and empty their data directories"
+)
+
+_Responses: TypeAlias = Mapping[Address, list[Greeting | Exception]]
+"""The result of probing each IP address of each configured address."""
+
+
+class Founding:
+    """Forms a cluster at an operator's request."""
+
+    def __init__(self, config: Config, handshake: Handshake, peers: Peers, sockets: Sockets, clock: Clock) -> None:
+        self._config = config
+        self._handshake = handshake
+        self._standing = handshake.standing
+        self._peers = peers
+        self._sockets = sockets
+        self._clock = clock
+        self._others = {each.node: each.replica_address for each in config.members if each.node != config.node}
+
+    async def init(self, timeout_s: float) -> InitResponse | Reply:
+        """Form the cluster unless it exists. Return the response to the RPC, or a `Reply` that holds the error."""
+        standing, node, began = self._standing, self._config.node, self._clock.now()
+        if standing.cluster:
+            if pending := sorted(self._others.keys() & standing.roster.applicants.keys()):
+                return _rejected(f"{_belongs(node, standing.cluster)}, but {', '.join(pending)} does not. {_REMEDY}")
+            return self._response(changed=False)
+        if not self._config.is_in_members:
+            return _rejected(
+                f"the setting members of node {node} does not list that node: send the request to one of the nodes "
+                "that are to form the cluster, and list all of them in its members"
+            )
+        responses = await self._probe_all(began + PROBE_SHARE * timeout_s)
+        if not self._handshake.formed.is_set() and (error := self._begin(responses)) is not None:
+            return error
+        if not await within(self._clock, began + WAIT_SHARE * timeout_s, self._handshake.formed.wait()):
+            return Condition.FORMING.reply(
+                f"the cluster is being formed, and waits for {', '.join(standing.missing)}: check that all nodes are "
+                "running and can reach each other",
+                surely_not_done=False,
+            )
+        if self._handshake.announcement.identity not in self._handshake.announcement.members:
+            return _rejected(f"node {node} has just been admitted to an existing cluster, so it needs no new one")
+        return self._response(changed=True)
+
+    def _response(self, *, changed: bool) -> InitResponse:
+        return InitResponse(changed=changed, founders=[each.node for each in self._handshake.announcement.members])
+
+    def _begin(self, responses: _Responses) -> Reply | None:
+        """Record the founders unless that has been done, or return the error that prevents it."""
+        for obstacle in self._obstacles(responses):
+            return _rejected(obstacle)
+        greetings = {at: [each for each in found if isinstance(each, Greeting)] for at, found in responses.items()}
+        for address, found in responses.items():
+            if not greetings[address]:
+                why = next((cause(each) for each in found if isinstance(each, Exception)), "timed out")
+                return Condition.FORMING.reply(
+                    f"the node at {address} does not respond ({why}), and a cluster is formed only when all nodes in "
+                    "members and join do: start that node, or correct these settings",
+                    surely_not_done=not self._handshake.announcement.members,
+                )
+        others = []
+        for name, address in self._others.items():
+            named = {each.announcement for each in greetings[address] if each.sender.name == name}
+            if len({each.identity for each in named}) != 1:
+                found_names = ", ".join(sorted(each.sender.name for each in greetings[address]))
+                return _rejected(f"members lists node {name} at {address}, but found {found_names}: correct members")
+            others.append(named.pop())
+        if self._standing.application is not None:
+            try:
+                self._handshake.found(others)
+            except PeerRejected as error:
+                return Condition.CHANGE_REJECTED.reply(
+                    str(error), surely_not_done=self._standing.application is not None
+                )
+        return None
+
+    def _obstacles(self, responses: _Responses) -> Iterator[str]:
+        """Yield the reasons why no cluster may be formed, which waiting does not remove."""
+        own, application = self._handshake.announcement, self._standing.application
+        for address, found in responses.items():
+            for each in found:
+                if isinstance(each, Rejected):
+                    yield f"the node at {address} rejects node {own.identity.node}: {each}"
+                elif isinstance(each, Greeting):
+                    yield from self._obstacles_in(each)
+        if application is not None and application.cluster:
+            yield _has_found(own.identity.node, application.cluster)
+
+    def _obstacles_in(self, greeting: Greeting) -> Iterator[str]:
+        own, theirs, name = self._handshake.announcement, greeting.announcement, greeting.sender.name
+        is_recorded_otherwise = name in {each.node for each in own.members} and theirs.identity not in own.members
+        if theirs.stage is Stage.STARTED:
+            yield f"{_belongs(name, greeting.cluster)}. {_REMEDY}"
+        elif greeting.hello.found_cluster:
+            yield _has_found(name, greeting.hello.found_cluster)
+        elif is_recorded_otherwise or (theirs.members and theirs.members != own.members):
+            yield (
+                f"nodes {own.identity.node} and {name} disagree about the founders, because a data directory was "
+                "emptied while the cluster was forming. No data is stored yet: empty the founders' data directories"
+            )
+        elif name in self._others and greeting.hello.feature_level < Level.RELEASE_0_4:
+            yield f"node {name} runs a release before 0.4, which does not support `ostraka init`: upgrade it"
+
+    async def _probe_all(self, deadline: float) -> _Responses:
+        config = self._config
+        own = {config.advertise_replica, *(each.replica_address for each in config.members if each.node == config.node)}
+        addresses = (*self._others.values(), *(each for each in config.join if each not in own))
+        responses: _Responses = {address: [] for address in addresses}
+
+        async def probe(address: Address, host: str) -> None:
+            try:
+                responses[address].append((await exchange_hellos(self._peers, Address(host, address.port)))[0])
+            except (OSError, PeerRejected) as error:
+                responses[address].append(error)
+
+        async def probe_name(address: Address) -> None:
+            try:
+                hosts = await self._sockets.resolve(address.host)
+            except OSError as error:
+                responses[address].append(error)
+            else:
+                await asyncio.gather(*(probe(address, host) for host in hosts))
+
+        await asyncio.gather(*(within(self._clock, deadline, probe_name(address)) for address in responses))
+        return responses
+
+
+def _rejected(why: str) -> Reply:
+    return Condition.CHANGE_REJECTED.reply(why)
+
+
+def _belongs(node: str, cluster: int) -> str:
+    return f"node {node} already belongs to cluster {cluster:016x}"
+
+
+def _has_found(node: str, cluster: int) -> str:
+    return f"node {node} has found the running cluster {cluster:016x}. {_REMEDY}"

@@ -1,0 +1,114 @@
+"""Enforces `tls.node_names`: a certificate that is trusted only because of `tls.ca` needs one of these names."""
+
+from __future__ import annotations
+
+import re
+import ssl
+from collections.abc import Callable, Sequence
+from functools import lru_cache, partial
+from pathlib import Path
+from typing import Any, Final, TypeAlias
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.x509.oid import NameOID
+
+from ostraka.tls import CertificateError, MadeOfFiles, Tls
+
+VERDICTS_MAX: Final = 1024
+"""The number of chains whose result is cached, because a gRPC port checks the chain for each RPC."""
+
+Check: TypeAlias = Callable[[bytes], str]
+"""Returns why a peer is rejected, or "". It takes the peer's certificate in PEM, followed by its intermediate CAs."""
+
+
+class NameCheck:
+    """Checks the peers of one port, after TLS has verified their certificates."""
+
+    def __init__(self, patterns: Sequence[str], client_ca: Path | None = None) -> None:
+        """Create the check. A certificate from a CA in `client_ca` may have any name. Raises CertificateError."""
+        self._patterns = patterns
+        self._pattern = re.compile("|".join(re.escape(each).replace(r"\*", "[^.]*") for each in patterns), re.I | re.A)
+        self._check = MadeOfFiles([] if client_ca is None else [client_ca], partial(self._load, client_ca))
+
+    def __call__(self, chain: bytes) -> str:
+        """Return why the peer with this chain is rejected, or an empty string. See `Check`."""
+        return self._check.get()(chain)
+
+    def _load(self, client_ca: Path | None) -> Check:
+        cas = [] if client_ca is None else parse(Tls(client_ca).read().ca, client_ca)
+        return lru_cache(VERDICTS_MAX)(partial(self._problem, cas))
+
+    def _problem(self, client_cas: Sequence[x509.Certificate], chain: bytes) -> str:
+        try:
+            certificate, *intermediates = x509.load_pem_x509_certificates(chain)
+            names = _names(certificate)
+            if any(map(self._pattern.fullmatch, names)) or descends(certificate, client_cas, intermediates):
+                return ""
+        except (ValueError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType) as error:
+            return f"it cannot be parsed ({error})"
+        unless = ", and it is not from a CA for clients" if client_cas else ""
+        return f"none of its names {names} is in tls.node_names {list(self._patterns)}{unless}"
+
+
+def enforce(context: ssl.SSLContext, check: Check) -> None:
+    """Make every handshake of `context` fail unless `check` accepts the peer. No data is exchanged before that."""
+
+    class Checked(ssl.SSLObject):
+        def do_handshake(self) -> None:
+            super().do_handshake()
+            # The public method get_unverified_chain needs Python 3.13.
+            connection: Any = vars(self)["_sslobj"]
+            chain = "".join(each.public_bytes() for each in connection.get_unverified_chain() or ())
+            if problem := check(chain.encode()):
+                error = ssl.SSLCertVerificationError(problem)
+                error.verify_message = problem
+                raise error
+
+    context.sslobject_class = Checked
+    if context.protocol == ssl.PROTOCOL_TLS_SERVER:  # A session ticket does not preserve the intermediate CAs.
+        context.num_tickets = 0
+        context.options |= ssl.OP_NO_TICKET
+
+
+def parse(pem: bytes, file: Path) -> list[x509.Certificate]:
+    """Return the certificates in the contents of `file`. Raises CertificateError."""
+    try:
+        return x509.load_pem_x509_certificates(pem)
+    except (ValueError, x509.InvalidVersion) as error:
+        raise CertificateError(f"cannot read {file}: {error}") from error
+
+
+def descends(
+    certificate: x509.Certificate, cas: Sequence[x509.Certificate], intermediates: Sequence[x509.Certificate]
+) -> bool:
+    """Return whether `certificate` is one of `cas` or was signed by one, directly or through `intermediates`."""
+    unused, reached = [each for each in intermediates if _is_ca(each)], [certificate]
+    while reached:
+        current = reached.pop()
+        if any(current == ca or has_signed(ca, current) for ca in cas):
+            return True
+        reached += [each for each in unused if has_signed(each, current)]
+        unused = [each for each in unused if each not in reached]
+    return False
+
+
+def has_signed(ca: x509.Certificate, certificate: x509.Certificate) -> bool:
+    """Return whether `certificate` was signed with the key of `ca`."""
+    try:
+        certificate.verify_directly_issued_by(ca)
+    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+        return False
+    return True
+
+
+def _is_ca(certificate: x509.Certificate) -> bool:
+    return any(isinstance(each.value, x509.BasicConstraints) and each.value.ca for each in certificate.extensions)
+
+
+def _names(certificate: x509.Certificate) -> list[str]:
+    names = {str(each.value) for each in certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)}
+    for extension in certificate.extensions:
+        if isinstance(extension.value, x509.SubjectAlternativeName):
+            names.update(extension.value.get_values_for_type(x509.DNSName))
+    return sorted(names)

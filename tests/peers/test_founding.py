@@ -1,0 +1,170 @@
+"""`ostraka init` forms a cluster of nodes that have `members` and `join`, with whole nodes on virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from ostraka.aio import Client
+from ostraka.errors import ChangeRejected, Retryable
+from ostraka_server.config import Address, Member
+from ostraka_server.levels import HIGHEST, Level
+from ostraka_server.paxos.formation import Stage
+from tests.peers.test_joining import readyz, scenario
+from tests.simulation.stack.cluster import Cluster
+from tests.simulation.stack.host import Host
+from tests.simulation.stack.watch import Watch
+
+
+def founders(cluster: Cluster, names: str = "abc", **others: Any) -> list[Host]:
+    """Start empty nodes that list each other in both settings."""
+    cluster.watch = Watch(cluster.trace)  # The checkers follow one cluster.
+    members = tuple(Member(name, Address(name, 2), Address(name, 1)) for name in names)
+    settings = {"members": members, "join": tuple(each.replica_address for each in members), **others}
+    return [cluster.join(name, **settings) for name in names]
+
+
+def client_of(cluster: Cluster, host: Host) -> Client:
+    return cluster.client(host.address)
+
+
+def wiped(cluster: Cluster, host: Host, /, **settings: Any) -> Host:
+    """Start a node with the same configuration and an empty data directory."""
+    return cluster.wipe(host, **{"members": host.config.members, "join": host.config.join, **settings})
+
+
+def stages(hosts: list[Host]) -> set[Stage]:
+    return {host.up.node.handshake.announcement.stage for host in hosts}
+
+
+def cluster_ids(hosts: list[Host]) -> set[int]:
+    return {host.up.node.handshake.standing.cluster for host in hosts}
+
+
+@pytest.mark.parametrize("names", ["a", "ab", "abc"])
+def test_init_forms_the_cluster_once(names: str) -> None:
+    @scenario
+    async def test(cluster: Cluster) -> None:
+        hosts = founders(cluster, names)
+        await cluster.sleep(5.0)
+        assert stages(hosts) == {Stage.FORMATTED}
+        assert "run `ostraka init`" in readyz(hosts[0])
+        client = client_of(cluster, hosts[0])
+        first = await client.init_cluster()
+        assert (first.changed, first.founders) == (True, list(names))
+        await client.put("key", "value")
+        for host in hosts:
+            again = await client_of(cluster, host).init_cluster()
+            assert (again.changed, again.header.cluster) == (False, first.header.cluster)
+        assert (await client.get("key")).value == b"value"
+        assert {host.up.node.handshake.levels.formed_with for host in hosts} == {HIGHEST}
+
+    test()
+
+
+@scenario
+async def test_concurrent_calls_form_one_cluster(cluster: Cluster) -> None:
+    hosts = founders(cluster)
+    responses = await asyncio.gather(*(client_of(cluster, host).init_cluster() for host in hosts))
+    assert len({each.header.cluster for each in responses} | cluster_ids(hosts)) == 1
+
+
+@scenario
+async def test_nothing_is_recorded_until_every_node_responds(cluster: Cluster) -> None:
+    *running, late = founders(cluster)
+    late.kill()
+    with pytest.raises(Retryable, match="the node at c:2 does not respond"):
+        await client_of(cluster, running[0]).init_cluster()
+    late.start()
+    await cluster.sleep(5.0)
+    assert stages([*running, late]) == {Stage.FORMATTED}
+
+
+@scenario
+async def test_a_silent_address_in_join_may_belong_to_a_cluster(cluster: Cluster) -> None:
+    hosts = founders(cluster, join=(Address("vacant", 2),))
+    with pytest.raises(Retryable, match="the node at vacant:2 does not respond"):
+        await client_of(cluster, hosts[0]).init_cluster()
+    assert stages(hosts) == {Stage.FORMATTED}
+
+
+@scenario
+async def test_init_is_rejected_while_one_node_still_has_its_data(cluster: Cluster) -> None:
+    hosts = founders(cluster)
+    await client_of(cluster, hosts[0]).init_cluster()
+    await client_of(cluster, hosts[0]).put("key", "value")
+    hosts[:2] = [wiped(cluster, host) for host in hosts[:2]]
+    await cluster.sleep(3.0)
+    for host in hosts:
+        with pytest.raises(ChangeRejected, match=r"already belongs to cluster|has found the running cluster"):
+            await client_of(cluster, host).init_cluster()
+    assert stages(hosts[:2]) == {Stage.FORMATTED}
+
+    before = cluster_ids(hosts[2:])
+    for host in hosts:
+        cluster.retire(host)
+    hosts = founders(cluster)
+    await cluster.sleep(10.0)
+    assert stages(hosts) == {Stage.FORMATTED}, "a cluster that has lost all data does not come back empty"
+    assert (await client_of(cluster, hosts[1]).init_cluster()).header.cluster not in before
+
+
+@scenario
+async def test_init_is_rejected_if_only_another_founder_has_found_a_cluster(cluster: Cluster) -> None:
+    running = cluster.nodes[0]
+    one, other = founders(cluster, "ab")
+    other.kill()
+    other.config = replace(other.config, join=(running.config.advertise_replica,))
+    other.start()
+    await cluster.sleep(2.0)
+    with pytest.raises(ChangeRejected, match="node b has found the running cluster"):
+        await client_of(cluster, one).init_cluster()
+    assert stages([one, other]) == {Stage.FORMATTED}
+
+
+@scenario
+async def test_the_formation_continues_after_the_node_that_began_it_has_crashed(cluster: Cluster) -> None:
+    first, *others = hosts = founders(cluster)
+    await cluster.sleep(1.0)
+    first.up.node.handshake.found([host.up.node.handshake.announcement for host in others])
+    first.kill()
+    await cluster.sleep(2.0)
+    assert stages(others) == {Stage.FORMATTED}
+    first.start()
+    await cluster.until(lambda: not any(map(readyz, hosts)), 10.0)
+    assert len(cluster_ids(hosts)) == 1
+
+
+@pytest.mark.parametrize(
+    ("settings", "problem"),
+    [
+        ({"cluster": "other"}, "belongs to 'other'"),
+        ({"join": ()}, "set join on all founders"),
+        ({"node": "x"}, "members lists node b at b:2, but found x"),
+    ],
+)
+def test_init_explains_a_founder_with_other_settings(settings: dict[str, Any], problem: str) -> None:
+    @scenario
+    async def test(cluster: Cluster) -> None:
+        one, other = founders(cluster, "ab")
+        other = wiped(cluster, other, **settings)
+        with pytest.raises(ChangeRejected, match=problem):
+            await client_of(cluster, one).init_cluster()
+        assert stages([one, other]) == {Stage.FORMATTED}
+
+    test()
+
+
+@scenario
+async def test_init_needs_the_node_in_members_and_a_release_that_supports_it(cluster: Cluster) -> None:
+    one, old = founders(cluster, "ab")
+    old.up.node.handshake.contributors.append(lambda hello: setattr(hello, "feature_level", Level.MEMBERSHIP))
+    with pytest.raises(ChangeRejected, match=r"node b runs a release before 0\.4"):
+        await client_of(cluster, one).init_cluster()
+    outsider = cluster.join("x", join=one.config.join)
+    with pytest.raises(ChangeRejected, match="members of node x does not list that node"):
+        await client_of(cluster, outsider).init_cluster()
+    assert "ostraka init" not in readyz(outsider)
