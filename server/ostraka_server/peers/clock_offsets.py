@@ -47,13 +47,15 @@ class ClockOffsets:
         """Add this node's time and its measurements to a report that is about to be sent."""
         self._samples = self._current()
         report.sent_unix_ms = max(0, self._wall.unix_ms())
-        report.clock_leads_ms.update({node: sample.lead_ms for node, sample in self._samples.items()})
+        for node, sample in self._samples.items():
+            report.clock_leads.add(node=node, lead_ms=sample.lead_ms)
 
     def receive(self, peer: NodeRecord, report: Report) -> None:
         """Measure the sender's clock. Releases before 0.4 send no time."""
         if 0 < report.sent_unix_ms < 1 << 62:
             lead_ms = report.sent_unix_ms - self._wall.unix_ms()
-            offset_ms = lead_ms if lead_ms > 0 else min(0, -report.clock_leads_ms.get(self._node, 0))
+            own_lead_ms = next((each.lead_ms for each in report.clock_leads if each.node == self._node), 0)
+            offset_ms = lead_ms if lead_ms > 0 else min(0, -own_lead_ms)
             self._samples[peer.name] = _Sample(self._clock.now(), report.sent_unix_ms, lead_ms, offset_ms)
 
     def offsets_ms(self) -> dict[str, int]:

@@ -1000,26 +1000,6 @@ class Report(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    @_typing.final
-    class ClockLeadsMsEntry(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
-
-        KEY_FIELD_NUMBER: _builtins.int
-        VALUE_FIELD_NUMBER: _builtins.int
-        key: _builtins.str
-        value: _builtins.int
-        def __init__(
-            self,
-            *,
-            key: _builtins.str = ...,
-            value: _builtins.int = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
-
     INCARNATION_FIELD_NUMBER: _builtins.int
     HAS_JOINED_FIELD_NUMBER: _builtins.int
     PEERS_FIELD_NUMBER: _builtins.int
@@ -1029,7 +1009,7 @@ class Report(_message.Message):
     CHECKS_FIELD_NUMBER: _builtins.int
     ACCESS_FIELD_NUMBER: _builtins.int
     SENT_UNIX_MS_FIELD_NUMBER: _builtins.int
-    CLOCK_LEADS_MS_FIELD_NUMBER: _builtins.int
+    CLOCK_LEADS_FIELD_NUMBER: _builtins.int
     incarnation: _builtins.int
     """Identifies the sender's process."""
     has_joined: _builtins.bool
@@ -1059,9 +1039,7 @@ class Report(_message.Message):
     @_builtins.property
     def access(self) -> Global___AccessState: ...
     @_builtins.property
-    def clock_leads_ms(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """For each node, the least by which its wall clock is ahead of the sender's. The value may be negative."""
-
+    def clock_leads(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClockLead]: ...
     def __init__(
         self,
         *,
@@ -1074,15 +1052,39 @@ class Report(_message.Message):
         checks: _abc.Iterable[Global___GroupCheck] | None = ...,
         access: Global___AccessState | None = ...,
         sent_unix_ms: _builtins.int = ...,
-        clock_leads_ms: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        clock_leads: _abc.Iterable[Global___ClockLead] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "notices", b"notices"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "checks", b"checks", "clock_leads_ms", b"clock_leads_ms", "digest_requests", b"digest_requests", "digests", b"digests", "has_joined", b"has_joined", "incarnation", b"incarnation", "notices", b"notices", "peers", b"peers", "sent_unix_ms", b"sent_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "checks", b"checks", "clock_leads", b"clock_leads", "digest_requests", b"digest_requests", "digests", b"digests", "has_joined", b"has_joined", "incarnation", b"incarnation", "notices", b"notices", "peers", b"peers", "sent_unix_ms", b"sent_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Report: _TypeAlias = Report  # noqa: Y015
+
+@_typing.final
+class ClockLead(_message.Message):
+    """The least by which a node's wall clock is ahead of the sender's. The value may be negative."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: _builtins.int
+    LEAD_MS_FIELD_NUMBER: _builtins.int
+    node: _builtins.str
+    lead_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        node: _builtins.str = ...,
+        lead_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lead_ms", b"lead_ms", "node", b"node"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClockLead: _TypeAlias = ClockLead  # noqa: Y015
 
 @_typing.final
 class AccessState(_message.Message):
