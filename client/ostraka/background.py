@@ -9,6 +9,25 @@ from typing import Any, TypeVar
 Result = TypeVar("Result")
 
 
+def ignore_outcome(future: asyncio.Future[Any]) -> None:
+    """Keep asyncio from logging the future's exception if nothing awaits it. Awaiting the future still raises it.
+
+    Use this for work whose result may turn out not to be needed, such as a prefetch or the loser of a race.
+    """
+    future.add_done_callback(lambda done: done.cancelled() or done.exception())
+
+
+async def shielded(future: asyncio.Future[Result]) -> Result:
+    """Return the result of `future`, which continues if the caller is cancelled.
+
+    Unlike with `asyncio.shield`, a failure after that cancellation is not logged.
+    """
+    if not future.done():
+        ignore_outcome(future)
+        await asyncio.wait((future,))
+    return future.result()
+
+
 class Background:
     """Starts background tasks and keeps them alive until they finish.
 

@@ -3,6 +3,7 @@
 Rule 1: nothing here waits blindly. What is awaited is a condition, with a deadline and a message that says what lacked.
 Rule 2: no process outlives its test: the kernel kills the nodes with the process that started them.
 Rule 3: whatever fails while a cluster runs carries the last lines of every node's log as a note.
+Rule 4: a test fails if one of its nodes has logged a traceback, unless it has set `Member.may_log_tracebacks`.
 """
 
 from __future__ import annotations
@@ -222,6 +223,8 @@ def configured(
     cluster = Cluster(directory, size, wrapper, settings, certs, etcd)
     try:
         yield cluster
+        for member in (*cluster.former, *cluster):
+            member.check_log()
     except BaseException as error:
         for member in (*cluster.former, *cluster):
             error.add_note(member.log_tail())

@@ -41,6 +41,8 @@ class Member:
         self.node = node
         self.name = node.name
         self.endpoint = node.endpoint
+        self.may_log_tracebacks = False
+        """Whether tracebacks are expected. A wrapper sets it, because it may inject faults or run another release."""
         self._wrapper = wrapper
         self._process: subprocess.Popen[bytes] | None = None
 
@@ -69,9 +71,11 @@ class Member:
         """Begin to run. The files stay as they are."""
         assert self._process is None, f"{self.name} runs already"
         command = [sys.executable, "-m", "ostraka_server", "--config", str(self.node.config_file)]
+        wrapper = self._wrapper(self.node)
+        self.may_log_tracebacks |= bool(wrapper)
         with self.node.log_file.open("ab") as log:
             self._process = subprocess.Popen(
-                [*DIES_WITH_US, *self._wrapper(self.node), *command],
+                [*DIES_WITH_US, *wrapper, *command],
                 env=environment() | VARIABLES,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
@@ -111,6 +115,13 @@ class Member:
     def log_text(self) -> str:
         """All that it wrote, over all its starts."""
         return self.node.log_file.read_text(errors="replace") if self.node.log_file.exists() else ""
+
+    def check_log(self) -> None:
+        """Raise AssertionError if the node has logged an unexpected traceback or unretrieved exception."""
+        found = re.search(
+            r"^.*(Traceback \(most recent call last\)|never retrieved)(.*\n){1,60}", self.log_text(), re.M
+        )
+        assert self.may_log_tracebacks or found is None, f"{self.name} has logged a traceback:\n{found and found[0]}"
 
     def log_tail(self) -> str:
         """The last lines that it wrote, for a failure's message."""

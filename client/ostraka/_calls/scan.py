@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any, Final, Self
 
 from ostraka._codec import key_values, next_key, position_range
+from ostraka.background import ignore_outcome
 from ostraka.clock import next_turn
 from ostraka.errors import ServerFault, TooLarge
 from ostraka.position import Position
@@ -101,7 +102,7 @@ class Scan(AsyncIterator[KeyValue]):
             self._undelivered = answer
             if not first and not self.ended:  # A caller that reads a second page usually reads a third.
                 self._prefetch = asyncio.create_task(self._ask())
-                self._prefetch.add_done_callback(_ignore_outcome)
+                ignore_outcome(self._prefetch)
                 for _ in range(TURNS_TO_SEND):  # The node reads the next page while the caller handles this one.
                     await next_turn()
         answer, self._undelivered = self._undelivered, None
@@ -159,9 +160,3 @@ class Scan(AsyncIterator[KeyValue]):
                 raise StopAsyncIteration
             self._unread.extend(await self.page())
         return self._unread.popleft()
-
-
-def _ignore_outcome(prefetch: asyncio.Task[RangeResponse]) -> None:
-    """Retrieve the exception of a task that prefetched a page, so that asyncio does not log it as unhandled."""
-    if not prefetch.cancelled():
-        prefetch.exception()

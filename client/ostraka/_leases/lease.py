@@ -23,6 +23,7 @@ from ostraka._leases.call_site import CallSite
 from ostraka._leases.copies import LeaseCall
 from ostraka._leases.keepalive import LeaseKeeper
 from ostraka._leases.validity import HeldLease
+from ostraka.background import ignore_outcome, shielded
 from ostraka.clock import Clock
 from ostraka.errors import ClientClosed, DeadlineExceeded, OstrakaError
 from ostraka.transport import process
@@ -119,7 +120,7 @@ class Leasing(process.Local):
 
     async def run_shielded(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
         """Return the result of a coroutine, which continues to run if the caller is cancelled."""
-        return await asyncio.shield(self.begin(coroutine))
+        return await shielded(self.begin(coroutine))
 
     def begin(self, coroutine: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
         """Run a coroutine in the background.
@@ -128,13 +129,9 @@ class Leasing(process.Local):
         """
         task = asyncio.create_task(coroutine)
         self._tasks.add(task)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._tasks.discard)
+        ignore_outcome(task)
         return task
-
-    def _ended(self, task: asyncio.Task[Any]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled():
-            task.exception()  # The caller has received it, or is no longer waiting.
 
     def reporter(self, on_lost: Lost | None, subject: object, name: str, *, is_renewed: bool) -> Callable[[], None]:
         """Return the function that reports the loss of the lock or lease `subject`, by calling `on_lost` or by logging.

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
+from ostraka.background import shielded
 from ostraka.backup.errors import BackupBusy
 from ostraka.backup.model import Cut
 from ostraka.backup.reader import BackupReader
@@ -75,12 +76,11 @@ async def in_thread(operation: Callable[[], T]) -> T:
     """Run `operation` in a thread. A cancellation waits for it, so that the caller can then close the file safely."""
     running = asyncio.get_running_loop().run_in_executor(None, operation)
     try:
-        return await asyncio.shield(running)
+        return await shielded(running)
     except asyncio.CancelledError:
         while not running.done():
             with suppress(asyncio.CancelledError):
                 await asyncio.wait([running])
-        running.exception()  # This keeps asyncio from logging an error that the cancellation supersedes.
         raise
 
 

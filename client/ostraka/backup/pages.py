@@ -15,7 +15,7 @@ from typing import Final
 from ostraka._calls.scan import TURNS_TO_SEND
 from ostraka._codec import END_OF_KEYS, SMALLEST_KEY, next_key
 from ostraka._feed.cursor import Cursor
-from ostraka.background import Background
+from ostraka.background import Background, ignore_outcome
 from ostraka.backup.cuts import NewBackupNeeded, TakenCut
 from ostraka.backup.job import Job
 from ostraka.clock import next_turn
@@ -43,7 +43,8 @@ async def copy_rows(job: Job, cut: TakenCut, add: Callable[[list[RowFields]], No
     background = Background()
 
     def request(start: bytes, end: bytes, revision: int) -> asyncio.Task[RangeResponse]:
-        return background.start(job.retry(partial(_read_rows, job, start, end, revision)))
+        ignore_outcome(task := background.start(job.retry(partial(_read_rows, job, start, end, revision))))
+        return task
 
     try:
         for start, end, revision in _cursor(cut.position).parts():

@@ -11,7 +11,6 @@ docs/queues.md is the user guide.
 
 from __future__ import annotations
 
-import asyncio
 import json
 import math
 from collections.abc import Coroutine, Generator, Iterable
@@ -22,6 +21,7 @@ from ostraka._calls.scan import PAGE_KEYS
 from ostraka._codec import Bytes, Duration, Fence, as_bytes, prefix_end, seconds_of, ttl_of
 from ostraka._leases.lease import logging_failure
 from ostraka._leases.waits import Waits
+from ostraka.background import shielded
 from ostraka.errors import AnswerLost, OutcomeUnknown, Retryable
 from ostraka.recipes.queue_claims import CLAIM, Claim, Keys, QueueClient
 from ostraka.recipes.queue_dispatcher import Dispatcher
@@ -231,7 +231,7 @@ class Job:
         """
         process.check_fork()
         if (releasing := self._claim.release()) is not None:
-            await asyncio.shield(releasing)
+            await shielded(releasing)
 
     async def _leave(self, *, has_failed: bool) -> None:
         process.check_fork()

@@ -7,6 +7,7 @@ from collections.abc import Coroutine
 from enum import Enum
 from typing import Any
 
+from ostraka.background import ignore_outcome
 from ostraka.clock import Clock
 from ostraka_server.shard.group import Group
 from ostraka_server.values import ReplicaId
@@ -74,6 +75,7 @@ async def hand_over(group: Group, clock: Clock) -> None:
 async def within(clock: Clock, deadline: float, work: Coroutine[Any, Any, object]) -> bool:
     """Await `work`, and cancel it if the deadline passes first. Return whether it finished."""
     task = asyncio.create_task(work)
+    ignore_outcome(task)  # It may fail while the caller is being cancelled.
     timer = clock.call_at(deadline, task.cancel)
     try:
         await asyncio.wait((task,))

@@ -76,6 +76,7 @@ class _SecureServer:
         sockets: list[socket.socket],
     ) -> None:
         self.sockets = tuple(sockets)
+        self._loop = asyncio.get_running_loop()
         self._make = make
         self._contexts = contexts
         self._log_limiter = LogLimiter(BootClock())
@@ -89,13 +90,14 @@ class _SecureServer:
         for task in (*self._accepting, *self._handshakes):
             task.cancel()
         for each in self.sockets:
-            each.close()
+            if each.fileno() >= 0:
+                self._loop.remove_reader(each)  # asyncio would otherwise log an error for a connection that is waiting.
+                each.close()
 
     async def _accept(self, listening: socket.socket) -> None:
-        loop = asyncio.get_running_loop()
         while True:
             try:
-                accepted, _ = await loop.sock_accept(listening)
+                accepted, _ = await self._loop.sock_accept(listening)
             except OSError as error:
                 log.warning("cannot accept a connection", extra=fields(why=str(error)))
                 await BootClock().sleep(PAUSE_S)
@@ -103,15 +105,14 @@ class _SecureServer:
             if len(self._handshakes) >= HANDSHAKES_MAX:
                 accepted.close()
                 continue
-            handshake = loop.create_task(self._secure(accepted))
+            handshake = self._loop.create_task(self._secure(accepted))
             self._handshakes.add(handshake)
             handshake.add_done_callback(self._handshakes.discard)
 
     async def _secure(self, accepted: socket.socket) -> None:
-        loop = asyncio.get_running_loop()
         try:
             peer = accepted.getpeername()
-            await loop.connect_accepted_socket(
+            await self._loop.connect_accepted_socket(
                 self._make, accepted, ssl=self._contexts.get(), ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S
             )
         except ssl.SSLError as error:

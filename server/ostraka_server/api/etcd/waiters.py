@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple, TypeVar
 
-from ostraka.background import Background
+from ostraka.background import Background, shielded
 from ostraka.errors import Status
 from ostraka.v1.common_pb2 import COMPACTED
 from ostraka.v1.watch_pb2 import ChangesRequest
@@ -96,7 +96,7 @@ class Waiters:
         put = etcd.PutRequest(key=b"%s/%x" % (name, lease), value=value, lease=lease)
         joining = self._background.start(self._join(name, put, rpc))
         try:
-            entry = await asyncio.shield(joining)  # Only its result shows what a cancellation has to undo.
+            entry = await shielded(joining)  # Only its result shows what a cancellation has to undo.
             acquired = entry.header if entry.is_first else await self._wait(name, entry.kv, rpc)
             return Ownership(entry.kv, entry.header, acquired)
         except (EtcdError, asyncio.CancelledError):

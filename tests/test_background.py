@@ -1,0 +1,114 @@
+"""Work that fails after its caller has lost interest is not logged as an unhandled exception."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import socket
+from collections.abc import Callable, Coroutine
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import uvloop
+
+from ostraka.background import shielded
+from ostraka.backup import pages
+from ostraka.clock import BootClock, next_turn
+from ostraka.position import Position
+from ostraka.v1.kv_pb2 import RangeResponse
+from ostraka_server.config import Address
+from ostraka_server.peers.sockets import TcpSockets
+from ostraka_server.shard.transfer import within
+from tests.tls.organization import Organization
+
+TURNS_MAX = 12
+Work = Callable[[], Coroutine[Any, Any, object]]
+
+
+async def turns(count: int) -> None:
+    for _ in range(count):
+        await next_turn()
+
+
+async def fail() -> None:
+    await turns(2)
+    raise OSError("failed")
+
+
+async def fail_in_cleanup() -> None:
+    try:
+        await asyncio.Event().wait()
+    finally:
+        await fail()
+
+
+async def logged_when_cancelled(work: Work) -> list[str]:
+    """Cancel `work` after each number of event loop iterations, and return what the event loop would have logged."""
+    logged: list[str] = []
+    asyncio.get_running_loop().set_exception_handler(lambda loop, context: logged.append(context["message"]))
+    for count in range(TURNS_MAX):
+        task = asyncio.create_task(work())
+        await turns(count)
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+        await turns(TURNS_MAX)
+    del task
+    await turns(1)
+    gc.collect()
+    return logged
+
+
+@pytest.mark.parametrize("work", [fail, fail_in_cleanup])
+def test_within(work: Work) -> None:
+    clock = BootClock()
+
+    async def wait() -> None:
+        await within(clock, clock.now() + 1000, work())
+
+    assert asyncio.run(logged_when_cancelled(wait)) == []
+
+
+def test_a_shielded_task_continues_and_is_not_logged() -> None:
+    cancelled: list[bool] = []
+
+    async def wait() -> None:
+        task = asyncio.create_task(fail())
+        task.add_done_callback(lambda done: cancelled.append(done.cancelled()))
+        await shielded(task)
+
+    assert asyncio.run(logged_when_cancelled(wait)) == []
+    assert cancelled == [False] * (TURNS_MAX - 1)
+    with pytest.raises(OSError, match="failed"):
+        asyncio.run(wait())
+
+
+def test_the_page_that_a_backup_reads_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def read(job: object, start: bytes, end: bytes, revision: int) -> RangeResponse:
+        if start > b"a":
+            raise OSError("failed")
+        return RangeResponse(kvs=[{"key": b"a"}], more=True)
+
+    monkeypatch.setattr(pages, "_read_rows", read)
+    monkeypatch.setattr(pages, "_check_cluster", lambda header, cut: None)
+    job: Any = SimpleNamespace(retry=lambda step: step(), observer=SimpleNamespace(advance=lambda rows: None))
+    cut: Any = SimpleNamespace(position=Position.at(1, b"\0", b""))
+    assert asyncio.run(logged_when_cancelled(lambda: pages.copy_rows(job, cut, lambda rows: None))) == []
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")  # The garbage collector closes a socket that was just accepted.
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
+def test_a_tls_port_that_closes_while_a_connection_arrives(tmp_path: Path, run: Callable[..., list[str]]) -> None:
+    sockets = TcpSockets(BootClock(), Organization(tmp_path).node("n1"))
+
+    async def accept() -> None:
+        listener = await sockets.listen(asyncio.Protocol, Address("127.0.0.1", 0))
+        try:
+            await turns(2)
+            with socket.create_connection(listener.address):
+                await asyncio.Event().wait()
+        finally:
+            listener.close()
+
+    assert run(logged_when_cancelled(accept)) == []
