@@ -24,6 +24,7 @@ x-node: &node
 x-cluster: &cluster
   OSTRAKA_CLUSTER: compose
   OSTRAKA_MEMBERS: n1=n1:7501/n1:7401, n2=n2:7501/n2:7401, n3=n3:7501/n3:7401
+  OSTRAKA_TLS_NODE_NAMES: node.ostraka.internal # `ostraka certs` puts this name into every node certificate.
   OSTRAKA_PLACEMENT_ADMIT: auto # A node whose volume was removed rejoins as its own replacement.
 
 services:

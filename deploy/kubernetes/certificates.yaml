@@ -57,6 +57,7 @@ spec:
     ostraka-20, ostraka-21, ostraka-22, ostraka-23, ostraka-24, ostraka-25, ostraka-26, ostraka-27, ostraka-28, ostraka-29,
     ostraka-30, ostraka-31, ostraka-32, ostraka-33, ostraka-34, ostraka-35, ostraka-36, ostraka-37, ostraka-38, ostraka-39,
     # Clients connect by these names, to a pod or to the client Service. Prometheus verifies ostraka-client.
+    # The first one is also the value of OSTRAKA_TLS_NODE_NAMES in statefulset.yaml.
     "*.ostraka.ostraka.svc", ostraka-client.ostraka.svc, ostraka-client, localhost,
   ]
   ipAddresses: [127.0.0.1]

@@ -54,10 +54,11 @@ spec:
             - {name: OSTRAKA_ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
             # A pod with an empty volume is admitted automatically. It replaces the former node of the same name, if there is one.
             - {name: OSTRAKA_PLACEMENT_ADMIT, value: auto}
-            # Create this ConfigMap after the first start. From then on, pods with empty volumes never form a new cluster,
-            # and pods after the first three can join.
-            - {name: OSTRAKA_JOIN, valueFrom: {configMapKeyRef: {name: ostraka-formed, key: join, optional: true}}}
-            # The pods that form the cluster at the first start. Do not list further pods here.
+            # Only a certificate for the names of the headless Service counts as a node, even if the issuer signs others.
+            - {name: OSTRAKA_TLS_NODE_NAMES, value: "*.ostraka.$(NAMESPACE).svc"}
+            # Pods with empty volumes look for the cluster among all pods, and never form a new one automatically.
+            - {name: OSTRAKA_JOIN, value: ostraka.$(NAMESPACE).svc:7501}
+            # The pods of which `ostraka init` forms the cluster. Do not list further pods here.
             - name: OSTRAKA_MEMBERS
               value: >-
                 ostraka-0=ostraka-0.ostraka.$(NAMESPACE).svc:7501/ostraka-0.ostraka.$(NAMESPACE).svc:7401,
@@ -78,6 +79,13 @@ spec:
             httpGet: {path: /readyz, port: http, scheme: HTTPS}
             periodSeconds: 5
             timeoutSeconds: 5
+          # A starting node does not respond while it reads its log. This probe must not use /readyz, which fails until `ostraka init`
+          # and without a quorum.
+          startupProbe:
+            httpGet: {path: /healthz, port: http, scheme: HTTPS}
+            periodSeconds: 5
+            timeoutSeconds: 5
+            failureThreshold: 360
           livenessProbe: # Lenient, so that only a hung process is restarted. A restart causes elections.
             httpGet: {path: /healthz, port: http, scheme: HTTPS}
             periodSeconds: 10

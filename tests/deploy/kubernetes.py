@@ -99,8 +99,6 @@ class Pods:
         self._image = image
         self._directory = directory
         self.secrets = Secrets(directory / "secrets")
-        self.config_maps: dict[str, Mapping[str, str]] = {}
-        """The ConfigMaps that an operator has created. As in Kubernetes, a container reads them when it is created."""
         self.zones: dict[str, str] = {}
         """The zone labels of the pods. A pod without one gets an empty variable, as in Kubernetes."""
 
@@ -145,10 +143,6 @@ class Pods:
         fields["metadata.labels['topology.kubernetes.io/zone']"] = self.zones.get(pod, "")
         found: dict[str, str] = {}
         for each in container["env"]:
-            if (key := each.get("valueFrom", {}).get("configMapKeyRef")) is not None:
-                if key["name"] in self.config_maps or not key.get("optional"):
-                    found[each["name"]] = self.config_maps[key["name"]][key["key"]]
-                continue
             text = each.get("value") or fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
             found[each["name"]] = re.sub(r"\$\((\w+)\)", lambda match: found[match[1]], text)
         return found

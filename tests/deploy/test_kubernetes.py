@@ -50,14 +50,15 @@ def test_every_file_is_applied() -> None:
 def test_its_pods_are_scraped_and_backed_up_with_access_control_on(image: Image, tmp_path: Path) -> None:
     pods = kubernetes.Pods(image, tmp_path)
     names = pods.names()
-    with network(tmp_path, *([name, pods.domain(name)] for name in names)) as hosts:
+    with network(tmp_path, *([name, pods.domain(name), pods.service_domain()] for name in names)) as hosts:
         containers = [pods.container(name, host) for name, host in zip(names, hosts, strict=True)]
         nodes = [
             Node(container, pods.command(), containers[0], _probe(pods, name))
             for name, container in zip(names, containers, strict=True)
         ]
-        with serving(nodes, client=containers[1]):
-            containers[0].output("sh", "-euc", "\n".join(_documented_in_a_pod("Kubernetes")))
+        with serving(nodes, containers[1], _init()):
+            set_up = containers[0].run("sh", "-euc", "\n".join(_documented_in_a_pod("Kubernetes")))
+            assert (set_up.returncode, set_up.stderr) == (0, "")
             as_node = ("--cert", "/etc/ostraka/certs/tls.crt", "--key", "/etc/ostraka/certs/tls.key")
             assert containers[0].run("ostraka", *as_node, "get", "greeting").returncode != 0
             assert containers[0].run(*_probe(pods, names[2])).returncode == 0
@@ -122,8 +123,8 @@ def test_a_pod_without_its_volume_replaces_itself_and_a_further_pod_joins_and_le
 
         founders = [create(number) for number in range(3)]
         client = founders[2].container
-        with serving(founders, client) as running:
-            running.kill(founders[0])  # The ConfigMap does not exist yet.
+        with serving(founders, client, _init()) as running:
+            running.kill(founders[0])
             pods.delete_volumes(names[0])
             running.start(create(0))
             running.until_ready()
@@ -131,7 +132,6 @@ def test_a_pod_without_its_volume_replaces_itself_and_a_further_pod_joins_and_le
             running.kill(founders[1])
             assert client.output("ostraka", "--timeout=20", "get", "greeting") == "hello\n"
 
-            pods.config_maps.update(_documented_config_map())
             pods.delete_volumes(names[1])
             running.start(create(1), fourth := create(3))
             running.until_ready()
@@ -147,7 +147,6 @@ def test_a_pod_without_its_volume_replaces_itself_and_a_further_pod_joins_and_le
 @pytest.mark.e2e
 def test_pods_without_volumes_stay_alive_and_form_no_second_cluster(image: Image, tmp_path: Path) -> None:
     pods = kubernetes.Pods(image, tmp_path)
-    pods.config_maps.update(_documented_config_map())
     names = pods.names()
     with (
         network(tmp_path, *([name, pods.domain(name), pods.service_domain()] for name in names)) as hosts,
@@ -163,6 +162,7 @@ def test_pods_without_volumes_stay_alive_and_form_no_second_cluster(image: Image
 
         asyncio.run(until(has_met_the_others, "the first pod reports that the others have no cluster either"))
         for name in names:
+            assert containers[0].run(*_probe(pods, name, "startupProbe")).returncode == 0
             assert containers[0].run(*_probe(pods, name, "livenessProbe")).returncode == 0
             assert containers[0].run(*_probe(pods, name)).returncode != 0
 
@@ -183,14 +183,14 @@ def test_with_the_etcd_component_an_application_reaches_every_pod_through_both_p
         str(tmp_path / "secrets" / name)
         for name in ("ostraka-node/ca.crt", "ostraka-client/tls.crt", "ostraka-client/tls.key")
     )
-    pod_names = ([name, pods.domain(name), *([domain] if name == names[1] else [])] for name in names)
+    pod_names = ([name, pods.domain(name), pods.service_domain(), *[domain] * (name == names[1])] for name in names)
     with network(tmp_path, *pod_names, ["application"]) as (*hosts, application):
         containers = [pods.container(name, host) for name, host in zip(names, hosts, strict=True)]
         nodes = [
             Node(container, pods.command(), container, _probe(pods, name))
             for name, container in zip(names, containers, strict=True)
         ]
-        with serving(nodes, client=containers[0]):
+        with serving(nodes, containers[0], _init()):
             commands = _documented_in_a_pod("Kubernetes") + _documented_in_a_pod("Serve etcd's API")
             containers[0].output("sh", "-euc", "\n".join(commands))
 
@@ -221,10 +221,10 @@ def _documented_in_a_pod(heading: str) -> list[str]:
     return re.findall(r"^kubectl --namespace ostraka exec ostraka-0 -- (.*)$", section, re.MULTILINE)
 
 
-def _documented_config_map() -> dict[str, dict[str, str]]:
-    """Return the ConfigMap that the README tells an operator to create after the first start."""
-    ((name, key, value),) = re.findall(r"--namespace ostraka create configmap (\S+) --from-literal (\w+)=(\S+)", README)
-    return {name: {key: value}}
+def _init() -> str:
+    """Return the command with which the README forms the cluster."""
+    (command,) = (each for each in _documented_in_a_pod("Kubernetes") if each.startswith("ostraka init"))
+    return command
 
 
 def test_the_pod_monitor_matches_the_scrape_configuration() -> None:

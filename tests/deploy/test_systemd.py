@@ -46,6 +46,8 @@ class Server:
     user: str
     configure: str
     """The step that differs: the one for n1."""
+    form: str
+    """The steps that set up the operator's shell, form the cluster and check it."""
     turn_on_access_control: str
 
 
@@ -73,14 +75,16 @@ def test_servers_become_a_cluster_that_does_nothing_which_the_unit_forbids(tmp_p
             for name, host in zip(SERVERS, hosts, strict=True)
         ]
         nodes[0] = replace(nodes[0], start=[*systemd.tracing(), *start])
-        with serving(nodes, client):
-            client.output("sh", "-euc", f"cd /checkout; {server.turn_on_access_control}")
+        with serving(nodes, client, f"cd /checkout; {server.form}"):
+            turned_on = client.run("sh", "-euc", f"cd /checkout; {server.form}{server.turn_on_access_control}")
+            assert (turned_on.returncode, turned_on.stderr) == (0, "")
             client.output("ostraka", "put", "shop/greeting", "hello")
             assert "shop" in client.run("ostraka", "get", "greeting").stderr
             client.output(*_ready(hosts[2].name))
             own_files = ("--ca=/etc/ostraka/ca.crt", "--cert=/etc/ostraka/n1.crt", "--key=/etc/ostraka/n1.key")
             emergency = ("/opt/ostraka/bin/ostraka", *own_files, "--token-file=/etc/ostraka/admin.token")
             assert "backup" in nodes[0].container.output(*emergency, "--endpoints=db1", "user", "list")
+            assert "denied" not in nodes[0].container.output(*emergency, "--endpoints=db1", "status")
             _back_up(server, tmp_path / "backup", hosts[1])
     assert systemd.refused(trace.read_text()) == []
 
@@ -101,7 +105,7 @@ def test_what_the_unit_forbids_is_found(call: str) -> None:
 
 def _set_up(directory: Path) -> Server:
     """By the commands of deploy/README.md."""
-    install, certs, configure, start, emergency_token, turn_on = _documented_commands("Servers")
+    install, certs, configure, start, form, check, token, install_token, turn_on = _documented_commands("Servers")
     install_backup, _ = _documented_commands("Backups with systemd")
     assert start.startswith("systemctl "), "which only a running systemd obeys"
     layer = directory / "layer"
@@ -109,8 +113,8 @@ def _set_up(directory: Path) -> Server:
     layer.chmod(0o755)
     checkout = Mount("/checkout", export(directory / "checkout"))
     machine = Container(layer, {**pip_settings(), "PATH": PATH}, mounts=[checkout], builds=True)
-    machine.output("sh", "-euc", f"cd /checkout; {install}{certs}{install_backup}")
-    return Server(layer, checkout, _user(layer, systemd.FILE), configure + emergency_token, turn_on)
+    machine.output("sh", "-euc", f"cd /checkout; {install}{certs}{token}{install_backup}")
+    return Server(layer, checkout, _user(layer, systemd.FILE), configure + install_token, form + check, turn_on)
 
 
 def _documented_commands(heading: str) -> list[str]:
