@@ -80,6 +80,7 @@ REQUESTS: dict[str, Answer] = {
     "ostraka.v1.Cluster.Shards": {},
     "ostraka.v1.Cluster.TransferLeader": {"shard": SHARD},
     "ostraka.v1.Cluster.FinishUpgrade": {},
+    "ostraka.v1.Cluster.Init": {},
     "ostraka.v1.Cluster.Nodes": {},
     "ostraka.v1.Cluster.EtcdStatus": {},
     "ostraka.v1.Recovery.Inspect": {},

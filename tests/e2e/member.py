@@ -121,7 +121,8 @@ class Member:
         found = re.search(
             r"^.*(Traceback \(most recent call last\)|never retrieved)(.*\n){1,60}", self.log_text(), re.M
         )
-        assert self.may_log_tracebacks or found is None, f"{self.name} has logged a traceback:\n{found and found[0]}"
+        if found is not None and not self.may_log_tracebacks:
+            raise AssertionError(f"{self.name} has logged a traceback:\n{found[0]}")
 
     def log_tail(self) -> str:
         """The last lines that it wrote, for a failure's message."""
