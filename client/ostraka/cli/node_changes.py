@@ -17,6 +17,7 @@ from ostraka.cli.output.progress import status_display
 from ostraka.cli.parameters import Seconds, stacked
 from ostraka.cli.session import Session
 from ostraka.clock import BootClock
+from ostraka.errors import ChangeIncomplete, OstrakaError
 from ostraka.v1.cluster_pb2 import Node
 
 if TYPE_CHECKING:
@@ -58,13 +59,18 @@ class Change:
     """Whether the moves in the response are the plan of this change."""
 
     @classmethod
-    def adding(cls, name: str) -> Change:
+    def adding(cls, *names: str) -> Change:
+        def summary(report: NodesResponse) -> str:
+            shares = (f"{name if len(names) > 1 else 'it'} stores {_share(name, report)}" for name in names)
+            return f"{', '.join(shares)}; {_summary(report)}"
+
+        listed = ", ".join(names)
         return cls(
-            lambda client, dry_run: client.add_node(name, dry_run=dry_run, wait=False),
-            f"add {name}",
-            f"{name} is active",
-            f"ostraka node add {name}",
-            lambda report: f"{_share(name, report)}; {_summary(report)}",
+            lambda client, dry_run: _add_nodes(client, names, dry_run),
+            f"add {listed}",
+            f"{listed} {'are' if len(names) > 1 else 'is'} active",
+            f"ostraka node add {' '.join(names)}",
+            summary,
         )
 
     @classmethod
@@ -195,6 +201,34 @@ def run_change(
     session.print(document, "\n".join(printable(line.encode()) for line in lines))
 
 
+async def _add_nodes(client: Client, names: Sequence[str], dry_run: bool) -> ChangeResponse:
+    """Admit nodes one after the other, and return one response for all of them. Check them all before the first."""
+    if len(names) == 1:
+        return await client.add_node(names[0], dry_run=dry_run, wait=False)
+    responses = [await client.add_node(name, dry_run=True, wait=False) for name in names]
+    for index, name in enumerate(() if dry_run else names):
+        try:
+            responses[index] = await client.add_node(name, wait=False)
+        except OstrakaError as error:
+            if not index:
+                raise
+            added = ", ".join(names[:index])
+            raise ChangeIncomplete(
+                f"the cluster has admitted {added}, but adding {name} failed: {error.why}"
+            ) from error
+    *earlier, combined = responses
+    combined.joining[:0] = [node for each in earlier for node in each.joining]
+    combined.changed = any(each.changed for each in responses)
+    # The other warnings describe the cluster, and the last response supersedes them.
+    combined.warnings[:0] = [
+        text for name, each in zip(names, earlier, strict=False) for text in each.warnings if f"node {name} " in text
+    ]
+    if dry_run:
+        combined.moves.extend(move for each in earlier for move in each.moves if move not in combined.moves)
+        combined.warnings.insert(0, "a dry run plans for each node as if it were added alone")
+    return combined
+
+
 async def _follow(client: Client, change: Change, response: ChangeResponse, timeout: float | None) -> NodesResponse:
     if response.moves or (response.changed and (response.joining or response.leaving)):
         _note(f"{'Starting' if response.changed else 'Continuing'} to {change.goal}.")
@@ -228,7 +262,7 @@ def _voters(shard: int, report: NodesResponse) -> list[str]:
 
 def _share(name: str, report: NodesResponse) -> str:
     replicas = sum(node.replicas for node in report.nodes if node.node == name and node.state == Node.ACTIVE)
-    return f"it stores {replicas} of {counted(report.groups - 1, 'shard')}"
+    return f"{replicas} of {counted(report.groups - 1, 'shard')}"
 
 
 def _summary(report: NodesResponse) -> str:

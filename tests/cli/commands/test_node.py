@@ -53,6 +53,31 @@ def test_a_node_that_is_still_leaving_is_not_counted(node: NodeCommand, cluster:
     assert outcome.out.endswith(b", and n2 is still leaving\n")
 
 
+def test_several_nodes_are_checked_and_then_added(node: NodeCommand, cluster: ChangingCluster) -> None:
+    outcome = node("add", "n5", "n6")
+    assert (
+        outcome.out == b"n5, n6 are active; n5 stores 0 of 1 shard, n6 stores 0 of 1 shard; the cluster has 6 nodes\n"
+    )
+    requests = [(each.node, each.dry_run) for each in cluster.requests]
+    assert requests == [("n5", True), ("n6", True), ("n5", False), ("n6", False)]
+    assert cluster.entry("n5").copies == cluster.entry("n6").copies == 2
+
+
+@pytest.mark.parametrize(("fails_at", "code", "nodes"), [(2, 4, 4), (4, 5, 5)])
+def test_the_exit_code_says_whether_some_of_several_nodes_were_added(
+    node: NodeCommand, cluster: ChangingCluster, monkeypatch: pytest.MonkeyPatch, fails_at: int, code: int, nodes: int
+) -> None:
+    async def unary(address: str, method: str, request: bytes, timeout: float) -> bytes:
+        if len(cluster.requests) == fails_at - 1:
+            cluster.errors = [to_wire(Status.FAILED_PRECONDITION, "n6 is not pending", reason=CHANGE_REJECTED)]
+        return await ChangingCluster.unary(cluster, address, method, request, timeout)
+
+    monkeypatch.setattr(cluster, "unary", unary)
+    outcome = node("add", "n5", "n6")
+    assert (outcome.code, len(cluster.report.nodes)) == (code, nodes)
+    assert b"n6 is not pending" in outcome.err
+
+
 def test_json_has_the_ids_as_text_and_says_whether_the_change_is_complete(node: NodeCommand) -> None:
     added = json.loads(node("add", "n5", "--json").out)
     assert (added["joining"], added["changed"], added["complete"]) == (["0000000000000005"], True, True)

@@ -83,21 +83,22 @@ def _row(entry: Node, report: NodesResponse) -> tuple[object, ...]:
 
 
 @node.command()
-@click.argument("name", type=valid_name)
+@click.argument("names", metavar="NAME...", type=valid_name, nargs=-1, required=True)
 @change_options
 @pass_session
-def add(session: Session, name: str, **options: Any) -> None:
-    """Admit the pending node NAME, and wait until it has its share of the replicas.
+def add(session: Session, names: tuple[str, ...], **options: Any) -> None:
+    """Admit pending nodes, and wait until they have their share of the replicas.
 
-    The node accepts requests for all keys immediately. A cluster of one node keeps a single replica of each shard until
-    it has three nodes. Beyond the replication factor, a new node gets replicas only if there are enough shards.
+    A new node accepts requests for all keys immediately. A cluster of one node keeps a single replica of each shard
+    until it has three nodes. Beyond the replication factor, a new node gets replicas only if there are enough shards.
 
     \b
     Examples:
       ostraka serve --cluster shop --node n4 --data-dir ./n4 --join db1:7501
       ostraka node add n4
+      ostraka node add n5 n6
     """
-    run_change(session, Change.adding(name), **options)
+    run_change(session, Change.adding(*dict.fromkeys(names)), **options)
 
 
 @node.command()
