@@ -46,7 +46,7 @@ class ControlPlane:
     ) -> None:
         """Create the components.
 
-        `clients` carries RPCs to the other nodes. `client_ports` connects to their client ports, to probe them.
+        `clients` carries RPCs to the other nodes. `client_ports` connects to their client ports, to check new nodes.
         """
         system = replicas.groups[SYSTEM_GROUP]
         survey = Survey(config.placement, replicas, levels, peers.is_reachable, clock, roster=roster, board=board)
@@ -60,7 +60,6 @@ class ControlPlane:
         self.balancer = LeaderBalancer(
             replicas,
             OneCluster(clients, replicas.cluster),
-            client_ports,
             roster,
             board,
             clock,

@@ -19,7 +19,6 @@ from ostraka_server.logging_setup import fields
 from ostraka_server.membership.directory import State
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
-from ostraka_server.peers.unary import probe_client_port
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.transfer import transfer
 
@@ -59,7 +58,6 @@ class LeaderBalancer:
         self,
         replicas: Replicas,
         transport: Transport,
-        client_ports: Transport,
         roster: Roster,
         board: NoticeBoard,
         clock: Clock,
@@ -67,12 +65,11 @@ class LeaderBalancer:
     ) -> None:
         """Create the balancer that transfers shard leaderships from this node to others.
 
-        `transport` carries RPCs to the other nodes, and `client_ports` connects to their client ports.
+        `transport` carries RPCs to the other nodes.
         """
         self._replicas = replicas
         self._table = replicas.local.table
         self._transport = transport
-        self._client_ports = client_ports
         self._roster = roster
         self._board = board
         self._clock = clock
@@ -157,10 +154,6 @@ class LeaderBalancer:
             status = await STATUS.call(self._transport, address, StatusRequest(), CHECK_INTERVAL_S)
         except TransportError as failed:
             return _Decline(f"the status request failed: {failed}")
-        try:
-            await probe_client_port(self._client_ports, address, CHECK_INTERVAL_S)
-        except TransportError as failed:
-            return _Decline(f"it does not respond at its client address {address}: {failed}")
         if status.declines_shards:
             return _Decline(
                 "it is drained, its disk is full, or an operator recently transferred leadership away from it"

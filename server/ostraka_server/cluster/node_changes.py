@@ -25,10 +25,10 @@ from ostraka_server.cluster.survey import describe_moves
 from ostraka_server.cluster.upgrade import Upgrade
 from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
-from ostraka_server.membership.directory import Directory
+from ostraka_server.membership.directory import Directory, NodeRecord
 from ostraka_server.membership.roster import Roster
 from ostraka_server.peers.hellos import printable
-from ostraka_server.peers.unary import DENIALS
+from ostraka_server.peers.unary import DENIALS, probe_client_port
 from ostraka_server.placement.changes import Cause, Change, Changes, Rejection
 from ostraka_server.placement.view import View
 
@@ -133,25 +133,34 @@ class NodeChanges:
         """Return a warning for each new node that does not respond at its client address.
 
         This is no reason for a rejection, because an address such as a published container port may work only for
-        clients. A node that demands credentials has responded.
+        clients. A firewall may also close all client ports to the nodes, so there is a warning only if an existing
+        node does respond at its client address.
         """
-        warnings = []
-        for node in change.view.records(set(change.joining) - before.nodes.keys()):
-            address, timeout = (
-                node.contact.client_address,
-                min(CLIENT_PORT_TIMEOUT_S, (deadline - self._clock.now()) / 2),
-            )
-            try:
-                found = (await STATUS.call(self._clients, address, StatusRequest(), timeout)).header.node
-                failure = "" if found == node.name else f"node {printable(found)} responds there"
-            except TransportError as failed:
-                failure = "" if failed.error.code in DENIALS else printable(failed.error.message)
-            if failure:
-                warnings.append(
-                    f"node {self._roster.own.name} cannot reach node {node.name} at its client address {address} "
-                    f"({failure}): if clients cannot either, correct advertise_client and restart node {node.name}"
-                )
-        return warnings
+        new = change.view.records(set(change.joining) - before.nodes.keys())
+        existing = before.records(before.live.keys() - {self._roster.own.id})
+        if not new or not existing:
+            return []
+        timeout_s = min(CLIENT_PORT_TIMEOUT_S, (deadline - self._clock.now()) / 2)
+        try:
+            await probe_client_port(self._clients, existing[0].contact.client_address, timeout_s / 2)
+        except TransportError:
+            return []
+        failures = [await self._probe(node, timeout_s) for node in new]
+        return [
+            f"node {self._roster.own.name} cannot reach node {node.name} at its client address "
+            f"{node.contact.client_address} ({failure}): if clients cannot either, correct advertise_client and "
+            f"restart node {node.name}"
+            for node, failure in zip(new, failures, strict=True)
+            if failure
+        ]
+
+    async def _probe(self, node: NodeRecord, timeout_s: float) -> str:
+        """Return why a node does not respond at its client address, or "". Demanding credentials is a response."""
+        try:
+            status = await STATUS.call(self._clients, node.contact.client_address, StatusRequest(), timeout_s)
+        except TransportError as failed:
+            return "" if failed.error.code in DENIALS else printable(failed.error.message)
+        return "" if status.header.node == node.name else f"node {printable(status.header.node)} responds there"
 
     def _decide(self, request: ChangeRequest, view: View) -> tuple[Change | Reply, bool]:
         """Return the change or the error, and whether that error may pass within moments."""
