@@ -27,6 +27,21 @@ def test_only_a_majority_of_the_voters_outvotes_a_replica(hashes, outvoted, agre
     assert judge(hashes, VOTERS, set(outvoted)) == Verdicts(set(agreeing), differing)
 
 
+@pytest.mark.parametrize(
+    ("hashes", "voters", "agreeing", "differing"),
+    [
+        ({"a": 1, "b": 2, "c": 1}, "abc", "", dict.fromkeys("abc", False)),
+        ({"a": 1, "c": 1}, "abc", "", {}),
+        ({"a": 1, "b": 1, "c": 1}, "abc", "abc", {}),
+        ({"a": 1, "b": 1, "c": 2}, "abc", "ab", {"c": True}),
+        ({"c": 1}, "c", "c", {}),
+        ({"a": 1, "b": 1, "c": 1, "d": 2, "e": 2}, "abcde", "", dict.fromkeys("abcde", False)),
+    ],
+)
+def test_an_unconfirmed_copy_counts_only_if_all_voters_agree(hashes, voters, agreeing, differing):
+    assert judge(hashes, voters, (), copies={"c"}) == Verdicts(set(agreeing), differing)
+
+
 def test_a_finding_stands_until_its_whole_range_has_agreed():
     rows, all_agree = RowCheck(1), Verdicts(set(VOTERS), {})
     rows.record(b"d", b"m", 7, Verdicts({"a", "b"}, {"c": True}))

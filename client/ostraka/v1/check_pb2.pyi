@@ -85,6 +85,7 @@ class HashRangeResponse(_message.Message):
     SLOT_FIELD_NUMBER: _builtins.int
     REPLICA_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
+    UNCONFIRMED_COPY_FIELD_NUMBER: _builtins.int
     start: _builtins.bytes
     """The range that was hashed. An empty `end` means unbounded."""
     end: _builtins.bytes
@@ -99,6 +100,10 @@ class HashRangeResponse(_message.Message):
     replica: _builtins.int
     """The replica's ID, and the epoch of its state."""
     epoch: _builtins.int
+    unconfirmed_copy: _builtins.bool
+    """True if the replica came from a snapshot, and has not been compared with the other voters since. Its rows are then
+    no independent evidence. Nodes before 0.4 never set it.
+    """
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader:
         """It identifies the node that computed the hash."""
@@ -116,10 +121,11 @@ class HashRangeResponse(_message.Message):
         slot: _builtins.int = ...,
         replica: _builtins.int = ...,
         epoch: _builtins.int = ...,
+        unconfirmed_copy: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "epoch", b"epoch", "hash", b"hash", "header", b"header", "keys", b"keys", "more", b"more", "replica", b"replica", "revision", b"revision", "slot", b"slot", "start", b"start"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "epoch", b"epoch", "hash", b"hash", "header", b"header", "keys", b"keys", "more", b"more", "replica", b"replica", "revision", b"revision", "slot", b"slot", "start", b"start", "unconfirmed_copy", b"unconfirmed_copy"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

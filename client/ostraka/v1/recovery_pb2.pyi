@@ -348,6 +348,7 @@ class InspectedReplica(_message.Message):
     REVISION_FIELD_NUMBER: _builtins.int
     WRITTEN_AT_MS_FIELD_NUMBER: _builtins.int
     TOKEN_OFFSET_FIELD_NUMBER: _builtins.int
+    DIVERGED_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     promised_epoch: _builtins.int
     truncated_slot: _builtins.int
@@ -370,6 +371,8 @@ class InspectedReplica(_message.Message):
     written_at_ms: _builtins.int
     token_offset: _builtins.int
     """The difference between a fencing token and the revision of its grant."""
+    diverged: _builtins.bool
+    """True if a majority of the voters has contradicted the replica's state."""
     @_builtins.property
     def voters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
@@ -392,10 +395,11 @@ class InspectedReplica(_message.Message):
         revision: _builtins.int = ...,
         written_at_ms: _builtins.int = ...,
         token_offset: _builtins.int = ...,
+        diverged: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["decided_slot", b"decided_slot", "end", b"end", "epoch", b"epoch", "group", b"group", "has_state", b"has_state", "is_busy", b"is_busy", "is_open", b"is_open", "last_slot", b"last_slot", "leads", b"leads", "promised_epoch", b"promised_epoch", "revision", b"revision", "serving", b"serving", "start", b"start", "token_offset", b"token_offset", "truncated_slot", b"truncated_slot", "voters", b"voters", "written_at_ms", b"written_at_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["decided_slot", b"decided_slot", "diverged", b"diverged", "end", b"end", "epoch", b"epoch", "group", b"group", "has_state", b"has_state", "is_busy", b"is_busy", "is_open", b"is_open", "last_slot", b"last_slot", "leads", b"leads", "promised_epoch", b"promised_epoch", "revision", b"revision", "serving", b"serving", "start", b"start", "token_offset", b"token_offset", "truncated_slot", b"truncated_slot", "voters", b"voters", "written_at_ms", b"written_at_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -15,12 +15,15 @@ from ostraka_server.calls import errors
 from ostraka_server.config import Config
 from ostraka_server.consistency import saved
 from ostraka_server.consistency.comparison import Comparer
+from ostraka_server.consistency.copies import Confirmer, needs_confirmation
 from ostraka_server.consistency.findings import describe_comparison
 from ostraka_server.consistency.hashing import RangeHasher, shard_name, unavailable
 from ostraka_server.consistency.remote import Nodes
+from ostraka_server.consistency.removals import Removals
 from ostraka_server.consistency.repair import Repairer
 from ostraka_server.consistency.schedule import Schedule
 from ostraka_server.disk.directory.storage import Storage
+from ostraka_server.disk.store import Store
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.levels import Level
@@ -57,7 +60,7 @@ class Checker:
         clock: Clock,
         wall: WallClock,
     ) -> None:
-        """Create the checker, and load its saved state. `clients` connects to the client ports of the other nodes."""
+        """Create the checker, and load its saved state. `clients` carries RPCs to the other nodes."""
         self._hosted = replicas.hosted
         self._roster = roster
         self._board = board
@@ -72,6 +75,10 @@ class Checker:
         self._schedule = Schedule(config.check, self._comparer, clock, wall)
         self._repairer = Repairer(config.check, self._comparer, clock, wall)
         self._wake_up = asyncio.Event()
+        self._confirmer = Confirmer(config.check, self._comparer, clock)
+        self._removals = Removals(replicas.hosted, self._comparer, clock, self._wake_up.set)
+        replicas.guard_removals(self._removals)
+        replicas.on_refresh = self._wake_up.set
         self._looked_at = self._progress_sent_at = self._saved_at = -inf
         self._saved = saved.decode(storage.checks())
         for message in self._saved.groups:
@@ -126,6 +133,7 @@ class Checker:
     async def run(self) -> None:
         """Start the work that is due after each report, until cancelled."""
         following: dict[HostedGroup, asyncio.Task[None]] = {}
+        confirming: dict[Store, asyncio.Task[None]] = {}
         periodic: asyncio.Task[None] | None = None
         try:
             async with asyncio.TaskGroup() as tasks:
@@ -133,11 +141,15 @@ class Checker:
                     await self._wake_up.wait()
                     self._wake_up.clear()
                     following = {hosted: task for hosted, task in following.items() if not task.done()}
+                    confirming = {store: task for store, task in confirming.items() if not task.done()}
                     for hosted in self._hosted.values():
                         check = hosted.check
                         check.repair = self._repairer.policy(hosted)
                         if hosted not in following and (check.is_outvoted or check.rows.mismatches or check.rows.hints):
                             following[hosted] = tasks.create_task(self._follow_up(hosted))
+                        if needs_confirmation(hosted) and hosted.store not in confirming:
+                            confirming[hosted.store] = tasks.create_task(self._confirmer.confirm(hosted))
+                    self._removals.start_comparisons(tasks)
                     if (periodic is None or periodic.done()) and (
                         due := self._schedule.most_overdue(self._hosted.values())
                     ):

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from ostraka import row_hash
 from ostraka.v1.check_pb2 import HashRangeRequest, HashRangeResponse
@@ -14,7 +14,7 @@ from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.consistency.hashing import unavailable
 from ostraka_server.consistency.remote import Nodes
 from ostraka_server.hosting.hosted_group import HostedGroup
-from ostraka_server.shard.row_check import Verdicts
+from ostraka_server.shard.row_check import Verdicts, majority_value
 from ostraka_server.values import ReplicaId
 
 RANGE_KEYS = 4000
@@ -25,6 +25,8 @@ SHRINK = 8
 
 HASH_TIMEOUT_S = 3.0
 """The time in which a replica must catch up and return a hash."""
+
+_SKIPPED = unavailable("the replica has returned no hash for an earlier range")
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,13 +51,23 @@ class Comparison:
         return self.failures.keys().isdisjoint(self.voters)
 
 
-def judge(hashes: Mapping[str, object], voters: Collection[str], outvoted: Collection[str]) -> Verdicts:
-    """Compare the hashes of one range by node. `outvoted` names the replicas that are known to have diverged."""
-    counts = Counter(value for node, value in hashes.items() if node in voters)
-    for value, votes in counts.most_common(1):
-        if 2 * votes > len(voters):
-            agreeing = {node for node in hashes if hashes[node] == value}
-            return Verdicts(agreeing, {node: True for node in hashes if node not in agreeing})
+class _Hash(NamedTuple):
+    """One replica's row hash and number of keys for a range."""
+
+    rows: tuple[int, int]
+    is_unconfirmed: bool
+
+
+def judge(
+    hashes: Mapping[str, object], voters: Collection[str], outvoted: Collection[str], copies: Collection[str] = ()
+) -> Verdicts:
+    """Compare the hashes of one range by node.
+
+    `outvoted` names the replicas that are known to have diverged, and `copies` those that are unconfirmed copies.
+    """
+    if (agreed := majority_value(hashes, voters, copies)) is not None:
+        agreeing = {node for node in hashes if hashes[node] == agreed}
+        return Verdicts(agreeing, {node: True for node in hashes if node not in agreeing})
     unexplained = {node: value for node, value in hashes.items() if node not in outvoted}
     return Verdicts(set(), dict.fromkeys(unexplained if len(set(unexplained.values())) > 1 else (), False))
 
@@ -66,32 +78,36 @@ class Comparer:
     def __init__(self, nodes: Nodes) -> None:
         self._nodes = nodes
 
-    async def compare(self, hosted: HostedGroup, start: bytes, end: bytes = b"") -> Comparison | Reply:
-        """Compare a prefix of a range. Return an error if no voter has hashed it."""
+    async def compare(
+        self, hosted: HostedGroup, start: bytes, end: bytes = b"", skipped: Collection[str] = ()
+    ) -> Comparison | Reply:
+        """Compare a prefix of a range on all nodes except `skipped`. Return an error if no voter has hashed it."""
         limit = RANGE_KEYS
         while True:
             request = HashRangeRequest(shard=hosted.group.id, start=start, end=end, limit=limit)
-            result = await self._compare(hosted, request)
+            result = await self._compare(hosted, request, skipped)
             failures = [result] if isinstance(result, Reply) else result.failures.values()
             if limit == 1 or all(each.error.detail.reason != Reason.COMPACTED for each in failures):
                 return result
             limit = max(1, limit // SHRINK)
 
-    async def _compare(self, hosted: HostedGroup, request: HashRangeRequest) -> Comparison | Reply:
+    async def _compare(
+        self, hosted: HostedGroup, request: HashRangeRequest, skipped: Collection[str]
+    ) -> Comparison | Reply:
         group, check, machine = hosted.group, hosted.check, hosted.group.machine
         epoch, voters = group.replica.configuration.epoch, dict(group.voters)
         learners = {each: group.names[each] for each in (group.replica.id, *group.replica.peers) if each in group.names}
         replicas = {name: replica for replica, name in (learners | voters).items()}
-        failures: dict[str, Reply] = {}
+        failures = dict.fromkeys(skipped, _SKIPPED)
         # The first voter that responds chooses the revision and the end of the range. The leader is the most recent.
         for node in sorted(voters.values(), key=lambda node: (node in check.outvoted, node != group.leader_node, node)):
-            first = await self._hash(node, replicas[node], epoch, request)
+            first = _SKIPPED if node in skipped else await self._hash(node, replicas[node], epoch, request)
             if not isinstance(first, Reply):
                 break
             failures[node] = first
         else:
             return next(iter(failures.values()))
-        hashes = {node: (row_hash.decode(first.hash), first.keys)}
+        hashes = {node: _Hash((row_hash.decode(first.hash), first.keys), first.unconfirmed_copy)}
         others = sorted(replicas.keys() - failures.keys() - {node})
         results = await asyncio.gather(*(self._repeat(request.shard, each, replicas[each], first) for each in others))
         for node, result in zip(others, results, strict=True):
@@ -101,15 +117,14 @@ class Comparer:
                 hashes[node] = result
         if group.machine is not machine and hashes.pop(check.node, None) is not None:
             failures[check.node] = unavailable("the replica was rebuilt during the comparison")
-        verdicts = judge(hashes, voters.values(), check.outvoted)
+        copies = [node for node, each in hashes.items() if each.is_unconfirmed]
+        verdicts = judge({node: each.rows for node, each in hashes.items()}, voters.values(), check.outvoted, copies)
         check.rows.record(first.start, first.end, first.slot, verdicts)
         check.update_group()
         cost = request.limit if first.more else first.keys
         return Comparison(first.start, first.end, first.more, first.keys, cost, {*voters.values()}, verdicts, failures)
 
-    async def _repeat(
-        self, shard: int, node: str, replica: ReplicaId, first: HashRangeResponse
-    ) -> tuple[int, int] | Reply:
+    async def _repeat(self, shard: int, node: str, replica: ReplicaId, first: HashRangeResponse) -> _Hash | Reply:
         """Return another replica's hash and number of keys for exactly the range and the revision of `first`."""
         request = HashRangeRequest(shard=shard, start=first.start, end=first.end)
         request.revision, request.min_slot = first.revision, first.slot
@@ -122,7 +137,7 @@ class Comparer:
                 return unavailable("the shard was split during the comparison")
             total, keys = row_hash.combine(total, row_hash.decode(page.hash)), keys + page.keys
             if not page.more:
-                return total, keys
+                return _Hash((total, keys), page.unconfirmed_copy)
             request.start = page.end
 
     async def _hash(

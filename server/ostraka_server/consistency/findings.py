@@ -38,7 +38,7 @@ def _describe_replica(node: str, result: Comparison, hosted: HostedGroup, notice
     elif node in result.failures:
         replica.why = result.failures[node].error.message
     else:
-        replica.why = "too few other voters have responded"
+        replica.why = "too few other voters have responded, not counting those that are unconfirmed copies"
     if (mismatch := hosted.check.mismatches.get(node)) is not None:
         # A replica's own notice shows that it was rebuilt before its next digest does.
         is_outdated = mismatch.is_outvoted and notice is not None and not notice.diverged

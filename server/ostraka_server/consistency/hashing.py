@@ -89,6 +89,7 @@ class RangeHasher:
             slot=machine.applied_slot,
             replica=group.replica.id,
             epoch=FIRST_EPOCH if machine.configuration is None else machine.configuration.epoch,
+            unconfirmed_copy=hosted.is_unconfirmed,
         )
         total, keys_left, began = 0, min(request.limit or KEYS_MAX, KEYS_MAX), self._clock.now()
         while response.more and keys_left > 0:

@@ -60,6 +60,7 @@ class Repairer:
         if not self._may_rebuild(hosted):
             return False
         witnesses = await self._verify_others(hosted)
+        await hosted.flusher.flush()  # The store that is kept must have all rows.
         is_unchanged = group.machine is machine and group.replica.configuration.epoch == epoch
         if not (is_unchanged and group.leader_node in witnesses and self._may_rebuild(hosted)):
             return False

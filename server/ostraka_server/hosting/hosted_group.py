@@ -50,6 +50,12 @@ from ostraka_server.shard.status import RequestRate
 from ostraka_server.shard.watches.buffer import ChangeBuffers
 from ostraka_server.values import EMPTY_STATE, Ballot, Faulty, ReplicaId
 
+KEPT_SUFFIX = "kept"
+"""The suffix of the file that keeps a discarded store whose rows may differ from those of the other replicas."""
+
+FIRST_NOTICES_S = 1.2
+"""The time after a start within which the notices of every running node arrive."""
+
 log = logging.getLogger("ostraka.group")
 
 
@@ -108,6 +114,9 @@ class NodeServices(Protocol):
     def sources(self, group: int) -> Sources:
         """Return the other replicas of a group that can send a snapshot."""
 
+    def is_copy(self, group: int) -> Mapping[str, bool]:
+        """Return whether each other replica of a group that has sent a notice is an unconfirmed copy, by node."""
+
     def refresh(self) -> None:
         """Update the routing and the notices, because a replica has a new store or key range."""
 
@@ -128,8 +137,9 @@ class HostedGroup:
         """Whether the replica is about to be deleted."""
         self._owner = _owner(descriptor, node)
         self.store = self._open_store()
+        self._is_parent_unconfirmed, self._opened_at = False, clock.now()
         self.group = self._open_group(self._machine_over(self.store))
-        self.check = DigestCheck(self.group)
+        self.check = DigestCheck(self.group, self._is_copy)
         self.flusher = self._create_flusher()
         self.source = SnapshotSource(
             self.group.applier,
@@ -151,6 +161,7 @@ class HostedGroup:
             driver.truncate_and_wait,
             node.store_runner,
             clock,
+            self._kept_as,
         )
         self.sink = SnapshotSink(
             self.group,
@@ -190,10 +201,12 @@ class HostedGroup:
 
     async def remove_files(self) -> None:
         """Delete the store and all temporary copies. The group must be closed, and `run` must have ended."""
-        node, store = self._node, self.store
+        node, store, suffix = self._node, self.store, self._kept_as()
 
         def remove_store() -> None:
             store.close_writer()
+            if suffix:
+                self._factory.set_aside(suffix)
             self._factory.remove()
 
         node.caches.end(self.group.id)
@@ -229,6 +242,62 @@ class HostedGroup:
         self.wake()
         self._node.services.refresh()
 
+    def _kept_as(self) -> str:
+        """Return the suffix under which the store is kept now that it is discarded, or "" if it is deleted."""
+        if not self.store.rows + self.store.past_rows or not (why := self._why_keep()):
+            return ""
+        details = fields(group=self.group.id, file=f"{self._factory.name}.{KEPT_SUFFIX}", why=why)
+        if not self._node.space.has_room(self._factory.size):
+            log.warning("too little free disk space to keep the rows of a discarded store", extra=details)
+            return ""
+        log.warning("keeping the rows of a discarded store: see docs/operations.md", extra=details)
+        return KEPT_SUFFIX
+
+    def _why_keep(self) -> str:
+        """Return why the store may have correct rows that no other replica has, or ""."""
+        check = self.check
+        if check.is_outvoted or check.node in check.disputed:
+            return "it differs from other replicas"
+        if self.group.replica.is_frozen:
+            return "a recovery has replaced it without a comparison"
+        copies = [self._is_copy(node) for node in self._other_voters]
+        if not self.is_unconfirmed and any(copies) and copies.count(False) <= 1:
+            return "the other voters are copies of one replica, and have not been compared with it"
+        return ""
+
+    @property
+    def is_unconfirmed(self) -> bool:
+        """Whether the state came from a snapshot, and has not been compared with the other voters since."""
+        return self._is_parent_unconfirmed if self.group.applier.borrows_store else self.store.is_unconfirmed
+
+    def _is_copy(self, node: str) -> bool:
+        if node == self.check.node:
+            return self.is_unconfirmed
+        return self._node.services.is_copy(self.group.id).get(node, False)
+
+    @property
+    def _other_voters(self) -> set[str]:
+        return {*self.group.voters.values()} - {self.check.node}
+
+    async def _await_first_notices(self) -> None:
+        """Give the other voters time to report after a start, because `_why_keep` depends on their notices."""
+        node = self._node
+        while self.store.rows and node.clock.now() < self._opened_at + FIRST_NOTICES_S:
+            if self._other_voters <= node.services.is_copy(self.group.id).keys():
+                return
+            await node.clock.sleep(FIRST_NOTICES_S / 20)
+
+    async def confirm(self, store: Store) -> None:
+        """Record that the other voters have confirmed all rows of `store`, unless it has been replaced."""
+        async with self.flusher.exclusive():
+            # At a split, the child shard must inherit the mark, because its rows may not have been compared.
+            if store is self.store and self.has_own_store and not self.group.applier.is_paused_at_split:
+                try:
+                    await self._node.store_runner.run(store.confirm)
+                except DamagedStore as damage:
+                    self.group.applier.report_damage(damage)
+        self._node.services.refresh()
+
     def measure(self) -> None:
         """Update `load`. Call this periodically. The averages restart after a snapshot, a split or a recovery."""
         if self._measured != (measured := self._measured_state):
@@ -261,7 +330,11 @@ class HostedGroup:
     def borrow_store(self, parent: HostedGroup) -> None:
         """Start serving from the parent shard's store, which must stay frozen until `copy_store` has finished."""
         self.group.install(self._machine_over(parent.store), self._node.clock.now())
-        self.group.applier.borrows_store = True
+        self.group.applier.borrows_store, self._is_parent_unconfirmed = True, parent.store.is_unconfirmed
+        start = self.group.machine.key_range.start
+        for node, each in parent.check.rows.mismatches.items():
+            if not each.end or each.end > start:
+                self.check.rows.hints[node] = each.start, each.end
 
     async def copy_store(self, parent: HostedGroup) -> None:
         """Copy the parent shard's store and switch to the copy. Raises StoreError or OSError."""
@@ -299,6 +372,7 @@ class HostedGroup:
         The snapshot replaces the state from which those children can be created (rule 4 in `DESIGN.md`).
         """
         was_frozen = self.group.replica.is_frozen
+        await self._await_first_notices()
         try:
             records = await self._node.snapshot_runner.run(lambda: records_in(image))
         except StoreError as error:

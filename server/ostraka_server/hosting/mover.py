@@ -9,8 +9,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from math import inf
+from typing import NamedTuple, Protocol
 
 from ostraka._releases import release_of_level
 from ostraka.clock import Clock
@@ -37,9 +38,34 @@ DRAIN_INTERVAL_S = 0.002
 SILENCE_MAX_S = 1.2
 """A node counts as unreachable if it has sent no notices for this long."""
 
+ABSENCE_MAX_S = 10.0
+"""A voter that has sent no notices for this long is removed without a comparison of its rows."""
+
 SEALING = "a quorum of the current voters to accept the change"
 
 log = logging.getLogger("ostraka.group")
+
+
+class Removal(NamedTuple):
+    """A move that is ready for its seal, and that removes running voters."""
+
+    group: int
+    departing: Collection[str]
+    """The nodes of those voters."""
+    joining: Mapping[str, Notice]
+    """The notice of each new voter, by node."""
+    has_witnesses: bool
+    """Whether a majority of the voters is current, and is neither outvoted nor an unconfirmed copy."""
+
+
+class RemovalGuard(Protocol):
+    """Delays a move until the rows of the voters that it removes have been compared (`consistency/removals.py`)."""
+
+    def obstacle(self, removal: Removal) -> str:
+        """Return what the move must wait for, or "". This starts a comparison if one is needed."""
+
+    def forget(self, group: int) -> None:
+        """Stop and forget the group's comparison, because its move has ended."""
 
 
 class DecidedSlots:
@@ -76,6 +102,7 @@ class Mover:
         """What each move in progress is waiting for, by group. The text completes the phrase "waiting for"."""
         self.learners: dict[int, list[ReplicaId]] = {}
         """The new voters of each move in progress, by group. Notices name them, so that their nodes copy the group."""
+        self.guard: RemovalGuard | None = None
         self._groups = groups
         self._checks = checks
         self._roster = roster
@@ -138,12 +165,14 @@ class Mover:
             await self._clock.sleep(CHECK_INTERVAL_S)
         del self.waits_for[group.id]
         self.learners.pop(group.id, None)
+        if self.guard is not None:
+            self.guard.forget(group.id)
 
     def _successor(self, group: Group, voters: Voters, decided: DecidedSlots) -> ReplicaId | None:
         """If this replica is being removed, return a voter that stays and can take over."""
         if group.replica.id in voters:
             return None
-        staying = (each for each in group.replica.others if each in voters)
+        staying = (each for each in group.replica.others if each in voters and not self._has_diverged(group, each))
         return next((each for each in staying if not self._why_behind(group, each, decided)), None)
 
     async def _seal(self, group: Group, decided: DecidedSlots) -> None:
@@ -174,18 +203,55 @@ class Mover:
             return "the leader to finish copying its store"
         if group.machine.level < Level.MEMBERSHIP:
             return f"the upgrade to {release_of_level(Level.MEMBERSHIP)} or later"
+        departing = [name for each, name in group.voters.items() if each not in voters and self._is_running(each, name)]
+        is_repair = not departing and not group.voters.keys() <= voters.keys()
         behind = {}
         for replica, name in voters.items():
             is_new = replica not in group.voters
             if is_new and not self._is_active(group, replica):
                 return f"the leader's node directory to list node {name} as active"
-            if why := self._why_behind(group, replica, decided):
+            unsound = "" if is_repair else self._why_unsound(group, replica, decided)
+            if why := self._why_behind(group, replica, decided) or unsound:
                 behind[replica] = f"node {name} to {why}"
                 if is_new:
                     return behind[replica]
         if len(voters) - len(behind) < majority(len(voters)):
             return " or ".join(behind.values())
-        return self._uncopied_child(group)
+        return self._uncopied_child(group) or self._uncompared(group, voters, departing, decided)
+
+    def _why_unsound(self, group: Group, replica: ReplicaId, decided: DecidedSlots) -> str:
+        """Return what a replica must do because it has diverged or may have copied one that has, or ""."""
+        if self._has_diverged(group, replica):
+            return "repair its replica, which has diverged"
+        is_suspect = self._checks[group.id].may_have_copied_divergence(group.names.get(replica, ""))
+        if replica not in group.voters and is_suspect and self._has_witnesses(group, decided):
+            return "be compared with the majority, because another replica has diverged"
+        return ""
+
+    def _has_diverged(self, group: Group, replica: ReplicaId) -> bool:
+        return (
+            self._notice(replica, group.id)[0].diverged or group.names.get(replica) in self._checks[group.id].outvoted
+        )
+
+    def _has_witnesses(self, group: Group, decided: DecidedSlots) -> bool:
+        """Return whether enough voters are available to confirm or to outvote a new voter."""
+        sound = (each for each in group.voters if not self._has_diverged(group, each))
+        current = (self._notice(each, group.id)[0] for each in sound if not self._why_behind(group, each, decided))
+        return sum(each.evidence != Notice.UNCONFIRMED_COPY for each in current) >= group.replica.quorum
+
+    def _uncompared(self, group: Group, voters: Voters, departing: Collection[str], decided: DecidedSlots) -> str:
+        """Describe the comparison of rows that must precede the removal of running voters, or return ""."""
+        if self.guard is None or not departing:
+            return ""
+        joining = {name: self._notice(each, group.id)[0] for each, name in voters.items() if each not in group.voters}
+        return self.guard.obstacle(Removal(group.id, departing, joining, self._has_witnesses(group, decided)))
+
+    def _is_running(self, replica: ReplicaId, name: str) -> bool:
+        """Return whether a voter's node has reported recently, and has not passed its name to a replacement."""
+        node = self._roster.directory.named(name)
+        if node is None or replica not in (node.id, node.system_replica) or node.id in self._board.observations.silent:
+            return False
+        return self._clock.now() < self._heard_at.get(node.id, -inf) + ABSENCE_MAX_S
 
     def _is_active(self, group: Group, replica: ReplicaId) -> bool:
         node = self._roster.directory.node(replica)
@@ -200,11 +266,6 @@ class Mover:
             return "respond"
         if not notice.has_store:
             return "receive a snapshot"
-        check, name = self._checks[group.id], group.names.get(replica, "")
-        if notice.diverged or name in check.outvoted:
-            return "repair its replica, which has diverged"
-        if replica not in group.voters and check.may_have_copied_divergence(name):
-            return "be compared with the majority, because another replica has diverged"
         if group.id != SYSTEM_GROUP and replica not in group.voters and replica not in notice.learners:
             return "confirm that it keeps its copy"
         needed = decided.at(heard_at - group.replica.config.election_timeout_s)

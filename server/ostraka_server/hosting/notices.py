@@ -33,6 +33,8 @@ def notice_of(hosted: HostedGroup, split_revision: int, move_waits_for: str, lea
         learners=learners,
         diverged=hosted.check.is_outvoted,
         repair=hosted.check.repair,
+        evidence=Notice.UNCONFIRMED_COPY if hosted.is_unconfirmed else Notice.WITNESS,
+        compared_keys=hosted.check.rows.compared_keys,
     )
     if not group.lost:
         notice.start, notice.end = machine.key_range.range

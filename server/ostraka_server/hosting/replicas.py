@@ -25,7 +25,7 @@ from ostraka_server.gateway.routing import FIRST_GROUP, SHARDS, SYSTEM_GROUP, Ro
 from ostraka_server.hosting.assignments import Assignments
 from ostraka_server.hosting.child_shards import ChildShards
 from ostraka_server.hosting.hosted_group import Descriptor, HostedGroup, NodeParts
-from ostraka_server.hosting.mover import Mover
+from ostraka_server.hosting.mover import Mover, RemovalGuard
 from ostraka_server.hosting.notices import notice_of
 from ostraka_server.hosting.peer_replicas import PeerReplicas
 from ostraka_server.hosting.reconciler import Reconciler
@@ -94,6 +94,8 @@ class Replicas:
         self.digest_checks: dict[int, DigestCheck] = {}
         """The comparison of state digests for each group, by group number."""
         self.local = LocalReplicas(RoutingTable(), self.groups, lambda: self.reserve.refusal)
+        self.on_refresh: Callable[[], object] = lambda: None
+        """Called when a replica has a new store or key range."""
         self._children = ChildShards(self._host, clock)
         self._hosting = asyncio.Lock()
         self._tasks: asyncio.TaskGroup | None = None
@@ -134,6 +136,10 @@ class Replicas:
     def groups(self) -> Mapping[int, Group]:
         """The open groups by number. The mapping is live: it changes when shards are split and moved."""
         return self.driver.groups
+
+    def guard_removals(self, guard: RemovalGuard) -> None:
+        """Make every move that removes a running voter wait for `guard`."""
+        self._mover.guard = guard
 
     def lacks_space(self) -> bool:
         """Return whether writes on this node would be rejected or stall because its disk is full."""
@@ -292,9 +298,13 @@ class Replicas:
     def sources(self, group: int) -> Sources:
         return self._reports.sources(group)
 
+    def is_copy(self, group: int) -> Mapping[str, bool]:
+        return self._reports.is_copy(group)
+
     def refresh(self) -> None:
         self.local.refresh()
         self._send_news()
+        self.on_refresh()
 
     async def _host(self, child: ChildShard) -> HostedGroup | None:
         """Return the replica of a child shard, opening it if necessary.

@@ -71,6 +71,10 @@ class GroupReports:
         leaders = (replica for replica, notice in with_store.items() if notice.serving)
         return Sources(max(leaders, key=lambda replica: with_store[replica].round, default=None), sorted(with_store))
 
+    def is_copy(self, group: int) -> dict[str, bool]:
+        """Return whether each other replica of a group is an unconfirmed copy, by node."""
+        return {each.sender.name: each.notice.evidence == Notice.UNCONFIRMED_COPY for each in self._of(group)}
+
     def _of(self, group: int) -> Collection[Report]:
         return self._by_group.get(group, {}).values()
 

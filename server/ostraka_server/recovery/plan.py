@@ -62,6 +62,17 @@ class Inventory:
         copies = (each for each in self.held[group] if each.replica.has_state)
         return max(copies, key=lambda each: (each.replica.decided_slot, each.replica.epoch), default=None)
 
+    def copy_to_keep(self, group: int) -> Held | None:
+        """Return the copy from which a group continues, or None.
+
+        A copy that has diverged is passed over if its log holds all the entries that another copy lacks.
+        """
+        if (best := self.best_copy(group)) is None or not best.replica.diverged:
+            return best
+        sound = (each for each in self.held[group] if each.replica.has_state and not each.replica.diverged)
+        complete = (each for each in sound if each.replica.decided_slot >= best.replica.truncated_slot)
+        return max(complete, key=lambda each: each.replica.decided_slot, default=best)
+
     def has_quorum(self, group: int) -> bool:
         """Return whether a majority of the latest epoch's voters has survived, and can get the state of that epoch."""
         held, best = self.held[group], self.best_copy(group)
@@ -162,7 +173,7 @@ def finished_directory(directory: Directory) -> Directory:
 
 def _plan_groups(inventory: Inventory) -> list[GroupRecovery]:
     needed = [group for group in inventory.groups if not inventory.has_quorum(group)]
-    copies = {group: best for group in needed if (best := inventory.best_copy(group)) is not None}
+    copies = {group: best for group in needed if (best := inventory.copy_to_keep(group)) is not None}
     planned = {group: _from_copy(inventory, group, best) for group, best in copies.items()}
     ends = [*(shard.start for shard in inventory.shards[1:]), b""]
     for shard, end in zip(inventory.shards, ends, strict=True):

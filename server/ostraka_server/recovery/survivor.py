@@ -103,7 +103,7 @@ def _described(group: Group) -> InspectedReplica:
         serving=replica.serving,
     )
     if not group.lost:
-        described.has_state = True
+        described.has_state, described.diverged = True, group.is_outvoted
         described.is_busy = machine.applied_slot < replica.decided_through or not group.has_own_store
         described.epoch = replica.configuration.epoch
         described.voters.extend(group.voters)

@@ -6,7 +6,7 @@ and sends it to all nodes. Every node compares the digests, so the result does n
 Rule 1: only digests of the same group at the same slot are compared.
 Rule 2: a replica is judged by its most recent digest. The result stands until it sends another, even if it is down.
 Rule 3: if a majority of the voters has the same digest, exactly the replicas with another digest have diverged. A
-learner is judged but not counted, because it may have copied the state of a replica that has diverged.
+learner or an unconfirmed copy is judged but not counted, because it may have the state of a replica that has diverged.
 Rule 4: if digests differ and none has a majority, the mismatch is reported for all of them, except if the replicas that
 differ are already known to have diverged.
 
@@ -16,15 +16,14 @@ Digests cover the effects of entries. The stored rows are compared by `consisten
 from __future__ import annotations
 
 import logging
-from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from ostraka.v1.check_pb2 import ComparedReplica
 from ostraka_server.logging_setup import fields
 from ostraka_server.shard.group import Group
-from ostraka_server.shard.row_check import RowCheck
+from ostraka_server.shard.row_check import RowCheck, majority_value
 
 ROUNDS_MAX = 8
 """The number of state digest comparisons that are kept open for replicas that lag."""
@@ -48,6 +47,8 @@ class _Round:
     """The state digests at one slot, by node."""
 
     digests: dict[str, bytes] = field(default_factory=dict)
+    copies: set[str] = field(default_factory=set)
+    """The nodes whose replicas were unconfirmed copies when they sent their digests."""
     changed_at: float = 0.0
 
 
@@ -57,8 +58,10 @@ class DigestCheck:
     It never wakes the group and never reads its store.
     """
 
-    def __init__(self, group: Group) -> None:
+    def __init__(self, group: Group, is_copy: Callable[[str], bool] = lambda node: False) -> None:
+        """Create the check of one group. `is_copy` returns whether a node's replica is an unconfirmed copy."""
         self._group = group
+        self._is_copy = is_copy
         self.node = group.names[group.replica.id]
         """The name of this node."""
         self._rounds: dict[int, _Round] = {}
@@ -103,6 +106,11 @@ class DigestCheck:
     def is_outvoted(self) -> bool:
         """Whether this replica is known to have diverged."""
         return self.was_outvoted or self.node in self.outvoted
+
+    @property
+    def disputed(self) -> set[str]:
+        """The nodes whose replicas differ from others, while no majority shows which of them are correct."""
+        return self.all_mismatches.keys() - self.outvoted
 
     def may_have_copied_divergence(self, node: str) -> bool:
         """Return whether a replica is outvoted, and `node` has not been compared where that replica differs."""
@@ -158,6 +166,8 @@ class DigestCheck:
         round_ = self._rounds.setdefault(slot, _Round())
         if round_.digests.get(node) != digest:
             round_.digests[node], round_.changed_at = digest, now
+        if self._is_copy(node):
+            round_.copies.add(node)
         self._unjudged[node] = slot
         if len(self._rounds) > ROUNDS_MAX:
             del self._rounds[min(self._rounds)]
@@ -185,11 +195,9 @@ class DigestCheck:
         Return whether there was a majority to compare it with.
         """
         digests, group = round_.digests, self._group
-        voters = {group.names.get(replica) for replica in group.voters}
-        counts = Counter(digest for each, digest in digests.items() if each in voters)
-        commonest, votes = counts.most_common(1)[0] if counts else (b"", 0)
-        if votes >= group.replica.quorum:
-            if digests[node] == commonest:
+        voters = [group.names.get(replica) for replica in group.voters]
+        if (agreed := majority_value(digests, voters, round_.copies)) is not None:
+            if digests[node] == agreed:
                 self._clear(node, slot)
             else:
                 self._report(node, Mismatch(slot, is_outvoted=True))

@@ -3,13 +3,28 @@
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from ostraka_server.logging_setup import fields
 
 log = logging.getLogger("ostraka.group")
+
+_Value = TypeVar("_Value")
+
+
+def majority_value(
+    values: Mapping[str, _Value], voters: Collection[str | None], copies: Collection[str]
+) -> _Value | None:
+    """Return the hash or digest that a majority of the voters has, or None. `values` has them by node.
+
+    The unconfirmed `copies` count only if all voters agree, because each may merely repeat the error of its source.
+    """
+    votes = Counter(value for node, value in values.items() if node in voters)
+    independent = Counter(value for node, value in values.items() if node in voters and node not in copies)
+    return next((each for each in votes if votes[each] == len(voters) or 2 * independent[each] > len(voters)), None)
 
 
 class Verdicts(NamedTuple):
@@ -45,6 +60,8 @@ class RowCheck:
     """The Unix time at which the last periodic comparison was completed, or 0."""
     next_key: bytes = b""
     """The key at which the periodic comparison continues."""
+    compared_keys: int = 0
+    """The number of keys that this node has compared to confirm its copy, or before the removal of a voter."""
 
     def record(self, start: bytes, end: bytes, slot: int, verdicts: Verdicts) -> None:
         """Update `mismatches` with the comparison of [start, end)."""

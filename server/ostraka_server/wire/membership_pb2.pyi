@@ -265,16 +265,39 @@ class Observations(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class SilenceMsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     RESERVE_BYTES_FIELD_NUMBER: _builtins.int
     UNREACHABLE_FIELD_NUMBER: _builtins.int
     SILENT_FIELD_NUMBER: _builtins.int
     UNSTABLE_FIELD_NUMBER: _builtins.int
     DRAIN_LEFT_MS_FIELD_NUMBER: _builtins.int
+    DIRECTORY_VERSION_FIELD_NUMBER: _builtins.int
+    SILENCE_MS_FIELD_NUMBER: _builtins.int
     AVOIDED_FIELD_NUMBER: _builtins.int
     STALLED_FIELD_NUMBER: _builtins.int
     DEPARTURES_FIELD_NUMBER: _builtins.int
     reserve_bytes: _builtins.int
     """The disk space that the sender keeps free."""
+    directory_version: _builtins.int
     @_builtins.property
     def unreachable(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The admitted nodes that the sender is not in contact with."""
@@ -289,7 +312,11 @@ class Observations(_message.Message):
 
     @_builtins.property
     def drain_left_ms(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
-        """The remaining time of each drain, by node."""
+        """The remaining time of each drain, by node, and the version of the node directory that has those drains."""
+
+    @_builtins.property
+    def silence_ms(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """The time that counts towards `placement.dead_after_ms`, for each unreachable node. Nodes before 0.4 send none."""
 
     @_builtins.property
     def avoided(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -314,13 +341,15 @@ class Observations(_message.Message):
         silent: _abc.Iterable[_builtins.int] | None = ...,
         unstable: _abc.Iterable[_builtins.int] | None = ...,
         drain_left_ms: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+        directory_version: _builtins.int = ...,
+        silence_ms: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
         avoided: _abc.Iterable[_builtins.int] | None = ...,
         stalled: _abc.Iterable[_builtins.int] | None = ...,
         departures: _abc.Iterable[Global___Departure] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["avoided", b"avoided", "departures", b"departures", "drain_left_ms", b"drain_left_ms", "reserve_bytes", b"reserve_bytes", "silent", b"silent", "stalled", b"stalled", "unreachable", b"unreachable", "unstable", b"unstable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["avoided", b"avoided", "departures", b"departures", "directory_version", b"directory_version", "drain_left_ms", b"drain_left_ms", "reserve_bytes", b"reserve_bytes", "silence_ms", b"silence_ms", "silent", b"silent", "stalled", b"stalled", "unreachable", b"unreachable", "unstable", b"unstable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -356,6 +385,25 @@ class Notice(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    class _Evidence:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _EvidenceEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Notice._Evidence.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        UNKNOWN: Notice._Evidence.ValueType  # 0
+        """The node runs a release before 0.4."""
+        WITNESS: Notice._Evidence.ValueType  # 1
+        UNCONFIRMED_COPY: Notice._Evidence.ValueType  # 2
+
+    class Evidence(_Evidence, metaclass=_EvidenceEnumTypeWrapper):
+        """Whether the replica's rows are independent evidence in a comparison. See consistency/DESIGN.md."""
+
+    UNKNOWN: Notice.Evidence.ValueType  # 0
+    """The node runs a release before 0.4."""
+    WITNESS: Notice.Evidence.ValueType  # 1
+    UNCONFIRMED_COPY: Notice.Evidence.ValueType  # 2
+
     GROUP_FIELD_NUMBER: _builtins.int
     START_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
@@ -378,6 +426,8 @@ class Notice(_message.Message):
     CHILDREN_FIELD_NUMBER: _builtins.int
     DIVERGED_FIELD_NUMBER: _builtins.int
     REPAIR_FIELD_NUMBER: _builtins.int
+    EVIDENCE_FIELD_NUMBER: _builtins.int
+    COMPARED_KEYS_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     start: _builtins.bytes
     """The group's key range, and the slot and revision of the split that created it. They are valid if `has_store` is set."""
@@ -406,6 +456,9 @@ class Notice(_message.Message):
     """True if the node has found that a majority of the voters contradicts this replica. It then sends no snapshots."""
     repair: _builtins.int
     """A value of `ostraka.v1.ComparedReplica.Repair`: what the node does if this replica has diverged."""
+    evidence: Global___Notice.Evidence.ValueType
+    compared_keys: _builtins.int
+    """The progress of a comparison that a move may be waiting for."""
     @_builtins.property
     def voters(self) -> _containers.RepeatedCompositeFieldContainer[_entry_pb2.Voter]: ...
     @_builtins.property
@@ -443,10 +496,12 @@ class Notice(_message.Message):
         children: _abc.Iterable[Global___Child] | None = ...,
         diverged: _builtins.bool = ...,
         repair: _builtins.int = ...,
+        evidence: Global___Notice.Evidence.ValueType = ...,
+        compared_keys: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_slot", b"applied_slot", "children", b"children", "decided_through", b"decided_through", "diverged", b"diverged", "end", b"end", "epoch", b"epoch", "epoch_began", b"epoch_began", "feature_level", b"feature_level", "group", b"group", "has_store", b"has_store", "learners", b"learners", "move_waits_for", b"move_waits_for", "received_bytes", b"received_bytes", "repair", b"repair", "round", b"round", "serving", b"serving", "snapshot_bytes", b"snapshot_bytes", "split_revision", b"split_revision", "split_slot", b"split_slot", "start", b"start", "store_bytes", b"store_bytes", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_slot", b"applied_slot", "children", b"children", "compared_keys", b"compared_keys", "decided_through", b"decided_through", "diverged", b"diverged", "end", b"end", "epoch", b"epoch", "epoch_began", b"epoch_began", "evidence", b"evidence", "feature_level", b"feature_level", "group", b"group", "has_store", b"has_store", "learners", b"learners", "move_waits_for", b"move_waits_for", "received_bytes", b"received_bytes", "repair", b"repair", "round", b"round", "serving", b"serving", "snapshot_bytes", b"snapshot_bytes", "split_revision", b"split_revision", "split_slot", b"split_slot", "start", b"start", "store_bytes", b"store_bytes", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -108,10 +108,10 @@ class ConnectionFactory(Protocol):
         It is a different file from the one in which `receive` stores a snapshot.
         """
 
-    def set_aside(self) -> None:
-        """Rename the files of a damaged store, so that a new store can be created and they can be inspected.
+    def set_aside(self, suffix: str = "damaged") -> None:
+        """Rename the files of the store, so that a new store can be created and they can be inspected.
 
-        All connections must be closed. Raises OSError.
+        They replace any earlier files with this suffix. All connections must be closed. Raises OSError.
         """
 
     def remove(self) -> None:
@@ -251,12 +251,13 @@ class FileFactory:
         image.remove()
         return image
 
-    def set_aside(self) -> None:
-        damaged = self._beside("damaged")
+    def set_aside(self, suffix: str = "damaged") -> None:
+        kept = self._beside(suffix)
         # The database goes last, because an orphaned WAL would be replayed into the next store.
         for part in ("-shm", "-wal", ""):
+            Path(f"{kept}{part}").unlink(missing_ok=True)
             with suppress(FileNotFoundError):
-                os.rename(f"{self._path}{part}", f"{damaged}{part}")
+                os.rename(f"{self._path}{part}", f"{kept}{part}")
         self._sync_directory()
 
     def remove(self) -> None:
@@ -350,7 +351,7 @@ class MemoryFactory:
     def begin(self) -> MemoryImage:
         return MemoryImage(name=f"{self.name}, begun")
 
-    def set_aside(self) -> None:
+    def set_aside(self, suffix: str = "damaged") -> None:
         self._image = self._connection = None
 
     def remove(self) -> None:

@@ -132,12 +132,24 @@ def prepare(connection: sqlite3.Connection, name: str, owner: Owner) -> None:
 def adopt(connection: sqlite3.Connection, name: str, owner: Owner, slot: int, *, group: int | None = None) -> None:
     """Make `owner` the owner of a copy of another replica's store, which holds the state after `slot`.
 
-    The copy must come from the owner's Paxos group, or from `group` if that is given. Raises DamagedStore,
-    UnknownStore, ForeignStore, sqlite3.Error.
+    A snapshot must come from the owner's Paxos group, and is marked as unconfirmed. A child shard's store comes from
+    the parent `group` on the same node, and inherits its mark. Raises DamagedStore, UnknownStore, ForeignStore,
+    sqlite3.Error.
     """
     sender = owner._replace(node=_meta(connection).get("node", ""), group=owner.group if group is None else group)
     prepare(connection, name, sender)
-    _change_meta(connection, installed=slot, **owner._asdict())
+    unconfirmed = int(group is None or is_unconfirmed(connection))
+    _change_meta(connection, installed=slot, unconfirmed=unconfirmed, **owner._asdict())
+
+
+def is_unconfirmed(connection: sqlite3.Connection) -> bool:
+    """Return whether the store came from a snapshot, and has not been confirmed since. Raises sqlite3.Error."""
+    return _meta(connection).get("unconfirmed") == "1"
+
+
+def confirm(connection: sqlite3.Connection) -> None:
+    """Remove the mark of an unconfirmed store inside the current transaction. Raises sqlite3.Error."""
+    _change_meta(connection, unconfirmed=0)
 
 
 def installed_slot(connection: sqlite3.Connection) -> int:

@@ -25,7 +25,9 @@ from ostraka_server.disk.store.schema import (
     Owner,
     Totals,
     checked_state,
+    confirm,
     installed_slot,
+    is_unconfirmed,
     level_of,
     prepare,
     raise_level,
@@ -53,9 +55,9 @@ _SIZES = "page_count", "freelist_count", "page_size"
 class Store:
     """A shard's checkpoint in SQLite. It serves the state machine's reads and stores its changes.
 
-    `write`, `reclaim`, `delete_outside`, `trim`, `checkpoint` and `close_writer` may be called from any thread, one
-    call at a time. All other methods belong to the thread that opened the store, and can run concurrently with those.
-    Every method raises StoreError, or DamagedStore if the stored bytes are wrong.
+    `write`, `confirm`, `reclaim`, `delete_outside`, `trim`, `checkpoint` and `close_writer` may be called from any
+    thread, one call at a time. All other methods belong to the thread that opened the store, and can run concurrently
+    with those. Every method raises StoreError, or DamagedStore if the stored bytes are wrong.
     """
 
     def __init__(self, factory: ConnectionFactory, connections: Connections) -> None:
@@ -69,6 +71,8 @@ class Store:
         """The shard's feature level (format version) as of the last write to the store."""
         self.has_slack = False
         """Whether the files hold unused space that `trim` would return to the file system."""
+        self.is_unconfirmed = False
+        """Whether the store came from a snapshot, and its rows have not been compared with other replicas since."""
 
     @classmethod
     def open(cls, factory: ConnectionFactory, owner: Owner, *, verified: bool = False) -> Self:
@@ -84,6 +88,7 @@ class Store:
                 prepare(connections.writer, factory.name, owner)
                 store._count_rows(read_state(connections.writer, factory.name)[1])
                 store.level = level_of(connections.writer)
+                store.is_unconfirmed = is_unconfirmed(connections.writer)
                 store.has_slack = trimming.has_slack(connections.writer, factory)
             if not verified:
                 verify(connections.reader, factory.name)
@@ -225,6 +230,13 @@ class Store:
         self._committed()
         self._count_rows(totals)
         self.level = after.level
+
+    def confirm(self) -> None:
+        """Reset `is_unconfirmed`. The write is not synced, because the comparison can be repeated."""
+        with translating_errors(self._name), transaction(self._writer) as connection:
+            confirm(connection)
+        self._committed()
+        self.is_unconfirmed = False
 
     def reclaim(self, compact_revision: int, blocks_max: int) -> bool:
         """Delete up to `blocks_max` blocks of old row versions that ended by `compact_revision`.

@@ -33,7 +33,10 @@ class Installer:
         truncate_log: Callable[[int, int], Awaitable[None]],
         runner: Runner,
         clock: Clock,
+        kept_as: Callable[[], str] = lambda: "",
     ) -> None:
+        """Create the installer. `kept_as` returns the suffix under which the replaced store is kept, or ""."""
+        self._kept_as = kept_as
         self._group = group
         self._flusher = flusher
         self._store = store
@@ -52,9 +55,10 @@ class Installer:
         async with self._flusher.idle():
             if self._group.replica.leads or slot < self._group.needs_through:
                 return False
+            suffix = self._kept_as()
             self._group.applier.lose()
             self._store.close_reader()
-            await self._runner.run(lambda: self._replace(image))
+            await self._runner.run(lambda: self._replace(image, suffix))
             await self._truncate_log(self._group.id, slot)
             self._store = self._flusher.store = self._open_store()
             self._group.install(self._machine_over(self._store), self._clock.now())
@@ -74,6 +78,8 @@ class Installer:
         else:
             self._group.machine.rebase(self._store)
 
-    def _replace(self, image: Image) -> None:
+    def _replace(self, image: Image, kept_as: str = "") -> None:
         self._store.close_writer()
+        if kept_as:
+            self._factory.set_aside(kept_as)
         self._factory.replace(image)

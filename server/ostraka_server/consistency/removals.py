@@ -1,0 +1,94 @@
+"""Delays the removal of a running voter until the group can do without its rows as evidence."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Collection, Mapping
+
+from ostraka.clock import Clock
+from ostraka.v1.exchange_pb2 import Reply
+from ostraka_server.consistency.comparison import Comparer
+from ostraka_server.hosting.hosted_group import HostedGroup
+from ostraka_server.hosting.mover import Removal
+from ostraka_server.logging_setup import fields
+from ostraka_server.wire.membership_pb2 import Notice
+
+RETRY_S = 0.2
+"""The pause before a range is compared again, because a departing voter has returned no hash."""
+
+HASH_WAIT_S = 10.0
+"""A departing voter that returns no hash for this long is removed without a comparison. Its disk may have failed."""
+
+log = logging.getLogger("ostraka.group")
+
+
+class Removals:
+    """The `RemovalGuard` of the groups that this node leads. Call `start_comparisons` after each `wake_up`."""
+
+    def __init__(
+        self, hosted: Mapping[int, HostedGroup], comparer: Comparer, clock: Clock, wake_up: Callable[[], object]
+    ) -> None:
+        self._hosted = hosted
+        self._comparer = comparer
+        self._clock = clock
+        self._wake_up = wake_up
+        self._requested: dict[int, Collection[str]] = {}
+        """The departing voters of the groups whose comparisons have yet to start."""
+        self._comparisons: dict[int, asyncio.Task[None]] = {}
+
+    def obstacle(self, removal: Removal) -> str:
+        """Return what the move must wait for, or "". This requests a comparison if one is needed."""
+        disputed = self._hosted[removal.group].check.disputed
+        if needed := sorted(disputed.intersection(removal.departing)):
+            return (
+                f"the replicas to agree, because node {needed[0]} may have the only correct rows: run `ostraka "
+                "check` and rebuild the wrong replicas, or stop that node to remove it regardless"
+            )
+        copies = [node for node, notice in removal.joining.items() if notice.evidence == Notice.UNCONFIRMED_COPY]
+        if copies and removal.has_witnesses and not disputed:
+            return f"node {copies[0]} to compare its rows with the voters"
+        if sum(notice.evidence == Notice.WITNESS for notice in removal.joining.values()) >= len(removal.departing):
+            return ""
+        if (comparison := self._comparisons.get(removal.group)) is None:
+            self._requested[removal.group] = removal.departing
+            self._wake_up()
+        elif comparison.done():
+            return ""
+        return f"a comparison with the rows of node {', '.join(sorted(removal.departing))}"
+
+    def forget(self, group: int) -> None:
+        """Stop and forget the group's comparison, because its move has ended."""
+        self._requested.pop(group, None)
+        if (comparison := self._comparisons.pop(group, None)) is not None:
+            comparison.cancel()
+
+    def start_comparisons(self, tasks: asyncio.TaskGroup) -> None:
+        """Start the requested comparisons in `tasks`."""
+        while self._requested:
+            group, departing = self._requested.popitem()
+            if (hosted := self._hosted.get(group)) is not None:
+                self._comparisons[group] = tasks.create_task(self._compare(hosted, {*departing}))
+
+    async def _compare(self, hosted: HostedGroup, departing: set[str]) -> None:
+        """Compare all rows of a group. The findings are recorded like those of any other comparison."""
+        rows, start, advanced_at = hosted.check.rows, b"", self._clock.now()
+        skipped: Collection[str] = ()
+        rows.compared_keys = 0
+        while departing:
+            if (end := hosted.group.machine.key_range.end) and start >= end:  # A split has taken the remaining keys.
+                return
+            result = await self._comparer.compare(hosted, start, b"", skipped)
+            failures = dict.fromkeys(departing, result) if isinstance(result, Reply) else result.failures
+            if failed := sorted(departing.intersection(failures)):
+                if self._clock.now() >= advanced_at + HASH_WAIT_S:
+                    details = fields(group=rows.group, node=failed[0], why=failures[failed[0]].error.message)
+                    log.warning("removing a voter whose rows cannot be compared", extra=details)
+                    departing.remove(failed[0])
+                await self._clock.sleep(RETRY_S)
+                continue
+            assert not isinstance(result, Reply)
+            if not result.more:
+                return
+            start, skipped, advanced_at = result.end, failures, self._clock.now()
+            rows.compared_keys += result.keys

@@ -1,0 +1,40 @@
+"""The mark of an unconfirmed copy, and the file that keeps the rows of a discarded store."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+from ostraka_server.disk.store import FileFactory, Store
+from ostraka_server.values import Delta, MachineState, Row
+from tests.disk.store.test_snapshot import RECEIVER, SENDER, transfer
+
+
+def filled(path: Path, value: bytes) -> FileFactory:
+    factory = FileFactory(path)
+    with closing(Store.open(factory, SENDER)) as store:
+        store.write(Delta({b"key": Row(b"key", value, 2, 2, 1, 0)}, (), {}, MachineState(1, 2, b"digest")))
+        assert not store.is_unconfirmed
+    return factory
+
+
+def test_a_snapshot_is_unconfirmed_across_restarts_until_it_is_confirmed(tmp_path: Path) -> None:
+    receiver = FileFactory(tmp_path / "receiver.db")
+    assert transfer(filled(tmp_path / "sender.db", b"value"), receiver)
+    with closing(Store.open(receiver, RECEIVER)) as store:
+        assert store.is_unconfirmed
+        store.confirm()
+    with closing(Store.open(receiver, RECEIVER)) as store:
+        assert not store.is_unconfirmed
+
+
+def test_a_kept_store_replaces_the_earlier_one_and_can_be_read_with_sqlite(tmp_path: Path) -> None:
+    filled(tmp_path / "group-1.db", b"first").set_aside("kept")
+    (tmp_path / "group-1.db.kept-wal").write_bytes(b"left by a reader")
+    factory = filled(tmp_path / "group-1.db", b"second")
+    factory.set_aside("kept")
+    factory.remove()
+    assert [each.name for each in tmp_path.iterdir()] == ["group-1.db.kept"]
+    with closing(sqlite3.connect(tmp_path / "group-1.db.kept")) as kept:
+        assert kept.execute("SELECT key, value FROM kv ORDER BY key").fetchall() == [(b"key", b"second")]
