@@ -87,7 +87,7 @@ def test_a_pause_outlasts_the_leader_and_every_node_reports_the_blocked_repair()
 @pytest.mark.long
 @pytest.mark.parametrize("end", ["stuck", "target dies", "done"])
 def test_a_requested_move_is_cancelled_when_it_fails_and_forgotten_when_it_expires(
-    end: str, monkeypatch: pytest.MonkeyPatch
+    end: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(history, "STUCK_S", 4.0 if end == "stuck" else 60.0)
     monkeypatch.setattr(placer, "PIN_S", 3.0 if end == "done" else 60.0)
@@ -107,13 +107,58 @@ def test_a_requested_move_is_cancelled_when_it_fails_and_forgotten_when_it_expir
                 assert "something that never happens" in move.waits_for
         if end == "target dies":
             target.kill()
+            await cluster.sleep(1.0)
+            assert [move.blocked for move in report(source).moves] == [True]
         await cluster.sleep(6.0)
         assert (target in cluster.voters(1)) == (end == "done")
         epochs = [each.epoch for each in source.up.node.roster.directory.requested_moves]
         assert epochs == ([] if end == "done" else [0]), "a failed request only pins its shard"
-        assert not report(source).moves
+        assert all(move.reason == move.REPAIR and end == "target dies" for move in report(source).moves)
+
+    run(scenario, size=4, placement=Placement(replicas=3, dead_after_ms=3000))
+    assert caplog.messages.count("cancelled a requested move") == (end != "done")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("absent", ["target", "system leader", "quorum"])
+def test_a_requested_move_continues_after_a_short_outage(
+    absent: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = await sharded(cluster)
+        (source, *others), (target,) = cluster.voters(1), outsiders(cluster, 1)
+        with monkeypatch.context() as patch:
+            patch.setattr(Mover, "_uncopied_child", lambda *_: "the test")
+            await client.move_replica(1, source.name, target.name, wait=False)
+            await cluster.sleep(1.0)
+            cluster.cut_off(
+                {"target": [target], "system leader": [system_leader(cluster)], "quorum": others}[absent], 6
+            )
+            await cluster.sleep(6.0)
+        await cluster.until(lambda: target in cluster.voters(1), 15.0)
 
     run(scenario, size=4, placement=Placement(replicas=3))
+    assert "cancelled a requested move" not in caplog.messages
+
+
+@pytest.mark.long
+def test_a_rolling_restart_prolongs_neither_the_repair_delay_nor_a_drain() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = await sharded(cluster)
+        (dead, *_), (drained, _) = cluster.voters(1), outsiders(cluster, 1)
+        await client.drain_node(drained.name, 14.0, wait=False)
+        dead.kill()
+        began = cluster.now
+        await cluster.sleep(5.0)
+        for host in cluster.alive:
+            await host.stop()
+            host.start()
+            await cluster.until_serves(host)
+            await cluster.sleep(2.0)
+        await cluster.until(lambda: dead not in cluster.voters(1), began + 19.0 - cluster.now)
+        await cluster.until(lambda: not entry(drained, drained).drained, began + 19.0 - cluster.now)
+
+    run(scenario, size=5, placement=Placement(replicas=3, dead_after_ms=14_000, stable_after_ms=0))
 
 
 @pytest.mark.parametrize(("replicas", "voters"), [(0, 5), (3, 3)])

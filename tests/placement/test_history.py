@@ -17,10 +17,10 @@ class Observer:
         self.now = 0.0
         self._history = NodeHistory(Placement(dead_after_ms=dead_after_ms))
 
-    def watch(self, seconds: int, *, down: set[int]) -> Observations:
+    def watch(self, seconds: int, *, down: set[int], told: tuple[Observations, ...] = ()) -> Observations:
         for _ in range(seconds):
             self.now += 1
-            observed = self._history.observe(NODES, NODES - down, self.now)
+            observed = self._history.observe(NODES, NODES - down, self.now, told)
         return observed
 
 
@@ -39,9 +39,36 @@ def test_silence_does_not_count_while_the_observer_is_frozen_or_lacks_a_majority
     observer.now += 1000
     assert not observer.watch(1, down={4}).silent
     assert not observer.watch(1000, down={3, 4}).silent
-    assert not observer.watch(59, down={4}).silent
+    assert not observer.watch(57, down={4}).silent
     assert observer.watch(1, down={4}).silent == [4]
     assert observer.watch(61, down={3, 4}).silent == [3, 4], "a dead node no longer counts against the majority"
+
+
+def test_the_short_absence_of_a_second_node_only_pauses_the_silence() -> None:
+    observer = Observer()
+    for _ in range(4):
+        assert not observer.watch(15, down={4}).silent
+        assert not observer.watch(6, down={3, 4}).silent
+    assert observer.watch(1, down={4}).silent == [4]
+
+
+def test_a_restarted_node_continues_from_the_shortest_silence_that_the_others_report() -> None:
+    long, short = (Observer().watch(seconds + 1, down={4}) for seconds in (100, 50))
+    older_release, in_contact = Observations(unreachable=[4]), Observations()
+    assert Observer().watch(1, down={4}, told=(long, short, older_release)).silence_ms == {4: 50_000}
+    assert Observer().watch(1, down={4}, told=(long, in_contact)).silence_ms == {4: 0}
+    witness = Observer()
+    witness.watch(1, down=set())
+    assert witness.watch(1, down={4}, told=(long,)).silence_ms == {4: 0}, "its own contact is more recent"
+
+
+def test_a_comparison_of_rows_is_progress() -> None:
+    model, history = growing()
+    notices = model.notices()
+    copy = notices[model.id_of("n4")].replicas.add(group=1, has_store=True)
+    for step in range(3):
+        copy.compared_keys = step
+        assert history.supervise(model.view(notices), model.requested, step * (STUCK_S + 1))[1] == []
 
 
 def test_a_node_is_unstable_after_it_returns_but_not_after_it_first_appears() -> None:

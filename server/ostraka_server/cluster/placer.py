@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from ostraka.clock import Clock
@@ -16,7 +16,14 @@ from ostraka_server.membership.directory import State
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
 from ostraka_server.placement.history import MoveHistory
-from ostraka_server.placement.moves import CONCURRENT_MOVES_MAX, PlannedMove, Reason, due_moves, due_removals
+from ostraka_server.placement.moves import (
+    CONCURRENT_MOVES_MAX,
+    PlannedMove,
+    Reason,
+    due_moves,
+    due_removals,
+    failed_requests,
+)
 from ostraka_server.placement.planner import plan
 from ostraka_server.placement.view import View
 from ostraka_server.shard.transfer import within
@@ -79,22 +86,24 @@ class Placer:
         moves, abandoned = history.supervise(view, due_moves(view, planned), self._clock.now())
         self._log(view, planned, moves, abandoned)
         self._request(moves, history.observations)
-        failed = {move.group for move in abandoned if move.reason == Reason.REQUESTED}
-        failed |= {move.group.number for move in planned if move.reason is Reason.REQUESTED and move.obstacle}
-        await self._update_directory(view, failed)
+        await self._update_directory(view, failed_requests(view, planned, abandoned))
         if not planned:
             return bool(view.directory.in_state(State.LEAVING))
         return bool(view.starting) or any(not move.obstacle and not move.delay for move in planned)
 
-    async def _update_directory(self, view: View, failed_requests: Collection[int]) -> None:
+    async def _update_directory(self, view: View, failed: Mapping[int, str]) -> None:
         """Remove the released nodes, end the expired drains, cancel the failed requests and forget old ones."""
         directory, age_ms = view.directory, self._survey.age_ms
         released = due_removals(view)
         undrained = [node for node in directory.admitted if 0 < node.drain_ms <= age_ms(node.changed_in)]
+        old = {each.group for each in directory.requested_moves if age_ms(each.made_in) >= 1000 * PIN_S}
+        expired = old - view.running.keys()
+        unfinished = (number for number, group in view.groups.items() if view.pending_request(group))
+        cancelled = {**dict.fromkeys(expired.intersection(unfinished), "it could not start within an hour"), **failed}
         requests = tuple(
-            replace(request, epoch=0) if request.group in failed_requests else request  # It still pins the shard.
+            replace(request, epoch=0) if request.group in cancelled else request  # It still pins the shard.
             for request in directory.requested_moves
-            if age_ms(request.made_in) < 1000 * PIN_S or request.group in view.running
+            if request.group not in expired
         )
         if not released and not undrained and requests == directory.requested_moves:
             return
@@ -103,6 +112,9 @@ class Placer:
             *(replace(node, state=State.REMOVED, drain_ms=0) for node in released),
         )
         if (await self._store.write(updated, self._clock.now() + WRITE_TIMEOUT_S)).txn.succeeded:
+            for number, why in cancelled.items():
+                target = view.nodes[view.requests[number].target].name
+                log.warning("cancelled a requested move", extra=fields(group=number, to=target, why=why))
             for node in undrained:
                 log.info("the drain of a node has expired", extra=fields(node=node.name))
             for node in released:
@@ -121,6 +133,12 @@ class Placer:
             if move not in self._board.requested_moves:
                 voters, why = ", ".join(voter.node for voter in move.voters), Reason(move.reason).name.lower()
                 log.info("starting a move", extra=fields(group=move.group, to=voters, why=why))
+        for move in self._board.requested_moves:
+            group = view.groups.get(move.group)
+            if move not in moves and move not in abandoned and group is not None and group.epoch == move.epoch:
+                causes = (each.obstacle or each.delay for each in planned if each.group is group)
+                why = next(filter(None, causes), "it is no longer needed, or one of its nodes is unavailable")
+                log.info("interrupted a move", extra=fields(group=move.group, why=why))
         for move in abandoned:
             details = fields(group=move.group, waited_for=view.groups[move.group].newest.move_waits_for)
             log.warning("abandoned a move that made no progress", extra=details)

@@ -57,8 +57,12 @@ class Survey:
         while True:
             if self._roster.directory.version:
                 nodes = [node.id for node in self._roster.directory.occupants.values()]
-                live = {self._roster.own.id, *self._notices_of_others()}
-                self._of_nodes = self._history.observe(nodes, live, self._clock.now())
+                others = self._notices_of_others()
+                observed = [each.observations for each in others.values()]
+                self._of_nodes = self._history.observe(
+                    nodes, {self._roster.own.id, *others}, self._clock.now(), observed
+                )
+                self._continue_drains(others.values())
             self.publish(self._of_moves)
             await self._clock.sleep(OBSERVE_INTERVAL_S)
 
@@ -70,12 +74,13 @@ class Survey:
         self._board.observations.MergeFrom(of_moves)
         for node in self._roster.directory.admitted:
             if node.is_drained:
+                self._board.observations.directory_version = self._roster.directory.version
                 self._board.observations.drain_left_ms[node.id] = max(0, node.drain_ms - self.age_ms(node.changed_in))
 
     def age_ms(self, version: int) -> int:
         """Return how long this node has known the drain or the requested move that this directory version recorded.
 
-        The clocks of two nodes are never compared, so a restart of this node starts the time again.
+        The clocks of two nodes are never compared, so a restart of this node starts the time of a move again.
         """
         now = self._clock.now()
         return round(1000 * (now - self._adopted_at.get(version, now)))
@@ -105,6 +110,16 @@ class Survey:
         """A broken connection shows that a node is down several seconds before its notices expire."""
         connected = (node.id for node in self._roster.directory.admitted if self._is_reachable(node.name))
         return {node: posted for node in connected if (posted := self._board.of_node(node)) is not None}
+
+    def _continue_drains(self, others: Iterable[Notices]) -> None:
+        """Adopt the age of each drain from the node that has known it longest, so that no restart prolongs it."""
+        directory, now = self._roster.directory, self._clock.now()
+        for notices in others:
+            for node_id, left_ms in notices.observations.drain_left_ms.items():
+                node = directory.node(node_id)
+                if node is not None and node.is_drained and notices.observations.directory_version == directory.version:
+                    began = now - (node.drain_ms - left_ms) / 1000
+                    self._adopted_at[node.changed_in] = min(began, self._adopted_at[node.changed_in])
 
     def _record_changes(self) -> None:
         directory, now = self._roster.directory, self._clock.now()

@@ -189,7 +189,8 @@ class Changes:
         requests = tuple({**view.requests, shard: request}.values())
         change = self._change([], settings=replace(self._directory, requested_moves=requests))
         planned = next((m for m in change.moves if m.group.number == shard and m.reason is Reason.REQUESTED), None)
-        if planned is None or shard in view.running or view.pending_request(group):
+        is_awaited = earlier is not None and view.pending_request(group) and view.is_present(earlier.target)
+        if planned is None or shard in view.running or is_awaited:
             raise Rejection(
                 Cause.NOT_READY, f"{what} is already moving: wait until `ostraka placement` shows no move for it"
             )

@@ -43,10 +43,13 @@ class NodeHistory:
         self._seen: set[NodeId] = set()
         self._unstable_until: dict[NodeId, float] = {}
 
-    def observe(self, nodes: Collection[NodeId], live: Collection[NodeId], now: float) -> Observations:
+    def observe(
+        self, nodes: Collection[NodeId], live: Collection[NodeId], now: float, of_others: Collection[Observations] = ()
+    ) -> Observations:
         """Record which of the admitted nodes are in contact, and return what follows. Call it about once per second.
 
-        Silence counts only while this node reaches a majority, because it may otherwise be the one that is cut off.
+        Silence pauses while this node reaches no majority, because it may be the one that is cut off. `of_others` has
+        the observations of the live nodes, from which a restarted node continues.
         """
         elapsed_s = 0.0 if self._observed_at is None else min(now - self._observed_at, GAP_MAX_S)
         self._observed_at = now
@@ -55,25 +58,35 @@ class NodeHistory:
         suspected = {node for node in down if not self._is_silent(node)}
         has_majority = len(nodes) - len(down) > len(suspected)
         self._silence_s = {
-            node: self._silence_s[node] + elapsed_s
-            if node in self._silence_s and (has_majority or node not in suspected)
-            else 0.0
-            for node in down
+            node: self._silence_s[node] + elapsed_s * has_majority if node in self._silence_s else 0.0 for node in down
         }
         for node in down:
+            if node not in self._seen:
+                self._silence_s[node] = max(self._silence_s[node], _shortest_silence_s(node, of_others))
             if node in self._seen or self._silence_s[node] > STARTING_S:
                 self._unstable_until[node] = now + self._settings.stable_after_ms / 1000
         self._unstable_until = _unexpired(self._unstable_until, now)
-        return Observations(unreachable=down, silent=filter(self._is_silent, down), unstable=self._unstable_until)
+        return Observations(
+            unreachable=down,
+            silent=filter(self._is_silent, down),
+            unstable=self._unstable_until,
+            silence_ms={node: int(1000 * seconds) for node, seconds in self._silence_s.items()},
+        )
 
     def _is_silent(self, node: NodeId) -> bool:
         return 0 < self._settings.dead_after_ms <= 1000 * self._silence_s.get(node, 0.0)
 
 
+def _shortest_silence_s(node: NodeId, of_others: Iterable[Observations]) -> float:
+    """Return for how long none of the other nodes has reached `node`. Older releases do not report their times."""
+    informed = (each for each in of_others if node in each.silence_ms or node not in each.unreachable)
+    return min((each.silence_ms.get(node, 0) for each in informed), default=0) / 1000
+
+
 @dataclass(slots=True)
 class _Attempt:
     move: Move
-    progress: tuple[int, int, int]
+    progress: tuple[int, ...]
     progressed_at: float
 
 
@@ -119,11 +132,12 @@ class MoveHistory:
         return Observations(avoided=self._avoided_until, stalled=self._stalled_until, departures=departures)
 
 
-def _progress(group: GroupView, joining: Collection[NodeId]) -> tuple[int, int, int]:
-    """Return a value that increases while new voters copy the group or catch up with it, and not afterwards."""
+def _progress(group: GroupView, joining: Collection[NodeId]) -> tuple[int, ...]:
+    """Return a value that increases while new voters copy the group or catch up with it, or while rows are compared."""
     notices = [group.replicas[node] for node in joining if node in group.replicas and not group.is_current(node)]
     stages = sum(group.has_store(node) + group.is_current(node) for node in joining)
-    return stages, sum(each.applied_slot for each in notices), sum(each.received_bytes for each in notices)
+    compared = sum(each.compared_keys for node, each in group.replicas.items() if node in joining or each.serving)
+    return stages, sum(each.applied_slot for each in notices), sum(each.received_bytes for each in notices), compared
 
 
 def _unexpired(deadlines: dict[_Key, float], now: float) -> dict[_Key, float]:

@@ -82,6 +82,26 @@ def due_moves(view: View, planned: Iterable[PlannedMove]) -> list[Move]:
     return requests
 
 
+def failed_requests(view: View, planned: Iterable[PlannedMove], abandoned: Iterable[Move]) -> dict[int, str]:
+    """Return why each requested move must be cancelled, by group. A move outlasts a temporary outage of any node."""
+    failed = {}
+    for move in abandoned:
+        if move.reason == Reason.REQUESTED:
+            awaited = view.groups[move.group].newest.move_waits_for or "a leader"
+            failed[move.group] = f"it made no progress while it was waiting for {awaited}"
+    for each in planned:
+        if each.reason is Reason.REQUESTED and each.obstacle:
+            (target,) = view.records(each.joining)
+            is_lost = target.id in view.dead or target.state is not State.ACTIVE or target.is_drained
+            if is_lost or (target.id in view.live and view.has_quorum(each.group)):
+                failed[each.group.number] = each.obstacle
+    for number, request in view.requests.items():
+        group = view.groups.get(number)
+        if request.epoch and group and group.epoch == request.epoch + 1 and request.target not in group.voters:
+            failed[number] = "another move has changed the voters first: request it again"
+    return failed
+
+
 def due_removals(view: View) -> list[NodeRecord]:
     """Return the leaving nodes on which no group depends any more, and which no leader can promote again."""
 

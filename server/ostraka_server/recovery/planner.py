@@ -98,6 +98,9 @@ class Planner:
         if len(directory.encode()) > 2 * DIRECTORY_BYTES_MAX:  # A Hello has room for this much.
             return _rejected("the plan is too large for the nodes to exchange: restore the cluster from a dump")
         log.warning("recovery confirmed", extra=fields(plan=plan.id, lost=", ".join(plan.lost)))
+        for move in inventory.directory.requested_moves:
+            if (copy := inventory.best_copy(move.group)) is not None and copy.replica.epoch == move.epoch:
+                log.warning("cancelled a requested move", extra=fields(group=move.group, why="a recovery has begun"))
         self._roster.adopt(directory)
         return plan
 
