@@ -52,7 +52,7 @@ class Comparison:
 
 
 class _Hash(NamedTuple):
-    """One replica's row hash and number of keys for a range."""
+    """The row hash and the number of keys that a replica has in a range."""
 
     rows: tuple[int, int]
     is_unconfirmed: bool
