@@ -83,10 +83,11 @@ def _row(entry: Node, report: NodesResponse) -> tuple[object, ...]:
 
 
 @node.command()
-@click.argument("names", metavar="NAME...", type=valid_name, nargs=-1, required=True)
+@click.argument("name", type=valid_name)
+@click.argument("others", metavar="[NAME]...", type=valid_name, nargs=-1)
 @change_options
 @pass_session
-def add(session: Session, names: tuple[str, ...], **options: Any) -> None:
+def add(session: Session, name: str, others: tuple[str, ...], **options: Any) -> None:
     """Admit pending nodes, and wait until they have their share of the replicas.
 
     A new node accepts requests for all keys immediately. A cluster of one node keeps a single replica of each shard
@@ -98,7 +99,7 @@ def add(session: Session, names: tuple[str, ...], **options: Any) -> None:
       ostraka node add n4
       ostraka node add n5 n6
     """
-    run_change(session, Change.adding(*dict.fromkeys(names)), **options)
+    run_change(session, Change.adding(*dict.fromkeys((name, *others))), **options)
 
 
 @node.command()
