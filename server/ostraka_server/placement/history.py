@@ -70,7 +70,7 @@ class NodeHistory:
             unreachable=down,
             silent=filter(self._is_silent, down),
             unstable=self._unstable_until,
-            silence_ms={node: int(1000 * seconds) for node, seconds in self._silence_s.items()},
+            silence_ms=[int(1000 * self._silence_s[node]) for node in down],
         )
 
     def _is_silent(self, node: NodeId) -> bool:
@@ -79,8 +79,9 @@ class NodeHistory:
 
 def _shortest_silence_s(node: NodeId, of_others: Iterable[Observations]) -> float:
     """Return for how long none of the other nodes has reached `node`. Older releases do not report their times."""
-    informed = (each for each in of_others if node in each.silence_ms or node not in each.unreachable)
-    return min((each.silence_ms.get(node, 0) for each in informed), default=0) / 1000
+    informed = (each for each in of_others if each.silence_ms or node not in each.unreachable)
+    times = (dict(zip(each.unreachable, each.silence_ms, strict=False)) for each in informed)
+    return min((each.get(node, 0) for each in times), default=0) / 1000
 
 
 @dataclass(slots=True)

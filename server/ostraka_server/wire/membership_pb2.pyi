@@ -265,26 +265,6 @@ class Observations(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @_typing.final
-    class SilenceMsEntry(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
-
-        KEY_FIELD_NUMBER: _builtins.int
-        VALUE_FIELD_NUMBER: _builtins.int
-        key: _builtins.int
-        value: _builtins.int
-        def __init__(
-            self,
-            *,
-            key: _builtins.int = ...,
-            value: _builtins.int = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
-
     RESERVE_BYTES_FIELD_NUMBER: _builtins.int
     UNREACHABLE_FIELD_NUMBER: _builtins.int
     SILENT_FIELD_NUMBER: _builtins.int
@@ -315,8 +295,8 @@ class Observations(_message.Message):
         """The remaining time of each drain, by node, and the version of the node directory that has those drains."""
 
     @_builtins.property
-    def silence_ms(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
-        """The time that counts towards `placement.dead_after_ms`, for each unreachable node. Nodes before 0.4 send none."""
+    def silence_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The time that counts towards `placement.dead_after_ms`, for each node of `unreachable`. Nodes before 0.4 send none."""
 
     @_builtins.property
     def avoided(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -342,7 +322,7 @@ class Observations(_message.Message):
         unstable: _abc.Iterable[_builtins.int] | None = ...,
         drain_left_ms: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
         directory_version: _builtins.int = ...,
-        silence_ms: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+        silence_ms: _abc.Iterable[_builtins.int] | None = ...,
         avoided: _abc.Iterable[_builtins.int] | None = ...,
         stalled: _abc.Iterable[_builtins.int] | None = ...,
         departures: _abc.Iterable[Global___Departure] | None = ...,
