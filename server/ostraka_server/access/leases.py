@@ -1,16 +1,22 @@
 """Checks a stamped write at its shard's leader, for what the state machine cannot do itself.
 
-The state machine enforces the owners of leases (`machine/lease/owners.py`), but it knows only its own shard and writes
-no log. This check reads the node's replicas without waiting for them, so it is exact only if they are current.
+The state machine enforces the owners of leases (`machine/lease/owners.py`), but it knows only its own shard, has no
+policy and writes no log. This check reads the node's replicas without waiting for them, so it is exact only if they are
+current.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from typing import Any
+from collections.abc import Container, Iterable, Mapping
+from typing import Any, Final
 
+from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Actor, Reply
+from ostraka_server.access import denials
 from ostraka_server.access.audit import AuditLog
+from ostraka_server.access.lease_needs import LeaseNeeds, NotKnownYet
+from ostraka_server.access.rights import Need, Rights
+from ostraka_server.access.source import PolicySource
 from ostraka_server.access.text import operation_name
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
@@ -28,20 +34,84 @@ from ostraka_server.commands.table import (
     REVOKE,
     request_in,
 )
+from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.machine.lease.leases import Lease
 from ostraka_server.machine.lease.owners import not_the_owner
 from ostraka_server.shard.group import Group
 
+_NOT_KNOWN_YET: Final = (
+    "cannot be checked until its other shards and the current access policy have been read: try again"
+)
+
 
 class LeaseScreen:
-    """Keeps users from taking the id of another user's lease in a shard without a copy, and logs all such requests."""
+    """Rejects and logs the uses of leases that need the policy or other shards to be judged."""
 
-    def __init__(self, groups: Mapping[int, Group], audit: AuditLog) -> None:
+    def __init__(
+        self, groups: Mapping[int, Group], source: PolicySource, gateway: Gateway, audit: AuditLog, clock: Clock
+    ) -> None:
         """Create the check of one node. `groups` is the live mapping of its replicas."""
-        self._groups = groups
-        self._audit = audit
+        self._groups, self._source, self._audit = groups, source, audit
+        self._needs = LeaseNeeds(groups, gateway, clock)
 
     def check(self, group: Group, call: Call) -> Reply | None:
-        """Return the error for a write that `group` must not propose, or None. The write must have a stamp."""
+        """Return the error for a write that `group` must not propose, or None. The write must have a stamp.
+
+        If only a part of the write is not allowed, the call's command is changed instead.
+        """
+        rejection = self._check_owners(group, call)
+        return rejection if rejection is not None or call.parsed.actor.admin else self._check_permissions(group, call)
+
+    def _check_permissions(self, group: Group, call: Call) -> Reply | None:
+        """Require the permissions for what the leases hold. Renewals of other leases in the same call proceed."""
+        actor, get = call.parsed.actor, group.machine.lessor.leases.get
+        user = (policy := self._source.policy).users.get(actor.user)
+        rights = policy.rights_of(() if user is None else tuple(user.roles))
+        hidden, may_adopt = set[int](), True
+        for spec, request in call.requests:
+            named = dict.fromkeys(_named(spec, request))
+            for lease in filter(None, map(get, named)):
+                try:
+                    need = self._missing(rights, actor.user, group.shard, lease, spec, request)
+                except NotKnownYet:
+                    if actor.enforced:
+                        return Condition.NO_LEADER.reply(f"the permissions for lease {lease.id} {_NOT_KNOWN_YET}")
+                    may_adopt = False
+                    continue
+                if need is None:
+                    continue
+                self._audit.denied(actor.user, "", spec.name, need, enforced=actor.enforced)
+                if not actor.enforced:
+                    may_adopt &= bool(lease.owner) or spec not in (RENEW, GRANT)
+                elif spec is RENEW and (call.size > 1 or len(named) > 1):
+                    hidden.add(lease.id)
+                else:
+                    return denials.denied(actor.user, spec.name, need, is_batch=call.size > 1)
+        if hidden or not may_adopt:
+            _restrict(call, hidden, may_adopt=may_adopt)
+        return None
+
+    def _missing(
+        self, rights: Rights, user: str, shard: int, lease: Lease, spec: CommandSpec[Any], request: Any
+    ) -> Need | None:
+        """Return a permission that a user lacks for a request that names a lease, or None. Raises NotKnownYet."""
+        if not lease.owner:
+            need = self._needs.to_own(rights, shard, lease)
+        elif lease.owner != user:
+            return None  # The state machine decides.
+        elif spec is GRANT or (spec is RENEW and (request.ttl_ms or not request.add)):
+            need = self._needs.to_keep(rights, shard, lease)
+        else:
+            need = self._needs.to_end(rights, shard, lease) if spec is REVOKE or spec is RELEASE else None
+        if need is None or self._source.policy.version == self._source.newest.version:
+            return need
+        # The permission may have been granted in a version that this node has not received yet.
+        if not lease.owner:
+            raise NotKnownYet
+        return None
+
+    def _check_owners(self, group: Group, call: Call) -> Reply | None:
+        """Log the use of another user's lease, and keep users from taking its id in a shard without a copy."""
         actor, get = call.parsed.actor, group.machine.lessor.leases.get
         for spec, request in call.requests:
             if actor.admin and (spec is REVOKE or spec is RELEASE or (spec is RENEW and request.add)):
@@ -66,6 +136,17 @@ class LeaseScreen:
     def _log(self, actor: Actor, spec: CommandSpec[Any]) -> None:
         operation = f"{operation_name(spec.name)} with another user's lease"
         self._audit.denied(actor.user, "", operation, None, enforced=actor.enforced)
+
+
+def _restrict(call: Call, hidden: Container[int], *, may_adopt: bool) -> None:
+    """Make the `hidden` leases look absent to a call's renewals. Remove its stamp unless it `may_adopt` leases."""
+    command = call.parsed
+    for each in command.batch.commands or (command,):
+        if each.HasField("renew"):
+            each.renew.leases[:] = [0 if lease in hidden else lease for lease in each.renew.leases]  # 0 is no lease.
+    if not may_adopt:
+        command.ClearField("actor")
+    call.command = command.SerializeToString()
 
 
 def _named(spec: CommandSpec[Any], request: Any) -> Iterable[int]:

@@ -101,8 +101,8 @@ class Gateway:
         self._etcd_prefix = etcd_prefix
         self._clock = clock
         self._admission = Admission(limits, clock.now())
-        self._admitted: dict[Call, int] = {}
-        """The calls in flight, with the shard under which admission control counts each."""
+        self._admitted: dict[Call, tuple[int, int]] = {}
+        """The calls in flight, with the shard and the bytes that admission control has counted for each."""
         self._watches: dict[Call, None] = {}
         self._parked: dict[int, DeadlineQueue[None]] = {}
         self._is_retry_scheduled = False
@@ -289,8 +289,8 @@ class Gateway:
             and (limit := self._admission.check_shard(shard, call.received_at)) is not None
         ):
             return errors.overloaded(f"node {self._node}'s {limit}")
-        self._admission.admit(shard, len(call.command), call.size)
-        self._admitted[call] = shard
+        self._admitted[call] = shard, (size_bytes := len(call.command))  # Access control may shorten the command.
+        self._admission.admit(shard, size_bytes, call.size)
         self._idle.clear()
         return None
 
@@ -309,8 +309,8 @@ class Gateway:
     def _ended(self, call: Call, reply: Reply) -> None:
         if call.is_long_poll:
             self._watches.pop(call, None)
-        elif (shard := self._admitted.pop(call, None)) is not None:
-            self._admission.release(shard, len(call.command), call.size)
+        elif (counted := self._admitted.pop(call, None)) is not None:
+            self._admission.release(*counted, call.size)
             if not self._admitted:
                 self._idle.set()
         self.tally.end(call, reply, self._clock.now() - call.received_at)
@@ -435,8 +435,8 @@ class Gateway:
         return call.received_at + self._limits.read_point_wait_ms / 1000 if call.can_redirect else inf
 
     def _count_parked(self, call: Call, sign: int) -> None:
-        if (shard := self._admitted.get(call)) is not None:
-            self._admission.park(shard, sign * call.size)
+        if (counted := self._admitted.get(call)) is not None:
+            self._admission.park(counted[0], sign * call.size)
 
     def _schedule_retry(self) -> None:
         if self._parked and not self._is_retry_scheduled:

@@ -183,7 +183,7 @@ class Node:
         clock, clients = self.surroundings.clock, self.surroundings.clients
         config, roster, board = self.config, self.roster, self.board
         addresses, levels = roster.client_addresses, self.handshake.levels
-        replicas.local.check_stamped = LeaseScreen(replicas.groups, self.audit).check
+        replicas.local.check_stamped = LeaseScreen(replicas.groups, self.access, self.gateway, self.audit, clock).check
         return Serving(
             replicas=replicas,
             transactions=open_gateway(

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 
 from ostraka.errors import Status
+from ostraka.v1.common_pb2 import PERMISSION_DENIED
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.lease_pb2 import GrantRequest, LeaseInfo, LeaseKeysRequest, LeasesRequest, RenewRequest, RevokeRequest
 from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply
@@ -60,19 +61,28 @@ class LeaseService:
         """Renew leases, and respond in the order of the requests, until the client half-closes the stream.
 
         The requests that arrive during one renewal share the next one. A TTL of 0 means that the shard's leader has
-        found no such lease. Every failure ends the stream instead.
+        found no such lease, or that the user may not renew it. Every failure ends the stream instead.
         """
-        keyspace, backlog = self._keyspace, _Backlog(requests)
+        backlog = _Backlog(requests)
         try:
             with current_caller().on_lockout(backlog.reject):
                 while leases := await backlog.take():
-                    renew = RenewRequest(key=keyspace.routing_key, leases=map(unsigned, leases))
-                    result = (await keyspace.execute(Command(renew=renew), rpc, idempotent=True)).renew
-                    header = keyspace.header(result.header)
-                    for lease, remaining_ms in zip(leases, result.remaining_ms, strict=True):
+                    header, left_ms = await self._renew(leases, rpc)
+                    for lease, remaining_ms in zip(leases, left_ms, strict=True):
                         yield etcd.LeaseResponse(header=header, ID=lease, TTL=_seconds(remaining_ms))
         finally:
             backlog.close()
+
+    async def _renew(self, leases: Sequence[int], rpc: Rpc) -> tuple[etcd.ResponseHeader, Sequence[int]]:
+        keyspace = self._keyspace
+        renew = RenewRequest(key=keyspace.routing_key, leases=map(unsigned, leases))
+        try:
+            result = (await keyspace.execute(Command(renew=renew), rpc, idempotent=True)).renew
+        except EtcdError as error:
+            if error.reason != PERMISSION_DENIED:
+                raise
+            return await keyspace.current_header(rpc), [0] * len(leases)  # The stream also serves other leases.
+        return keyspace.header(result.header), result.remaining_ms
 
     async def time_to_live(self, request: etcd.LeaseTimeToLiveRequest, rpc: Rpc) -> etcd.LeaseTimeToLiveResponse:
         """Describe a lease. The TTL is the number of whole seconds that are left, or -1 if there is no such lease."""

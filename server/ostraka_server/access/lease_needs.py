@@ -1,0 +1,135 @@
+"""Finds the permissions that a user lacks for what a lease holds: `lock` on its lock, and `write` on its keys."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from functools import partial
+from typing import Final, NamedTuple
+
+from ostraka._leases.protocol import FIRST_KEY
+from ostraka.background import Background
+from ostraka.clock import Clock
+from ostraka.v1.access_pb2 import LOCK, WRITE
+from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.lease_pb2 import LeaseKeysRequest, RenewRequest
+from ostraka_server.access.rights import Need, Rights
+from ostraka_server.calls.caller import NODE
+from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.gateway.unary import execute
+from ostraka_server.machine.lease.leases import Lease
+from ostraka_server.shard.group import Group
+
+REMEMBERED_KEYS_MIN: Final = 16
+"""The keys of a lease that has at least this many are checked only once for the same rights."""
+
+REMEMBERED_MAX: Final = 10_000
+
+FETCH_S: Final = 2.0
+"""The timeout of a request for a copy on another node."""
+
+FETCHED_S: Final = 10.0
+"""How long such a copy is used. It must last until the client repeats its request, which may name many leases."""
+
+
+class NotKnownYet(Exception):
+    """A copy of the lease has been requested from another node."""
+
+
+class _Copy(NamedTuple):
+    """The lock and the keys of a lease in one shard, and the other shards that it names."""
+
+    lock: bytes = b""
+    keys: Collection[bytes] = ()
+    also: Sequence[int] = ()
+
+
+class LeaseNeeds:
+    """Compares the contents of leases with a user's rights."""
+
+    def __init__(self, groups: Mapping[int, Group], gateway: Gateway, clock: Clock) -> None:
+        """`groups` is the live mapping of this node's replicas."""
+        self._groups, self._gateway, self._clock = groups, gateway, clock
+        self._writable: set[tuple[Rights, int, int, int]] = set()
+        """The rights that cover all keys of a large lease, with its shard, its id and its size."""
+        self._fetched: dict[tuple[int, int], _Copy | None] = {}
+        """The copies on other nodes, by shard and lease. None stands for a request in flight."""
+        self._background = Background()
+
+    def to_end(self, rights: Rights, shard: int, lease: Lease) -> Need | None:
+        """Return a permission that `rights` lack for deleting the keys of one copy of a lease, or None."""
+        if len(lease.keys) < REMEMBERED_KEYS_MIN:
+            return _for_keys(rights, lease.keys)
+        if (checked := (rights, shard, lease.id, lease.size)) in self._writable:
+            return None
+        if (need := _for_keys(rights, lease.keys)) is None:
+            if len(self._writable) >= REMEMBERED_MAX:
+                self._writable.clear()
+            self._writable.add(checked)
+        return need
+
+    def to_keep(self, rights: Rights, shard: int, lease: Lease) -> Need | None:
+        """Return a permission that `rights` lack for the lock or the keys of one copy of a lease, or None."""
+        return _for_lock(rights, lease.lock) or self.to_end(rights, shard, lease)
+
+    def to_own(self, rights: Rights, shard: int, lease: Lease) -> Need | None:
+        """Like `to_keep`, for the copies in all shards, because the lease ends with any of them. Raises NotKnownYet."""
+        if (need := self.to_keep(rights, shard, lease)) is not None:
+            return need
+        seen, named, is_complete = {shard}, list(lease.also), True
+        while named:
+            if (other := named.pop()) in seen:
+                continue
+            seen.add(other)
+            if (copy := self._copy_in(other, lease.id)) is None:
+                is_complete = False
+            elif (need := _for_lock(rights, copy.lock) or _for_keys(rights, copy.keys)) is not None:
+                return need
+            else:
+                named += copy.also
+        if not is_complete:
+            raise NotKnownYet
+        return None
+
+    def _copy_in(self, shard: int, lease: int) -> _Copy | None:
+        """Return what a lease holds in another shard, or request it and return None."""
+        group = self._groups.get(shard)
+        if group is not None and not group.lost and (found := group.machine.lessor.leases.get(lease)) is not None:
+            return _Copy(found.lock, found.keys, found.also)
+        if (shard, lease) not in self._fetched:
+            start = next((each.start for each in self._gateway.layout.shards if each.shard == shard), None)
+            if start is None:  # A client has named a shard that does not exist.
+                return _Copy()
+            self._fetched[shard, lease] = None
+            self._background.start(self._remember(shard, lease, start or FIRST_KEY))
+        return self._fetched[shard, lease]
+
+    async def _remember(self, shard: int, lease: int, key: bytes) -> None:
+        copy = self._fetched[shard, lease] = await self._fetch(lease, key)
+        forget = partial(self._fetched.pop, (shard, lease))
+        self._clock.call_at(self._clock.now() + (0.0 if copy is None else FETCHED_S), forget)
+
+    async def _fetch(self, lease: int, key: bytes) -> _Copy | None:
+        """Read the copy in the shard of `key`. Return None if that fails."""
+        request = partial(execute, self._gateway, timeout_s=FETCH_S, caller=NODE)
+        named = await request(Command(renew=RenewRequest(key=key, leases=[lease], add=True)))  # It changes nothing.
+        if named.HasField("error"):
+            return None
+        command, lock, keys = Command(lease_keys=LeaseKeysRequest(key=key, lease=lease)), b"", list[bytes]()
+        while not (page := await request(command)).HasField("error"):
+            for info in page.leases.leases:
+                lock = info.lock
+                keys += info.keys
+            if not page.leases.more:
+                return _Copy(lock, keys, list(named.renew.shards))
+            command.lease_keys.after = keys[-1]
+        return None
+
+
+def _for_lock(rights: Rights, name: bytes) -> Need | None:
+    return need if name and not rights.allows(need := Need(LOCK, name, name + b"\0")) else None
+
+
+def _for_keys(rights: Rights, keys: Collection[bytes]) -> Need | None:
+    if not keys or rights.allows(Need(WRITE, min(keys), max(keys) + b"\0")):  # This is the common case.
+        return None
+    return next((need for key in keys if not rights.allows(need := Need(WRITE, key, key + b"\0"))), None)
