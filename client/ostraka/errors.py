@@ -117,7 +117,7 @@ class ChangeIncomplete(OutcomeUnknown):
 
 
 class ChangeNotEnforced(ChangeIncomplete):
-    """A change of the users, roles or access mode is committed, but most nodes have not confirmed it."""
+    """A change of the users, roles or access mode is committed, but too few nodes have confirmed it."""
 
     what = "change not enforced"
     remedy = "Those nodes may still use the old permissions. Check them; `ostraka access status` shows the progress."

@@ -174,12 +174,12 @@ def test_an_invalid_change_is_rejected_with_its_cause(change: dict[str, Any], me
         commit(StoredPolicy(), change)
 
 
-def test_expired_tokens_make_room_for_new_ones() -> None:
+def test_one_expired_token_makes_way_for_a_new_one() -> None:
     *tokens, extra = ({"add_token": {"user": "x", "hash": hashed(n), "ttl_ms": 5}} for n in range(CREDENTIALS_MAX + 1))
     stored, _ = commit(StoredPolicy(), {"edit_user": {"name": "x"}}, *tokens)
     with pytest.raises(ChangeError, match="revoke one first"):
         commit(stored, extra, now_ms=NOW_MS + 4)
-    assert len(commit(stored, extra, now_ms=NOW_MS + 5)[0].policy.users["x"].tokens) == 1
+    assert len(commit(stored, extra, now_ms=NOW_MS + 5)[0].policy.users["x"].tokens) == CREDENTIALS_MAX
 
 
 @pytest.mark.parametrize(

@@ -159,6 +159,25 @@ async def test_a_token_that_expires_ends_its_long_polls_and_admits_nothing_more(
 
 
 @virtual_time
+async def test_a_clock_that_was_ahead_neither_keeps_a_token_expired_nor_lets_its_long_poll_last(
+    clock: VirtualClock,
+) -> None:
+    node = GuardedNode(clock)
+    node.set_user("a", ttl_s=10)
+    caller, true_ms = node.caller("a"), node.unix_ms
+    replies = node.send(caller, watch(b"a/1"))
+    node.unix_ms = lambda: true_ms() + 3_600_000
+    await clock.sleep(1.1)
+    assert "expired" in replies[0].error.message
+    del node.unix_ms
+    replies = node.send(caller, watch(b"a/1"))
+    await clock.sleep(8.8)
+    assert not replies
+    await clock.sleep(0.2)
+    assert "expired" in replies[0].error.message
+
+
+@virtual_time
 async def test_a_client_cannot_choose_the_user_of_its_command(clock: VirtualClock) -> None:
     node = GuardedNode(clock)
     command = Command(grant={"lease": 7, "ttl_ms": 5000}, actor={"user": "b", "admin": True}).SerializeToString()

@@ -147,7 +147,7 @@ def _state(seat: Seat) -> bytes:
 
 def _votes(seat: Seat) -> bytes:
     """Return a replica's epoch, promise, accepted entries and decided prefix."""
-    return pickle.dumps((seat.replica.epoch, seat.replica._acceptor))
+    return pickle.dumps((seat.replica.epoch, seat.replica.acceptor))
 
 
 def _is_from_later_epoch(data: bytes) -> bool:

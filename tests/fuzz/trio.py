@@ -92,7 +92,7 @@ class Seat:
                 self.replica.step(self.me, message, now)
 
     def _check(self, ready: Ready) -> None:
-        replica, acceptor = self.replica, self.replica._acceptor
+        replica, acceptor = self.replica, self.replica.acceptor
         assert replica.ballot >= self._promised, "P1: a promise fell"
         self._promised = replica.ballot
         held = (*ready.entries, *ready.learned, *acceptor.accepted.values())

@@ -161,7 +161,7 @@ def test_what_the_log_calls_decided_and_never_had_is_fetched_from_others(tmp_pat
         await replicas.open()
         replica = replicas.groups[FIRST_GROUP].replica
         assert replica.decided_through == 2
-        assert list(replica._acceptor.accepted) == [5]
+        assert list(replica.acceptor.accepted) == [5]
         await replicas.close()
 
     asyncio.run(start())

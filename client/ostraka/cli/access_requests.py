@@ -28,7 +28,7 @@ Named = TypeVar("Named", User, Role)
 
 EXIT_CODES = """\b
 Exit codes:
-  0  success; a change is enforced by a majority of the nodes
+  0  success; a change is enforced by a majority of the system group
   1  the user, role or token to show or remove does not exist
   2  invalid arguments
   3  not applied: the cluster was unavailable; retry
@@ -102,7 +102,8 @@ def warn_of_unconfirmed(change: ChangePolicyResponse) -> None:
     if change.unconfirmed_nodes:
         click.echo(
             f"warning: these nodes have not confirmed the change: {listed(change.unconfirmed_nodes)}. A node that is "
-            "cut off uses its previous permissions until access.stale_ms_max has passed or it reconnects; `ostraka "
-            "access status` shows whether it has caught up.",
+            "cut off uses its previous permissions until access.stale_ms_max has passed or it reconnects. Only a node "
+            "that `ostraka access on --without` has skipped serves anyone until it reaches another node. `ostraka "
+            "access status` shows whether a node has caught up.",
             err=True,
         )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
+from math import inf
 from typing import Final
 
 from ostraka.tokens import ID_BYTES
@@ -199,10 +200,11 @@ class Draft:
             owner = show(self._tokens[token_id])
             raise rejected(f"user {owner} already has a token with the id {token_id.hex()}: generate a new token")
         if len(user.tokens) >= CREDENTIALS_MAX:
-            for expired in [each.hash for each in user.tokens if has_expired(each, self._now_ms)]:
-                self._remove_token(expired[:ID_BYTES])
-        if len(user.tokens) >= CREDENTIALS_MAX:
-            raise rejected(f"user {show(name)} already has {CREDENTIALS_MAX} valid tokens: revoke one first")
+            # Only one token makes way, because the others may seem expired only to a clock that is ahead.
+            first = min(user.tokens, key=lambda each: each.expires_unix_ms or inf)
+            if not has_expired(first, self._now_ms):
+                raise rejected(f"user {show(name)} already has {CREDENTIALS_MAX} valid tokens: revoke one first")
+            self._remove_token(first.hash[:ID_BYTES])
         user.tokens.append(token)
         self._tokens[token_id] = name
 

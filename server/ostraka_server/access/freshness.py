@@ -8,18 +8,24 @@ from __future__ import annotations
 
 import json
 from collections import deque
-from collections.abc import Sequence
 from math import inf
 from typing import Final, NamedTuple
 from zlib import crc32
 
 from ostraka.v1.access_pb2 import ACCESS_OFF, ACCESS_ON, AccessMode
-from ostraka_server.membership.directory import NodeId
+from ostraka_server.epochs import Configuration
+from ostraka_server.values import ReplicaId
 
 BEHIND_S_MAX: Final = 5.0
 """How long a running node may continue to enforce a version after it has learned of a newer one."""
 
 _AWAITED_MAX: Final = 64
+
+_WAY_OUT: Final = (
+    "use another node, start the stopped nodes, or repair the network. Until then, this node accepts only its "
+    "emergency token, which `ostraka recover` needs if the majority is permanently lost: pass the file in the node's "
+    "setting access.admin_token_file as --token-file (see docs/access.md)"
+)
 
 
 class Stamp(NamedTuple):
@@ -52,30 +58,62 @@ class _Heard(NamedTuple):
     confirmed: int
 
 
+class Contact:
+    """Tracks when this node was last in contact with a majority of the system group's voters.
+
+    A voter counts only while it has not voted for the end of the epoch that this node knows. A majority of such voters
+    proves that no later epoch had begun, so a node whose configuration is outdated gets no contact from former voters.
+    """
+
+    def __init__(self) -> None:
+        self.configuration = Configuration(0, {})
+        """The system group's voters, as of the state from which the policy was last read."""
+        self.direct_at = -inf
+        """The latest time since which this node has heard from a majority itself."""
+        self.at = -inf
+        """The same, but it includes the direct contact of the nodes that this node hears."""
+        self._reports: dict[ReplicaId, tuple[float, int]] = {}
+
+    def hear(self, replica: ReplicaId, epoch: int, now: float) -> None:
+        """Record that no epoch after `epoch` has begun with the vote of a replica, which may be this node's own."""
+        self._reports[replica] = now, epoch
+        known, voters, _ = self.configuration
+        reports = (self._reports[voter] for voter in voters if voter in self._reports)
+        times = sorted((at for at, latest in reports if latest <= known), reverse=True)
+        if len(times) > len(voters) // 2:
+            self.direct_at = max(self.direct_at, times[len(voters) // 2])
+            self.extend(self.direct_at)
+
+    def extend(self, direct_at: float) -> None:
+        """Record the direct contact of a node that has just reported the newest version that it knows."""
+        self.at = max(self.at, direct_at)
+
+
 class Freshness:
-    """Tracks the known versions of the policy, and the contact with the other nodes."""
+    """Tracks the known versions of the policy. It identifies a node by its replica of the system group."""
 
     def __init__(self, saved: Stamp | None, silence_s_max: float) -> None:
         """Start from the version that the node has saved. None means that the file is damaged."""
         self.newest = saved or Stamp()
-        """The newest version that is known to have been committed."""
+        """The newest version that is known to have been committed. Its mode is `on` while that is being prepared."""
         self.enforced = Stamp()
         self.is_unsure = saved is None
-        """Whether the mode is unknown. That ends when the node has a replica and has heard from a majority."""
+        """Whether the mode is unknown. That ends when the node has a replica and has had contact with a majority."""
+        self.contact = Contact()
         self._silence_s_max = silence_s_max
-        self._heard: dict[NodeId, _Heard] = {}
-        self._awaited: deque[tuple[int, float]] = (
-            deque()
-        )  # The versions above `enforced`, and since when each is known.
+        self._heard: dict[ReplicaId, _Heard] = {}
+        self._awaited = deque[tuple[int, float]]()
+        """The versions above `enforced`, and since when each is known."""
         self._was_current = False
 
-    def enforce(self, stamp: Stamp) -> None:
+    def enforce(self, stamp: Stamp, *, prepares_mode_on: bool = False) -> None:
         """Record the version that the node enforces from now on."""
-        self.enforced, self.newest = stamp, max(stamp, self.newest)
+        self.enforced = stamp
+        self.newest = max(Stamp(stamp.version, ACCESS_ON) if prepares_mode_on else stamp, self.newest)
         while self._awaited and self._awaited[0][0] <= stamp.version:
             self._awaited.popleft()
 
-    def hear(self, node: NodeId, newest: Stamp, confirmed: int, now: float) -> None:
+    def hear(self, node: ReplicaId, newest: Stamp, confirmed: int, now: float) -> None:
         """Record a message from another node."""
         self._heard[node] = _Heard(now, confirmed)
         if newest.version > self.newest.version:
@@ -83,42 +121,36 @@ class Freshness:
             since = self._awaited.pop()[1] if len(self._awaited) == _AWAITED_MAX else now
             self._awaited.append((newest.version, since))
 
-    def has_confirmed(self, node: NodeId, version: int) -> bool:
+    def has_confirmed(self, node: ReplicaId, version: int) -> bool:
         """Return whether another node has confirmed a version or a later one."""
         return self._heard.get(node, _Heard(-inf, 0)).confirmed >= version
 
-    def heard_at(self, node: NodeId) -> float:
+    def heard_at(self, node: ReplicaId) -> float:
         """Return the time of another node's last message."""
         return self._heard.get(node, _Heard(-inf, 0)).at
 
-    def judge(self, others: Sequence[NodeId] | None, now: float) -> tuple[str, float]:
-        """Return why the node must reject clients, or "", and the time at which that may change without any news.
-
-        `others` are the other admitted nodes, or None if this node has not opened its replicas yet.
-        """
+    def judge(self, now: float) -> tuple[str, float]:
+        """Return why the node must reject clients, or "", and the time at which that may change without any news."""
         own, newest = self.enforced, self.newest
-        contact_until = -inf if others is None else self._majority_heard_at(others) + self._silence_s_max
+        contact_until = self.contact.at + self._silence_s_max
         has_contact, until = now < contact_until, inf
+        remedy = "use another node" if has_contact else _WAY_OUT
         if own.version < newest.version and (own.mode, newest.mode) != (ACCESS_OFF, ACCESS_OFF):
             # A node that has just started, or that does not enforce anything yet, has no reason to trust its version.
             has_grace = self._was_current and (own.mode == ACCESS_ON or newest.mode != ACCESS_ON)
             until = self._awaited[0][1] + BEHIND_S_MAX if has_grace else -inf
             if now >= until:
-                return "has not received the current access policy yet", inf
-        if own.mode == ACCESS_ON or self.is_unsure:
+                return f"has not received the current access policy yet: {remedy}", inf
+        if ACCESS_ON in (own.mode, newest.mode) or self.is_unsure:
             if not has_contact:
-                return "cannot reach a majority of the nodes, so its access policy may be out of date", inf
+                why = "cannot reach a majority of the system group's voters, so its access policy may be out of date"
+                return f"{why}: {remedy}", inf
             until = min(until, contact_until)
         if self.is_unsure:
-            return "has a damaged access.json, and has not received the current access policy yet", inf
+            return f"has a damaged access.json, and has not received the current access policy yet: {remedy}", inf
         self._was_current |= has_contact and own.version == newest.version
         return "", until
 
-    def resolve_doubt(self, others: Sequence[NodeId]) -> None:
+    def resolve_doubt(self) -> None:
         """Record that the node has read its replica, which makes up for a damaged file together with a majority."""
-        self.is_unsure &= self._majority_heard_at(others) == -inf
-
-    def _majority_heard_at(self, others: Sequence[NodeId]) -> float:
-        """Return the latest time since which a majority of the nodes, including this one, has been heard."""
-        times = sorted([inf, *map(self.heard_at, others)], reverse=True)
-        return times[len(times) // 2]
+        self.is_unsure &= self.contact.at == -inf

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
+from math import inf
 from pathlib import Path
 from typing import Any, Final
 
@@ -42,6 +44,10 @@ _BEFORE_FORMATION: Final = frozenset(f"/ostraka.v1.Cluster/{name}" for name in (
 """The RPCs that a node serves before it has any policy. They form a cluster, or show why the node is not in one."""
 
 _AUDITS_ITSELF: Final = "/ostraka.v1.Access/ChangePolicy"
+_EXPIRED: Final = (
+    "the token has expired: create one with `ostraka token create`. If no admin has a valid token, use the emergency "
+    "token in a node's access.admin_token_file"
+)
 _NO_RIGHTS: Final = Rights(())
 
 
@@ -72,7 +78,9 @@ class Guard:
         self._waiting: dict[object, Callable[[], None]] = {}
         """The checks of the requests that wait. They run whenever a caller may have lost a permission."""
         self._expiries_ms: list[int] = []
-        """The expiry times of tokens since the waiting requests were last checked, with the earliest last."""
+        """The expiry times of all tokens, in order. None is ever dropped, because the clock may be set back."""
+        self._expired = 0
+        """How many of them had passed when the timer was set."""
         self._timer: Timer | None = None
         source.listeners.append(self._on_change)
         self._on_change()
@@ -113,27 +121,28 @@ class Guard:
     def _on_change(self) -> None:
         self._refresh()
         expiries = {token.expires_unix_ms for user in self._policy.users.values() for token in user.tokens}
-        self._expiries_ms = sorted(expiries - {0}, reverse=True)
+        self._expiries_ms = sorted(expiries - {0})
         self._check_waiting()
 
     def _check_waiting(self) -> None:
-        while self._expiries_ms and self._expiries_ms[-1] <= self.wall.unix_ms():
-            self._expiries_ms.pop()
+        self._schedule()
         for key, check in list(self._waiting.items()):
             if key in self._waiting:
                 check()
-        self._schedule()
 
     def _schedule(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
         if self._waiting and self._expiries_ms:
-            wait_s = min((self._expiries_ms[-1] - self.wall.unix_ms()) / 1000, EXPIRY_CHECK_S)
+            now_ms = self.wall.unix_ms()
+            self._expired = bisect_right(self._expiries_ms, now_ms)
+            next_ms = self._expiries_ms[self._expired] if self._expired < len(self._expiries_ms) else inf
+            wait_s = min((next_ms - now_ms) / 1000, EXPIRY_CHECK_S)
             self._timer = self.clock.call_at(self.clock.now() + wait_s, self._on_timer)
 
     def _on_timer(self) -> None:
-        if self._expiries_ms[-1] <= self.wall.unix_ms():
+        if bisect_right(self._expiries_ms, self.wall.unix_ms()) != self._expired:
             self._check_waiting()
         else:
             self._schedule()
@@ -262,7 +271,7 @@ class ClientCaller(Caller):
             if (found := policy.with_token(credentials.token_hash)) is None:
                 self._why = "the token is unknown or has been revoked: create one with `ostraka token create`"
             elif 0 < found[1].expires_unix_ms <= guard.wall.unix_ms():
-                self._why, self._owner = "the token has expired: create one with `ostraka token create`", found[0].name
+                self._why, self._owner, self._expires_ms = _EXPIRED, found[0].name, 1  # The clock may be set back.
             else:
                 self._expires_ms = found[1].expires_unix_ms
                 return guard.identity(found[0])

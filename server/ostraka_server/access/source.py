@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from functools import cache, partial
-from math import inf
+from math import ceil, inf
 from typing import TypeVar
 
 from ostraka.clock import Clock, Timer
@@ -18,7 +18,9 @@ from ostraka_server.calls.conditions import Condition
 from ostraka_server.config import Config
 from ostraka_server.disk.directory.storage import Storage
 from ostraka_server.disk.store import DamagedStore
+from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.hosting.hosted_group import HostedGroup
+from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.directory import NodeId, NodeRecord
 from ostraka_server.membership.roster import Roster
@@ -27,6 +29,7 @@ from ostraka_server.peers.links import REPORT_EXPIRY_S, Links
 from ostraka_server.runner import Runner
 from ostraka_server.shard.transfer import within
 from ostraka_server.tls.certificates import replica_port_problem
+from ostraka_server.wire.membership_pb2 import Notice
 from ostraka_server.wire.policy_pb2 import PolicyHead
 from ostraka_server.wire.replica_pb2 import AccessState, Hello, Report
 
@@ -73,6 +76,8 @@ class PolicySource:
         self._confirmed = self._slot = 0
         """The version that would survive a restart, and a slot of the system group that includes `policy`."""
         self._replica_version = 0
+        self._served = 0, 0
+        """The latest epoch and round in which a leader of the system group is known to have served."""
         self._problem, self._judge_at = "", inf
         self._timer: Timer | None = None
         self._loading = asyncio.Lock()
@@ -89,6 +94,11 @@ class PolicySource:
     def replica_has_newest(self) -> bool:
         """Whether the local replica had the newest known version when it was last read."""
         return self._replica_version >= self.newest.version
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether the cluster has no other node."""
+        return len(self._roster.directory.admitted) == 1
 
     async def open(self, system: HostedGroup) -> None:
         """Read the policy from the node's replica of the system group."""
@@ -129,6 +139,7 @@ class PolicySource:
                 if group.lost:
                     return
                 row, slot = group.applier.get(HEAD_KEY), group.machine.applied_slot
+                configuration = group.replica.configuration
                 head = PolicyHead.FromString(b"" if row is None else row.value)
                 numbers = self.stored.outdated(head) if head.version > self.policy.version else ()
                 rows = {number: group.applier.get(page_key(number)) for number in numbers}
@@ -139,8 +150,10 @@ class PolicySource:
             if head.version > self.policy.version:
                 values = {number: b"" if page is None else page.value for number, page in rows.items()}
                 self._enforce(await self.in_thread(partial(self.stored.updated, head, values)), slot)
-            if is_complete and self._freshness.is_unsure:
-                self._freshness.resolve_doubt(self._others)
+            self._freshness.contact.configuration = configuration  # The versions of earlier epochs are now known.
+            self._hear_own_replica()
+            if is_complete:
+                self._freshness.resolve_doubt()
 
     # Confirmations
 
@@ -148,15 +161,23 @@ class PolicySource:
         """Return the admitted nodes that have not confirmed a version."""
         return [node for node in self._roster.directory.admitted if not self._has_confirmed(node, version)]
 
-    async def await_confirmations(self, version: int, deadline: float) -> tuple[list[str], bool]:
-        """Wait until all connected nodes have confirmed a version, or until the deadline.
-
-        Return the names of the nodes that have not confirmed it, and whether a majority has.
-        """
-        while (now := self._clock.now()) < deadline and self.is_awaited(version):
+    async def wait_while(self, is_awaited: Callable[[], object], deadline: float) -> None:
+        """Wait until confirmations have made `is_awaited` return a false value, or until the deadline."""
+        while (now := self._clock.now()) < deadline and is_awaited():
             await within(self._clock, min(deadline, now + LAST_RETRY_S), self._progress.wait())
-        missing = sorted(node.name for node in self.unconfirmed(version))
-        return missing, 2 * len(missing) < len(self._roster.directory.admitted)
+
+    def is_enforced(self, version: int) -> bool:
+        """Return whether a version is confirmed widely enough that every other node learns of it or becomes stale.
+
+        That needs a majority of the system group's voters. A node of release 0.3 relies on a majority of all nodes.
+        """
+        assert self._system is not None
+        admitted = self._roster.directory.admitted
+        confirmed = {node.system_replica for node in admitted if self._has_confirmed(node, version)}
+        voters = self._freshness.contact.configuration.voters
+        if self._system.group.machine.level < Level.RELEASE_0_4 and 2 * len(confirmed) <= len(admitted):
+            return False
+        return 2 * len(confirmed.intersection(voters)) > len(voters)
 
     def is_awaited(self, version: int) -> bool:
         """Return whether a connected node has not confirmed a version yet."""
@@ -171,10 +192,10 @@ class PolicySource:
 
     def _has_confirmed(self, node: NodeRecord, version: int) -> bool:
         is_own = node.id == self._roster.own.id
-        return self._confirmed >= version if is_own else self._freshness.has_confirmed(node.id, version)
+        return self._confirmed >= version if is_own else self._freshness.has_confirmed(node.system_replica, version)
 
     def _is_connected(self, node: NodeRecord) -> bool:
-        is_recent = self._clock.now() < self._freshness.heard_at(node.id) + REPORT_EXPIRY_S
+        is_recent = self._clock.now() < self._freshness.heard_at(node.system_replica) + REPORT_EXPIRY_S
         return node.id == self._roster.own.id or (is_recent and self._peers.hears(node.name))
 
     async def _confirm(self) -> None:
@@ -202,7 +223,10 @@ class PolicySource:
         """Describe this node in a message to the other nodes. Without a policy, nothing is added to a report."""
         if self.newest.version:
             version, mode = self.newest
-            message.access.CopyFrom(AccessState(version=version, mode=mode, confirmed=self._confirmed))
+            epoch = self._hear_own_replica()
+            message.access.CopyFrom(AccessState(version=version, mode=mode, confirmed=self._confirmed, epoch=epoch))
+            if (age_s := self._clock.now() - self._freshness.contact.direct_at) < inf:
+                message.access.contact_age_ms = ceil(age_s * 1000)
         if isinstance(message, Hello):
             message.access_exposure = self.exposure()
 
@@ -214,13 +238,34 @@ class PolicySource:
             return  # This report only confirms a link, and says nothing about the policy.
         state, known = message.access, self.newest
         mode = AccessMode.ValueType(state.mode)
-        self._freshness.hear(node.id, Stamp(state.version, mode), state.confirmed, self._clock.now())
+        self._freshness.hear(node.system_replica, Stamp(state.version, mode), state.confirmed, self._clock.now())
+        self._note_contact(node, message)
         if self.newest != known or self._freshness.is_unsure:
             self._news.set()
         if self.newest != known or self._problem:
             self._judge()
         if state.confirmed:
             self._note_progress()
+
+    def _note_contact(self, node: NodeRecord, message: Hello | Report) -> None:
+        contact, state, now = self._freshness.contact, message.access, self._clock.now()
+        notices = message.notices.replicas if isinstance(message, Report) else ()
+        notice = next((each for each in notices if each.group == SYSTEM_GROUP), Notice())
+        if notice.serving:
+            self._served = max(self._served, (notice.epoch, notice.round))
+        if epoch := state.epoch or notice.epoch:  # A node without a policy, or of release 0.3, sends only the notice.
+            contact.hear(node.system_replica, epoch, now)
+        if state.HasField("contact_age_ms"):
+            contact.extend(now - state.contact_age_ms / 1000)
+
+    def _hear_own_replica(self) -> int:
+        """Count this node as heard. Return the latest epoch that may have begun with its vote, or 0 before `open`."""
+        if self._system is None:
+            return 0
+        replica, (served_epoch, served_round) = self._system.group.replica, self._served
+        epoch = max(served_epoch, replica.epoch + replica.acceptor.may_have_sealed(served_round))
+        self._freshness.contact.hear(self._roster.own.system_replica, epoch, self._clock.now())
+        return epoch
 
     def _send_report(self) -> None:
         report = self._links.report()
@@ -229,14 +274,10 @@ class PolicySource:
 
     # Enforcement
 
-    @property
-    def _others(self) -> list[NodeId]:
-        return [node.id for node in self._roster.directory.admitted if node.id != self._roster.own.id]
-
     def _enforce(self, stored: StoredPolicy, slot: int) -> None:
         before, policy, is_news = self.policy, stored.policy, stored.policy.version > self.newest.version
         self.stored, self.policy, self._slot = stored, policy, slot
-        self._freshness.enforce(Stamp(policy.version, policy.mode))
+        self._freshness.enforce(Stamp(policy.version, policy.mode), prepares_mode_on=stored.head.prepares_mode_on)
         if policy.mode != before.mode:
             mode = AccessMode.Name(policy.mode).removeprefix("ACCESS_").lower()
             log.info("access control", extra=fields(mode=mode, version=policy.version))
@@ -252,15 +293,15 @@ class PolicySource:
 
     def _judge(self, *, has_changed: bool = False) -> None:
         """Update `rejection`, arrange to do so again when time alone may change it, and call the listeners."""
-        problem, until = self._freshness.judge(None if self._system is None else self._others, self._clock.now())
+        self._hear_own_replica()
+        problem, until = self._freshness.judge(self._clock.now())
         if until < self._judge_at:
             if self._timer is not None:
                 self._timer.cancel()
             self._judge_at, self._timer = until, self._clock.call_at(until, self._on_timer)
         if problem != self._problem:
             self._problem, has_changed = problem, True
-            message = f"node {self._roster.own.name} {problem}: use another node"
-            self.rejection = Condition.LOADING.reply(message) if problem else None
+            self.rejection = Condition.LOADING.reply(f"node {self._roster.own.name} {problem}") if problem else None
         if has_changed:
             for listener in tuple(self.listeners):
                 listener()

@@ -158,7 +158,7 @@ def no_leader(shard: int) -> Reply:
     """Build the error for a call that has timed out, or cannot wait, while its shard has no known leader."""
     return Condition.NO_LEADER.reply(
         f"this node knows of no leader for shard {shard}; a majority of its replicas may be down or unreachable: "
-        "try again"
+        "try again. If that continues, start the stopped nodes, or see `ostraka recover` if they are permanently lost"
     )
 
 

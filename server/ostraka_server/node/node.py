@@ -142,7 +142,7 @@ class Node:
         )
         self.load = NodeLoad(self.gateway, clock, surroundings.cpu_seconds, lambda: self.serving)
         self.audit = AuditLog(clock)
-        self.guard = Guard(self.access, self.audit, clock, surroundings.wall, config.access.admin_token_file)
+        self.guard = Guard(self.access, self.audit, clock, self.clocks, config.access.admin_token_file)
         self.services = self._services()
         self.rpcs: PeerTransport = self._peer_transport()
         """Carries the unary RPCs between this node and the others."""
@@ -243,8 +243,8 @@ class Node:
     def _editor_for(self, serving: Serving) -> PolicyEditor:
         serving.reporter.contributors.append(self.access.add_to)
         system, control = serving.replicas.hosted[SYSTEM_GROUP], serving.control
-        clock, wall = self.surroundings.clock, self.surroundings.wall
-        return PolicyEditor(self.config, self.access, system, control.admin, control.upgrade, clock, wall)
+        clock = self.surroundings.clock
+        return PolicyEditor(self.config, self.access, system, control.admin, control.upgrade, clock, self.clocks)
 
     def _etcd_pin_for(self, serving: Serving) -> EtcdPin:
         return EtcdPin(

@@ -152,6 +152,14 @@ class Acceptor:
         """Return the undecided accepted entries from slot `first` on, in slot order."""
         return tuple(self.accepted[slot] for slot in sorted(self.accepted) if slot >= first)
 
+    def may_have_sealed(self, since_round: int) -> bool:
+        """Return whether the promise's epoch may have ended with this replica's vote.
+
+        `since_round` is a round in which a leader has served, so no earlier seal of that leader's epoch was chosen.
+        """
+        own = (each for each in self.accepted.values() if each.ballot.epoch == self.promised.epoch)
+        return self.is_sealed or any(each.ballot.round >= since_round and ends_epoch(each) for each in own)
+
     def faulty_from(self, first: int) -> tuple[Faulty, ...]:
         """The slots at or above `first` whose accepted entry is damaged on disk, in slot order."""
         return tuple(self.faulty[slot] for slot in sorted(self.faulty) if slot >= first)

@@ -69,7 +69,7 @@ class Replica:
         """False from the loss of this replica's state machine until a snapshot is installed."""
         self._random = random
         self._epoch = Epoch(replica, configuration, durable.promised)
-        self._acceptor = Acceptor(durable)
+        self.acceptor = Acceptor(durable)
         self.catchup = CatchUp(config.heartbeat_s, config.election_timeout_s)
         self._campaign: Campaign | None = None
         self.leadership: Leadership | None = None
@@ -79,7 +79,7 @@ class Replica:
         self._ready = Ready()
         self._restart_election_timer(now)
         if self.epoch > max(durable.promised.epoch, FIRST_EPOCH):
-            self._acceptor.enter(self._epoch.opening, self._ready)
+            self.acceptor.enter(self._epoch.opening, self._ready)
 
     # Public state
 
@@ -116,7 +116,7 @@ class Replica:
     @property
     def is_sealed(self) -> bool:
         """Whether this replica has decided the seal of its epoch, and waits for `configure`."""
-        return self._acceptor.is_sealed
+        return self.acceptor.is_sealed
 
     @property
     def is_frozen(self) -> bool:
@@ -146,17 +146,17 @@ class Replica:
     @property
     def ballot(self) -> Ballot:
         """The highest ballot promised."""
-        return self._acceptor.promised
+        return self.acceptor.promised
 
     @property
     def decided_through(self) -> int:
         """The last slot of the decided prefix: all slots up to it are known to be decided."""
-        return self._acceptor.decided_through
+        return self.acceptor.decided_through
 
     @property
     def last_slot(self) -> int:
         """The highest slot that this replica has decided or accepted."""
-        return max(self.decided_through, 0, *self._acceptor.accepted, *self._acceptor.faulty)
+        return max(self.decided_through, 0, *self.acceptor.accepted, *self.acceptor.faulty)
 
     @property
     def has_room(self) -> bool:
@@ -167,7 +167,7 @@ class Replica:
     def deadline(self) -> float:
         """The next time at which `tick` has work to do."""
         own = self.leadership.heartbeat_at if self.leadership else self._election_at
-        return own if self._acceptor.is_sealed else min(own, self.catchup.deadline)
+        return own if self.acceptor.is_sealed else min(own, self.catchup.deadline)
 
     # Input
 
@@ -195,7 +195,7 @@ class Replica:
             lead.tick(now, self._ready)
         else:
             self._step_down(now)
-        if not self._acceptor.is_sealed and (source := self.catchup.due(now)) is not None:
+        if not self.acceptor.is_sealed and (source := self.catchup.due(now)) is not None:
             self._before_sync(source, Fetch(self.ballot, self.decided_through + 1))
 
     def idle_heartbeats(self, now: float, again_at: float) -> Sequence[Send]:
@@ -204,7 +204,7 @@ class Replica:
 
     def receive_idle_heartbeat(self, sender: ReplicaId, message: Heartbeat, now: float) -> HeartbeatAck | None:
         """Acknowledge a heartbeat that has no new information. Return None if `step` must handle it instead."""
-        known = (self._leader, self.ballot, self._acceptor.promised_durably, self.decided_through)
+        known = (self._leader, self.ballot, self.acceptor.promised_durably, self.decided_through)
         if self._campaign is not None or known != (sender, message.ballot, message.ballot, message.decided_through):
             return None
         self._leader_heard_at = now
@@ -283,7 +283,7 @@ class Replica:
         self.configure(configuration, now)  # A candidate of the old epoch must not take office above the seal.
         if self.leads or through <= self.decided_through:
             return self._ignore("a snapshot that is not ahead")
-        self._acceptor.install(through)
+        self.acceptor.install(through)
         self._catch_up(now)
 
     def freeze(self, epoch: int, now: float) -> None:
@@ -295,19 +295,19 @@ class Replica:
             self._abandon_ballot(now)
             self._leader, self._leader_heard_at = None, -inf
             self._epoch.skip_to(epoch)
-            self._acceptor.enter(recovery_ballot(epoch), self._ready)
+            self.acceptor.enter(recovery_ballot(epoch), self._ready)
 
     def force(self, payloads: Iterable[bytes]) -> None:
         """Decide these payloads for the next slots without a quorum. Only the last one may be the forced seal."""
         assert self.is_frozen and not self.is_sealed, "only a frozen replica may decide entries without a quorum"
         slots = enumerate(payloads, self.decided_through + 1)
-        self._acceptor.learn([Entry(slot, self.ballot, payload) for slot, payload in slots], self._ready)
+        self.acceptor.learn([Entry(slot, self.ballot, payload) for slot, payload in slots], self._ready)
 
     # Output
 
     def synced(self, promise: Ballot) -> None:
         """Record that the driver has made the promise of a `Ready` durable."""
-        self._acceptor.promised_durably = max(promise, self._acceptor.promised_durably)
+        self.acceptor.promised_durably = max(promise, self.acceptor.promised_durably)
 
     def has_output(self) -> bool:
         """Return whether `ready` has accumulated any output."""
@@ -373,7 +373,7 @@ class Replica:
     def _fetch_now(self, source: ReplicaId, through: int, now: float) -> None:
         if through > self.decided_through and not self.leads:
             # A Fetch carries the promise, so a replica that has never promised anything needs one.
-            self._acceptor.promise(max(self.ballot, self._epoch.opening), self._ready)
+            self.acceptor.promise(max(self.ballot, self._epoch.opening), self._ready)
             self.catchup.behind(source, through, now, urgent=True)
 
     def _probe(self) -> None:
@@ -385,14 +385,14 @@ class Replica:
         copies: tuple[Entry, ...] = ()
         if message.ballot.epoch > self.epoch:
             self._on_later_epoch(sender, message.decided_through, now)
-            report = self._acceptor.report(message.decided_through + 1)
+            report = self.acceptor.report(message.decided_through + 1)
             copies = report.accepted if report else ()
         if copies or self.decided_through > message.decided_through:
             self._after_sync(sender, Progress(message.ballot, self.decided_through, copies))
 
     def _on_progress(self, sender: ReplicaId, message: Progress, now: float) -> None:
         if not self.is_frozen:
-            self._acceptor.recover_marked(message.accepted, self._ready)
+            self.acceptor.recover_marked(message.accepted, self._ready)
         self._fetch_now(sender, message.decided_through, now)
 
     def _on_sealed(self, now: float) -> None:
@@ -406,7 +406,7 @@ class Replica:
         former_leader = self.ballot.replica
         self._abandon_ballot(now)
         self._leader, self._leader_heard_at = None, -inf
-        self._acceptor.enter(self._epoch.opening, self._ready)
+        self.acceptor.enter(self._epoch.opening, self._ready)
         self._restart_election_timer(now)
         if self.is_voter:
             self._election_at = now + self._epoch.election_rank(former_leader) * self.config.first_election_step_s
@@ -423,7 +423,7 @@ class Replica:
     def _needs_learners(self) -> bool:
         """Whether this replica is the only voter, and has lost an entry that its learners may have applied."""
         is_alone = bool(self.peers) and not self.others
-        return is_alone and any(lost.ballot.epoch == self.epoch for lost in self._acceptor.faulty.values())
+        return is_alone and any(lost.ballot.epoch == self.epoch for lost in self.acceptor.faulty.values())
 
     # Follower: accepting, acknowledging, learning decisions, and fetching or serving entries
 
@@ -431,9 +431,9 @@ class Replica:
         if self._reject(sender, message.ballot):
             return
         self._on_leader_contact(sender, message.ballot, now)
-        if self._acceptor.contradicts(message.ballot, message.entries):
+        if self.acceptor.contradicts(message.ballot, message.entries):
             return self._ignore("entries that no leader proposes")
-        accepted = self._acceptor.accept(message.ballot, message.entries, self._ready)
+        accepted = self.acceptor.accept(message.ballot, message.entries, self._ready)
         if accepted:
             self._after_sync(sender, Accepted(message.ballot, tuple(accepted)))
         self._mark_decided(sender, message.ballot, message.decided_through, now)
@@ -444,7 +444,7 @@ class Replica:
         self._on_leader_contact(sender, message.ballot, now)
         self._mark_decided(sender, message.ballot, message.decided_through, now)
         ack = HeartbeatAck(message.ballot, message.nonce, self.decided_through)
-        if self._acceptor.promised_durably == message.ballot:
+        if self.acceptor.promised_durably == message.ballot:
             # The ack asserts only the promise, so it need not wait for entries to be synced.
             self._before_sync(sender, ack)
         else:
@@ -459,10 +459,10 @@ class Replica:
         self._election_at = now + self._election_timeout_s
 
     def _mark_decided(self, leader: ReplicaId, ballot: Ballot, through: int, now: float) -> None:
-        if not self._acceptor.mark_decided(ballot, through, self._ready):
+        if not self.acceptor.mark_decided(ballot, through, self._ready):
             self.catchup.behind(leader, through, now, urgent=not self.is_voter)  # No Accept reaches a learner.
         self.catchup.compare_with_leader(through, self.decided_through)
-        if self._acceptor.is_sealed:
+        if self.acceptor.is_sealed:
             self._on_sealed(now)
 
     def _on_fetch(self, sender: ReplicaId, message: Fetch, now: float) -> None:
@@ -479,11 +479,11 @@ class Replica:
         if self.is_frozen:
             return self._ignore("frozen by a recovery")
         slots = [entry.slot for entry in message.entries]
-        if not slots or message.first > self.decided_through + 1 or self._acceptor.is_sealed:
+        if not slots or message.first > self.decided_through + 1 or self.acceptor.is_sealed:
             return self._ignore("decided entries of no use")
         if slots != list(range(message.first, message.first + len(slots))) or slots[-1] > message.decided_through:
             return self._ignore("decided entries with a gap")
-        entries = self._acceptor.up_to_seal(message.entries, self.epoch)
+        entries = self.acceptor.up_to_seal(message.entries, self.epoch)
         if any(entry.ballot.epoch > self.epoch or entry.ballot.round > ROUND_MAX for entry in entries):
             return self._ignore("decided entries of an absurd ballot")
         if not self.catchup.answered(sender, now):
@@ -492,15 +492,15 @@ class Replica:
         if highest > self.ballot:  # Learned entries count as accepted, so they raise the promise.
             self._epoch.note_round(highest)
             self._follow(highest, now)
-        self._acceptor.learn(entries, self._ready)
+        self.acceptor.learn(entries, self._ready)
         self.catchup.behind(sender, message.decided_through, now)
         self._catch_up(now)
 
     def _catch_up(self, now: float) -> None:
         """Handle a decided prefix that has grown by a fetch or a snapshot. A waiting candidate resumes recovery."""
-        self._acceptor.recover_marked((), self._ready)
+        self.acceptor.recover_marked((), self._ready)
         self.catchup.reached(self.decided_through)
-        if self._acceptor.is_sealed:
+        if self.acceptor.is_sealed:
             self._on_sealed(now)
         elif (campaign := self._campaign) is not None and campaign.phase is Phase.RECOVERING:
             self._restart_election_timer(now)
@@ -551,7 +551,7 @@ class Replica:
         self._campaign = Campaign(ballot, self.quorum, Phase.PREPARING)
         self._leader = None
         self._restart_election_timer(now)
-        self._acceptor.promise(ballot, self._ready)
+        self.acceptor.promise(ballot, self._ready)
         for voter in (self.id, *self.others):
             self._after_sync(voter, Prepare(ballot, self.decided_through + 1))
 
@@ -559,7 +559,7 @@ class Replica:
         if self._reject(sender, message.ballot):
             return
         self._follow(message.ballot, now)
-        if (promise := self._acceptor.report(message.first)) is None:
+        if (promise := self.acceptor.report(message.first)) is None:
             return self._ignore("more to report than a promise holds")
         self._after_sync(sender, promise)
 
@@ -595,7 +595,7 @@ class Replica:
         self._campaign = None
         self._leader = self.id
         self.catchup.stop()
-        lead = Leadership(campaign.ballot, self.others, self.quorum, self.config, self._acceptor, now)
+        lead = Leadership(campaign.ballot, self.others, self.quorum, self.config, self.acceptor, now)
         lead.learners = self._epoch.learners
         lead.begin(adopt(campaign.promises.values(), self.decided_through + 1), now, self._ready)
         self.leadership = lead
@@ -618,7 +618,7 @@ class Replica:
         if lead is None or message.ballot != lead.ballot:
             return self._ignore("late accepted")
         lead.accepted(sender, message.slots, now, self._ready)
-        if self._acceptor.is_sealed:
+        if self.acceptor.is_sealed:
             self._on_sealed(now)
 
     def _on_heartbeat_ack(self, sender: ReplicaId, message: HeartbeatAck, now: float) -> None:
@@ -667,7 +667,7 @@ class Replica:
         if ballot > self.ballot:
             self._leader = None
             self._restart_election_timer(now)
-        self._acceptor.promise(ballot, self._ready)
+        self.acceptor.promise(ballot, self._ready)
 
     def _abandon_ballot(self, now: float) -> None:
         """End this replica's election or leadership, if it has one."""

@@ -70,4 +70,4 @@ def rights_outlive_their_role() -> Patches:
 
 def unknown_policy_is_off() -> Patches:
     """A node is never too stale, so it serves clients before it has read the policy."""
-    yield patch.object(Freshness, "judge", lambda self, others, now: ("", float("inf")))
+    yield patch.object(Freshness, "judge", lambda self, now: ("", float("inf")))

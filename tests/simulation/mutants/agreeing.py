@@ -29,7 +29,7 @@ def accepts_below_promise() -> Patches:
             return original(self, sender, message, now)
         for entry in message.entries:
             if entry.slot > self.decided_through:
-                self._acceptor._hold(entry)
+                self.acceptor._hold(entry)
                 self._ready.entries.append(entry)
         self._after_sync(sender, Accepted(message.ballot, tuple(entry.slot for entry in message.entries)))
 
@@ -105,7 +105,7 @@ def hole_not_filled() -> Patches:
         reported = {entry.slot for promise in promises for entry in promise.accepted}
         self._campaign = None
         self._leader = self.id
-        lead = Leadership(campaign.ballot, self.others, self.quorum, self.config, self._acceptor, now)
+        lead = Leadership(campaign.ballot, self.others, self.quorum, self.config, self.acceptor, now)
         for slot, payload in adopt(promises, first):
             lead.next_slot = slot
             if slot in reported:

@@ -89,7 +89,7 @@ def snapshot_resets_the_promise() -> Patches:
     def forget(self: Group, machine: Machine, now: float) -> None:
         install(self, machine, now)
         if machine.applied_slot > WAKES_AT - EARLIER:
-            self.replica._acceptor.promised = NO_BALLOT
+            self.replica.acceptor.promised = NO_BALLOT
 
     return [patch.object(AcceptorLog, "truncate", begin_anew), patch.object(Group, "install", forget)]
 

@@ -4,7 +4,8 @@ The checker knows only what the `Access` service has reported to the operator. I
 
 U1  A node that has confirmed a revocation admits no further request under the revoked permission.
 U2  Such a node sends no further event under that permission.
-U3  A node admits no request and sends no event under a token that has expired by the node's clock.
+U3  A node admits no request and sends no event under a token that has expired by the node's clock. A node whose
+    clock is far from another one may use any node's clock.
 U4  A node that has confirmed a grant denies no request under it, until a revocation is sent or the token expires.
 """
 
@@ -26,6 +27,7 @@ from ostraka.v1.common_pb2 import SERIALIZABLE
 from ostraka.v1.exchange_pb2 import Command, Error
 from ostraka.v1.kv_pb2 import GetRequest
 from ostraka.v1.watch_pb2 import WatchRequest
+from ostraka_server.peers.clock_offsets import DISTRUST_MS
 from tests.simulation.faults import Fault
 from tests.simulation.stack.access_setup import (
     CHANGE_POLICY,
@@ -110,15 +112,17 @@ class User:
     def credentials(self) -> Credentials:
         return Credentials(certificate=(self.name,)) if self.fate == "certificate removed" else as_user(self.name)
 
-    def has_expired(self, host: Host) -> bool | None:
-        """Return whether the token has expired by the host's clock, or None if that is uncertain."""
+    def has_expired(self, host: Host, cluster: Cluster) -> bool | None:
+        """Return whether the token has expired by all clocks that the host may use, or None if that is uncertain."""
         if self.fate != EXPIRY:
             return False
-        if not self.expires_unix_ms or self.wall_changes.get(host, 0) != host.wall.changes:
+        hosts = [*cluster.nodes, *cluster.retired]
+        if all(abs(each.wall.unix_ms() - host.wall.unix_ms()) < DISTRUST_MS / 2 for each in hosts):
+            hosts = [host]
+        if not self.expires_unix_ms or any(self.wall_changes.get(each, 0) != each.wall.changes for each in hosts):
             return None
-        return host.wall.unix_ms() > self.expires_unix_ms + 1 or (
-            False if host.wall.unix_ms() < self.expires_unix_ms - 1 else None
-        )
+        times_ms = [each.wall.unix_ms() for each in hosts]
+        return min(times_ms) > self.expires_unix_ms + 1 or (False if max(times_ms) < self.expires_unix_ms - 1 else None)
 
     def is_revoked(self, host: Host, now: float) -> bool:
         return self.revocation is not None and self.revocation.confirmed_at.get(host, inf) < now
@@ -307,28 +311,28 @@ class AccessLoad:
     def _begin(self, user: User, host: Host) -> Callable[[Any], None]:
         """Note what is known when a request is sent, and return the function that judges its result."""
         is_granted, is_revoked = host in user.grant.confirmed_at, user.is_revoked(host, inf)
-        return partial(self._judge, user, host, is_granted, is_revoked, user.has_expired(host))
+        return partial(self._judge, user, host, is_granted, is_revoked, user.has_expired(host, self._cluster))
 
     def _judge(
         self, user: User, host: Host, was_granted: bool, was_revoked: bool, had_expired: bool | None, result: Any
     ) -> None:
         trace = self._cluster.trace
         if is_denial(result):
-            if was_granted and not user.is_being_revoked and user.has_expired(host) is False:
+            if was_granted and not user.is_being_revoked and user.has_expired(host, self._cluster) is False:
                 self._fail("U4", f"{host.label} has confirmed the grant to {user.name}, but says: {result.message}")
             trace.count("denied after a revocation", was_revoked)
             trace.count("denied after an expiry", bool(had_expired))
         elif not isinstance(result, Error):
             if was_revoked:
                 self._fail("U1", f"{host.label} admitted a request of {user.name} after it confirmed: {user.fate}")
-            if had_expired and user.has_expired(host):
+            if had_expired and user.has_expired(host, self._cluster):
                 self._fail("U3", f"{host.label} admitted a request of {user.name} after its token expired")
             trace.count("admitted")
 
     def _sent(self, user: User, host: Host, events: Any) -> None:
         if events and user.is_revoked(host, self._cluster.now):
             self._fail("U2", f"{host.label} sent an event to {user.name} after it confirmed: {user.fate}")
-        if events and user.has_expired(host):
+        if events and user.has_expired(host, self._cluster):
             self._fail("U3", f"{host.label} sent an event to {user.name} after its token expired")
         self._cluster.trace.count("event sent", len(events))
 

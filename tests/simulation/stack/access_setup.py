@@ -10,7 +10,9 @@ from ostraka.tokens import PREFIX, hash_of
 from ostraka.v1.access_pb2 import ACCESS_ON, ADMIN, AccessGrant, ChangePolicyRequest, ChangePolicyResponse, PolicyChange
 from ostraka.v1.common_pb2 import PERMISSION_DENIED, UNAUTHENTICATED
 from ostraka.v1.exchange_pb2 import Error
+from ostraka_server.gateway.routing import SYSTEM_GROUP
 from tests.simulation.stack.cluster import Cluster
+from tests.simulation.stack.host import Host
 from tests.simulation.stack.rpcs import call
 from tests.simulation.stack.streams import Credentials
 
@@ -44,6 +46,11 @@ def new_user(name: str, grants: Iterable[AccessGrant], ttl_ms: int = 0) -> list[
 def is_denial(result: Any) -> bool:
     """Return whether the result of an RPC is the rejection of its credentials or permissions."""
     return isinstance(result, Error) and result.detail.reason in (UNAUTHENTICATED, PERMISSION_DENIED)
+
+
+def silence_the_system_group(host: Host) -> None:
+    """Make the running process's replica of the system group ignore all messages."""
+    host.up.replicas.groups[SYSTEM_GROUP].replica.step = lambda *message: None
 
 
 async def change(cluster: Cluster, *changes: PolicyChange) -> None:

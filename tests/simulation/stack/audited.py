@@ -35,5 +35,5 @@ def _differences(replicas: Replicas) -> list[str]:
         log._states[number].decided_through < groups[number].replica.decided_through for number in groups
     )
     if not log.pending and not damaged and not within_a_turn:
-        found += audit.of_log(log, {number: group.replica._acceptor for number, group in groups.items()})
+        found += audit.of_log(log, {number: group.replica.acceptor for number, group in groups.items()})
     return found

@@ -18,7 +18,16 @@ from ostraka.v1.exchange_pb2 import Command, Error, Reply
 from ostraka_server.config import Access, Placement
 from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
 from tests.simulation.stack import recovery
-from tests.simulation.stack.access_setup import ROOT, as_user, change, is_denial, new_user, token_of, turn_on
+from tests.simulation.stack.access_setup import (
+    ROOT,
+    as_user,
+    change,
+    is_denial,
+    new_user,
+    silence_the_system_group,
+    token_of,
+    turn_on,
+)
 from tests.simulation.stack.cluster import Cluster, run
 from tests.simulation.stack.host import Host
 from tests.simulation.stack.rpcs import call, execute
@@ -63,10 +72,6 @@ async def assert_enforced(cluster: Cluster) -> None:
 
 
 def test_requests_continue_across_restarts_while_the_system_group_has_no_leader(access: Access) -> None:
-    def silence_the_system_group(host: Host) -> None:
-        replicas = host.up.replicas
-        replicas.groups[SYSTEM_GROUP].replica.step = lambda *message: None
-
     async def scenario(cluster: Cluster) -> None:
         await with_users(cluster)
         for host in cluster.nodes:
@@ -119,7 +124,7 @@ def test_splits_moves_membership_changes_and_replica_checks_work() -> None:
         (added,) = await recovery.admit(cluster, admin, 1)
         await recovery.place(cluster, admin, FIRST_GROUP, added, *cluster.voters(FIRST_GROUP)[1:])
         await admin.transfer_leader(FIRST_GROUP, added.name)
-        assert cluster.must_lead is added
+        await cluster.until(lambda: cluster.leader is added, 1.0)
         await admin.configure_placement(paused=False, wait=False)
         await replace_node(cluster, admin, cluster.nodes[1], cluster.join())
         for host in cluster.admitted:
