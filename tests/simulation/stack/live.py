@@ -11,13 +11,14 @@ from typing import Any
 from ostraka.aio import Client
 from ostraka.errors import NotUpgraded, OutcomeUnknown, Retryable
 from ostraka.v1.cluster_pb2 import NodesResponse
-from ostraka_server.config import Placement
+from ostraka_server.config import Access, Placement
 from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
 from tests.simulation.coverage import MET
 from tests.simulation.faults import Fault
 from tests.simulation.nemesis import Nemesis
 from tests.simulation.recorder import Recorder
 from tests.simulation.stack import audited, idle, loop
+from tests.simulation.stack.access_setup import turn_on
 from tests.simulation.stack.bounds import lowered
 from tests.simulation.stack.cluster import POLL_S, Cluster, configs
 from tests.simulation.stack.conditions import Lasting
@@ -51,6 +52,8 @@ LINGERS_MS = 0, 500, 500, 2000, 10_000
 """The values of `placement.removed_linger_ms` among which a plan chooses."""
 STABLE_AFTER_MS = 0, 500, 2000
 """The same for `placement.stable_after_ms`."""
+ACCESS = Access(stale_ms_max=3000)
+"""It is shorter than many faults, so that a node that wrongly becomes stale fails the liveness checks."""
 
 
 class Run:
@@ -64,7 +67,7 @@ class Run:
         prepare: Callable[[Cluster], Awaitable[None]] | None = None,
     ) -> None:
         """`prepare` runs once the cluster is formed, before the load and the faults begin."""
-        self._prepare = prepare
+        self._prepare = prepare or (turn_on if plan.has_access_control else None)
         self.plan = plan
         self._load = load
         self._nodes: NodesResponse | None = None
@@ -96,6 +99,8 @@ class Run:
         )
         of = configs(plan.members, plan.store, plan.limits, plan.log, plan.paxos, placement=placement, zones=plan.zones)
         of = with_comparisons(of, plan.random("checks"))
+        if plan.has_access_control:
+            of = [replace(each, access=ACCESS) for each in of]
         cluster = self._cluster = Cluster(
             self.timeline, self.trace, plan.seed, of, older_releases=Fault.OLDER_RELEASE in plan.faults
         )

@@ -12,7 +12,7 @@ from tests.simulation.plan import draw_injections
 from tests.simulation.recorder import Recorder
 from tests.simulation.stack import plan as stack_plan
 from tests.simulation.stack.injectors.members import with_changes
-from tests.simulation.stack.plan import LASTING, StackPlan
+from tests.simulation.stack.plan import LASTING, StackPlan, with_access_control
 from tests.simulation.stack.tier import LeasesTier, ShardsTier, TxnsTier
 from tests.simulation.stack.withholding import Withholding
 from tests.simulation.tier import Outcome
@@ -47,9 +47,9 @@ class MembersTier:
     def draw(self, seed: int, always: frozenset[Fault] = frozenset()) -> StackPlan:
         """Draw a dense plan for half of the seeds, and for the others add changes to the plan of the other tier."""
         if seed // len(_TIERS) % 2 == 0:
-            return dense_plan(seed, always)
+            return with_access_control(dense_plan(seed, always))
         plan = with_fewer_splits(_TIERS[seed % len(_TIERS)].draw(seed, always))
-        return with_changes(replace(plan, operations_per_s=plan.operations_per_s / 2))
+        return with_access_control(with_changes(replace(plan, operations_per_s=plan.operations_per_s / 2)))
 
     def run(self, plan: StackPlan, recorder: Recorder | None = None) -> Outcome:
         return _TIERS[plan.seed % len(_TIERS)].run(plan, recorder)

@@ -15,7 +15,7 @@ from tests.simulation.recorder import Recorder
 from tests.simulation.stack import plan as stack_plan
 from tests.simulation.stack.members_tier import DENSE_CONDITIONS, DENSE_FAULTS
 from tests.simulation.stack.outages import with_outages
-from tests.simulation.stack.plan import LASTING, SUDDEN, StackPlan
+from tests.simulation.stack.plan import LASTING, SUDDEN, StackPlan, with_access_control
 from tests.simulation.stack.tier import LeasesTier, ShardsTier, TxnsTier
 from tests.simulation.stack.watches_tier import WatchesTier, for_watches
 from tests.simulation.tier import Outcome
@@ -51,7 +51,7 @@ class PlacementTier:
         else:
             plan = _with_faults(plan, always | plan.faults | {random.choice((Fault.CRASH, Fault.WITHHELD))}, 4.0)
         plan = _with_actions(plan, {fault: random.choice(each) for fault, each in INTERVALS_S.items()})
-        plan = replace(plan, operations_per_s=6.0, clients=2, keys=random.choice((8, 30)))
+        plan = with_access_control(replace(plan, operations_per_s=6.0, clients=2, keys=random.choice((8, 30))))
         return replace(
             for_watches(plan) if _TIERS[seed % len(_TIERS)] is _WATCHES else plan,
             members=random.choice((5, 6, 6, 7)),

@@ -62,6 +62,8 @@ class StackPlan(Plan):
     """The number of zones to which the nodes are assigned in turn."""
     has_old_sdks: bool = False
     """Whether every second client sends reads to any node, as the SDKs of earlier releases do."""
+    has_access_control: bool = False
+    """Whether access control is on, with the lowest `access.stale_ms_max`. All clients then act as an admin."""
     dies_at: str | None = None
     """The first process that comes to this moment dies there; see `sweep.py`."""
 
@@ -123,6 +125,12 @@ def draw(seed: int, always: frozenset[Fault] = frozenset()) -> StackPlan:
         clients=random.choice((1, 2, 4)),
         keys=random.choice((2, 8, 30)),
     )
+
+
+def with_access_control(plan: StackPlan) -> StackPlan:
+    """Turn access control on in half of the plans, except in those that begin with a release that lacks it."""
+    is_on = plan.random("access control").random() < 0.5 and Fault.OLDER_RELEASE not in plan.faults
+    return replace(plan, has_access_control=is_on)
 
 
 def _tiny(random: Random) -> Limits:

@@ -36,3 +36,7 @@ def test_a_workload_is_correct_while_the_membership_changes(seed: int) -> None:
 @pytest.mark.parametrize("tier", ["stack", "shards", "txns", "locks", "leases"])
 def test_some_plans_of_the_other_tiers_change_the_membership(tier: str) -> None:
     assert {Fault.MEMBERSHIP in TIERS[tier].draw(seed).faults for seed in range(10)} == {False, True}
+
+
+def test_some_plans_have_access_control() -> None:
+    assert {TIER.draw(seed).has_access_control for seed in range(10)} == {False, True}

@@ -29,3 +29,7 @@ def test_a_run_is_the_same_in_another_process() -> None:
 
 def test_the_plans_use_every_fault_class() -> None:
     assert frozenset().union(*(TIER.draw(seed).faults for seed in range(200))) == TIER.faults
+
+
+def test_some_plans_have_access_control() -> None:
+    assert {TIER.draw(seed).has_access_control for seed in range(10)} == {False, True}
