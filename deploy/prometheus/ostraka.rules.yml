@@ -387,7 +387,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} rejects clients because its users and roles may be outdated"
-          description: "The node cannot reach a majority of the nodes, or its replica of the system group is behind. `/readyz` gives the reason."
+          description: "The node cannot reach a majority of the system group's voters, or its replica of the system group is behind. `/readyz` gives the reason."
           runbook: "docs/runbook.md#ostrakaaccessstale"
 
       # `for` is longer than the range, so that a short burst, such as an operator's mistake, does not fire the alert.

@@ -120,7 +120,7 @@ class Check:
         int,
         About(
             "Time between two comparisons of all rows of a shard's replicas. The leader's setting applies. With 0, "
-            "only `ostraka check` compares rows.",
+            "rows are compared only by `ostraka check`, after a snapshot, and before a voter is removed.",
             low=0,
             high=365 * 24 * 3600 * 1000,
         ),
@@ -410,8 +410,8 @@ class Access:
     stale_ms_max: Annotated[
         int,
         About(
-            "With access control on, reject clients after this long without contact with a majority of the nodes, "
-            "because permissions may have been revoked.",
+            "With access control on, reject clients after this long without contact with a majority of the system "
+            "group's voters, because permissions may have been revoked.",
             low=3000,
             high=365 * 24 * 3600 * 1000,
         ),
