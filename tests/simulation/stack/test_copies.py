@@ -11,6 +11,8 @@ from ostraka_server.consistency import checker, removals
 from ostraka_server.consistency.hashing import unavailable
 from ostraka_server.disk.store import MemoryFactory
 from ostraka_server.hosting import replicas
+from ostraka_server.shard import divergence
+from ostraka_server.status import reporter
 from ostraka_server.wire.membership_pb2 import Notice
 from tests.simulation.stack import cluster as simulated
 from tests.simulation.stack import recovery
@@ -157,6 +159,26 @@ def test_a_dead_node_is_repaired_although_the_survivors_differ_and_its_successor
         await cluster.sleep(3.0)
         assert findings(await check(cluster)) == dict.fromkeys([odd.name, sound.name, new.name], "NO_MAJORITY")
         assert (value(odd), value(new), value(sound)) == (WRONG, WRONG, RIGHT)
+
+    run(scenario, size=4)
+
+
+def test_the_state_digest_of_a_copy_outvotes_nobody(monkeypatch):
+    monkeypatch.setattr(reporter, "COMPARE_INTERVAL_S", 1.0)
+    monkeypatch.setattr(divergence, "MAJORITY_WAIT_S", 0.5)
+
+    async def scenario(cluster: Cluster) -> None:
+        odd, (dead, sound), (new,) = cluster.must_lead, cluster.followers, outsiders(cluster, 1)
+        dead.kill()
+        corrupt(cluster, odd)
+        watch = cluster.watch  # It must record the applied slots, but not compare their digests.
+        watch._check_state = lambda group, machine: watch.groups[group.id].states.setdefault(machine.applied_slot, b"")
+        odd.up.group.machine._digest = b"!" * 16
+        await cluster.client().put("other", "value")
+        await cluster.until(lambda: new in cluster.voters(1), 10.0)
+        await cluster.sleep(4.0)
+        assert new.up.group.machine.digest == odd.up.group.machine.digest != sound.up.group.machine.digest
+        assert not state(sound).mismatches[sound.name].is_outvoted
 
     run(scenario, size=4)
 

@@ -7,6 +7,7 @@ import logging
 import pytest
 
 from ostraka._check import check_shards
+from ostraka.cli.node_changes import Change
 from ostraka.errors import Status, to_wire
 from ostraka.transport import TransportError
 from ostraka.txn import Put
@@ -44,7 +45,9 @@ def test_balancing_node_changes_and_checks_work_without_a_warning(caplog):
         )
         for host in cluster.nodes:
             await cluster.client_through(host).txn(then=[Put("a", host.name), Put("c", host.name)])
-        assert "client address" not in str((await client.add_node(cluster.join().name)).warnings)
+        change = await Change.adding(cluster.join().name, cluster.join().name).request(client, False)
+        assert len(change.joining) == 2 and "client address" not in str(change.warnings)
+        await client.wait_for_change(change, wait_timeout=20.0)
         await settled(cluster, client)
         await client.drain_node("n1", wait_timeout=5.0)
         assert not [each.message for each in caplog.records if each.levelno >= logging.WARNING]
