@@ -72,7 +72,7 @@ def test_only_who_shows_a_good_certificate_is_let_in(tmp_path: Path) -> None:
     ("stranger", "days", "why"),
     [
         ("n3", EXPIRED, "the peer's certificate was rejected: certificate has expired"),
-        ("n4", 1, "the peer's certificate is for localhost, n4, not for n3"),
+        ("n4", 1, "the peer's certificate is for localhost, n4, node.ostraka.internal, not for n3"),
         (None, 1, "the peer's certificate was rejected: unable to get local issuer certificate"),
     ],
 )

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from functools import partial
@@ -29,6 +30,7 @@ from ostraka_server.api.grpc.orca import Load, Trailers
 from ostraka_server.calls import errors
 from ostraka_server.calls.caller import set_caller
 from ostraka_server.calls.conditions import Condition
+from ostraka_server.logging_setup import LogLimiter, fields
 from ostraka_server.metrics.histogram import seconds
 from ostraka_server.tls.node_names import Check
 
@@ -47,6 +49,8 @@ _DEADLINE_SLACK_S = 0.1
 
 A client whose deadline passes cancels its RPC slightly before the deadline passes on the server.
 """
+
+log = logging.getLogger("ostraka.tls")
 
 
 class Conventions(NamedTuple):
@@ -129,6 +133,7 @@ class Interceptor(grpc.GenericRpcHandler):
         handshakes.
         """
         self.check_client = check_client
+        self.log_limiter = LogLimiter(clock)
         self.guard = guard
         self.conventions = conventions
         self.rpcs_max = rpcs_max
@@ -214,6 +219,8 @@ class _Rpc:
         """Make the client the current caller, and count the RPC as running or return the error that rejects it."""
         interceptor = self._interceptor
         if interceptor.check_client is not None and (problem := interceptor.check_client(chain_of(self._context))):
+            if interceptor.log_limiter.is_due(problem):  # The errors of etcd's API cannot carry the reason.
+                log.warning("client certificate rejected", extra=fields(peer=self._context.peer(), why=problem))
             why = f"the client certificate was rejected, because {problem}: use a certificate from tls.client_ca"
             return Condition.UNAUTHENTICATED.reply(why).error
         if interceptor.guard is not None:
