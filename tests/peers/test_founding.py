@@ -55,6 +55,8 @@ def test_init_forms_the_cluster_once(names: str) -> None:
         client = client_of(cluster, hosts[0])
         first = await client.init_cluster()
         assert (first.changed, first.founders) == (True, list(names))
+        levels = {group.machine.level for group in hosts[0].up.replicas.groups.values()}
+        assert levels == {HIGHEST}, "a restore can follow immediately"
         await client.put("key", "value")
         for host in hosts:
             again = await client_of(cluster, host).init_cluster()

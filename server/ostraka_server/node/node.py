@@ -162,7 +162,11 @@ class Node:
 
     def _services(self) -> Services:
         clock, random = self.surroundings.clock, self.surroundings.random
-        founding = Founding(self.config, self.handshake, self.peers, self.surroundings.sockets, clock)
+
+        def has_level(level: int) -> bool:
+            return self.serving is not None and self.serving.control.upgrade.is_complete(level)
+
+        founding = Founding(self.config, self.handshake, self.peers, self.surroundings.sockets, clock, has_level)
         return Services(
             self.gateway, self.status, self.load, self.config.limits, clock, random, self.access, self.audit, founding
         )

@@ -9,7 +9,7 @@ continues without the caller, also after a crash.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Final, TypeAlias
 
 from ostraka.clock import Clock
@@ -30,6 +30,8 @@ from ostraka_server.shard.transfer import within
 PROBE_SHARE, WAIT_SHARE = 0.6, 0.9
 """The shares of the caller's timeout after which the probes end, and after which the node responds."""
 
+POLL_S: Final = 0.05
+
 _REMEDY: Final = (
     "To return an empty node to that cluster, run `ostraka node replace`. To form a new cluster instead, stop all "
     "nodes of that cluster and empty their data directories"
@@ -42,7 +44,17 @@ _Responses: TypeAlias = Mapping[Address, list[Greeting | Exception]]
 class Founding:
     """Forms a cluster at an operator's request."""
 
-    def __init__(self, config: Config, handshake: Handshake, peers: Peers, sockets: Sockets, clock: Clock) -> None:
+    def __init__(
+        self,
+        config: Config,
+        handshake: Handshake,
+        peers: Peers,
+        sockets: Sockets,
+        clock: Clock,
+        has_level: Callable[[int], bool],
+    ) -> None:
+        """Create the component. `has_level` returns whether the node serves, and all groups have a feature level."""
+        self._has_level = has_level
         self._config = config
         self._handshake = handshake
         self._standing = handshake.standing
@@ -66,7 +78,8 @@ class Founding:
         responses = await self._probe_all(began + PROBE_SHARE * timeout_s)
         if not self._handshake.formed.is_set() and (error := self._begin(responses)) is not None:
             return error
-        if not await within(self._clock, began + WAIT_SHARE * timeout_s, self._handshake.formed.wait()):
+        deadline = began + WAIT_SHARE * timeout_s
+        if not await within(self._clock, deadline, self._handshake.formed.wait()):
             return Condition.FORMING.reply(
                 f"the cluster is being formed, and waits for {', '.join(standing.missing)}: check that all nodes are "
                 "running and can reach each other",
@@ -74,6 +87,9 @@ class Founding:
             )
         if self._handshake.announcement.identity not in self._handshake.announcement.members:
             return _rejected(f"node {node} has just been admitted to an existing cluster, so it needs no new one")
+        # Requests such as a restore fail until the first leaders have raised the feature level.
+        while not self._has_level(self._handshake.levels.formed_with) and self._clock.now() < deadline:
+            await self._clock.sleep(POLL_S)
         return self._response(changed=True)
 
     def _response(self, *, changed: bool) -> InitResponse:
