@@ -6,7 +6,7 @@ import asyncio
 import json
 from random import Random
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, create_autospec
 
 import grpc
 import pytest
@@ -22,6 +22,7 @@ from ostraka_server.api.grpc.orca import LoadService
 from ostraka_server.api.grpc.services import add_services, service_names
 from ostraka_server.api.v1.services import Services
 from ostraka_server.config import Limits
+from ostraka_server.peers.founding import Founding
 from ostraka_server.status.node_load import NodeLoad
 from tests.api.cluster import Cluster
 from tests.api.cluster_node import ClusterNode
@@ -43,7 +44,8 @@ def add_all(server: grpc.aio.Server, *, reflection: bool = True) -> None:
     health.serve(hosting(cluster.nodes["n1"]).table)
     load = NodeLoad(node.gateway, cluster.clock, float, lambda: None)
     policy, audit = Mock(PolicySource), AuditLog(cluster.clock)
-    services = Services(node.gateway, node.status, load, Limits(), cluster.clock, Random(0), policy, audit)
+    founding = create_autospec(Founding, instance=True)
+    services = Services(node.gateway, node.status, load, Limits(), cluster.clock, Random(0), policy, audit, founding)
     add_services(server, services, health, LoadService(load, cluster.clock), reflection=reflection)
 
 

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import create_autospec
 
 import grpc
 import pytest
@@ -27,6 +28,7 @@ from ostraka_server.api.v1.exchange_service import DENIAL_PAUSE_PER_CALL_S, DENI
 from ostraka_server.api.v1.watch_service import WatchService
 from ostraka_server.calls import errors
 from ostraka_server.config import Limits
+from ostraka_server.peers.founding import Founding
 from tests.access.guarded_node import GuardedNode, put, watch
 from tests.api.loads import SteadyLoad
 from tests.api.v1.test_command_services import Aborted, Context
@@ -180,7 +182,8 @@ async def test_a_node_without_a_policy_reports_no_keys_in_its_status(clock: Virt
     node = GuardedNode(clock)
     full = {"version": "1", "locks": [{"name": b"lock"}], "transactions": [{"anchor": b"key"}]}
     status: Any = SimpleNamespace(report=lambda with_samples: StatusResponse(**full))
-    service, node.source.policy = ClusterService(status, node.gateway), Policy()
+    founding = create_autospec(Founding, instance=True)
+    service, node.source.policy = ClusterService(status, node.gateway, founding), Policy()
     with acting_as(node.caller(None)):
         assert await service.Status(StatusRequest(), Context()) == StatusResponse(**full)
         node.source.rejection = errors.loading()
