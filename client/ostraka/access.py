@@ -100,18 +100,13 @@ class Access:
 
     @traced("change_policy")
     async def change(
-        self,
-        *changes: pb.PolicyChange,
-        if_version: int | None = None,
-        without: Names = (),
-        timeout: Duration | None = None,
+        self, *changes: pb.PolicyChange, if_version: int | None = None, timeout: Duration | None = None
     ) -> pb.ChangePolicyResponse:
         """Apply several changes atomically, and wait until the connected nodes enforce them.
 
         Args:
             changes: The changes, which are applied in order.
             if_version: Apply them only if this is the current access version, as `policy` returns it.
-            without: The nodes that may miss a change to the mode "on"; see `set_mode`.
             timeout: The time limit in seconds.
 
         Returns:
@@ -125,7 +120,6 @@ class Access:
             OutcomeUnknown: The changes may have been applied. Repeat the call.
         """
         client, request = self._client, pb.ChangePolicyRequest(changes=changes, if_version=if_version)
-        request.without.extend(_names(without))
         deadline = client._clock.now() + client._seconds(timeout)
         try:
             response = await client._record(_CHANGE_POLICY, request, deadline, write=True, action=_FEATURE)
@@ -139,19 +133,14 @@ class Access:
         return response
 
     @traced("set_access_mode")
-    async def set_mode(
-        self, mode: Mode, *, without: Names = (), timeout: Duration | None = None
-    ) -> pb.ChangePolicyResponse:
+    async def set_mode(self, mode: Mode, *, timeout: Duration | None = None) -> pb.ChangePolicyResponse:
         """Set the mode: "off" allows everything, "audit" also logs what would be denied, and "on" denies it.
 
-        To set "on", this client must have the credentials of an admin, and every node must respond, except those
-        that `without` names. Such a node serves its data to anyone until it has reached another node.
+        To set "on", this client must have the credentials of an admin.
         """
         if mode not in MODES:
             raise ValueError(f'mode must be "off", "audit" or "on"; got {mode!r}')
-        return await untraced(Access.change)(
-            self, pb.PolicyChange(set_mode=MODES[mode]), without=without, timeout=timeout
-        )
+        return await self._apply(pb.PolicyChange(set_mode=MODES[mode]), timeout)
 
     @traced("add_user")
     async def add_user(

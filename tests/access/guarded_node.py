@@ -51,6 +51,7 @@ class _Source:
     def __init__(self) -> None:
         self.policy = Policy()
         self.rejection: Reply | None = None
+        self.doubt: Reply | None = None
         self.listeners: list[Any] = []
 
 

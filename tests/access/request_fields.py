@@ -144,7 +144,7 @@ _OSTRAKA_RESTRICTED: Mapping[str, str] = {
     "RecordBackupRequest": "unix_ms forwarded",
     "ReadReplicaRequest": "shard start end revision",
     "ReadReplicaLeasesRequest": "shard after",
-    "ChangePolicyRequest": "changes if_version forwarded author without",
+    "ChangePolicyRequest": "changes if_version forwarded author",
     "ChangeAuthor": "token_hash certificate_names is_local_admin",
     "PolicyChange": "set_mode edit_user remove_user grant revoke remove_role add_token remove_token",
     "PolicyChange.EditUser": "name must_exist add_roles remove_roles add_certificates remove_certificates "

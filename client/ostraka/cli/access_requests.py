@@ -102,8 +102,8 @@ def warn_of_unconfirmed(change: ChangePolicyResponse) -> None:
     if change.unconfirmed_nodes:
         click.echo(
             f"warning: these nodes have not confirmed the change: {listed(change.unconfirmed_nodes)}. A node that is "
-            "cut off uses its previous permissions until access.stale_ms_max has passed or it reconnects. Only a node "
-            "that `ostraka access on --without` has skipped serves anyone until it reaches another node. `ostraka "
-            "access status` shows whether a node has caught up.",
+            "cut off uses its previous permissions until access.stale_ms_max has passed or it reconnects. A node that "
+            "has also missed the creation of the first admin serves its data to anyone until it reaches another node. "
+            "`ostraka access status` shows whether a node has caught up.",
             err=True,
         )

@@ -244,8 +244,7 @@ class Cluster:
         token = access.create_token(name).token
 
         def enforce() -> None:
-            down = [node.name for node in self._nodes if node.state != "running"]
-            unconfirmed = access.set_mode("on", without=down).unconfirmed_nodes
+            unconfirmed = access.set_mode("on").unconfirmed_nodes
             if late := [node.name for node in self._nodes if node.state == "running" and node.name in unconfirmed]:
                 raise _NotYet(f"{', '.join(late)} did not confirm the change")
 

@@ -506,7 +506,6 @@ class ChangePolicyRequest(_message.Message):
     IF_VERSION_FIELD_NUMBER: _builtins.int
     FORWARDED_FIELD_NUMBER: _builtins.int
     AUTHOR_FIELD_NUMBER: _builtins.int
-    WITHOUT_FIELD_NUMBER: _builtins.int
     if_version: _builtins.int
     """If set, the request fails with CHANGE_REJECTED unless this is the current access version."""
     forwarded: _builtins.bool
@@ -515,12 +514,6 @@ class ChangePolicyRequest(_message.Message):
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___PolicyChange]: ...
     @_builtins.property
     def author(self) -> _common_pb2.ChangeAuthor: ...
-    @_builtins.property
-    def without(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Since 0.4, a change that turns access control on fails with CHANGE_REJECTED unless all nodes except these respond.
-        Such a node serves its data to anyone until it has reached another node.
-        """
-
     def __init__(
         self,
         *,
@@ -528,11 +521,10 @@ class ChangePolicyRequest(_message.Message):
         if_version: _builtins.int | None = ...,
         forwarded: _builtins.bool = ...,
         author: _common_pb2.ChangeAuthor | None = ...,
-        without: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_if_version", b"_if_version", "author", b"author", "if_version", b"if_version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_if_version", b"_if_version", "author", b"author", "changes", b"changes", "forwarded", b"forwarded", "if_version", b"if_version", "without", b"without"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_if_version", b"_if_version", "author", b"author", "changes", b"changes", "forwarded", b"forwarded", "if_version", b"if_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__if_version: _TypeAlias = _typing.Literal["if_version"]  # noqa: Y015
     _WhichOneofArgType__if_version: _TypeAlias = _typing.Literal["_if_version", b"_if_version"]  # noqa: Y015

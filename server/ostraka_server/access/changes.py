@@ -311,6 +311,11 @@ def is_admin(policy: Policy, author: ChangeAuthor, now_ms: int) -> bool:
     return user is not None and _has_admin(policy, user)
 
 
+def has_admin_with_credentials(policy: Policy) -> bool:
+    """Return whether some user could turn access control on. This does not depend on the expiry of tokens."""
+    return any((user.tokens or user.certificates) and _has_admin(policy, user) for user in policy.users.values())
+
+
 def _is_as_requested(user: User, edit: PolicyChange.EditUser) -> bool:
     """Return whether a user is what `edit` would create, apart from its tokens."""
     has_limits = all(getattr(user.limits, limit) == getattr(edit, limit) for limit in _LIMITS)

@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 from google.protobuf.message import DecodeError
 
@@ -22,7 +22,7 @@ from ostraka.v1.kv_pb2 import Compare, GetRequest
 from ostraka.v1.restore_pb2 import RestoreSettingsRequest, RestoreSettingsResponse
 from ostraka_server.access.changes import ChangeError, Draft, check_lockout, is_admin, rejected
 from ostraka_server.access.lifetimes import Lifetimes
-from ostraka_server.access.pages import HEAD_KEY, PAGES, POLICY_BYTES_MAX, PREFIX, page_key
+from ostraka_server.access.pages import HEAD_KEY, PAGES, POLICY_BYTES_MAX, PREFIX, StoredPolicy, page_key
 from ostraka_server.access.policy import Policy
 from ostraka_server.access.source import CHECK_INTERVAL_S, PolicySource
 from ostraka_server.calls import errors
@@ -54,20 +54,7 @@ REPAIR_TIMEOUT_S: Final = 5.0
 Edit = Callable[[Draft], None]
 """Changes a draft, or raises ChangeError. It runs in a worker thread."""
 
-Check = Callable[[Policy, Policy, int], None]
-"""Gets the old policy, the new one and the Unix time in milliseconds. It raises ChangeError to reject the change."""
-
 log = logging.getLogger("ostraka.access")
-
-
-class _Version(NamedTuple):
-    """A version of the policy that is not stored yet."""
-
-    policy: Policy
-    head: PolicyHead | None
-    """None if the policy is unchanged."""
-    pages: Mapping[int, bytes]
-    """The pages that it changes."""
 
 
 class _Failed(Exception):
@@ -97,26 +84,23 @@ class PolicyEditor:
 
     async def run(self) -> None:
         """Repair the stored policy whenever this node leads the system group, until cancelled."""
-        source, lifetimes = self._source, Lifetimes()
+        lifetimes = Lifetimes()
         while True:
             await self._clock.sleep(CHECK_INTERVAL_S)
-            lifetimes.observe(source.policy, self._clock.now())
+            lifetimes.observe(self._source.policy, self._clock.now())
             if self._system.group.leads:
                 overdue = lifetimes.overdue(self._clock.now(), self._wall.unix_ms())
-                if overdue or source.stored.head.prepares_mode_on or not source.replica_has_newest:
+                if overdue or not self._source.replica_has_newest:
                     async with self._writing:
                         with suppress(ChangeError, _Failed):
                             await self._repair(overdue, self._clock.now() + REPAIR_TIMEOUT_S)
 
     async def _repair(self, overdue: Sequence[bytes], deadline: float) -> None:
-        """Replace the versions that a recovery has lost, end an abandoned preparation, and remove overdue tokens."""
+        """Replace the versions that a recovery has lost, and remove the tokens with these hashes."""
         revision = await self._refresh(deadline)
-        if self._source.stored.head.prepares_mode_on:
-            await self._write_head(revision, deadline, prepares_mode_on=False)
-        elif overdue:
-            ids = [token_hash[:ID_BYTES] for token_hash in overdue]
+        if ids := [token_hash[:ID_BYTES] for token_hash in overdue]:
             changes = [pb.PolicyChange(remove_token=each) for each in ids]
-            await self._commit(await self._draft(lambda draft: draft.apply(changes)), revision, deadline)
+            await self._commit(lambda draft: draft.apply(changes), lambda *_: None, revision, deadline)
             log.warning(
                 "removed tokens whose TTL has passed before their time of expiry: check the clocks of the nodes",
                 extra=fields(ids=", ".join(each.hex() for each in ids)),
@@ -131,6 +115,10 @@ class PolicyEditor:
         deadline = self._clock.now() + TIMEOUT_FRACTION * timeout_s
 
         def edit(draft: Draft) -> None:
+            if request.HasField("if_version") and request.if_version != draft.base.version:
+                raise rejected(
+                    f"the access version is {draft.base.version} and not {request.if_version}: read the policy again"
+                )
             draft.apply(request.changes)
 
         def check(before: Policy, after: Policy, now_ms: int) -> None:
@@ -139,24 +127,13 @@ class PolicyEditor:
         try:
             async with self._writing:
                 revision = await self._refresh(deadline)
-                before = self._source.policy
-                if request.HasField("if_version") and request.if_version != before.version:
-                    raise rejected(
-                        f"the access version is {before.version} and not {request.if_version}: read the policy again"
-                    )
-                new = await self._draft(edit, check)
-                if before.mode != ACCESS_ON == new.policy.mode and not self._source.is_alone:
-                    revision = await self._prepare_mode_on(request.without, revision, deadline)
-                    new = await self._draft(edit, check)
-                version = await self._commit(new, revision, deadline)
+                before = self._source.policy.version
+                version = await self._commit(edit, check, revision, deadline)
         except (ChangeError, _Failed) as failure:
             return failure.reply
-        missing = await self._confirmations(version, deadline)
+        missing, enforced = await self._confirmations(version, deadline)
         return pb.ChangePolicyResponse(
-            version=version,
-            changed=version != before.version,
-            unconfirmed_nodes=missing,
-            enforced=self._source.is_enforced(version),
+            version=version, changed=version != before, unconfirmed_nodes=missing, enforced=enforced
         )
 
     async def restore(self, request: RestoreSettingsRequest, timeout_s: float) -> RestoreSettingsResponse | Reply:
@@ -178,13 +155,11 @@ class PolicyEditor:
                 revision, version = await self._refresh(deadline), self._source.policy.version
                 if not await self._revision_of(marker, deadline):
                     edit, check = partial(_restore, access), partial(_check_restorer, request.author)
-                    # A restore may place the same grants in the pages differently, which must not make it fail.
-                    new = await self._draft(edit, check, size_max=2 * POLICY_BYTES_MAX)
-                    version = await self._commit(new, revision, deadline, {marker: b"", **settings}, marker)
+                    version = await self._commit(edit, check, revision, deadline, {marker: b"", **settings}, marker)
         except (ChangeError, _Failed) as failure:
             return failure.reply
-        missing = await self._confirmations(version, deadline)
-        if access and (not self._source.is_enforced(version) or self._source.is_awaited(version)):
+        missing, enforced = await self._confirmations(version, deadline)
+        if access and (not enforced or self._source.is_awaited(version)):
             return Condition.CHANGE_NOT_RECORDED.reply(
                 f"the restored access policy is not enforced on {', '.join(missing)} yet: try again",
                 surely_not_done=False,
@@ -197,43 +172,8 @@ class PolicyEditor:
         is_too_low = not system.lost and system.machine.level < Level.ACCESS
         return self._admin.too_low(what, Level.ACCESS) if is_too_low else None
 
-    async def _confirmations(self, version: int, deadline: float) -> list[str]:
-        """Wait for the connected nodes to confirm a version, and return the names of all that have not."""
-        await self._wait_while(partial(self._source.is_awaited, version), deadline)
-        return sorted(node.name for node in self._source.unconfirmed(version))
-
-    async def _wait_while(self, is_awaited: Callable[[], object], deadline: float) -> None:
-        await self._source.wait_while(is_awaited, min(deadline, self._clock.now() + CONFIRM_S_MAX))
-
-    async def _prepare_mode_on(self, without: Sequence[str], revision: int, deadline: float) -> int:
-        """Make sure that only the nodes `without` can miss the change to mode `on`. Raises ChangeError and _Failed.
-
-        Return the new revision of the head. If no change follows, `run` ends the preparation.
-        """
-        version = await self._write_head(revision, deadline, prepares_mode_on=True)
-
-        def missing() -> list[str]:
-            return sorted(node.name for node in self._source.unconfirmed(version) if node.name not in without)
-
-        await self._wait_while(missing, deadline)
-        if missing():
-            raise rejected(
-                f"access control was not turned on, because these nodes have not responded: {', '.join(missing())}. A "
-                "node that misses this change serves its data to anyone. Start them and try again, or accept that risk "
-                "with `ostraka access on --without NODE`"
-            )
-        revision = await self._refresh(deadline)
-        if self._source.policy.version != version:
-            raise _Failed(_interrupted())
-        return revision
-
-    async def _write_head(self, revision: int, deadline: float, *, prepares_mode_on: bool) -> int:
-        """Store a version that has the same users, roles and mode, and return its number. Raises _Failed."""
-        head = PolicyHead()
-        head.CopyFrom(self._source.stored.head)
-        head.version, head.prepares_mode_on = head.version + 1, prepares_mode_on
-        await self._write(head, {}, revision, deadline)
-        return head.version
+    async def _confirmations(self, version: int, deadline: float) -> tuple[list[str], bool]:
+        return await self._source.await_confirmations(version, min(deadline, self._clock.now() + CONFIRM_S_MAX))
 
     async def _refresh(self, deadline: float) -> int:
         """Make the source's policy the stored one, and return the revision of its head. Raises _Failed.
@@ -259,44 +199,44 @@ class PolicyEditor:
             )
             await self._write(head, stored.pages, row.mod_revision, deadline)
 
-    async def _draft(self, edit: Edit, check: Check = lambda *_: None, size_max: int = POLICY_BYTES_MAX) -> _Version:
-        """Return the edited policy, which is the current one if nothing changes. Raises ChangeError and _Failed."""
-        stored, now_ms = self._source.stored, self._wall.unix_ms()
+    async def _commit(
+        self,
+        edit: Edit,
+        check: Callable[[Policy, Policy, int], None],
+        revision: int,
+        deadline: float,
+        others: Mapping[bytes, bytes] | None = None,
+        absent: bytes = b"",
+    ) -> int:
+        """Store the edited policy and the rows `others`, and return its version. Raises ChangeError and _Failed.
 
-        def build() -> _Version:
+        `revision` comes from `_refresh`. `check` gets the old policy, the new one and the time. The key `absent`, if
+        given, must not exist.
+        """
+        stored, now_ms = self._source.stored, self._wall.unix_ms()
+        # A restore may place the same grants in the pages slightly differently, which must not make it fail.
+        size_max = 2 * POLICY_BYTES_MAX if others else max(POLICY_BYTES_MAX, stored.size)
+
+        def prepare() -> tuple[StoredPolicy, dict[int, bytes]]:
             draft = Draft(stored.policy, now_ms)
             edit(draft)
             pages = stored.changed_pages(draft)
             if not pages and draft.mode == stored.policy.mode:
-                return _Version(stored.policy, None, pages)
+                return stored, pages
             new = stored.updated(stored.next_head(draft, stored.policy.version + 1, pages), pages)
-            if new.size > max(size_max, stored.size):
+            if new.size > size_max:
                 raise ChangeError(
                     f"the users, roles and tokens would take {new.size} bytes, and the limit is {POLICY_BYTES_MAX}: "
                     "remove unused ones, or grant prefixes instead of single keys",
                     Condition.TOO_LARGE,
                 )
             check(stored.policy, new.policy, now_ms)
-            return _Version(new.policy, new.head, pages)
+            return new, pages
 
-        version = await self._source.in_thread(build)
-        self._check_mode(stored.policy.mode, version.policy.mode)
-        return version
-
-    async def _commit(
-        self,
-        new: _Version,
-        revision: int,
-        deadline: float,
-        others: Mapping[bytes, bytes] | None = None,
-        absent: bytes = b"",
-    ) -> int:
-        """Store the result of `_draft` and the rows `others`, and return the policy's version. Raises _Failed.
-
-        `revision` comes from `_refresh`. The key `absent`, if given, must not exist.
-        """
-        if new.head is not None or others:
-            await self._write(new.head, new.pages, revision, deadline, others, absent)
+        new, pages = await self._source.in_thread(prepare)
+        self._check_mode(stored.policy.mode, new.policy.mode)
+        if new is not stored or others:
+            await self._write(None if new is stored else new.head, pages, revision, deadline, others, absent)
         return new.policy.version
 
     def _check_mode(self, before: pb.AccessMode.ValueType, after: pb.AccessMode.ValueType) -> None:

@@ -27,6 +27,12 @@ _WAY_OUT: Final = (
     "setting access.admin_token_file as --token-file (see docs/access.md)"
 )
 
+IN_DOUBT: Final = (
+    "cannot reach a majority of the system group's voters, so access control may have been turned on without it: use "
+    "another node, start the stopped nodes, or repair the network. Until then, this node serves data only to a user "
+    "who has the permission, or with the emergency token in its access.admin_token_file (see docs/access.md)"
+)
+
 
 class Stamp(NamedTuple):
     """A version of the policy, and its mode."""
@@ -95,21 +101,23 @@ class Freshness:
     def __init__(self, saved: Stamp | None, silence_s_max: float) -> None:
         """Start from the version that the node has saved. None means that the file is damaged."""
         self.newest = saved or Stamp()
-        """The newest version that is known to have been committed. Its mode is `on` while that is being prepared."""
+        """The newest version that is known to have been committed."""
         self.enforced = Stamp()
         self.is_unsure = saved is None
         """Whether the mode is unknown. That ends when the node has a replica and has had contact with a majority."""
+        self.is_in_doubt = False
+        """Whether access control may have been turned on without this node's knowledge, as of the last `judge`."""
         self.contact = Contact()
+        self._has_admin = False
         self._silence_s_max = silence_s_max
         self._heard: dict[ReplicaId, _Heard] = {}
         self._awaited = deque[tuple[int, float]]()
         """The versions above `enforced`, and since when each is known."""
         self._was_current = False
 
-    def enforce(self, stamp: Stamp, *, prepares_mode_on: bool = False) -> None:
-        """Record the version that the node enforces from now on."""
-        self.enforced = stamp
-        self.newest = max(Stamp(stamp.version, ACCESS_ON) if prepares_mode_on else stamp, self.newest)
+    def enforce(self, stamp: Stamp, *, has_admin: bool = False) -> None:
+        """Record the version that the node enforces from now on, and whether it has an admin with credentials."""
+        self.enforced, self.newest, self._has_admin = stamp, max(stamp, self.newest), has_admin
         while self._awaited and self._awaited[0][0] <= stamp.version:
             self._awaited.popleft()
 
@@ -135,13 +143,15 @@ class Freshness:
         contact_until = self.contact.at + self._silence_s_max
         has_contact, until = now < contact_until, inf
         remedy = "use another node" if has_contact else _WAY_OUT
+        may_turn_on = own.mode != ACCESS_ON and (self._has_admin or own.version < newest.version)
+        self.is_in_doubt = may_turn_on and not has_contact
         if own.version < newest.version and (own.mode, newest.mode) != (ACCESS_OFF, ACCESS_OFF):
             # A node that has just started, or that does not enforce anything yet, has no reason to trust its version.
             has_grace = self._was_current and (own.mode == ACCESS_ON or newest.mode != ACCESS_ON)
             until = self._awaited[0][1] + BEHIND_S_MAX if has_grace else -inf
             if now >= until:
                 return f"has not received the current access policy yet: {remedy}", inf
-        if ACCESS_ON in (own.mode, newest.mode) or self.is_unsure:
+        if own.mode == ACCESS_ON or self.is_unsure:
             if not has_contact:
                 why = "cannot reach a majority of the system group's voters, so its access policy may be out of date"
                 return f"{why}: {remedy}", inf
@@ -149,7 +159,7 @@ class Freshness:
         if self.is_unsure:
             return f"has a damaged access.json, and has not received the current access policy yet: {remedy}", inf
         self._was_current |= has_contact and own.version == newest.version
-        return "", until
+        return "", min(until, contact_until) if may_turn_on and has_contact else until
 
     def resolve_doubt(self) -> None:
         """Record that the node has read its replica, which makes up for a damaged file together with a majority."""

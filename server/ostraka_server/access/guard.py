@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from math import inf
@@ -42,6 +42,9 @@ EXPIRY_CHECK_S: Final = 1.0
 
 _BEFORE_FORMATION: Final = frozenset(f"/ostraka.v1.Cluster/{name}" for name in ("Init", "Status", "Members"))
 """The RPCs that a node serves before it has any policy. They form a cluster, or show why the node is not in one."""
+
+_RECOVERY: Final = frozenset({"/ostraka.v1.Recovery/Recover", "/ostraka.v1.Recovery/Inspect"})
+"""The RPCs for admins that stay open on a node that may have missed the change to mode `on`. They return no data."""
 
 _AUDITS_ITSELF: Final = "/ostraka.v1.Access/ChangePolicy"
 _EXPIRED: Final = (
@@ -294,7 +297,7 @@ class ClientCaller(Caller):
     def open(self, method: str, *, is_stream: bool = False) -> Reply | None:
         """Admit an RPC like `check_rpc`, and count it if it is a stream. Call `close` when it has ended."""
         source = self._source
-        if not source.policy.mode and source.rejection is None:
+        if not source.policy.mode and source.rejection is None and source.doubt is None:
             self._streams = is_stream
             return None
         if (rejection := self.check_rpc(method)) is not None or not is_stream or METHODS.get(method) is Audience.ANYONE:
@@ -318,6 +321,8 @@ class ClientCaller(Caller):
         """Return the error that rejects the RPC with this path, or None if the caller may start it."""
         source, audience = self._source, METHODS.get(method)
         mode, staleness = source.policy.mode, source.rejection
+        if audience is Audience.ADMINS and method not in _RECOVERY and (doubt := self._in_doubt([Need(ADMIN)])):
+            return doubt
         if audience is Audience.ANYONE or (not mode and staleness is None):
             return None
         identity = self._identify()
@@ -346,8 +351,8 @@ class ClientCaller(Caller):
 
     def check_admin(self, method: str) -> Reply | None:
         """Return the error unless the caller is an admin. It is for an RPC of which only some requests need one."""
-        if not self._source.policy.mode:
-            return None
+        if (doubt := self._in_doubt([Need(ADMIN)])) is not None or not self._source.policy.mode:
+            return doubt
         if (identity := self._identify()) is None:
             return self._unauthenticated(method)
         if not identity.rights.is_admin:
@@ -359,6 +364,8 @@ class ClientCaller(Caller):
 
     def admit(self, call: Call) -> Reply | None:
         source, identity = self._source, None
+        if source.doubt is not None and (doubt := self._in_doubt(needs_of(call.spec, call.request))) is not None:
+            return doubt
         if source.policy.mode or source.rejection is not None:
             if (rejection := self._check(call.spec, call.request, call.size, len(call.command))) is not None:
                 return rejection
@@ -370,6 +377,8 @@ class ClientCaller(Caller):
         return None
 
     def admit_request(self, spec: CommandSpec[Any], request: Message) -> Reply | None:
+        if self._source.doubt is not None and (doubt := self._in_doubt(needs_of(spec, request))) is not None:
+            return doubt
         if self._source.policy.mode or self._source.rejection is not None:
             return self._check(spec, request, 1, None)
         return None
@@ -386,7 +395,7 @@ class ClientCaller(Caller):
         if source.rejection is not None and not self.is_local_admin:
             return source.rejection
         if source.policy.mode != ACCESS_ON:
-            return None
+            return None if spec is None or source.doubt is None else self._in_doubt(needs_of(spec, request))
         if (identity := self._identify()) is None:
             return self._unauthenticated("request" if spec is None else spec.name)
         for need in () if spec is None else needs_of(spec, request):
@@ -464,6 +473,14 @@ class ClientCaller(Caller):
             bounds = spec.bounds(request)
             self._guard.audit.admin(identity.name, self.peer, spec.name, f"at {show(bounds.start)}" if bounds else "")
         return None
+
+    def _in_doubt(self, needs: Iterable[Need | None]) -> Reply | None:
+        """Return the error if the node may have missed the change to mode `on`, which would deny these needs."""
+        if self._source.doubt is None:
+            return None
+        identity = self._identify()
+        is_allowed = identity is not None and all(need is not None and identity.rights.allows(need) for need in needs)
+        return None if is_allowed else self._source.doubt
 
     def _follow(self, call: Call, identity: _Identity | None) -> Reply | None:
         """Arrange for a long poll to end as soon as it is no longer allowed, or return the error that rejects it."""

@@ -12,7 +12,8 @@ from typing import TypeVar
 from ostraka.clock import Clock, Timer
 from ostraka.v1.access_pb2 import AccessMode
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.access.freshness import Freshness, Stamp
+from ostraka_server.access.changes import has_admin_with_credentials
+from ostraka_server.access.freshness import IN_DOUBT, Freshness, Stamp
 from ostraka_server.access.pages import HEAD_KEY, StoredPolicy, page_key
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.config import Config
@@ -61,8 +62,10 @@ class PolicySource:
         """It is replaced by a new object on each change."""
         self.rejection: Reply | None = None
         """The error for clients while the policy is unknown or too stale. It applies whatever `policy.mode` is."""
+        self.doubt: Reply | None = None
+        """The error for requests for data that mode `on` would deny, while the node may have missed a change to it."""
         self.listeners: list[Callable[[], object]] = []
-        """Called after `policy` has been replaced, and when `rejection` has changed."""
+        """Called after `policy` has been replaced, and when `rejection` or `doubt` has changed."""
         self.exposure: Callable[[], str] = cache(partial(exposure_of, config))
         """Returns why access control could be bypassed or overheard at this node, or ""."""
         self._roster, self._peers, self._links, self._storage, self._clock = roster, peers, links, storage, clock
@@ -94,11 +97,6 @@ class PolicySource:
     def replica_has_newest(self) -> bool:
         """Whether the local replica had the newest known version when it was last read."""
         return self._replica_version >= self.newest.version
-
-    @property
-    def is_alone(self) -> bool:
-        """Whether the cluster has no other node."""
-        return len(self._roster.directory.admitted) == 1
 
     async def open(self, system: HostedGroup) -> None:
         """Read the policy from the node's replica of the system group."""
@@ -161,12 +159,16 @@ class PolicySource:
         """Return the admitted nodes that have not confirmed a version."""
         return [node for node in self._roster.directory.admitted if not self._has_confirmed(node, version)]
 
-    async def wait_while(self, is_awaited: Callable[[], object], deadline: float) -> None:
-        """Wait until confirmations have made `is_awaited` return a false value, or until the deadline."""
-        while (now := self._clock.now()) < deadline and is_awaited():
-            await within(self._clock, min(deadline, now + LAST_RETRY_S), self._progress.wait())
+    async def await_confirmations(self, version: int, deadline: float) -> tuple[list[str], bool]:
+        """Wait until all connected nodes have confirmed a version, or until the deadline.
 
-    def is_enforced(self, version: int) -> bool:
+        Return the names of the nodes that have not confirmed it, and whether enough nodes have.
+        """
+        while (now := self._clock.now()) < deadline and self.is_awaited(version):
+            await within(self._clock, min(deadline, now + LAST_RETRY_S), self._progress.wait())
+        return sorted(node.name for node in self.unconfirmed(version)), self._is_enforced(version)
+
+    def _is_enforced(self, version: int) -> bool:
         """Return whether a version is confirmed widely enough that every other node learns of it or becomes stale.
 
         That needs a majority of the system group's voters. A node of release 0.3 relies on a majority of all nodes.
@@ -242,7 +244,7 @@ class PolicySource:
         self._note_contact(node, message)
         if self.newest != known or self._freshness.is_unsure:
             self._news.set()
-        if self.newest != known or self._problem:
+        if self.newest != known or self._problem or self.doubt is not None:
             self._judge()
         if state.confirmed:
             self._note_progress()
@@ -277,7 +279,7 @@ class PolicySource:
     def _enforce(self, stored: StoredPolicy, slot: int) -> None:
         before, policy, is_news = self.policy, stored.policy, stored.policy.version > self.newest.version
         self.stored, self.policy, self._slot = stored, policy, slot
-        self._freshness.enforce(Stamp(policy.version, policy.mode), prepares_mode_on=stored.head.prepares_mode_on)
+        self._freshness.enforce(Stamp(policy.version, policy.mode), has_admin=has_admin_with_credentials(policy))
         if policy.mode != before.mode:
             mode = AccessMode.Name(policy.mode).removeprefix("ACCESS_").lower()
             log.info("access control", extra=fields(mode=mode, version=policy.version))
@@ -292,7 +294,7 @@ class PolicySource:
             self._send_report()
 
     def _judge(self, *, has_changed: bool = False) -> None:
-        """Update `rejection`, arrange to do so again when time alone may change it, and call the listeners."""
+        """Update the errors, arrange to do so again when time alone may change them, and call the listeners."""
         self._hear_own_replica()
         problem, until = self._freshness.judge(self._clock.now())
         if until < self._judge_at:
@@ -302,13 +304,18 @@ class PolicySource:
         if problem != self._problem:
             self._problem, has_changed = problem, True
             self.rejection = Condition.LOADING.reply(f"node {self._roster.own.name} {problem}") if problem else None
+        if self._freshness.is_in_doubt != (self.doubt is not None):
+            has_changed, message = True, f"node {self._roster.own.name} {IN_DOUBT}"
+            self.doubt = Condition.LOADING.reply(message) if self._freshness.is_in_doubt else None
         if has_changed:
             for listener in tuple(self.listeners):
                 listener()
 
     def _on_timer(self) -> None:
-        before, self._judge_at = self._problem, inf
+        before, doubt, self._judge_at = self._problem, self.doubt, inf
         self._judge()
+        if self.doubt is not None and doubt is None:
+            log.warning("checking permissions although access control is not on", extra=fields(why=IN_DOUBT))
         if self._problem and not before:
             log.warning("rejecting clients, because the access policy is too stale", extra=fields(why=self._problem))
 

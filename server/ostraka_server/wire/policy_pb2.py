@@ -25,15 +25,15 @@ _sym_db = _symbol_database.Default()
 from ostraka.v1 import access_pb2 as ostraka_dot_v1_dot_access__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n ostraka_server/wire/policy.proto\x12\x13ostraka_server.wire\x1a\x17ostraka/v1/access.proto\"\x8a\x01\n\nPolicyHead\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12$\n\x04mode\x18\x02 \x01(\x0e\x32\x16.ostraka.v1.AccessMode\x12\x15\n\rpage_versions\x18\x03 \x03(\x04\x12\x14\n\x0c\x63hanges_lost\x18\x04 \x01(\x08\x12\x18\n\x10prepares_mode_on\x18\x05 \x01(\x08\"N\n\nPolicyPage\x12\x1f\n\x05users\x18\x01 \x03(\x0b\x32\x10.ostraka.v1.User\x12\x1f\n\x05roles\x18\x02 \x03(\x0b\x32\x10.ostraka.v1.Roleb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n ostraka_server/wire/policy.proto\x12\x13ostraka_server.wire\x1a\x17ostraka/v1/access.proto\"p\n\nPolicyHead\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12$\n\x04mode\x18\x02 \x01(\x0e\x32\x16.ostraka.v1.AccessMode\x12\x15\n\rpage_versions\x18\x03 \x03(\x04\x12\x14\n\x0c\x63hanges_lost\x18\x04 \x01(\x08\"N\n\nPolicyPage\x12\x1f\n\x05users\x18\x01 \x03(\x0b\x32\x10.ostraka.v1.User\x12\x1f\n\x05roles\x18\x02 \x03(\x0b\x32\x10.ostraka.v1.Roleb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'ostraka_server.wire.policy_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_POLICYHEAD']._serialized_start=83
-  _globals['_POLICYHEAD']._serialized_end=221
-  _globals['_POLICYPAGE']._serialized_start=223
-  _globals['_POLICYPAGE']._serialized_end=301
+  _globals['_POLICYHEAD']._serialized_start=82
+  _globals['_POLICYHEAD']._serialized_end=194
+  _globals['_POLICYPAGE']._serialized_start=196
+  _globals['_POLICYPAGE']._serialized_end=274
 # @@protoc_insertion_point(module_scope)

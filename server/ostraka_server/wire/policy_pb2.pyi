@@ -32,13 +32,10 @@ class PolicyHead(_message.Message):
     MODE_FIELD_NUMBER: _builtins.int
     PAGE_VERSIONS_FIELD_NUMBER: _builtins.int
     CHANGES_LOST_FIELD_NUMBER: _builtins.int
-    PREPARES_MODE_ON_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     mode: _access_pb2.AccessMode.ValueType
     changes_lost: _builtins.bool
     """True if this version has replaced versions that a recovery lost."""
-    prepares_mode_on: _builtins.bool
-    """True if the next version may turn access control on. A node that has confirmed this one cannot miss that."""
     @_builtins.property
     def page_versions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """For each page, the version that last wrote it, or 0."""
@@ -50,11 +47,10 @@ class PolicyHead(_message.Message):
         mode: _access_pb2.AccessMode.ValueType = ...,
         page_versions: _abc.Iterable[_builtins.int] | None = ...,
         changes_lost: _builtins.bool = ...,
-        prepares_mode_on: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes_lost", b"changes_lost", "mode", b"mode", "page_versions", b"page_versions", "prepares_mode_on", b"prepares_mode_on", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes_lost", b"changes_lost", "mode", b"mode", "page_versions", b"page_versions", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

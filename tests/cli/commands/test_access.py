@@ -14,7 +14,7 @@ from ostraka import aio, tokens
 from ostraka.cli.app import run
 from ostraka.cli.session import Session
 from ostraka.testing import Cluster
-from ostraka.v1.access_pb2 import ChangePolicyRequest, ChangePolicyResponse, GetPolicyResponse
+from ostraka.v1.access_pb2 import ChangePolicyResponse, GetPolicyResponse
 from tests.cli.fakes import Outcome
 from tests.client.fake_cluster import FakeCluster
 
@@ -164,16 +164,6 @@ def test_the_test_kit_works_with_access_control_across_a_restart_and_a_reset(clu
 
 
 @pytest.mark.e2e
-@pytest.mark.long
-def test_the_test_kit_adds_its_first_user_while_a_node_is_down():
-    with Cluster(nodes=3) as cluster:
-        cluster.nodes[2].kill()
-        shop = cluster.client(token=cluster.add_user("shop", prefix="shop/"), timeout=60)
-        with pytest.raises(sdk.PermissionDenied):
-            shop.get("other")
-
-
-@pytest.mark.e2e
 def test_a_blocking_client_follows_its_token_file(cluster, tmp_path):
     (file := tmp_path / "shop.token").write_text(cluster.add_user("shop", prefix="shop/"))
     shop, access = cluster.client(token_file=file, timeout=60), cluster.client(timeout=60).access
@@ -199,19 +189,6 @@ def test_a_change_names_unconfirmed_nodes_and_fails_without_a_majority(capfdbina
     outcome = Outcome(run(["token", "create", "shop"], session), *capfdbinary.readouterr())
     assert (outcome.code, bool(outcome.out)) == (code, not code)
     assert ", ".join(late).encode() in outcome.err
-
-
-def test_turning_access_on_passes_the_skipped_nodes_and_warns_about_them(capfdbinary):
-    class Skipping(FakeCluster):
-        async def unary(self, address, method, request, timeout):
-            if not method.endswith("ChangePolicy"):
-                return await super().unary(address, method, request, timeout)
-            skipped = ChangePolicyRequest.FromString(request).without
-            return ChangePolicyResponse(changed=True, unconfirmed_nodes=skipped, enforced=True).SerializeToString()
-
-    session = Session(connect=lambda *_: aio.Client("a1:1", _transport=Skipping(), timeout=60))
-    outcome = Outcome(run(["access", "on", "--without", "n3"], session), *capfdbinary.readouterr())
-    assert outcome.code == 0 and b"n3" in outcome.err and b"serves anyone" in outcome.err
 
 
 def test_the_status_warns_if_a_recovery_has_lost_changes(capfdbinary):

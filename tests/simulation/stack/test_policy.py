@@ -9,7 +9,6 @@ from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -20,24 +19,18 @@ from ostraka.backup.restore import restore
 from ostraka.backup.restore_steps import Steps
 from ostraka.errors import ChangeNotEnforced, ChangeRejected, InvalidRequest, NotUpgraded, RestoreRejected, TooLarge
 from ostraka.v1.access_pb2 import ACCESS_OFF, ACCESS_ON, ADMIN, READ, WRITE, ChangePolicyRequest, PolicyChange
-from ostraka.v1.backup_pb2 import ReadReplicaRequest
-from ostraka.v1.cluster_pb2 import StatusRequest
-from ostraka.v1.common_pb2 import SERIALIZABLE
 from ostraka.v1.exchange_pb2 import Command
-from ostraka.v1.kv_pb2 import GetRequest
-from ostraka.v1.watch_pb2 import WatchRequest
 from ostraka_server.access.editor import CHANGE_POLICY
 from ostraka_server.access.freshness import Stamp
 from ostraka_server.access.pages import HEAD_KEY, page_key
 from ostraka_server.config import Access
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.logging_setup import JsonFormatter
-from ostraka_server.wire import etcd_pb2 as etcd
 from tests.simulation.stack import recovery
 from tests.simulation.stack.access_setup import silence_the_system_group
 from tests.simulation.stack.cluster import Cluster, SimulatedClient, run
 from tests.simulation.stack.host import Host
-from tests.simulation.stack.rpcs import Rpc, call
+from tests.simulation.stack.rpcs import Rpc
 from tests.simulation.stack.streams import Credentials
 from tests.simulation.stack.test_restore import before_each_step, directly
 
@@ -56,8 +49,6 @@ SETUP = [
     PolicyChange(add_token={"user": "shop", "hash": tokens.hash_of(SHOP)}),
 ]
 TURN_ON = PolicyChange(set_mode=ACCESS_ON)
-ON = 2
-"""The version after `turn_on`. The first version prepares the nodes."""
 
 
 async def turn_on(cluster: Cluster) -> SimulatedClient:
@@ -100,7 +91,7 @@ async def start(cluster: Cluster, hosts: Iterable[Host]) -> None:
 def test_a_change_through_any_node_is_enforced_everywhere_when_it_returns() -> None:
     async def scenario(cluster: Cluster) -> None:
         await turn_on(cluster)
-        for version, host in enumerate(cluster.nodes, ON + 1):
+        for version, host in enumerate(cluster.nodes, 2):
             began = cluster.now
             result = await cluster.client_through(host, token=ROOT).access.add_user(host.name)
             assert (result.version, result.changed, result.enforced) == (version, True, True)
@@ -120,11 +111,11 @@ def test_concurrent_changes_get_consecutive_versions_and_a_repeated_one_changes_
     async def scenario(cluster: Cluster) -> None:
         access = (await turn_on(cluster)).access
         results = await asyncio.gather(*(access.add_user(f"user {number}") for number in range(10)))
-        assert sorted(result.version for result in results) == list(range(3, 13))
-        again = await access.change(*SETUP, TURN_ON, if_version=12)
-        assert (again.version, again.changed) == (12, False)
-        with pytest.raises(ChangeRejected, match="is 12 and not 11"):
-            await access.change(PolicyChange(remove_user="shop"), if_version=11)
+        assert sorted(result.version for result in results) == list(range(2, 12))
+        again = await access.change(*SETUP, TURN_ON, if_version=11)
+        assert (again.version, again.changed) == (11, False)
+        with pytest.raises(ChangeRejected, match="is 11 and not 10"):
+            await access.change(PolicyChange(remove_user="shop"), if_version=10)
         with pytest.raises(ChangeRejected, match="no role"):
             await access.change(PolicyChange(remove_user="shop"), PolicyChange(revoke={"name": "absent"}))
         assert all(map(knows_shop, cluster.nodes)), "a request is atomic"
@@ -224,7 +215,7 @@ def test_a_confirmed_revocation_survives_a_power_loss_without_a_leader_of_the_sy
             host.kill(power_loss=True)
         for host in cluster.nodes:
             await start(cluster, [host])
-            assert host.up.node.access.policy.version == ON + 1, "the node needs no other node for that"
+            assert host.up.node.access.policy.version == 2, "the node needs no other node for that"
             host.kill(power_loss=True)
         voters = cluster.voters(SYSTEM_GROUP)
         minority = [voters[0], *(host for host in cluster.nodes if host not in voters)]
@@ -239,7 +230,7 @@ def test_a_confirmed_revocation_survives_a_power_loss_without_a_leader_of_the_sy
         await start(cluster, running)
         await cluster.until(lambda: all(map(is_open, running)), 3.0)
         assert cluster.leader_of(SYSTEM_GROUP) is None
-        assert {(host.up.node.access.policy.version, knows_shop(host)) for host in running} == {(ON + 1, False)}
+        assert {(host.up.node.access.policy.version, knows_shop(host)) for host in running} == {(2, False)}
 
     async def with_three_voters(cluster: Cluster) -> None:
         await recovery.admit(cluster, cluster.client(timeout=20), 1)
@@ -287,61 +278,19 @@ def test_an_isolated_node_rejects_clients_only_in_mode_on(mode: str) -> None:
     run(scenario)
 
 
-def test_access_control_is_not_turned_on_while_a_node_would_miss_it_unless_that_node_is_named() -> None:
+def test_a_node_that_was_down_while_access_control_was_turned_on_serves_nobody_unchecked() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.client().put("a", "secret")
         await cluster.until_level()
         host = system_follower(cluster)
         host.kill()
-        with pytest.raises(ChangeRejected, match=f"have not responded: {host.name}.*--without"):
-            await turn_on(cluster)
-        await cluster.sleep(2.0)
-        assert {each.up.node.access.newest.mode for each in cluster.alive} == {ACCESS_OFF}
-        assert not any(map(knows_shop, cluster.alive))
-        survivor, other = cluster.alive
-        for each in (survivor, other):
-            each.kill()
-        await start(cluster, [survivor])
-        assert is_open(survivor), "the rejected change has not made the node depend on the others"
-        await start(cluster, [other])
-        await cluster.until(lambda: cluster.leader_of(SYSTEM_GROUP) is not None, 10.0)
-        result = await cluster.client(token=ROOT, timeout=20).access.change(*SETUP, TURN_ON, without=host.name)
-        assert result.unconfirmed_nodes == [host.name]
+        await turn_on(cluster)
+        assert (await cluster.client(token=ROOT).access.change(TURN_ON)).unconfirmed_nodes == [host.name]
         host.start()
         with pytest.raises(Unauthenticated):
             await cluster.client_through(host, timeout=20).get("a")
 
     run(scenario)
-
-
-def test_a_node_that_is_cut_off_while_access_control_is_turned_on_serves_nobody_unchecked() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.client().put("a", "secret")
-        await cluster.until_level()
-        host, leader = system_follower(cluster), cluster.leader_of(SYSTEM_GROUP).up.node
-
-        async def cut_off_and_commit(*arguments: Any, commit: Any = leader.services.access.editor._commit) -> int:
-            cluster.cut_off([host], 15.0)
-            return await commit(*arguments)
-
-        leader.services.access.editor._commit = cut_off_and_commit
-        result = await cluster.client(token=ROOT, timeout=20).access.change(*SETUP, TURN_ON)
-        assert result.unconfirmed_nodes == [host.name]
-        host.kill(power_loss=True)
-        await start(cluster, [host])
-        assert host.up.node.access.policy.mode == ACCESS_OFF
-        for path, request in (
-            ("ostraka.v1.KV/Get", GetRequest(key=b"a", strength=SERIALIZABLE)),
-            ("ostraka.v1.Watch/Watch", WatchRequest(key=b"a")),
-            ("ostraka.v1.Backup/ReadReplica", ReadReplicaRequest(shard=1)),
-            ("ostraka.v1.Cluster/Status", StatusRequest()),
-            ("etcdserverpb.Maintenance/Status", etcd.Empty()),
-        ):
-            assert "emergency token" in (await call(host, f"/{path}", request, Credentials())).message, path
-        with pytest.raises(Unauthenticated):
-            await cluster.client_through(host, timeout=30).get("a")
-
-    run(scenario, etcd=True)
 
 
 @pytest.mark.long
@@ -359,7 +308,7 @@ def test_a_damaged_node_never_falls_back_to_mode_off(fault: str) -> None:
         host.start()
         forbid_mode_off(host)
         await cluster.until(lambda: is_open(host) and knows_shop(host), 20.0)
-        await cluster.until(lambda: Stamp.decode(host.disk.access) == Stamp(ON, ACCESS_ON), 2.0)
+        await cluster.until(lambda: Stamp.decode(host.disk.access) == Stamp(1, ACCESS_ON), 2.0)
 
     run(scenario)
 
@@ -385,7 +334,7 @@ def test_a_recovery_leaves_no_node_stale_and_reports_lost_changes(loses: str, tm
         await root.access.remove_user("shop")
         survivor.kill()
         if loses == "a change":  # The survivor has heard of a version that it has not received.
-            survivor.disk.access = Stamp(4, ACCESS_ON).encode()
+            survivor.disk.access = Stamp(3, ACCESS_ON).encode()
         elif loses == "the store":
             survivor.lose_store(SYSTEM_GROUP)
         recovery.lose(cluster, *lost)
@@ -396,7 +345,7 @@ def test_a_recovery_leaves_no_node_stale_and_reports_lost_changes(loses: str, tm
         await recovery.recover(cluster, lost)
         await cluster.until(lambda: is_open(survivor), 5.0)
         policy = await cluster.client(survivor.address, token=ROOT).access.policy()
-        assert (policy.version, policy.changes_lost) == ((5, True) if loses == "a change" else (3, False))
+        assert (policy.version, policy.changes_lost) == ((4, True) if loses == "a change" else (2, False))
         assert [user.name for user in policy.users] == ["root"]
 
     recovery.run(scenario)

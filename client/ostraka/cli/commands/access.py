@@ -15,7 +15,7 @@ from ostraka.cli.node_status import request_all, responses
 from ostraka.cli.output import access as output
 from ostraka.cli.output.console import write_json, write_text
 from ostraka.cli.output.phrases import counted
-from ostraka.cli.parameters import as_bad_parameter, valid_name
+from ostraka.cli.parameters import as_bad_parameter
 from ostraka.cli.session import Failure, Session, pass_session
 from ostraka.errors import ChangeRejected, PermissionDenied
 from ostraka.v1.access_pb2 import ACCESS_OFF, ADMIN, GetPolicyResponse, WhoAmIResponse
@@ -149,18 +149,9 @@ def audit(session: Session) -> None:
 
 
 @access.command()
-@click.option(
-    "--without",
-    type=valid_name,
-    metavar="NODE",
-    multiple=True,
-    help="Do not wait for this node. It serves its data to anyone until it reaches another node. May be repeated.",
-)
 @pass_session
-def on(session: Session, without: tuple[str, ...]) -> None:
+def on(session: Session) -> None:
     """Enforce permissions and rate limits.
-
-    Every node must respond, so that none misses the change.
 
     Run the command with the token or certificate of an admin, so that it cannot lock you out. Clients without valid
     credentials are rejected from then on. The command warns if a node uses TLS without the setting tls.node_names.
@@ -169,7 +160,7 @@ def on(session: Session, without: tuple[str, ...]) -> None:
     Example:
       ostraka --token-file alice.token access on
     """
-    _set_mode(session, "on", without)
+    _set_mode(session, "on")
     _warn_of_any_name(session)
 
 
@@ -184,9 +175,9 @@ def _warn_of_any_name(session: Session) -> None:
             )
 
 
-def _set_mode(session: Session, mode: Mode, without: tuple[str, ...] = ()) -> None:
+def _set_mode(session: Session, mode: Mode) -> None:
     try:
-        change = request(session, lambda access: access.set_mode(mode, without=without))
+        change = request(session, lambda access: access.set_mode(mode))
     except Failure as failure:
         if isinstance(failure.__cause__, ChangeRejected) and not session.credentials() and "cert" not in session.tls:
             raise Failure(f"{failure.message}\n{FIRST_ADMIN}", failure.code) from None
