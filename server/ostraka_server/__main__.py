@@ -24,6 +24,7 @@ from ostraka_server.config import Config, ConfigError
 from ostraka_server.disk.directory.data_directory import DirectoryRefused
 from ostraka_server.disk.log import LogError
 from ostraka_server.disk.store import StoreError, check_sqlite
+from ostraka_server.file_system import is_disk_full
 from ostraka_server.levels import UnknownLevel
 from ostraka_server.logging_setup import fields
 from ostraka_server.node.endpoints import MachinePorts
@@ -58,9 +59,31 @@ def run(config: Config) -> int:
         with runner:
             runner.run(_run(config))
     except SETUP_ERRORS as error:
-        sys.stderr.write(f"ostraka: {error}\n")
+        sys.stderr.write(f"ostraka: {_explain(error, config)}\n")
         return REFUSED
+    except Exception as error:
+        if (failure := _disk_failure(error)) is None:
+            raise
+        sys.stderr.write(f"ostraka: {_explain(failure, config)}\n")
+        return FAILED
     return OK
+
+
+def _disk_failure(error: BaseException) -> BaseException | None:
+    """Return the error of the disk that has stopped the node, or None if there is another cause, such as a bug."""
+    if isinstance(error, BaseExceptionGroup):
+        failures = [_disk_failure(each) for each in error.exceptions]
+        return None if None in failures else failures[0]
+    return error if isinstance(error, LogError | StoreError) or is_disk_full(error) else None
+
+
+def _explain(error: BaseException, config: Config) -> str:
+    if not is_disk_full(error):
+        return str(error)
+    return (
+        f"the disk of {config.data_dir} is full, so the node has stopped. Enlarge the disk or delete other files on "
+        "it, and start the node again. Do not delete files in the data directory"
+    )
 
 
 def _log_data_directory(config: Config) -> None:

@@ -51,3 +51,14 @@ def allocate(descriptor: int, size: int) -> None:
         os.posix_fallocate(descriptor, 0, size)
     else:
         os.ftruncate(descriptor, size)
+
+
+def is_disk_full(error: BaseException | None) -> bool:
+    """Return whether a full disk or an exhausted quota has caused an error, directly or through other errors."""
+    if error is None:
+        return False
+    if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
+        return True
+    return getattr(error, "sqlite_errorname", "") in ("SQLITE_FULL", "SQLITE_IOERR_SHMSIZE") or is_disk_full(
+        error.__cause__
+    )

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator
+from math import inf
 from queue import SimpleQueue
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from ostraka.clock import block_thread, thread_cpu_seconds
+from ostraka.clock import Clock, block_thread, thread_cpu_seconds
 
 T = TypeVar("T")
 
@@ -69,6 +70,29 @@ class ThreadRunner:
             if not job.loop.is_closed():
                 job.loop.call_soon_threadsafe(_settle, job.done, result, error)
             del job, result, error
+
+
+class TimedRunner:
+    """A `Runner` that records since when another one has been working on its current job."""
+
+    def __init__(self, runner: Runner, clock: Clock) -> None:
+        self._runner = runner
+        self._clock = clock
+        self._jobs = 0
+        self.busy_since = inf
+        """The time at which the current job started, or infinity if there is none."""
+
+    async def run(self, work: Callable[[], T]) -> T:
+        self._jobs += 1
+        self.busy_since = min(self.busy_since, self._clock.now())
+        try:
+            return await self._runner.run(work)
+        finally:
+            self._jobs -= 1
+            self.busy_since = self._clock.now() if self._jobs else inf
+
+    def close(self) -> None:
+        self._runner.close()
 
 
 class Pace:

@@ -19,9 +19,10 @@ def main() -> int:
         description="Verify the checksums of a store file that no node is using, and print its applied slot.",
     )
     parser.add_argument("file", type=Path)
-    path: Path = parser.parse_args().file
+    parser.add_argument("--ignore-wal", action="store_true", help="read only the file itself, and take no locks")
+    arguments = parser.parse_args()
     try:
-        slot = _verify(path)
+        slot = _verify(arguments.file, ignores_wal=arguments.ignore_wal)
     except DamagedStore as error:
         sys.stderr.write(f"{error.detail}\n")
         return DAMAGED
@@ -32,9 +33,9 @@ def main() -> int:
     return SOUND
 
 
-def _verify(path: Path) -> int:
+def _verify(path: Path, *, ignores_wal: bool) -> int:
     try:
-        connection = sqlite3.connect(f"{path.resolve().as_uri()}?mode=ro", uri=True)
+        connection = sqlite3.connect(f"{path.resolve().as_uri()}?mode=ro&immutable={ignores_wal:d}", uri=True)
     except sqlite3.Error as error:
         raise named(str(path), error) from error
     try:

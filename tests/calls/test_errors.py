@@ -59,6 +59,7 @@ SAMPLES = {
 OUTCOME_UNKNOWN = {
     errors.cancelled,
     errors.outcome_unknown,
+    errors.disk_hangs,
     errors.split_interrupted,
     errors.responses_unread,
     errors.stream_expired,

@@ -14,7 +14,7 @@ from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.config import Limits
 from ostraka_server.gateway.gateway import LAYOUT_LAG_S, PARKED_RETRY_S, Gateway
-from ostraka_server.gateway.local import LocalReplicas
+from ostraka_server.gateway.local import LocalReplicas, Shortage
 from ostraka_server.gateway.routing import RoutingTable
 from ostraka_server.paxos.messages import Heartbeat
 from ostraka_server.values import Ballot
@@ -37,10 +37,10 @@ class Entrance:
         self.forwarder = OtherNodes()
         self.gateway = Gateway(node="n1", limits=LIMITS, clock=clock)
         self.system, self.data = new_group(number=0), Script(new_group(number=1))
-        self.refusal: Reply | None = None
+        self.shortage: Shortage | None = None
         """To writes."""
         self.data.host.on_reroute = partial(self.gateway.reroute, 1)
-        self.local = LocalReplicas(RoutingTable(), {0: self.system, 1: self.data.group}, lambda: self.refusal)
+        self.local = LocalReplicas(RoutingTable(), {0: self.system, 1: self.data.group}, lambda group: self.shortage)
         if opened:
             connect(self.gateway, self.local, clock, self.forwarder)
 

@@ -58,7 +58,7 @@ class OtherNodes:
 
 def hosting(groups: Mapping[int, Group]) -> LocalReplicas:
     """Return the local replicas of a node that has these groups and enough disk space."""
-    return LocalReplicas(RoutingTable(), groups, lambda: None)
+    return LocalReplicas(RoutingTable(), groups, lambda group: None)
 
 
 def connect(gateway: Gateway, local: LocalReplicas, clock: Clock, others: OtherNodes | None = None) -> Coordinator:

@@ -53,6 +53,7 @@ class Condition(Enum):
     NO_READ_INDEX = Status.UNAVAILABLE, Reason.NO_LEADER
     CONNECTION_LOST = Status.UNAVAILABLE, Reason.NO_LEADER, 100
     REPLICA_REBUILT = Status.UNAVAILABLE, Reason.NO_LEADER, 100
+    DISK_HUNG = Status.UNAVAILABLE, Reason.NO_LEADER, 100
 
     # Cross-shard transactions. INVALID is the reason that makes a released SDK divide a batch, and the retry delay
     # signals that the error applies to this attempt only.

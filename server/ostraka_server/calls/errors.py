@@ -239,13 +239,37 @@ def too_many_watches(node: str, limit: int) -> Reply:
     )
 
 
+FREE_SPACE = "enlarge the disk, or delete keys and then run `ostraka compact`"
+"""The remedy for a full disk."""
+
+
 def disk_low(directory: str, free_bytes: int, needed_bytes: int) -> Reply:
     """Build the error for a write that would use the disk space that the node reserves to keep running."""
     return Condition.DISK_LOW.reply(
         f"the disk of {directory} has {free_bytes} bytes free, but writes need {needed_bytes} "
-        "(disk_reserve_bytes plus one log segment): create free space or enlarge the disk, and writes resume "
-        "automatically"
+        f"(disk_reserve_bytes plus one log segment). To create free space, {FREE_SPACE}; writes resume automatically"
     )
+
+
+def voters_full(shard: int, nodes: str) -> Reply:
+    """Build the error for a write that only a majority with a full disk could store."""
+    return Condition.DISK_LOW.reply(
+        f"shard {shard} has no majority with free disk space, because the disk is full on {nodes}. To create free "
+        f"space, {FREE_SPACE}; writes resume automatically"
+    )
+
+
+def batch_partly_fits() -> Reply:
+    """Build the error for a batch of which a full disk allows only some calls. The SDK then sends each separately."""
+    return Condition.BATCH_BLOCKED.reply(
+        "the disk is full, so only some of the requests in this batch are allowed: send each request separately"
+    )
+
+
+def disk_hangs(shard: int) -> Reply:
+    """Build the error for a write that a leader had proposed when its disk stopped responding."""
+    message = f"the disk of the leader of shard {shard} is not responding; whether the write took effect is unknown"
+    return Condition.DISK_HUNG.reply(message, surely_not_done=False)
 
 
 def responses_unread(bytes_max: int) -> Reply:

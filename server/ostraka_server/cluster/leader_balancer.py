@@ -117,7 +117,9 @@ class LeaderBalancer:
             self._is_fully_drained = self._is_fully_drained and not self._led_since
             if self._is_drained:
                 await self._evacuate(groups[SYSTEM_GROUP])
-            elif not self._table.has_one_shard and (move := self._choose(groups[SYSTEM_GROUP])) is not None:
+            elif (self._must_leave or not self._table.has_one_shard) and (
+                move := self._choose(groups[SYSTEM_GROUP])
+            ) is not None:
                 await self._offer(*move)
 
     async def _evacuate(self, system: Group) -> None:

@@ -13,6 +13,7 @@ from typing import Generic, TypeVar
 from google.protobuf.message import Message
 
 from ostraka_server.commands.bounds import Bounds
+from ostraka_server.commands.growth import Growth
 from ostraka_server.commands.results import Rejected
 from ostraka_server.commands.spans import Span, bounds_of, written_keys_of
 from ostraka_server.commands.validation import INTERNAL, Limits
@@ -70,6 +71,10 @@ def never(request: object) -> bool:
     return False
 
 
+def adds_nothing(request: object) -> Iterable[Growth]:
+    return (Growth.NONE,)
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class CommandSpec(Generic[R]):
     """Describes one kind of command, such as put or txn: how to validate it, route it and count it in the metrics.
@@ -92,6 +97,8 @@ class CommandSpec(Generic[R]):
     """Whether the request may delete an unbounded number of keys, and therefore needs a log entry of its own."""
     uses_leases: Callable[[R], bool] = never
     """Whether a client's request may create, change or list leases, and must therefore be stamped with its user."""
+    growth: Callable[[R], Iterable[Growth]] = lambda request: (Growth.DATA,)
+    """Yields what a write adds to the shard, or what each member of a batch adds. It matters only on a full disk."""
 
     check: Callable[[R], Rejected | None] = lambda request: None
     """Checks that the request is well-formed. This also runs when it is applied, so all releases must agree on it."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain
 from typing import Any
 
 from google.protobuf.empty_pb2 import Empty
@@ -16,10 +17,11 @@ from ostraka.v1 import session_pb2 as session
 from ostraka.v1 import transaction_pb2 as transaction
 from ostraka.v1 import watch_pb2 as watch
 from ostraka.v1.exchange_pb2 import BatchRequest, Command, PinRequest, TxnsRequest
-from ostraka_server.commands import restore_validation, spans, txn_validation, validation
+from ostraka_server.commands import growth, restore_validation, spans, txn_validation, validation
 from ostraka_server.commands.bounds import Bounds, enclosing
+from ostraka_server.commands.growth import Growth
 from ostraka_server.commands.results import Rejected
-from ostraka_server.commands.spec import CommandSpec, CrossShard, Routing, always
+from ostraka_server.commands.spec import CommandSpec, CrossShard, Routing, adds_nothing, always
 from ostraka_server.commands.validation import KEYS_TOGETHER_MAX, Limits, invalid
 from ostraka_server.levels import Level
 
@@ -111,6 +113,7 @@ UPDATE = CommandSpec(
     custom_bounds=spans.key_only_bounds,
     custom_written_keys=lambda request: (request.key,),
     uses_leases=lambda request: bool(request.ttl_ms or request.lease),
+    growth=lambda request: (growth.of_update(request),),
     check=validation.check_update,
     check_limits=validation.limit_put,
     level=Level.UPDATES,
@@ -133,6 +136,7 @@ DELETE = CommandSpec(
     kv.DeleteRequest,
     spans=spans.of_delete,
     deletes_ranges=lambda request: bool(request.range_end),
+    growth=adds_nothing,
     check=validation.check_bounds,
     check_limits=validation.limit_range,
     cross_shard=CrossShard.TRANSACTION,
@@ -146,6 +150,7 @@ TXN = CommandSpec(
     custom_written_keys=lambda request: spans.transactions_written_keys((request,)),
     deletes_ranges=txn_validation.deletes_ranges,
     uses_leases=txn_validation.uses_leases,
+    growth=lambda request: (growth.of_transaction(request),),
     check=validation.check_transaction,
     check_limits=validation.limit_transaction,
     limits_first=True,
@@ -159,6 +164,7 @@ TXNS = CommandSpec(
     custom_bounds=lambda request: spans.transactions_bounds(request.txns[:]),
     custom_written_keys=lambda request: spans.transactions_written_keys(request.txns[:]),
     uses_leases=lambda request: any(map(txn_validation.uses_leases, request.txns[:])),
+    growth=lambda request: map(growth.of_transaction, request.txns),
     check=validation.check_transactions,
     check_limits=validation.limit_transactions,
     level=Level.TXN_BATCHES,
@@ -182,9 +188,19 @@ CHANGES = CommandSpec(
 
 # Commands that name a shard
 
-COMPACT = CommandSpec("compact", kv.CompactRequest, check_limits=validation.limit_compact, routing=Routing.SHARD_NUMBER)
+COMPACT = CommandSpec(
+    "compact",
+    kv.CompactRequest,
+    growth=adds_nothing,
+    check_limits=validation.limit_compact,
+    routing=Routing.SHARD_NUMBER,
+)
 _SESSION = _shared(
-    check=validation.check_client, routing=Routing.SHARD_NUMBER, cross_shard=CrossShard.BROADCAST, while_closed=True
+    growth=adds_nothing,
+    check=validation.check_client,
+    routing=Routing.SHARD_NUMBER,
+    cross_shard=CrossShard.BROADCAST,
+    while_closed=True,
 )
 REGISTER = CommandSpec("register", session.RegisterRequest, **_SESSION)
 CLOSE = CommandSpec("close", session.CloseRequest, **_SESSION)
@@ -192,6 +208,7 @@ PIN = CommandSpec(
     "pin",
     PinRequest,
     spans=spans.of_shard_key,
+    growth=adds_nothing,
     check=validation.check_key,
     check_limits=validation.limit_key,
     level=Level.ETCD,
@@ -217,8 +234,17 @@ LEASED_PUT = CommandSpec(
 _LEASE = _shared(uses_leases=always, check_limits=validation.limit_key, level=Level.LEASES, feature="a lease")
 _LEASE_WRITE = _shared(**_LEASE, routing=Routing.PLACEMENT_KEY, batchable=always)
 GRANT = CommandSpec("grant", lease.GrantRequest, spans=spans.of_grant, check=validation.check_grant, **_LEASE_WRITE)
-RENEW = CommandSpec("renew", lease.RenewRequest, spans=spans.of_renew, check=validation.check_renew, **_LEASE_WRITE)
-REVOKE = CommandSpec("revoke", lease.RevokeRequest, spans=spans.of_revoke, check=validation.check_lease, **_LEASE_WRITE)
+RENEW = CommandSpec(
+    "renew", lease.RenewRequest, spans=spans.of_renew, growth=adds_nothing, check=validation.check_renew, **_LEASE_WRITE
+)
+REVOKE = CommandSpec(
+    "revoke",
+    lease.RevokeRequest,
+    spans=spans.of_revoke,
+    growth=adds_nothing,
+    check=validation.check_lease,
+    **_LEASE_WRITE,
+)
 LEASES = CommandSpec(
     "leases", lease.LeasesRequest, spans=spans.of_leases, cross_shard=CrossShard.MERGE, read_only=always, **_LEASE
 )
@@ -249,6 +275,7 @@ ACQUIRE = CommandSpec(
     lock.AcquireRequest,
     spans=spans.of_lock,
     uses_leases=always,
+    growth=lambda request: (Growth.COORDINATION,),
     check=validation.check_acquire,
     **_LOCK_WRITE,
 )
@@ -257,11 +284,17 @@ RELEASE = CommandSpec(
     lock.ReleaseRequest,
     spans=spans.of_lock,
     uses_leases=always,
+    growth=adds_nothing,
     check=validation.check_release,
     **_LOCK_WRITE,
 )
 PROCLAIM = CommandSpec(
-    "proclaim", lock.ProclaimRequest, spans=spans.of_proclaim, check=validation.check_lock_value, **_LOCK_WRITE
+    "proclaim",
+    lock.ProclaimRequest,
+    spans=spans.of_proclaim,
+    growth=lambda request: (Growth.COORDINATION,),
+    check=validation.check_lock_value,
+    **_LOCK_WRITE,
 )
 WAIT = CommandSpec(
     "wait",
@@ -286,6 +319,7 @@ TOKEN_FLOOR = CommandSpec(
     "token_floor",
     lock.TokenFloorRequest,
     spans=spans.of_token_floor,
+    growth=adds_nothing,
     check=validation.check_token_floor,
     check_limits=validation.limit_name,
     level=Level.TOKEN_BASE,
@@ -316,6 +350,11 @@ def _deletes_ranges_inside(request: Command | lock.FencedRequest) -> bool:
 def _uses_leases_inside(request: Command | lock.FencedRequest) -> bool:
     spec, inner = request_in(request)
     return spec.uses_leases(inner)
+
+
+def _growth_inside(request: Command | lock.FencedRequest) -> Iterable[Growth]:
+    spec, inner = request_in(request)
+    return spec.growth(inner)
 
 
 def _is_batchable_inside(request: Command | lock.FencedRequest) -> bool:
@@ -365,6 +404,7 @@ FENCED = CommandSpec(
     spans=spans.of_fenced,
     deletes_ranges=_deletes_ranges_inside,
     uses_leases=_uses_leases_inside,
+    growth=_growth_inside,
     check=validation.check_fenced,
     check_limits=_limit_fenced,
     level=Level.LEASES,
@@ -379,6 +419,7 @@ BATCH = CommandSpec(
     custom_bounds=_batch_bounds,
     custom_written_keys=_batch_written_keys,
     uses_leases=lambda request: any(map(_uses_leases_inside, request.commands[:])),
+    growth=lambda request: chain.from_iterable(map(_growth_inside, request.commands)),
     check=_check_batch,
     check_limits=lambda request, limits: _validate_each(request.commands[:], limits),
     level=Level.LEASES,
@@ -389,7 +430,7 @@ BATCH = CommandSpec(
 # The steps of a restore
 
 _RESTORE = _shared(spans=spans.of_restore, level=Level.RESTORES, feature="a restore", while_closed=True)
-_RESTORE_MARK = _shared(**_RESTORE, check_limits=validation.limit_key)
+_RESTORE_MARK = _shared(**_RESTORE, growth=adds_nothing, check_limits=validation.limit_key)
 RESTORE_STATE = CommandSpec(
     "restore_state",
     restore.RestoreStateRequest,
@@ -427,7 +468,12 @@ _STEP_WITH_PART = _shared(
     custom_bounds=spans.declared_bounds,
     deletes_ranges=lambda request: any(each.delete.range_end for each in request.part.operations),
 )
-STAGE = CommandSpec("stage", transaction.StageRequest, **_STEP_WITH_PART)
+STAGE = CommandSpec(
+    "stage",
+    transaction.StageRequest,
+    growth=lambda request: (growth.of_operations(request.part.operations),),
+    **_STEP_WITH_PART,
+)
 COMMIT = CommandSpec("commit", transaction.CommitRequest, **_STEP_WITH_PART)
 RESOLVE = CommandSpec(
     "resolve",

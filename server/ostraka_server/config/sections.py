@@ -316,8 +316,8 @@ class Limits:
     disk_reserve_bytes: Annotated[
         int,
         About(
-            "Disk space to keep free. Writes are rejected while the free space is below this value plus one log "
-            "segment.",
+            "Disk space to keep free. New data is rejected while the free space is below this value plus one log "
+            "segment. Renewals, deletes, compaction and administration continue.",
             low=0,
         ),
     ] = 256 * MiB

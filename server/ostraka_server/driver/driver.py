@@ -88,7 +88,8 @@ class Driver:
         self._schedule = Schedule(clock)
         self._outbox = Outbox(transport)
         self._post_to = Deferral(self._outbox, clock).put
-        self._is_disk_busy = False
+        self.disk_busy_since = inf
+        """The time since which the driver has been waiting for the disk, or infinity."""
         self.apply_budget = ApplyBudget(clock.now)
         """The time budget for applying entries. All groups share it, and each iteration of the driver renews it."""
         self.iteration_seconds = seconds()
@@ -312,8 +313,8 @@ class Driver:
 
     async def _wait_for_disk(self, working: asyncio.Future[T]) -> None:
         """Keep heartbeats and range reads going until `working` is done, so that a slow disk deposes no leader."""
-        schedule, silent_from = self._schedule, self._clock.now() + SLOW_DISK_S
-        self._is_disk_busy = True
+        self.disk_busy_since = self._clock.now()
+        schedule, silent_from = self._schedule, self.disk_busy_since + SLOW_DISK_S
         while not working.done():
             now = self._clock.now()
             if schedule.has_work:
@@ -323,7 +324,7 @@ class Driver:
                     await next_turn()
                     continue
             await schedule.sleep(schedule.next_consensus_deadline if now < silent_from else inf)
-        self._is_disk_busy = False
+        self.disk_busy_since = inf
 
     def _step_consensus(self, now: float) -> None:
         """Process messages and timers, and send what needs no sync. Other output waits until the disk is free."""
@@ -378,7 +379,7 @@ class Driver:
 
     def _handle_idle_heartbeat(self, group: Group, sender: ReplicaId, message: codec.ReplicaMessage) -> bool:
         """Handle a heartbeat or acknowledgement that only shows liveness. Return False for any other message."""
-        if self._is_disk_busy or self._schedule.is_awake(group):
+        if self.disk_busy_since < inf or self._schedule.is_awake(group):
             return False
         now = self._clock.now()
         if (

@@ -6,11 +6,13 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache, partial
 from operator import attrgetter
+from typing import NamedTuple
 
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.request_levels import missing_feature
+from ostraka_server.commands.growth import Growth
 from ostraka_server.commands.table import COMMIT, STAGE
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.gateway.routing import LAYOUT_KEY, Layout, RoutingTable, Shard, ShardDescriptor
@@ -22,21 +24,36 @@ Submit = Callable[[Group, Call], None]
 """Executes a call at a local replica that is able to serve it."""
 
 
+class Shortage(NamedTuple):
+    """A lack of disk space, because of which a shard accepts only some writes."""
+
+    accepted: Growth
+    """The highest growth of the writes that are still accepted."""
+    rejection: Reply
+
+    def check(self, call: Call) -> Reply | None:
+        """Return the error for a write, or None. A batch that would succeed in part is sent back to be divided."""
+        is_accepted = [each <= self.accepted for each in call.spec.growth(call.request)]
+        if all(is_accepted):
+            return None
+        return errors.batch_partly_fits() if any(is_accepted) else self.rejection
+
+
 class LocalReplicas:
     """The replicas on this node. A shard in the routing table does not need to have one."""
 
     def __init__(
-        self, table: RoutingTable, groups: Mapping[int, Group], write_rejection: Callable[[], Reply | None]
+        self, table: RoutingTable, groups: Mapping[int, Group], shortage: Callable[[Group], Shortage | None]
     ) -> None:
         """Create the gateway's view of the replicas on this node.
 
-        `groups` is a live mapping by group number. `write_rejection` returns an error while the disk is full.
+        `groups` is a live mapping by group number. `shortage` returns None while a group has enough disk space.
         """
         self.table = table
         self.groups = groups
         self.check_stamped: Callable[[Group, Call], Reply | None] = lambda group, call: None
         """Returns the error for a write that is stamped with a user and must not be proposed, or None."""
-        self._write_rejection = write_rejection
+        self._shortage = shortage
         self._watched: dict[int, Group] = {}
         self._reported: dict[int, ShardDescriptor] = {}
         self.refresh()
@@ -94,7 +111,7 @@ class LocalReplicas:
         if not call.is_read and call.parsed.HasField("actor") and (denial := self.check_stamped(group, call)):
             return denial
         if not call.spec.internal:
-            return None if call.is_read else self._write_rejection()
+            return None if call.is_read else self._check_space(group, call)
         # Nodes create the steps of two-phase commit, so `request_bytes_max` has not limited their size.
         size, limit = len(call.command), group.replica.config.window_bytes
         if size > limit and call.spec in (STAGE, COMMIT):
@@ -102,7 +119,12 @@ class LocalReplicas:
                 f"the part of the transaction in shard {group.shard}, including what it read in other shards, has "
                 f"{size} bytes and exceeds paxos.window_bytes ({limit}): use a smaller transaction"
             )
-        return None
+        # The later steps must not fail for lack of space, and the anchor was checked when the transaction began.
+        return self._check_space(group, call) if call.spec is STAGE else None
+
+    def _check_space(self, group: Group, call: Call) -> Reply | None:
+        shortage = self._shortage(group)
+        return None if shortage is None else shortage.check(call)
 
     def _update(self, number: int, *, always: bool = False) -> None:
         """Describe a known group again. The table's listeners are called if the descriptor changes, or `always`."""
@@ -122,7 +144,7 @@ class LocalReplicas:
         if epoch < reported.epoch:
             return replace(reported, shard=shard, leader=group.leader_node or reported.leader, feature_level=level)
         leader = group.leader_node
-        if leader is None and not group.replica.is_voter and epoch == reported.epoch:
+        if leader is None and (group.is_stalled or not group.replica.is_voter) and epoch == reported.epoch:
             leader = reported.leader
         return ShardDescriptor(shard, epoch, tuple(sorted(voters.values())), leader, level)
 

@@ -148,7 +148,7 @@ class HostedGroup:
             clock,
             self.send,
             node.space,
-            self.flusher.flush_through,
+            self.flusher,
             lambda: self.check.is_outvoted,
         )
         self._installer = Installer(

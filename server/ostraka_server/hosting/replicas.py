@@ -24,6 +24,7 @@ from ostraka_server.gateway.local import LocalReplicas, published_shards
 from ostraka_server.gateway.routing import FIRST_GROUP, SHARDS, SYSTEM_GROUP, RoutingTable
 from ostraka_server.hosting.assignments import Assignments
 from ostraka_server.hosting.child_shards import ChildShards
+from ostraka_server.hosting.disk_monitor import DiskMonitor
 from ostraka_server.hosting.hosted_group import Descriptor, HostedGroup, NodeParts
 from ostraka_server.hosting.mover import Mover, RemovalGuard
 from ostraka_server.hosting.notices import notice_of
@@ -38,6 +39,7 @@ from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
 from ostraka_server.paxos.formation import Announcement, members_of
+from ostraka_server.runner import TimedRunner
 from ostraka_server.shard.budgets import MemoryBudget
 from ostraka_server.shard.divergence import DigestCheck
 from ostraka_server.shard.group import Group
@@ -84,8 +86,15 @@ class Replicas:
         self._storage = storage
         self._clock = clock
         self._log_runner = storage.runner("log")
-        needed = config.limits.disk_reserve_bytes + config.log.segment_bytes  # A new segment is preallocated in full.
-        self.reserve = DiskReserve(storage.path, needed, storage.runner("disk"), clock, storage.free_bytes)
+        self._store_runner = TimedRunner(storage.runner("store"), clock)
+        self.reserve = DiskReserve(
+            storage.path,
+            config.limits.disk_reserve_bytes,
+            storage.runner("disk"),
+            clock,
+            storage.free_bytes,
+            segment_bytes=config.log.segment_bytes,
+        )
         self.cluster = cluster_id(members.members)
         self.log = open_log(config, self.cluster, storage, must_exist=True)
         self.driver = Driver(log=self.log, log_runner=self._log_runner, transport=transport, clock=clock)
@@ -93,7 +102,10 @@ class Replicas:
         self.hosted: dict[int, HostedGroup] = {}
         self.digest_checks: dict[int, DigestCheck] = {}
         """The comparison of state digests for each group, by group number."""
-        self.local = LocalReplicas(RoutingTable(), self.groups, lambda: self.reserve.refusal)
+        self.disk = DiskMonitor(
+            config, self.hosted, self.reserve, self.driver, self._store_runner, clock, roster=roster, board=board
+        )
+        self.local = LocalReplicas(RoutingTable(), self.groups, self.disk.shortage)
         self.on_refresh: Callable[[], object] = lambda: None
         """Called when a replica has a new store or key range."""
         self._children = ChildShards(self._host, clock)
@@ -120,7 +132,7 @@ class Replicas:
             random=random,
             log=self.log,
             driver=self.driver,
-            store_runner=self._storage.runner("store"),
+            store_runner=self._store_runner,
             snapshot_runner=self._storage.runner("snapshot"),
             caches=Caches(config.store.cache_bytes),
             memory=MemoryBudget(
@@ -211,6 +223,7 @@ class Replicas:
             async with asyncio.TaskGroup() as tasks:
                 self._tasks = tasks
                 tasks.create_task(self.driver.run())
+                tasks.create_task(self.disk.run())
                 tasks.create_task(self._mover.run())
                 tasks.create_task(self._reconciler.run())
                 for hosted in list(self.hosted.values()):

@@ -257,7 +257,7 @@ class Replica:
             self._start_pre_vote(now)
 
     def resign(self, now: float) -> None:
-        """Step down and stay out of elections until `may_lead` is set again, because the state machine is lost."""
+        """Step down and stay out of elections until `may_lead` is set again, because no entries can be applied."""
         self.may_lead = False
         self._abandon_ballot(now)
 

@@ -11,6 +11,7 @@ from math import inf
 from typing import Protocol
 
 from ostraka.clock import Clock, WallClock
+from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.responses import ReplyBuilder, needs_other_shards
@@ -75,6 +76,9 @@ class Group:
 
     is_outvoted = False
     """Whether a majority contradicts the state. The replica then gets requests only while it leads."""
+
+    is_stalled = False
+    """Whether the replica has withdrawn because its disk hangs. Its requests then go to the other voters."""
 
     def __init__(
         self,
@@ -160,7 +164,7 @@ class Group:
     @property
     def accepts_reads(self) -> bool:
         """Whether the gateway may send this replica new reads that need no leader."""
-        return not (self.applier.lost or self.is_outvoted) and self.replica.is_voter
+        return not (self.applier.lost or self.is_outvoted or self.is_stalled) and self.replica.is_voter
 
     @property
     def cluster(self) -> int:
@@ -184,8 +188,8 @@ class Group:
 
     @property
     def leader_node(self) -> str | None:
-        """The node of the known leader."""
-        leader = self.replica.leader
+        """The node of the known leader. A stalled replica knows none, because it may not process any messages."""
+        leader = None if self.is_stalled else self.replica.leader
         return None if leader is None else self.names.get(leader) or self.voters.get(leader)
 
     @property
@@ -363,8 +367,7 @@ class Group:
         if self.has_changed:
             self.stats.leaders += self.replica.leader not in (None, self._announced[0])
             self._announced, self._has_new_voters = (self.replica.leader, self.replica.serving), False
-            for listener in tuple(self.listeners):
-                listener()
+            self._notify()
 
     # Snapshots
 
@@ -378,7 +381,7 @@ class Group:
     def install(self, machine: Machine, now: float) -> None:
         """Continue with a machine that was created from a snapshot."""
         self.watches.reset()
-        self.replica.may_lead = True
+        self.replica.may_lead = not self.is_stalled
         configuration = machine.configuration or self.replica.configuration
         self.configure(configuration)
         if machine.applied_slot > self.replica.decided_through:
@@ -399,14 +402,40 @@ class Group:
         self.listeners.clear()
         self.applier.lose()
         self.replica.resign(self._clock.now())
+        self._release_calls(errors.outcome_unknown(self.shard))
+
+    # A hung disk
+
+    def stall(self) -> None:
+        """Step down and return all calls to the gateway. A sole voter keeps them, since no other can serve them."""
+        if not self.is_stalled and self.replica.others:
+            self.is_stalled = True
+            self.replica.resign(self._clock.now())
+            self._notify()
+            self._release_calls(errors.disk_hangs(self.shard))
+            self._host.wake()
+
+    def resume(self) -> None:
+        """Take part again after `stall`."""
+        if self.is_stalled:
+            self.is_stalled, self.replica.may_lead = False, not self.lost
+            self._notify()
+            self._host.wake()
+
+    # Internals
+
+    def _notify(self) -> None:
+        for listener in tuple(self.listeners):
+            listener()
+
+    def _release_calls(self, unknown: Reply) -> None:
+        """Reroute all calls that have had no effect, and reply to the proposed writes with `unknown`."""
         self.watches.reset()
         self._waits.close()
         self._reroute([*self.proposer.writes.take_queued(), *self.read_index.pending.take_all()])
         self._reroute(self._local.take_all())
         for call in self.proposer.writes.forget(inf):
-            call.respond(errors.outcome_unknown(self.shard))
-
-    # Internals
+            call.respond(unknown)
 
     def _reroute(self, calls: Iterable[Call]) -> None:
         for call in calls:

@@ -10,7 +10,9 @@ from typing import TypeVar
 from ostraka.errors import Status
 from ostraka.v1.common_pb2 import Reason
 from ostraka_server.calls import errors
+from ostraka_server.commands.growth import Growth
 from ostraka_server.disk.directory.disk_reserve import CHECK_INTERVAL_S, DiskReserve, free_bytes
+from ostraka_server.gateway.local import Shortage
 from tests.client.virtual_time import VirtualClock, virtual_time
 from tests.gateway.test_gateway import Entrance, reason
 from tests.shard.asking import get, put
@@ -98,7 +100,7 @@ def test_free_space_is_what_the_file_system_says(tmp_path: Path) -> None:
 async def test_a_leader_refuses_writes_and_answers_reads(clock: VirtualClock) -> None:
     entrance = Entrance(clock)
     entrance.data.lead()
-    entrance.refusal = errors.disk_low("/data", 1, 2)
+    entrance.shortage = Shortage(Growth.NONE, errors.disk_low("/data", 1, 2))
     assert reason(entrance.submit(put())) == Reason.OVERLOADED
     replies = entrance.submit(get())
     entrance.data.turn()
@@ -111,7 +113,7 @@ async def test_a_leader_refuses_writes_and_answers_reads(clock: VirtualClock) ->
 async def test_a_node_that_does_not_lead_passes_writes_on(clock: VirtualClock) -> None:
     entrance = Entrance(clock)
     entrance.led_by_2()
-    entrance.refusal = errors.disk_low("/data", 1, 2)
+    entrance.shortage = Shortage(Growth.NONE, errors.disk_low("/data", 1, 2))
     assert entrance.submit(put()) == []
     assert len(entrance.forwarder.forwarded) == 1
 
@@ -128,3 +130,26 @@ async def test_what_is_set_aside_counts_until_a_look_has_seen_it(clock):
     disk.free = 1500
     await reserve.check()
     assert (reserve.has_room(500), reserve.has_room(501)) == (True, False)
+
+
+@virtual_time
+async def test_only_a_node_below_its_reserve_may_use_the_reserve_to_catch_up(clock):
+    disk = Disk(1100)
+    reserve = reserve_on(disk, clock)
+    await reserve.check()
+    assert (reserve.has_room_to_catch_up(100), reserve.has_room_to_catch_up(101)) == (True, False)
+    disk.free = 900
+    await reserve.check()
+    assert reserve.floor_bytes == 500
+    assert (reserve.has_room_to_catch_up(400), reserve.has_room_to_catch_up(401)) == (True, False)
+
+
+@virtual_time
+async def test_a_growing_file_is_a_danger_once_it_exceeds_the_space_below_the_floor(clock):
+    disk = Disk(500)
+    reserve = reserve_on(disk, clock)
+    await reserve.check()
+    assert not reserve.must_reclaim(10_000)
+    disk.free = 499
+    await reserve.check()
+    assert (reserve.must_reclaim(499), reserve.must_reclaim(500)) == (False, True)

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 from collections.abc import Callable
 from hashlib import sha256
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -227,4 +230,60 @@ def test_sent_and_received_snapshots_reach_the_disk_in_pieces(tmp_path: Path, mo
     for offset in range(0, 2 * piece, piece // 4):
         received.write(offset, image.read(offset, piece // 4))
     assert sizes == [piece, 2 * piece]
+    store.close()
+
+
+def test_a_pinned_store_is_sent_as_it_was_while_writes_continue(tmp_path):
+    sender, receiver = FileFactory(tmp_path / "sender.db"), FileFactory(tmp_path / "receiver.db")
+    theirs = Store.open(sender, SENDER)
+    write(theirs, 5, a=b"1" * 50_000)
+    pinned = theirs.pin()
+    write(theirs, 6, a=b"2", b=b"2" * 50_000)
+    assert theirs.checkpoint() is None
+    theirs.trim(1000)
+    slot, digest, image = take(sender, pinned)
+    assert sorted(each.name for each in tmp_path.iterdir()) == ["sender.db", "sender.db-shm", "sender.db-wal"]
+    received = receiver.receive()
+    for start, end in pairwise((0, 19, 3000, image.size)):  # The first piece ends inside the rewritten header field.
+        received.write(start, image.read(start, end - start))
+    assert received.read(18, 2) == b"\1\1"
+    assert complete(received, digest, RECEIVER)
+    receiver.replace(received)
+    image.remove()
+    mine = Store.open(receiver, RECEIVER)
+    assert (slot, slot_of(mine), mine.get(b"a").value, mine.get(b"b")) == (5, 5, b"1" * 50_000, None)
+    assert theirs.checkpoint() == 6
+    mine.close()
+    theirs.close()
+
+
+def test_a_store_can_be_replaced_while_it_is_pinned(tmp_path):
+    sender, receiver = FileFactory(tmp_path / "sender.db"), FileFactory(tmp_path / "receiver.db")
+    theirs, old = Store.open(sender, SENDER), Store.open(receiver, RECEIVER)
+    write(theirs, 5, a=b"new")
+    write(old, 2, a=b"old")
+    pinned = old.pin()
+    write(old, 3, a=b"newer")
+    old.close()
+    assert transfer(sender, receiver)
+    mine = Store.open(receiver, RECEIVER)
+    write(mine, 6, b=b"after")
+    with pytest.raises(StoreError, match="was replaced"):
+        take(receiver, pinned)
+    assert (tmp_path / "receiver.db-wal").exists()
+    mine.close()
+    mine = Store.open(receiver, RECEIVER)
+    assert (slot_of(mine), mine.get(b"a").value, mine.get(b"b").value) == (6, b"new", b"after")
+    mine.close()
+    theirs.close()
+
+
+def test_releasing_a_pinned_store_keeps_the_locks_that_protect_its_wal_from_other_processes(tmp_path):
+    factory = FileFactory(path := tmp_path / "store.db")
+    store = Store.open(factory, SENDER)
+    store.pin().remove()
+    write(store, 1, a=b"1")
+    visitor = "import sqlite3, sys; c = sqlite3.connect(sys.argv[1]); c.execute('SELECT * FROM kv'); c.close()"
+    subprocess.run([sys.executable, "-c", visitor, path], check=True)
+    assert factory.wal_size > 0
     store.close()

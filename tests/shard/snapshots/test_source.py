@@ -30,16 +30,25 @@ class Source:
 
     def __init__(self, clock: VirtualClock, runner: Runner, spare: int = 1 << 30) -> None:
         self.factory, self.spare = MemoryFactory(), spare
-        Store.open(self.factory, Owner("c", "n1", 1)).write(some_delta(3))
+        self.store = Store.open(self.factory, Owner("c", "n1", 1))
+        self.store.write(some_delta(3))
+        self.pins, self.is_exhausted = 0, False
         self._said: list[SnapshotMessage] = []
-        self.source = SnapshotSource(new_group().applier, self.factory, runner, clock, self._send, self, self._flush)
+        self.source = SnapshotSource(new_group().applier, self.factory, runner, clock, self._send, self, self)
         self._running = asyncio.create_task(self.source.run())
 
     def _send(self, to: ReplicaId, message: SnapshotMessage) -> None:
         self._said.append(message)
 
-    async def _flush(self, slot):
+    async def flush_through(self, slot):
         return True
+
+    async def pin(self):
+        self.pins += 1
+        return self.store.pin()
+
+    def must_reclaim(self, size):
+        return self.is_exhausted
 
     def has_room(self, size: int) -> bool:
         return size <= self.spare
@@ -63,16 +72,28 @@ class Source:
 
 
 @virtual_time
-async def test_a_snapshot_never_takes_of_the_disks_reserve(clock: VirtualClock) -> None:
+async def test_a_store_is_pinned_if_its_copy_would_use_the_reserve(clock):
+    await check_pins(clock, lacking=0)
+    await check_pins(clock, lacking=1)
+
+
+async def check_pins(clock, lacking):
     source = Source(clock, InlineRunner())
-    source.spare = source.factory.size - 1
-    assert await source.answers(WANT) == []
-    assert source.source.taken == 0
-    source.spare += 1
+    source.spare = source.factory.size - lacking
     (offered,) = await source.answers(WANT)
     assert isinstance(offered, OfferSnapshot)
-    assert (offered.slot, source.source.taken) == (3, 1)
+    assert (offered.slot, source.source.taken, source.pins) == (3, 1, lacking)
     assert offered.size <= source.factory.size
+    await source.end()
+
+
+@virtual_time
+async def test_a_pinned_store_is_released_before_its_changes_exhaust_the_disk(clock):
+    source = Source(clock, InlineRunner(), spare=0)
+    (offered,) = await source.answers(WANT)
+    source.is_exhausted = True
+    assert await source.answers(RequestChunk(NO_BALLOT, offered.digest, 0)) == []
+    assert source.source.needed_from is None
     await source.end()
 
 

@@ -39,6 +39,8 @@ class Disk:
         self.known_peers = self.checks = self.access = ""
         self.free_bytes = PLENTY
         self.slowness: dict[str, float] = {}
+        self.hung_until: dict[str, float] = {}
+        """The time before which a runner, given by its name, starts no work."""
         self.transfer_s: Callable[[], float] = lambda: 0.0
         """Returns the additional time for what the log has just written, if the disk has a limited bandwidth."""
         self._images: deque[Images] = deque([{}], IMAGES_KEPT)

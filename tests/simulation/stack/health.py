@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from itertools import combinations, permutations
 from math import inf
 
+from ostraka_server.hosting.disk_monitor import CHECK_INTERVAL_S
 from ostraka_server.membership.directory import NodeId
 from tests.simulation.faults import Fault
 from tests.simulation.network import Conditions
@@ -142,5 +143,7 @@ class Health:
         process, now = node.process, self._cluster.now
         if (slowness := max(node.disk.slowness.values(), default=1.0)) > 1.0:
             return now + LONGEST_WORK * WORK_S * slowness
+        if (hung_until := max(node.disk.hung_until.values(), default=0.0)) > now:
+            return hung_until + CHECK_INTERVAL_S
         is_slow = process.busy_s > FULL_SPEED_S or process._busy_until > now + BACKLOG_S
         return now if is_slow or node.clock._rate != 1.0 or node.disk.free_bytes < PLENTY else 0.0

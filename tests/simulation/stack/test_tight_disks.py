@@ -34,7 +34,8 @@ def test_a_node_without_room_for_the_copy_of_a_split_leads_no_shard_until_it_has
 def test_snapshots_of_several_shards_together_leave_the_reserve_alone():
     def images_bytes(host):
         hosted = host.up.replicas.hosted.values() if host.serves else ()
-        made = [each.source._snapshot.image.size for each in hosted if each.source._snapshot]
+        copied = [each.source._snapshot for each in hosted if not each.source._is_pinned]
+        made = [snapshot.image.size for snapshot in copied if snapshot]
         return sum(made) + sum(each.sink._transfer.offer.size for each in hosted if each.sink._transfer)
 
     async def scenario(cluster):

@@ -1,7 +1,7 @@
-"""A reserve of free disk space. Below it, client writes are rejected before a failed disk write can stop the node.
+"""A reserve of free disk space. Below it, new data is rejected before a failed disk write can stop the node.
 
-The reserve is for work that continues without new client writes: writes in flight, elections, the next log segment,
-checkpoints, and entries that this node accepts from other leaders. DESIGN.md explains which replicas reject writes.
+The reserve is for the work that must continue: renewals, deletes, compaction, administration, elections, the next log
+segment, checkpoints, and entries that this node accepts from other leaders. DESIGN.md has the rules.
 """
 
 from __future__ import annotations
@@ -21,6 +21,9 @@ from ostraka_server.runner import Runner
 CHECK_INTERVAL_S = 0.5
 """The interval between checks of the free space. The reserve must exceed what can be written in this time."""
 
+FLOOR_BYTES_MAX = 128 << 20
+"""The floor is half of the configured reserve, but at most this much, plus one log segment."""
+
 log = logging.getLogger("ostraka.disk")
 
 
@@ -34,14 +37,24 @@ class DiskReserve:
     """Tracks a node's free disk space. `run` keeps `refusal`, which the gateway reads, up to date."""
 
     def __init__(
-        self, directory: Path, needed_bytes: int, runner: Runner, clock: Clock, free: Callable[[], int]
+        self,
+        directory: Path,
+        reserve_bytes: int,
+        runner: Runner,
+        clock: Clock,
+        free: Callable[[], int],
+        *,
+        segment_bytes: int = 0,
     ) -> None:
-        """Reject writes while the file system of `directory` has less than `needed_bytes` free.
+        """Keep `reserve_bytes` free on the file system of `directory`, plus a log segment, which is preallocated.
 
         `free` measures the free space. It is called in `runner`, which is closed together with the reserve.
         """
         self._directory = directory
-        self.needed_bytes = needed_bytes
+        self.needed_bytes = reserve_bytes + segment_bytes
+        """The free space below which new data is rejected."""
+        self.floor_bytes = min(reserve_bytes // 2, FLOOR_BYTES_MAX) + segment_bytes
+        """The free space below which only requests that add nothing are accepted."""
         self._runner = runner
         self._clock = clock
         self._free = free
@@ -54,7 +67,23 @@ class DiskReserve:
 
     def has_room(self, size: int) -> bool:
         """Return whether `size` bytes fit without using the reserve or any space that is already set aside."""
-        return self.free_bytes - self._writing - self._written - size >= self.needed_bytes
+        return self._unclaimed_bytes - size >= self.needed_bytes
+
+    def has_room_to_catch_up(self, size: int) -> bool:
+        """Return whether a snapshot of `size` bytes may be received.
+
+        A node that is already below its reserve may use it down to the floor. It rejects new data in any case, and the
+        snapshot may be its only way to learn of the deletes that free its disk.
+        """
+        return self.has_room(size) or (self.refusal is not None and self._unclaimed_bytes - size >= self.floor_bytes)
+
+    def must_reclaim(self, size: int) -> bool:
+        """Return whether a growing file of `size` bytes has become a danger to the node."""
+        return self.free_bytes < min(size, self.floor_bytes)
+
+    @property
+    def _unclaimed_bytes(self) -> int:
+        return self.free_bytes - self._writing - self._written
 
     @contextmanager
     def set_aside(self, size: int) -> Iterator[None]:
@@ -85,13 +114,6 @@ class DiskReserve:
             log.warning("cannot check free disk space", extra=fields(directory=str(self._directory), why=str(error)))
             return
         self._written -= written
-        was_low, is_low = self.refusal is not None, self.free_bytes < self.needed_bytes
         self.refusal = None
-        if is_low:
+        if self.free_bytes < self.needed_bytes:
             self.refusal = errors.disk_low(str(self._directory), self.free_bytes, self.needed_bytes)
-        if is_low != was_low:
-            details = fields(directory=str(self._directory), free=self.free_bytes, needed=self.needed_bytes)
-            if is_low:
-                log.error("disk space is low: free some space or enlarge the volume", extra=details)
-            else:
-                log.info("disk space has recovered", extra=details)

@@ -3,7 +3,15 @@
 from ostraka_server.disk.store.errors import DamagedStore, ForeignStore, StoreError, UnknownStore
 from ostraka_server.disk.store.factory import ConnectionFactory, Connections, FileFactory, MemoryFactory
 from ostraka_server.disk.store.schema import Owner, check_sqlite
-from ostraka_server.disk.store.snapshot import Image, Snapshot, complete, copy_for_child, records_in, take
+from ostraka_server.disk.store.snapshot import (
+    Image,
+    ReadableImage,
+    Snapshot,
+    complete,
+    copy_for_child,
+    records_in,
+    take,
+)
 from ostraka_server.disk.store.store import Store
 
 __all__ = [
@@ -15,6 +23,7 @@ __all__ = [
     "Image",
     "MemoryFactory",
     "Owner",
+    "ReadableImage",
     "Snapshot",
     "Store",
     "StoreError",

@@ -63,3 +63,13 @@ def translating_errors(name: str) -> Iterator[None]:
         yield
     except UNDERLYING as error:
         raise named(name, error) from error
+
+
+@contextmanager
+def ignoring_full_disk() -> Iterator[None]:
+    """End the `with` block quietly if SQLite finds the disk full. Use this only for work that can be postponed."""
+    try:
+        yield
+    except sqlite3.OperationalError as error:
+        if getattr(error, "sqlite_errorcode", None) != sqlite3.SQLITE_FULL:
+            raise

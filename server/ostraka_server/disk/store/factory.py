@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from ostraka_server import file_system
-from ostraka_server.disk.store.snapshot import SYNC_BYTES, FileImage, Image, MemoryImage
+from ostraka_server.disk.store.pinning import PinnedImage, SharedFile
+from ostraka_server.disk.store.snapshot import SYNC_BYTES, FileImage, Image, MemoryImage, ReadableImage
 
 PAGE_BYTES = 8192
 """The SQLite page size of new store files, in bytes.
@@ -87,6 +88,9 @@ class ConnectionFactory(Protocol):
         Raises sqlite3.Error, OSError.
         """
 
+    def pin(self) -> ReadableImage:
+        """Return the store's content without copying it (`pinning.py`). Call this after `shrink`. Raises OSError."""
+
     def copy_into(self, target: sqlite3.Connection) -> None:
         """Copy the store's committed content page by page into the empty database `target`.
 
@@ -135,6 +139,7 @@ class FileFactory:
         """Create a factory of connections to a store's SQLite file. `page_bytes` applies only if the file is new."""
         self._path = path
         self._page_bytes = page_bytes
+        self._file: SharedFile | None = None
         self.name = str(path)
 
     @property
@@ -221,6 +226,13 @@ class FileFactory:
             connection.execute("VACUUM INTO ?", (str(image.path),))
         return image
 
+    def pin(self) -> PinnedImage:
+        self._file = self._file or SharedFile(self._path)
+        try:
+            return PinnedImage(self._file, self._connect_reader(check_same_thread=False))
+        except sqlite3.Error as error:
+            raise OSError(f"{self._path} cannot be read: {error}") from error
+
     def copy_into(self, target: sqlite3.Connection) -> None:
         target.execute("PRAGMA synchronous = OFF")  # The caller does the final sync.
         (_, _, path), *_ = target.execute("PRAGMA database_list")
@@ -233,8 +245,9 @@ class FileFactory:
             os.close(copied)
         target.execute("PRAGMA journal_mode = DELETE")
 
-    def _connect_reader(self) -> sqlite3.Connection:
-        return sqlite3.connect(f"{self._path.resolve().as_uri()}?mode=ro", uri=True, isolation_level=None)
+    def _connect_reader(self, *, check_same_thread: bool = True) -> sqlite3.Connection:
+        uri = f"{self._path.resolve().as_uri()}?mode=ro"
+        return sqlite3.connect(uri, uri=True, isolation_level=None, check_same_thread=check_same_thread)
 
     def clean(self) -> None:
         for what in ("copy", "copy-journal", "received", "received-journal", "begun", "begun-journal"):
@@ -252,7 +265,7 @@ class FileFactory:
         return image
 
     def set_aside(self, suffix: str = "damaged") -> None:
-        kept = self._beside(suffix)
+        kept, self._file = self._beside(suffix), None
         # The database goes last, because an orphaned WAL would be replayed into the next store.
         for part in ("-shm", "-wal", ""):
             Path(f"{kept}{part}").unlink(missing_ok=True)
@@ -261,6 +274,7 @@ class FileFactory:
         self._sync_directory()
 
     def remove(self) -> None:
+        self._file = None
         self.clean()
         for part in ("-shm", "-wal", ""):  # The database goes last, as in `set_aside`.
             Path(f"{self._path}{part}").unlink(missing_ok=True)
@@ -268,7 +282,8 @@ class FileFactory:
 
     def replace(self, image: Image) -> None:
         assert isinstance(image, FileImage)
-        for leftover in ("-wal", "-shm"):  # These remain only if closing the store failed.
+        self._file = None
+        for leftover in ("-wal", "-shm"):  # These remain if the file is pinned, or if closing the store failed.
             Path(f"{self._path}{leftover}").unlink(missing_ok=True)
         image.path.rename(self._path)
         self._sync_directory()
@@ -337,6 +352,9 @@ class MemoryFactory:
 
     def copy(self) -> MemoryImage:
         return MemoryImage(self.serialize(), name=self.name)
+
+    def pin(self) -> MemoryImage:
+        return self.copy()
 
     def copy_into(self, target: sqlite3.Connection) -> None:
         assert self._connection is not None, "the store must be open"

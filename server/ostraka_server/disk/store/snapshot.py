@@ -22,20 +22,33 @@ SYNC_BYTES = 8 << 20
 _PIECE_BYTES = 1 << 20
 
 
-class Image(Protocol):
-    """A temporary copy of a store's SQLite database, such as a snapshot that is being sent or received.
+class ReadableImage(Protocol):
+    """The bytes of a store's SQLite database at one point in time, which can be sent as a snapshot.
 
     It has a single user. Its methods may raise OSError.
     """
 
     @property
-    def name(self) -> str: ...
-
-    @property
     def size(self) -> int: ...
 
     def read(self, offset: int, length: int) -> bytes:
-        """Return the database copy's bytes in [offset, offset + length), or fewer if it ends earlier."""
+        """Return the bytes in [offset, offset + length), or fewer if the database ends earlier."""
+
+    def verify(self) -> int:
+        """Verify all checksums in the database, and return the last log slot that it includes.
+
+        Raises DamagedStore, StoreError.
+        """
+
+    def remove(self) -> None:
+        """Release the disk space that this image holds."""
+
+
+class Image(ReadableImage, Protocol):
+    """A temporary copy of a store's SQLite database, such as a snapshot that is being received."""
+
+    @property
+    def name(self) -> str: ...
 
     def write(self, offset: int, data: bytes) -> None:
         """Write `data` at `offset` of the database copy, extending it if necessary."""
@@ -48,15 +61,6 @@ class Image(Protocol):
 
     def close(self, connection: sqlite3.Connection) -> None:
         """Close a connection that `open` returned."""
-
-    def verify(self) -> int:
-        """Verify all checksums in the database copy, and return the last log slot that it includes.
-
-        Raises DamagedStore, StoreError.
-        """
-
-    def remove(self) -> None:
-        """Delete this temporary copy of the database."""
 
 
 class ImageSource(Protocol):
@@ -77,23 +81,26 @@ class Snapshot(NamedTuple):
 
     slot: int
     digest: bytes
-    image: Image
+    image: ReadableImage
 
 
-def take(source: ImageSource) -> Snapshot:
+def take(source: ImageSource, pinned: ReadableImage | None = None) -> Snapshot:
     """Take a snapshot of a shard's store, and verify it so that damage cannot spread to other replicas.
 
-    This may run in any thread, concurrently with flushes. Raises DamagedStore, StoreError, OSError.
+    The store is copied unless `pinned`, the result of `Store.pin`, is given. This may run in any thread, concurrently
+    with flushes. Raises DamagedStore, StoreError, OSError.
     """
     try:
-        image = source.copy()
+        image = pinned or source.copy()
     except UNDERLYING as error:
         raise named(source.name, error) from error
     try:
         return Snapshot(image.verify(), digest_of(image), image)
-    except DamagedStore as damage:
+    except BaseException as error:
         image.remove()
-        raise DamagedStore(source.name, damage.detail) from damage
+        if isinstance(error, DamagedStore):
+            raise DamagedStore(source.name, error.detail) from error
+        raise
 
 
 def copy_for_child(source: ImageSource, group: int, image: Image, owner: Owner) -> None:
@@ -128,7 +135,7 @@ def records_in(image: Image) -> Mapping[bytes, bytes]:
         raise named(image.name, error) from error
 
 
-def digest_of(image: Image) -> bytes:
+def digest_of(image: ReadableImage) -> bytes:
     """Return the SHA-256 hash of all bytes of a store's copy, such as a snapshot."""
     digest = hashlib.sha256()
     for piece in _pieces(image):
@@ -158,7 +165,7 @@ def complete(image: Image, digest: bytes, owner: Owner) -> bool:
     return True
 
 
-def _pieces(image: Image) -> Iterator[bytes]:
+def _pieces(image: ReadableImage) -> Iterator[bytes]:
     for offset in range(0, image.size, _PIECE_BYTES):
         yield image.read(offset, _PIECE_BYTES)
 

@@ -17,7 +17,7 @@ from ostraka_server.disk.store.checksums import (
     checked,
     checked_record,
 )
-from ostraka_server.disk.store.errors import UNDERLYING, named, translating_errors
+from ostraka_server.disk.store.errors import UNDERLYING, ignoring_full_disk, named, translating_errors
 from ostraka_server.disk.store.factory import ConnectionFactory, Connections
 from ostraka_server.disk.store.flush import delete_outside, write_records, write_rows
 from ostraka_server.disk.store.schema import (
@@ -34,6 +34,7 @@ from ostraka_server.disk.store.schema import (
     read_state,
     write_state,
 )
+from ostraka_server.disk.store.snapshot import ReadableImage
 from ostraka_server.disk.store.statements import reading, transaction
 from ostraka_server.disk.store.verification import verify
 from ostraka_server.overlay_merge import merge_overlay
@@ -262,15 +263,20 @@ class Store:
 
         Return whether another step should follow. On a full disk the step has no effect and False is returned, while
         `has_slack` stays set."""
-        with translating_errors(self._name):
-            try:
-                trimming.trim(self._writer, self._factory, pages_max)
-            except sqlite3.OperationalError as error:
-                if getattr(error, "sqlite_errorcode", None) != sqlite3.SQLITE_FULL:
-                    raise
-                return False
+        with translating_errors(self._name), ignoring_full_disk():
+            trimming.trim(self._writer, self._factory, pages_max)
             self.has_slack = trimming.has_slack(self._writer, self._factory)
-        return self.has_slack
+            return self.has_slack
+        return False
+
+    def pin(self) -> ReadableImage | None:
+        """Return the store's content for a snapshot, without copying it, or None if that is not possible now.
+
+        Until the image is removed, writes accumulate in the WAL file and `checkpoint` returns None. Raises OSError.
+        """
+        with translating_errors(self._name), ignoring_full_disk():
+            return self._factory.pin() if self._factory.shrink(self._writer) else None
+        return None
 
     def _count_rows(self, totals: Totals) -> None:
         self.rows, self.past_rows = totals.kv.rows, totals.past.rows

@@ -43,13 +43,13 @@ def verify(connection: sqlite3.Connection, name: str) -> int:
     return 0 if state is None else state.applied_slot
 
 
-def verify_file(path: Path) -> int:
+def verify_file(path: Path, *, ignores_wal: bool = False) -> int:
     """Verify a store's file in a subprocess, and return the last log slot that it includes.
 
     Any thread may call this. A subprocess is used because a thread would compete with the event loop for the GIL and
     wait up to 5 ms for each row. Raises DamagedStore, StoreError, OSError.
     """
-    command = (sys.executable, "-P", "-m", "ostraka_server.store", str(path))
+    command = (sys.executable, "-P", "-m", "ostraka_server.store", *["--ignore-wal"] * ignores_wal, str(path))
     done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
     if done.returncode == SOUND:
         return int(done.stdout)

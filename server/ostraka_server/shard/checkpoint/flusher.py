@@ -11,10 +11,11 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from functools import partial
+from math import inf
 from typing import Protocol
 
 from ostraka.clock import Clock
-from ostraka_server.disk.store import DamagedStore
+from ostraka_server.disk.store import DamagedStore, ReadableImage
 from ostraka_server.metrics.histogram import seconds
 from ostraka_server.runner import Pace, Runner
 from ostraka_server.shard.applier import Applier
@@ -50,6 +51,9 @@ class Checkpoint(Protocol):
 
     def trim(self, pages_max: int) -> bool:
         """Return up to `pages_max` unused pages of the store to the file system. Return whether to call this again."""
+
+    def pin(self) -> ReadableImage | None:
+        """Return the store's content for a snapshot, without copying it, or None if that is not possible now."""
 
     @property
     def has_slack(self) -> bool:
@@ -110,6 +114,8 @@ class Retention:
         self._bytes_max = bytes_max
         self._needed_from = needed_from
         self._truncate = truncate
+        self.bytes_allowed = inf
+        """A further limit on the size of the log, which applies while the disk is full."""
 
     @property
     def surplus(self) -> int:
@@ -118,7 +124,9 @@ class Retention:
         The estimate assumes that all entries have the same size.
         """
         held = self._log.held(self._group)
-        share = min(self._entries_max / max(1, held.entries), self._bytes_max / max(1, held.bytes))
+        share = min(
+            self._entries_max / max(1, held.entries), min(self._bytes_max, self.bytes_allowed) / max(1, held.bytes)
+        )
         return 0 if share >= 1 else held.entries - int(held.entries * share / 2)
 
     def truncate_behind(self, durable: int) -> None:
@@ -193,6 +201,13 @@ class Flusher:
         self._work.set()
         self._flush_at_full_speed()
 
+    def limit_log(self, size: float) -> None:
+        """Keep at most `size` bytes of log, even if the settings allow more. Infinity removes that limit."""
+        if self._retention is not None:
+            self._retention.bytes_allowed = size
+            if size < inf and self._retention.surplus:
+                self.hurry()
+
     def _flush_at_full_speed(self) -> None:
         self._pace.end()
         self._is_hurried = True
@@ -238,6 +253,13 @@ class Flusher:
         async with self.exclusive():
             if not self._is_forbidden:
                 await self._write_all(Pace(0.0))
+
+    async def pin(self) -> ReadableImage | None:
+        """Call `Checkpoint.pin` between two writes. Return None if the replica has no store of its own."""
+        async with self.exclusive():
+            if self._applier.lost or self._applier.borrows_store:
+                return None
+            return await self._runner.run(self.store.pin)
 
     def exclusive(self) -> asyncio.Lock:
         """Make a flush in progress finish at full speed, and return the lock `busy` for the caller to acquire."""

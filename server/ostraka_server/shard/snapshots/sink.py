@@ -197,7 +197,7 @@ class SnapshotSink:
             return
         if transfer is None or transfer.offer.digest != offer.digest:
             await self._discard()
-            if not self._space.has_room(offer.size):
+            if not self._space.has_room_to_catch_up(offer.size):
                 return self._skip_too_large(offer)
             self._set_aside.enter_context(self._space.set_aside(offer.size))
             log.info("receiving a snapshot", extra=fields(group=self._group.id, slot=offer.slot, size=offer.size))

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
+from typing import Protocol
 
 from ostraka.clock import Clock
-from ostraka_server.disk.store import ConnectionFactory, DamagedStore, Snapshot, StoreError, take
+from ostraka_server.disk.store import ConnectionFactory, DamagedStore, ReadableImage, Snapshot, StoreError, take
 from ostraka_server.logging_setup import fields
 from ostraka_server.runner import Runner
 from ostraka_server.shard.applier import Applier
@@ -35,6 +36,13 @@ log = logging.getLogger("ostraka.snapshots")
 Request = WantSnapshot | RequestChunk
 
 
+class StoreWriter(Protocol):
+    """The operations for which the source has to take turns with the flushes (`checkpoint/flusher.py`)."""
+
+    async def flush_through(self, slot: int) -> bool: ...
+    async def pin(self) -> ReadableImage | None: ...
+
+
 class SnapshotSource:
     """Handles the requests of other replicas one at a time, and reads the disk in a thread."""
 
@@ -46,15 +54,15 @@ class SnapshotSource:
         clock: Clock,
         send: Callable[[ReplicaId, SnapshotMessage], None],
         space: Space,
-        flush_through: Callable[[int], Awaitable[bool]],
+        flusher: StoreWriter,
         has_diverged: Callable[[], bool] = lambda: False,
     ) -> None:
-        """Create the source. `flush_through` brings the store up to a slot, and returns whether that succeeded.
+        """Create the source.
 
         While `has_diverged` returns true, requests are ignored, so that the state is not copied to other replicas.
         """
         self._has_diverged = has_diverged
-        self._flush_through = flush_through
+        self._flusher = flusher
         self._applier = applier
         self._store = store
         self._runner = runner
@@ -63,7 +71,7 @@ class SnapshotSource:
         self._space = space
         self._requests: asyncio.Queue[tuple[ReplicaId, Request] | None] = asyncio.Queue(REQUESTS_MAX)
         self._snapshot: Snapshot | None = None
-        self._is_creating = False
+        self._is_creating = self._is_pinned = False
         self._used_at = 0.0
         self.taken = 0
         self.sent_bytes = 0
@@ -97,6 +105,9 @@ class SnapshotSource:
                 await self._remove_unused()
             elif self._has_diverged():
                 await self._remove()
+            elif self._is_pinned and self._space.must_reclaim(self._store.wal_size):
+                self._log_failure("the changes during the transfer have used up the free disk space")
+                await self._remove()
             else:
                 sender, request = received
                 if isinstance(request, WantSnapshot):
@@ -115,7 +126,9 @@ class SnapshotSource:
             return
         slot = max(want.slot, self._applier.machine.forced_slot)  # Logs can disagree up to a forced seal.
         if self._snapshot is None or self._snapshot.slot < slot:
-            if not await self._flush_through(slot) or self._applier.lost:  # A copy of the store would be useless.
+            if (
+                not await self._flusher.flush_through(slot) or self._applier.lost
+            ):  # A copy of the store would be useless.
                 return
             await self._renew()
         snapshot = self._snapshot
@@ -125,23 +138,32 @@ class SnapshotSource:
 
     async def _renew(self) -> None:
         await self._remove()
-        size = self._store.size
-        if not self._space.has_room(size):
-            return self._log_failure(f"a snapshot of {size} bytes would leave too little free disk space: add space")
         self._is_creating = True
         try:
-            with self._space.set_aside(size):
-                self._snapshot = await self._runner.run(lambda: take(self._store))
+            if self._space.has_room(size := self._store.size):
+                with self._space.set_aside(size):
+                    await self._take(None)
+            elif (image := await self._flusher.pin()) is not None:  # Like a failed flush, a StoreError here is fatal.
+                await self._take(image)
         except DamagedStore as damage:
             self._applier.report_damage(damage)
-        except (StoreError, OSError) as error:
+        except OSError as error:
             self._log_failure(str(error))
-        else:
-            self._mark_used()  # This starts the timer that removes the snapshot even if it is never offered.
-            self.taken += 1
-            log.info("snapshot taken", extra=fields(group=self._applier.group, slot=self._snapshot.slot))
         finally:
             self._is_creating = False
+
+    async def _take(self, pinned: ReadableImage | None) -> None:
+        """Create the snapshot from a copy of the store, or from its pinned file if there is no room for a copy."""
+        try:
+            self._snapshot = await self._runner.run(lambda: take(self._store, pinned))
+        except DamagedStore:
+            raise
+        except StoreError as error:
+            return self._log_failure(str(error))
+        self._is_pinned = pinned is not None
+        self._mark_used()  # This starts the timer that removes the snapshot even if it is never offered.
+        self.taken += 1
+        log.info("snapshot taken", extra=fields(group=self._applier.group, slot=self._snapshot.slot))
 
     def _log_failure(self, why: str) -> None:
         """Log a disk problem. It is not fatal, because the requester repeats its request."""
@@ -177,6 +199,6 @@ class SnapshotSource:
             await self._remove()
 
     async def _remove(self) -> None:
-        snapshot, self._snapshot = self._snapshot, None
+        snapshot, self._snapshot, self._is_pinned = self._snapshot, None, False
         if snapshot is not None:
             await self._runner.run(snapshot.image.remove)

@@ -172,7 +172,7 @@ class Waits:
         self._reroute_all((*self._locks.take_foreign(self._applier.machine.key_range.has), *self._claims.take_all()))
 
     def close(self) -> None:
-        """Reroute all waiting calls, because the replica is being deleted."""
+        """Reroute all waiting calls, because the replica is being deleted or has stalled."""
         self.follow()
         self._reroute_all(self._claims.take_all())
 

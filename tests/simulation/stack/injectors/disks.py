@@ -22,6 +22,9 @@ MARK_LOST = 0.2
 STEPS_MAX = 20
 """An error comes at one of so many steps of the log's to come."""
 
+HANGING_SLOWNESS, HANG_S = 800, 6.0
+"""A disk that is made slower than by this factor also hangs at first, long enough for its node to withdraw."""
+
 
 class DiskInjectors:
     """`by_fault` holds them all."""
@@ -47,6 +50,7 @@ class DiskInjectors:
         """Disks work again, and are fast. What is damaged stays so."""
         for host in (*self._scene.hosts, *self._scene.cluster.retired):
             host.disk.slowness.clear()
+            host.disk.hung_until.clear()
             host.disk.fill(PLENTY)
             host.disk.log.heal()
 
@@ -106,7 +110,9 @@ class DiskInjectors:
         disk = self._scene.target(random).disk
         self._scene.fired(Fault.SLOW_SYNC)
         name = random.choice(("log", "store", "snapshot"))
-        disk.slowness[name] = random.uniform(50, 1000)
+        disk.slowness[name] = slowness = random.uniform(50, 1000)
+        if slowness > HANGING_SLOWNESS:
+            disk.hung_until[name] = self._scene.timeline.now + HANG_S
         self._scene.timeline.after(lasting(random), lambda: disk.slowness.update({name: 1.0}))
 
     def _lose_store(self, random: Random) -> None:

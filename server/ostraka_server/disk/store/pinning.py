@@ -1,0 +1,65 @@
+"""Serves a store's own file as a snapshot, for a disk that has no room for a copy.
+
+A read transaction that starts while SQLite's WAL is empty reads only the database file, and no checkpoint writes to
+that file until the transaction ends (sqlite.org/walformat.html, section 2.3.1). The file is then *pinned*: its bytes
+are a consistent database, while later commits accumulate in the WAL.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import weakref
+from pathlib import Path
+
+from ostraka_server.disk.store.errors import StoreError
+from ostraka_server.disk.store.verification import verify_file
+
+_JOURNAL_MODE_AT, _NO_WAL = 18, b"\1\1"
+"""The position of the journal mode in SQLite's file header, and its value in a database that has no WAL."""
+
+
+class SharedFile:
+    """A descriptor of a store's file, which stays open for as long as any object refers to it.
+
+    Closing a descriptor releases all POSIX locks of the process on that file, including SQLite's. The store's factory
+    therefore keeps this object until the file has been replaced or deleted.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        weakref.finalize(self, os.close, self.descriptor)
+
+
+class PinnedImage:
+    """The file of a store that is in use, as of the time at which it was pinned. Implements `ReadableImage`."""
+
+    def __init__(self, file: SharedFile, reader: sqlite3.Connection) -> None:
+        """Pin the file with `reader`, which this object then owns. The WAL must be empty. Raises sqlite3.Error."""
+        self._file, self._reader = file, reader
+        try:
+            reader.execute("BEGIN")
+            reader.execute("SELECT count(*) FROM sqlite_master").fetchall()
+        except BaseException:
+            reader.close()
+            raise
+        self.size = os.fstat(file.descriptor).st_size
+
+    def read(self, offset: int, length: int) -> bytes:
+        """Return some bytes of the file. The header says that there is no WAL, like the header of a copy."""
+        start = 0 if offset < _JOURNAL_MODE_AT + len(_NO_WAL) else offset
+        data = os.pread(self._file.descriptor, offset + length - start, start)
+        if start == 0:
+            data = data[:_JOURNAL_MODE_AT] + _NO_WAL + data[_JOURNAL_MODE_AT + len(_NO_WAL) :]
+        return data[offset - start :][:length]
+
+    def verify(self) -> int:
+        try:
+            return verify_file(self._file.path, ignores_wal=True)
+        finally:
+            if not os.path.samestat(self._file.path.stat(), os.fstat(self._file.descriptor)):
+                raise StoreError(f"{self._file.path} was replaced while it was being verified")
+
+    def remove(self) -> None:
+        self._reader.close()

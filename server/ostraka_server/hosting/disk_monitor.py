@@ -1,0 +1,118 @@
+"""Keeps a full or hung disk from harming more than it must. "Disk failures" in DESIGN.md has the rules."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import inf
+
+from ostraka.clock import Clock
+from ostraka_server.calls import errors
+from ostraka_server.commands.growth import Growth
+from ostraka_server.config import Config
+from ostraka_server.disk.directory.disk_reserve import DiskReserve
+from ostraka_server.disk.log.acceptor import RELOCATION_DIVISOR
+from ostraka_server.driver.driver import SLOW_DISK_S, Driver
+from ostraka_server.gateway.local import Shortage
+from ostraka_server.hosting.hosted_group import HostedGroup
+from ostraka_server.membership.notices import NoticeBoard
+from ostraka_server.membership.roster import Roster
+from ostraka_server.runner import TimedRunner
+from ostraka_server.shard.checkpoint.flusher import PAUSES_SHARE_MAX
+from ostraka_server.shard.group import Group
+
+CHECK_INTERVAL_S = 0.5
+
+HUNG_STORE_S = 15.0
+"""How long one write to a store may take, in addition to its deliberate pauses, before the disk counts as hung."""
+
+SHORTEN_LOG_AFTER_S = 15.0
+"""How long the disk must have been full before the log is shortened. Lagging replicas catch up in this time."""
+
+
+class DiskMonitor:
+    """Watches this node's disk, and the free space of the other nodes."""
+
+    def __init__(
+        self,
+        config: Config,
+        hosted: Mapping[int, HostedGroup],
+        reserve: DiskReserve,
+        driver: Driver,
+        store_runner: TimedRunner,
+        clock: Clock,
+        *,
+        roster: Roster,
+        board: NoticeBoard,
+    ) -> None:
+        """Create the monitor. `hosted` is a live mapping of this node's replicas."""
+        self._hosted = hosted
+        self._reserve = reserve
+        self._driver = driver
+        self._store_runner = store_runner
+        self._clock = clock
+        self._roster = roster
+        self._board = board
+        self._log_limit_s = SLOW_DISK_S + config.paxos.election_timeout_ms / 1000
+        self._store_limit_s = HUNG_STORE_S + PAUSES_SHARE_MAX * config.store.flush_interval_ms / 1000
+        self._short_log_bytes = config.log.segment_bytes // RELOCATION_DIVISOR
+        self._full_since = inf
+        self._full_nodes: set[str] = set()
+        self._nodes_with_space: set[str] = set()
+        self.log_hangs = self.store_hangs = False
+        """Whether a write to the log, or to a store, has not returned in time."""
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether a hung disk keeps any replica from working."""
+        return self.log_hangs or (self.store_hangs and any(_is_blocked(each.group) for each in self._hosted.values()))
+
+    def shortage(self, group: Group) -> Shortage | None:
+        """Return the lack of disk space that restricts the writes to a group that this node leads, or None."""
+        reserve = self._reserve
+        if reserve.refusal is not None:
+            accepted = Growth.NONE if reserve.free_bytes < reserve.floor_bytes else Growth.COORDINATION
+            return Shortage(accepted, reserve.refusal)
+        if self._full_nodes:
+            voters = set(group.voters.values())
+            if (full := voters & self._full_nodes) and 2 * len(voters & self._nodes_with_space) <= len(voters):
+                return Shortage(Growth.COORDINATION, errors.voters_full(group.shard, ", ".join(sorted(full))))
+        return None
+
+    async def run(self) -> None:
+        """Check the disks until cancelled."""
+        while True:
+            checked_at = self._clock.now()
+            await self._clock.sleep(CHECK_INTERVAL_S)
+            self._check_progress(checked_at)
+            self._check_space()
+
+    def _check_progress(self, checked_at: float) -> None:
+        """Stall or resume the replicas.
+
+        A write must have been overdue at the previous check already, so that a pause of the process does not count.
+        """
+        self.log_hangs = self._driver.disk_busy_since + self._log_limit_s <= checked_at
+        self.store_hangs = self._store_runner.busy_since + self._store_limit_s <= checked_at
+        for group in list(self._driver.groups.values()):
+            if self.log_hangs or (self.store_hangs and _is_blocked(group)):
+                group.stall()
+            else:
+                group.resume()
+
+    def _check_space(self) -> None:
+        now, names = self._clock.now(), self._roster.names
+        others = {names[node]: notices.free_bytes for node, notices in self._board.current() if node in names}
+        others.pop(self._roster.own.name, None)
+        self._full_nodes = {name for name, free_bytes in others.items() if not free_bytes}
+        self._nodes_with_space = {self._roster.own.name, *others} - self._full_nodes
+        was_full = self._full_since < inf
+        self._full_since = inf if self._reserve.refusal is None else min(self._full_since, now)
+        if was_full:
+            allowed = self._short_log_bytes if now >= self._full_since + SHORTEN_LOG_AFTER_S else inf
+            for each in self._hosted.values():
+                each.flusher.limit_log(allowed / len(self._hosted))
+
+
+def _is_blocked(group: Group) -> bool:
+    """Return whether a replica cannot apply entries until its store has been written."""
+    return group.is_stalled or group.applier.lags

@@ -1,0 +1,104 @@
+"""Real nodes on small file systems that become full."""
+
+import asyncio
+import subprocess
+from contextlib import ExitStack, suppress
+
+import pytest
+
+from ostraka.errors import OstrakaError, Overloaded
+from tests.e2e.harness import SHARD, configured, tool, until
+
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
+
+MiB = 1 << 20
+SEGMENT, RESERVE, DISK = 9 * MiB, 140 * MiB, 260 * MiB
+SETTINGS = f"""
+[log]
+segment_bytes = {SEGMENT}
+[store]
+flush_interval_ms = 200
+[limits]
+disk_reserve_bytes = {RESERVE}
+"""
+
+
+@pytest.fixture
+def shrink():
+    """Return a function that gives a node's data directory a file system of `DISK` bytes."""
+
+    def mount(member):
+        directory = member.node.data
+        directory.mkdir(parents=True, exist_ok=True)
+        if subprocess.run([tool("mount"), "-t", "tmpfs", "-o", f"size={DISK}", "ostraka-test", directory]).returncode:
+            pytest.skip("only root can mount a small file system")
+        mounts.callback(subprocess.run, [tool("umount"), "--lazy", directory], check=True)
+
+    with ExitStack() as mounts:
+        yield mount
+
+
+async def fill(client):
+    """Write until the cluster rejects a write, and return the error."""
+    for number in range(DISK // MiB):
+        try:
+            await client.put(f"data/{number}", bytes(MiB))
+        except Overloaded as error:
+            return error
+    raise AssertionError("no write was rejected")
+
+
+def test_a_full_cluster_keeps_its_locks_and_recovers_by_deleting_and_compacting(tmp_path, shrink):
+    async def story(cluster):
+        async with cluster.client(timeout=30.0) as admin, cluster.client(timeout=2.0) as client:
+            await cluster.until_ready(admin)
+            async with admin.lock("primary", timeout=10) as lock:
+                assert "free space" in str(await fill(client))
+                assert (await client.get("data/0")).value == bytes(MiB)
+                leader = await cluster.leader(admin)
+                other = next(member for member in cluster if member is not leader)
+                await admin.transfer_leader(SHARD, other.name)
+                await lock.reacquire()
+
+                async for each in admin.range(prefix="data/", keys_only=True):
+                    await admin.delete(each.key)
+                await admin.compact(await admin.position())
+
+                async def has_space():
+                    return not any([(await admin.status(each)).problems for each in cluster.endpoints])
+
+                await until(has_space, "the disks have space again", 60)
+                await admin.put("data/0", bytes(MiB), fence=lock)
+            assert not [member.name for member in cluster if member.ended]
+
+    with configured(tmp_path, settings=SETTINGS) as cluster:
+        for member in cluster:
+            shrink(member)
+        cluster.start()
+        asyncio.run(story(cluster))
+
+
+def test_a_node_without_a_free_byte_stops_with_a_short_message(tmp_path, shrink):
+    async def has_stopped():
+        return member.ended
+
+    async def story(cluster):
+        async with cluster.client(timeout=1.0) as client:
+            await cluster.until_ready(client)
+            await client.put("key", "value")
+            with suppress(OSError):
+                (member.node.data / "other").write_bytes(bytes(DISK))
+            with suppress(OstrakaError):
+                await client.delete("key")
+        await until(has_stopped, "the node stops")
+        assert member.wait() == 1
+        member.start()
+        await until(has_stopped, "the node stops again")
+        assert member.log_text().count("is full, so the node has stopped") == 2
+        assert "Traceback" not in member.log_text()
+
+    with configured(tmp_path, size=1, settings=SETTINGS) as cluster:
+        (member,) = cluster
+        shrink(member)
+        cluster.start()
+        asyncio.run(story(cluster))
