@@ -33,6 +33,7 @@ from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.metrics.registry import Metrics
 from ostraka_server.node import metric_definitions
 from ostraka_server.paxos.formation import Announcement, Identity, Stage
+from ostraka_server.peers.clock_offsets import ClockOffsets
 from ostraka_server.peers.connection import Handler
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.handshake import Handshake
@@ -41,6 +42,7 @@ from ostraka_server.status.node_status import NodeStatus
 from ostraka_server.status.reporter import Reporter
 from ostraka_server.status.serving import Serving
 from ostraka_server.tls.certificates import Certificates
+from ostraka_server.wire.replica_pb2 import Report
 from tests.api.cluster import ManualClock, Wire
 from tests.api.loads import SteadyLoad
 from tests.gateway.wiring import connect
@@ -246,6 +248,9 @@ class MeteredNode:
             ),
         )
         metric_definitions.show_serving(self.metrics, self.serving)
+        clocks = ClockOffsets(CONFIG.node, self.clock, SimpleNamespace(unix_ms=lambda: 1000))
+        clocks.receive(SimpleNamespace(name="n2"), Report(sent_unix_ms=3000))
+        metric_definitions.show_clocks(self.metrics, clocks)
         self.clock.advance(2.0)
         self.turn()
         assert all(group.replica.serving for group in self.replicas.groups.values())

@@ -349,6 +349,29 @@ tests:
           - {labels: '{alertname="OstrakaDiskLow", instance="n2"}', value: 1}
           - {labels: '{alertname="OstrakaDiskFull", instance="n2"}', value: 1}
 
+  - name: each kind of problem that a node reports
+    interval: 1m
+    input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x80"}
+      - {series: 'ostraka_certificate_expiry_timestamp_seconds{job="ostraka", instance="n1"}', values: "86400x80"}
+      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="disk_full"}', values: "0x9 1x70"}
+      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="disk_hung"}', values: "0x9 1x70"}
+      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="limit_reached"}', values: "0x9 1x70"}
+      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="clock_offset"}', values: "0x9 1x70"}
+      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="majority_in_one_zone"}', values: "0x9 1x70"}
+      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="certificate_expiring"}', values: "0x9 1x70"}
+    promql_expr_test:
+      - {eval_time: 9m, expr: 'count by (alertname) (ALERTS{alertstate="firing"})'}
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 75m
+        exp_samples:
+          - {labels: '{alertname="OstrakaDiskFull"}', value: 1}
+          - {labels: '{alertname="OstrakaDiskHung"}', value: 1}
+          - {labels: '{alertname="OstrakaLimitReached"}', value: 1}
+          - {labels: '{alertname="OstrakaClockOffset"}', value: 1}
+          - {labels: '{alertname="OstrakaMajorityInOneZone"}', value: 1}
+          - {labels: '{alertname="OstrakaCertificateExpiring"}', value: 1}
+
   - name: a replica without its store, and one that lags
     interval: 15s
     input_series:

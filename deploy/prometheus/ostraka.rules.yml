@@ -3,6 +3,7 @@
 #
 # Severity `critical` means that requests are failing or data is at risk, and needs an immediate response. Severity `warning` means
 # that one more failure could have that effect.
+# Alerts on `ostraka_problem` show the same problems as `ostraka health`. Where they have a second part, it covers releases before 0.4.
 # Use one job per cluster, with `ostraka` in its name. `by (job, group)` then aggregates over the nodes of one cluster.
 groups:
   # Series that the alerts and the dashboard use. Names follow the pattern level:metric:operations.
@@ -177,17 +178,29 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of free disk space"
-          description: "A leader rejects writes when free space falls below ostraka_disk_reserve_bytes. Free some space, enlarge the disk, or add a node."
+          description: "New data is rejected when free space falls below ostraka_disk_reserve_bytes. Free some space, enlarge the disk, or add a node."
           runbook: "docs/runbook.md#ostrakadisklow"
 
       - alert: OstrakaDiskFull
-        expr: ostraka_disk_free_bytes < ostraka_disk_reserve_bytes
+        expr: >-
+          max without (kind) (ostraka_problem{kind="disk_full"}) == 1
+          or ostraka_disk_free_bytes < ostraka_disk_reserve_bytes
         labels:
           severity: critical
         annotations:
           summary: "Free disk space on {{ $labels.instance }} is below the reserve"
-          description: "The node rejects writes to the shards that it leads, and stops when the reserve is used up. Free some space or enlarge the disk."
+          description: "Shards without a majority that has space reject new data. Enlarge the disk, or delete keys and then run `ostraka compact`."
           runbook: "docs/runbook.md#ostrakadiskfull"
+
+      - alert: OstrakaDiskHung
+        expr: ostraka_problem{kind="disk_hung"} == 1
+        for: 15s
+        labels:
+          severity: critical
+        annotations:
+          summary: "The disk of {{ $labels.instance }} does not complete writes"
+          description: "The node sends its clients to the other voters. Check its volume and the kernel log, or replace the node."
+          runbook: "docs/runbook.md#ostrakadiskhung"
 
       - alert: OstrakaDiskFilling
         expr: >-
@@ -341,9 +354,42 @@ groups:
           description: "A holder is stuck or holds its lock for too long. `ostraka locks` shows which one."
           runbook: "docs/runbook.md#ostrakalockwaiters"
 
+      - alert: OstrakaLimitReached
+        expr: ostraka_problem{kind="limit_reached"} == 1
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} is rejecting connections, streams, watches or RPCs"
+          description: "`ostraka health` names the limit. Raise it, or spread the clients over more nodes."
+          runbook: "docs/runbook.md#ostrakalimitreached"
+
+      - alert: OstrakaClockOffset
+        expr: ostraka_problem{kind="clock_offset"} == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The clock of {{ $labels.instance }} differs from those of the other nodes"
+          description: "Reads by time and the expiry of tokens depend on the clocks. Synchronize them with NTP."
+          runbook: "docs/runbook.md#ostrakaclockoffset"
+
+      # The delay leaves placement time to spread the replicas.
+      - alert: OstrakaMajorityInOneZone
+        expr: max by (job) (ostraka_problem{kind="majority_in_one_zone"}) == 1
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "The loss of one zone would cost {{ $labels.job }} a quorum"
+          description: "`ostraka health` names the zone and the shards. Run nodes in at least three zones."
+          runbook: "docs/runbook.md#ostrakamajorityinonezone"
+
       - alert: OstrakaCertificateExpiring
         expr: >-
           ostraka_certificate_expiry_timestamp_seconds - time()
+          and ignoring (kind) ostraka_problem{kind="certificate_expiring"} == 1
+          or ostraka_certificate_expiry_timestamp_seconds - time()
           < clamp_max(
             0.25 * (ostraka_certificate_expiry_timestamp_seconds - ostraka_certificate_start_timestamp_seconds),
             7 * 24 * 3600

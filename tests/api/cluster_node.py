@@ -113,7 +113,13 @@ class ClusterNode:
         hosted = Fake(flusher=Fake(store=Fake(rows=0)), store_bytes=0, load=Fake(writes_per_s=0, reads_per_s=0))
         checks = {number: DigestCheck(group) for number, group in self.groups.items()}
         return Fake(
-            replicas=Fake(groups=self.groups, local=local, hosted=dict.fromkeys(checks, hosted), digest_checks=checks),
+            replicas=Fake(
+                disk=Fake(is_stalled=False),
+                groups=self.groups,
+                local=local,
+                hosted=dict.fromkeys(checks, hosted),
+                digest_checks=checks,
+            ),
             transactions=Fake(unfinished=list),
             control=Fake(admin=admin, balancer=balancer, upgrade=self.upgrade),
         )

@@ -57,12 +57,12 @@ def test_the_page_shows_the_cluster_and_sees_a_node_die(tmp_path: Path) -> None:
                     assert "broken" not in page.title
                     assert page.get_log("browser") == []
                     cluster["n2"].signal(signal.SIGSTOP)
-                    await until_shown(page, "n2 is not responding.")
+                    await until_shown(page, "n2 does not respond at")
                     cluster["n2"].signal(signal.SIGCONT)
                     await until_shown(page, "Healthy: 3 of 3 nodes are serving")
                     cluster["n3"].kill()
-                    await until_shown(page, "n3 is unreachable.")
-                    await until_shown(page, "The system group and shard 1 are under-replicated.")
+                    await until_shown(page, "cannot reach it")
+                    await until_shown(page, "replicas available: shard 1 and the system group.")
                     cluster["n3"].start()
                     await until_shown(page, "Healthy: 3 of 3 nodes are serving")
                     cluster["n1"].kill()
@@ -151,6 +151,7 @@ DOCUMENT = {
     "cluster": "shop",
     "node": "n1",
     "problems": [],
+    "warnings": [],
     "nodes": [NODE],
     "pending": [{"node": "n5", "address": "ostraka-4.ostraka.ostraka.svc:7501", "zone": "", "problem": ""}],
     "moves": [MOVE, MOVE | {"shard": 0, "waits_for": "node n4 is unreachable"}],
@@ -226,6 +227,14 @@ def test_the_locks_of_a_node_that_is_not_ready_are_marked(scripted: Chrome) -> N
     scripted.execute_script("refresh()")
     respond(scripted, nodes=[NODE | {"state": "starting"}], problems=["n1 is not ready."])
     assert "may be outdated" in scripted.find_element(By.ID, "locks-count").text
+
+
+def test_a_warning_is_shown_next_to_a_healthy_verdict(scripted):
+    scripted.execute_script("refresh()")
+    respond(scripted, warnings=["The clock of n1 is wrong."])
+    summary = scripted.find_element(By.ID, "summary")
+    assert summary.get_attribute("data-state") == "good"
+    assert summary.text.endswith("Warning: The clock of n1 is wrong.")
 
 
 def test_charts_have_a_scale_and_lag_has_a_unit(scripted: Chrome) -> None:

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from ostraka.cli.health import Health
+from ostraka._health.verdict import Health
 from ostraka.cli.node_status import request_with_shards
 from ostraka.cli.survey import survey
 from ostraka.errors import ChangeRejected

@@ -6,6 +6,7 @@ import re
 
 import pytest
 
+from ostraka_server.status.problems import Kind
 from scripts import dashboard
 from tests.e2e.monitored import ALERTS, DASHBOARD, RUNBOOK
 
@@ -34,3 +35,8 @@ def test_each_alert_links_to_its_entry() -> None:
 def test_the_entries_of_critical_alerts_say_so() -> None:
     marked = re.findall(r"^## (\w+)\n\n\*Critical\.\* ", RUNBOOK, flags=re.MULTILINE)
     assert marked == [name for name, alert in ALERTS.items() if alert["labels"]["severity"] == "critical"]
+
+
+def test_each_kind_of_problem_has_an_alert():
+    expressions = " ".join(alert["expr"] for alert in ALERTS.values())
+    assert sorted(re.findall(r'ostraka_problem\{kind="(\w+)"', expressions)) == sorted(Kind)

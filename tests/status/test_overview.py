@@ -50,10 +50,15 @@ def with_a_second_node(node: MeteredNode, wire: Wire) -> Overview:
 
 
 def test_the_first_request_after_a_pause_reports_the_current_state() -> None:
+    silent = (
+        "n2 does not respond at h:6: the request failed or timed out. It has no replicas, so no quorum depends on it. "
+        "Start it, or run `ostraka node replace` if it is lost for good."
+    )
+
     async def visit() -> None:
         for response, state, problems in [
             (StatusResponse(ready=True).SerializeToString(), "serving", []),
-            (Error(code=4, message="timed out"), "silent", ["n2 is not responding."]),
+            (Error(code=4, message="timed out"), "silent", [silent]),
             (
                 StatusResponse(ready=False).SerializeToString(),
                 "starting",

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import pytest
-
-from ostraka.v1.cluster_pb2 import NodesResponse, ShardMove, ShardPlacement, StatusResponse
-from ostraka_server.status.shard_map import describe_placement, name_groups, placement_problems
+from ostraka._health.verdict import Survey
+from ostraka.v1.cluster_pb2 import MembersResponse, NodesResponse, ShardMove, ShardPlacement, StatusResponse
+from ostraka_server.status.shard_map import describe_placement
 from tests.metered_node import MeteredNode
 
 
@@ -34,10 +33,8 @@ def test_the_map_has_the_state_the_unreachable_voters_and_the_learners_of_each_s
         ("under-replicated", False, ["c"], ["d"]),
         ("unavailable", True, ["b", "c"], []),
     ]
-    assert list(placement_problems(REPORT)) == [
-        "Shards 2 and 3 are under-replicated.",
-        "Shard 3 cannot move. The list of moves gives the reason.",
-    ]
+    verdict = Survey(MembersResponse(), [], REPORT).verdict()
+    assert verdict.warnings == ["The replicas of shard 3 cannot move. `ostraka placement` gives the reason."]
 
 
 def test_the_metrics_count_each_group_once_and_a_waiting_move_is_not_blocked(monkeypatch) -> None:
@@ -46,11 +43,3 @@ def test_the_metrics_count_each_group_once_and_a_waiting_move_is_not_blocked(mon
     monkeypatch.setattr(node.status, "nodes", lambda: REPORT)
     expected = {"groups_under_replicated": 2, "moves": 2, "moves_running": 1, "moves_blocked": 1, "placement_paused": 1}
     assert {name: node.value(f"ostraka_{name}") for name in expected} == expected
-
-
-@pytest.mark.parametrize(
-    ("groups", "text"),
-    [([0], "The system group"), ([5, 0, 2, 1], "The system group and shards 1, 2 and 5"), (range(1, 34), "33 shards")],
-)
-def test_a_sentence_names_only_a_few_shards(groups: list[int], text: str) -> None:
-    assert name_groups(groups) == text

@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING
 
 import click
 
+from ostraka._health.reports import groups_named
 from ostraka.cli.output.console import printable
 from ostraka.cli.output.messages import as_json
-from ostraka.cli.output.nodes import completed_fraction, groups_named, move_json, move_lines, obstacles, progress_line
+from ostraka.cli.output.nodes import completed_fraction, move_json, move_lines, obstacles, progress_line
 from ostraka.cli.output.phrases import counted, duration
 from ostraka.cli.output.progress import status_display
 from ostraka.cli.parameters import Seconds, stacked

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Iterable
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
+from ostraka._health.reports import NodeStatus, reported_leaders
 from ostraka._releases import release_of_node
-from ostraka.cli.output.nodes import reported_leaders
 from ostraka.errors import OstrakaError, PermissionDenied, Unauthenticated
 from ostraka.v1.cluster_pb2 import NodesResponse
 
@@ -16,14 +16,6 @@ if TYPE_CHECKING:
     from ostraka.v1.cluster_pb2 import Member, ShardsResponse, StatusResponse
 
 Result = TypeVar("Result")
-
-
-class NodeStatus(NamedTuple):
-    """A node's name and client address, with its status or the error that the request raised."""
-
-    node: str
-    address: str
-    response: StatusResponse | OstrakaError
 
 
 def release_of(status: StatusResponse) -> str:

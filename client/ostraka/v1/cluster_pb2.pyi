@@ -100,6 +100,7 @@ class StatusResponse(_message.Message):
     DECLINES_SHARDS_FIELD_NUMBER: _builtins.int
     LOCKS_FIELD_NUMBER: _builtins.int
     TRUSTS_ANY_NAME_FIELD_NUMBER: _builtins.int
+    PROBLEMS_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     """The version of the node's software."""
     uptime_ms: _builtins.int
@@ -129,6 +130,10 @@ class StatusResponse(_message.Message):
     def locks(self) -> _containers.RepeatedCompositeFieldContainer[Global___ContendedLock]:
         """The 20 most contended locks in the shards that this node leads, if the request asked for samples."""
 
+    @_builtins.property
+    def problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___Problem]:
+        """What this node has found wrong with itself or with the cluster. Available since 0.4."""
+
     def __init__(
         self,
         *,
@@ -143,14 +148,47 @@ class StatusResponse(_message.Message):
         declines_shards: _builtins.bool = ...,
         locks: _abc.Iterable[Global___ContendedLock] | None = ...,
         trusts_any_name: _builtins.bool = ...,
+        problems: _abc.Iterable[Global___Problem] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["declines_shards", b"declines_shards", "feature_level", b"feature_level", "header", b"header", "locks", b"locks", "ready", b"ready", "replicas", b"replicas", "samples", b"samples", "transactions", b"transactions", "trusts_any_name", b"trusts_any_name", "uptime_ms", b"uptime_ms", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["declines_shards", b"declines_shards", "feature_level", b"feature_level", "header", b"header", "locks", b"locks", "problems", b"problems", "ready", b"ready", "replicas", b"replicas", "samples", b"samples", "transactions", b"transactions", "trusts_any_name", b"trusts_any_name", "uptime_ms", b"uptime_ms", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StatusResponse: _TypeAlias = StatusResponse  # noqa: Y015
+
+@_typing.final
+class Problem(_message.Message):
+    """A condition that needs an operator's attention."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    WARNING_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
+    """"disk_full", "disk_hung", "clock_offset", "majority_in_one_zone", "certificate_expiring" or "limit_reached".
+    Later releases may add kinds.
+    """
+    warning: _builtins.bool
+    """True if the problem does not make the cluster degraded."""
+    message: _builtins.str
+    """Complete sentences that name the problem and its remedy."""
+    def __init__(
+        self,
+        *,
+        kind: _builtins.str = ...,
+        warning: _builtins.bool = ...,
+        message: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "message", b"message", "warning", b"warning"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Problem: _TypeAlias = Problem  # noqa: Y015
 
 @_typing.final
 class ContendedLock(_message.Message):

@@ -96,6 +96,7 @@ class Gateway:
         """The reply to every new call, or None while the node accepts calls."""
         self.backend: Backend | None = None
         self.tally = Tally()
+        self.watches_rejected = 0
         self._node = node
         self._limits = limits
         self._etcd_prefix = etcd_prefix
@@ -302,6 +303,7 @@ class Gateway:
         if call.spec is CHANGES:
             limit = self._limits.watches_max
             if len(self._watches) >= (2 * limit if call.parsed.changes.continuing else limit):
+                self.watches_rejected += 1
                 return errors.too_many_watches(self._node, limit)
             self._watches[call] = None
         return None

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from ostraka_server.api import PortTaken
 from ostraka_server.api.grpc.channelz import channelz_server
+from ostraka_server.api.grpc.connections import ConnectionLimit
 from ostraka_server.api.grpc.health import Health
 from ostraka_server.api.grpc.interceptor import RpcStats
 from ostraka_server.api.grpc.orca import LoadService
@@ -23,6 +24,7 @@ from ostraka_server.node import metric_definitions
 from ostraka_server.node.node import Node
 from ostraka_server.status.node_load import OrcaLoad
 from ostraka_server.status.overview import Overview
+from ostraka_server.status.problems import of_certificate
 from ostraka_server.status.readiness import node_problems
 from ostraka_server.status.serving import Serving
 from ostraka_server.tls.certificates import Certificates
@@ -57,8 +59,13 @@ class MachinePorts:
             methods=self._rpcs,
         )
         metric_definitions.show_access(self._metrics, node.access, node.audit, node.surroundings.wall)
+        metric_definitions.show_clocks(self._metrics, node.clocks)
+        monitor, connections = node.status.monitor, ConnectionLimit(config.limits.connections_max, clock)
+        monitor.watch_limit("connections_max", "connections", connections.times_reached)
+        monitor.watch_limit("rpcs_max", "RPCs", lambda: self._rpcs.rejected)
         self._certificates = certificates
         if certificates is not None:
+            monitor.checks.append(partial(of_certificate, config.node, certificates, node.surroundings.wall))
             metric_definitions.show_certificates(self._metrics, certificates)
         self._overview = Overview(node.status, node.rpcs, clock)
         problems = partial(node_problems, node.gateway, node.status.problems)

@@ -68,7 +68,9 @@ class EtcdPorts:
         if config.listen_etcd_http is not None:
             clock, certificates = self._node.surroundings.clock, self._certificates
             gateway = JsonGateway(self.api, self._node.guard, config.limits, clock, self._stats)
-            self._http = HttpServer(gateway, config.limits, clock)
+            http = self._http = HttpServer(gateway, config.limits, clock)
+            monitor = self._node.status.monitor
+            monitor.watch_limit("connections_max", "HTTP connections", lambda: http.connections_rejected)
             contexts = None if certificates is None else certificates.for_clients()
             bound["etcd_http"] = await self._http.listen(config.listen_etcd_http, contexts)
         self.api.members.own = EtcdAddresses(

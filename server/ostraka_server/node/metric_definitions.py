@@ -17,6 +17,7 @@ from prometheus_client.core import CounterMetricFamily as C
 from prometheus_client.core import GaugeMetricFamily as G
 from prometheus_client.core import HistogramMetricFamily as H
 
+from ostraka._health.reports import blocked
 from ostraka.clock import WallClock
 from ostraka.v1.access_pb2 import AccessMode
 from ostraka.v1.cluster_pb2 import Node, NodesResponse
@@ -37,14 +38,16 @@ from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.levels import HIGHEST
 from ostraka_server.metrics.registry import Labelled, Labels, Metric, Metrics
+from ostraka_server.peers.clock_offsets import ClockOffsets
 from ostraka_server.peers.connections import Peers
 from ostraka_server.shard.divergence import DigestCheck
 from ostraka_server.shard.group import Group
+from ostraka_server.status import problems
 from ostraka_server.status.node_status import NodeStatus
 from ostraka_server.status.nodes import VoterCount
 from ostraka_server.status.overview import mode_name
 from ostraka_server.status.serving import Serving
-from ostraka_server.status.shard_map import blocked, under_replicated
+from ostraka_server.status.shard_map import under_replicated
 from ostraka_server.tls.certificates import Certificates
 
 S = TypeVar("S")
@@ -97,6 +100,15 @@ def unsent(peers: Peers) -> Labelled:
 
 def reachable(node: NodeStatus) -> Labelled:
     return {(member.node,): member.reachable for member in node.members}
+
+
+def problem_kinds(node: NodeStatus) -> Labelled:
+    found = {problem.kind for problem in node.monitor.current()}
+    return {(kind.value,): kind in found for kind in problems.Kind}
+
+
+def clock_offsets(clocks: ClockOffsets) -> Labelled:
+    return {(member,): offset_ms / 1000 for member, offset_ms in clocks.offsets_ms().items()}
 
 
 def node_states(report: NodesResponse) -> Labelled:
@@ -377,11 +389,14 @@ OF_HOSTED_GROUP: tuple[Metric[HostedGroup], ...] = (
     ),
     Metric(C, "ostraka_snapshot_received_bytes_total", "Snapshot bytes received.", lambda h: h.sink.received_bytes),
 )
+OF_CLOCKS: tuple[Metric[ClockOffsets], ...] = (
+    Metric(G, "ostraka_clock_offset_seconds", "How far another node's clock is ahead.", clock_offsets, ("member",)),
+)
 OF_DISK: tuple[Metric[DiskReserve], ...] = (
     Metric(
         G, "ostraka_disk_free_bytes", "Free space on the disk that holds the data directory.", lambda d: d.free_bytes
     ),
-    Metric(G, "ostraka_disk_reserve_bytes", "Free space below which writes are rejected.", lambda d: d.needed_bytes),
+    Metric(G, "ostraka_disk_reserve_bytes", "Free space below which new data is rejected.", lambda d: d.needed_bytes),
 )
 OF_GATEWAY: tuple[Metric[Gateway], ...] = (
     Metric(C, "ostraka_calls_forwarded_total", "Requests forwarded to the leader's node.", lambda g: g.forwarded_calls),
@@ -472,6 +487,7 @@ OF_PEERS: tuple[Metric[Peers], ...] = (
     ),
 )
 OF_NODE: tuple[Metric[NodeStatus], ...] = (
+    Metric(G, "ostraka_problem", "1 while the node has a problem of this kind.", problem_kinds, ("kind",)),
     Metric(
         G,
         "ostraka_build_info",
@@ -619,6 +635,11 @@ def show_access(metrics: Metrics, access: PolicySource, audit: AuditLog, wall: W
     metrics.show(OF_POLICY, access)
     metrics.show_each(OF_TOKEN_EXPIRY, (), lambda: token_expiry(access, wall))
     metrics.show(OF_AUDIT, audit)
+
+
+def show_clocks(metrics: Metrics, clocks: ClockOffsets) -> None:
+    """Export the offsets of the other nodes' clocks."""
+    metrics.show(OF_CLOCKS, clocks)
 
 
 def show_certificates(metrics: Metrics, certificates: Certificates) -> None:

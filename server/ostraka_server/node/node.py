@@ -55,6 +55,7 @@ from ostraka_server.shard.transfer import within
 from ostraka_server.status.call_samples import CallSamples
 from ostraka_server.status.node_load import NodeLoad
 from ostraka_server.status.node_status import NodeStatus
+from ostraka_server.status.problems import ProblemMonitor, of_clock, of_disk, of_zones
 from ostraka_server.status.reporter import Reporter
 from ostraka_server.status.serving import Serving
 
@@ -213,9 +214,22 @@ class Node:
                 notices=replicas.notices,
                 roster=roster,
                 board=board,
+                is_stalled=lambda: replicas.disk.is_stalled,
             ),
             since=clock.now(),
         )
+
+    def _monitor_for(self, serving: Serving) -> ProblemMonitor:
+        monitor, name, replicas = self.status.monitor, self.config.node, serving.replicas
+        serving.reporter.contributors.append(self.clocks.add_to)
+        monitor.checks += (
+            partial(of_disk, name, replicas),
+            partial(of_clock, name, self.clocks),
+            partial(of_zones, replicas.local.table, self.roster),
+        )
+        monitor.watch_limit("streams_max", "streams", lambda: self.services.exchange.streams_rejected)
+        monitor.watch_limit("watches_max", "watches", lambda: self.gateway.watches_rejected)
+        return monitor
 
     def _recovery_for(self, serving: Serving) -> Recovery:
         return Recovery(
@@ -327,7 +341,6 @@ class Node:
         """Run all long-lived tasks until one of them fails, or until the node has been stopped and has retired."""
         serving = self.serving = self._assemble(replicas)
         log.info("serving", extra=fields(cluster=f"{replicas.cluster:016x}", groups=len(replicas.groups)))
-        serving.reporter.contributors.append(self.clocks.add_to)
         ports.serve(serving)
         recovery = self.services.recovery.recovery = self._recovery_for(serving)
         self.services.backup.backups = Backups(
@@ -348,6 +361,7 @@ class Node:
             serving.reporter.run,
             recovery.run,
             checker.run,
+            self._monitor_for(serving).run,
             self.access.run,
             editor.run,
             etcd_pin.run,

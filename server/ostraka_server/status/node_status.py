@@ -23,6 +23,7 @@ from ostraka_server.peers.links import Links
 from ostraka_server.shard.group import Group
 from ostraka_server.status.locks import contended_locks
 from ostraka_server.status.nodes import VoterCount, count_voters, report_nodes
+from ostraka_server.status.problems import ProblemMonitor
 from ostraka_server.status.readiness import (
     Elections,
     replacement_problems,
@@ -67,6 +68,7 @@ class NodeStatus:
         self.version = version("ostraka")
         self.serving = serving
         self.roster = roster
+        self.monitor = ProblemMonitor(config.node, clock)
         self._access = access
         self._config = config
         self._peers = peers
@@ -109,6 +111,8 @@ class NodeStatus:
         """
         if (serving := self.serving()) is None:
             return []
+        if serving.replicas.disk.is_stalled:
+            return ["the disk is not completing writes: check the volume and the kernel log"]
         local, unroutable = serving.replicas.local, []
         if not self._has_routes:
             unroutable = routing_problems(local, self.name) if self._is_starting() else []
@@ -125,9 +129,13 @@ class NodeStatus:
         Call this regularly once the groups are open. A starting node is healthy only when it is `ready`, so that a
         rolling restart can wait for gRPC health as well as for /readyz. Once it has been ready, or after `STARTUP_S`,
         it is healthy unless it is cut off, because one failed shard must not take every node out of rotation. A node
-        whose access policy is too stale rejects all clients, and is never healthy.
+        is never healthy while its disk hangs, or while its access policy is too stale for it to serve clients.
         """
-        if self.serving() is None or self._access.rejection is not None:
+        if (
+            (serving := self.serving()) is None
+            or serving.replicas.disk.is_stalled
+            or self._access.rejection is not None
+        ):
             return False
         if not self._has_started and self._is_starting() and not self.ready:
             return False
@@ -269,6 +277,7 @@ class NodeStatus:
             ready=self.ready,
             feature_level=HIGHEST,
             samples=self._samples if with_samples else (),
+            problems=self.monitor.current(),
             trusts_any_name=self._config.tls.cert is not None and not self._config.tls.node_names,
         )
         if (serving := self.serving()) is not None:

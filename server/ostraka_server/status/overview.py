@@ -8,19 +8,31 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from heapq import nlargest
 from typing import Any, Final
 
+from ostraka._health import reports
+from ostraka._health.verdict import Health, Survey, Verdict
 from ostraka.background import Background
 from ostraka.clock import Clock
+from ostraka.errors import ConnectionLost
 from ostraka.transport import STATUS, Transport, TransportError
 from ostraka.transport.identity import OneCluster
 from ostraka.v1.access_pb2 import AccessMode
-from ostraka.v1.cluster_pb2 import Member, Node, NodesResponse, ReplicaStatus, StatusRequest, StatusResponse
+from ostraka.v1.cluster_pb2 import (
+    Member,
+    MembersResponse,
+    Node,
+    NodesResponse,
+    ReplicaStatus,
+    StatusRequest,
+    StatusResponse,
+)
 from ostraka_server.status.locks import contended_locks, most_contended
 from ostraka_server.status.node_status import NodeStatus
-from ostraka_server.status.shard_map import describe_move, describe_placement, name_groups, placement_problems
+from ostraka_server.status.shard_map import describe_move, describe_placement
 
 POLL_SHARED_S: Final = 1.0
 """Requests that arrive within this time after the start of a poll use its result."""
@@ -60,10 +72,12 @@ class Overview:
         numbers = [shard["shard"] for shard in shards]
         if self._status.is_removed:
             report = NodesResponse()
+        verdict = self._verdict(members, responses, report)
         return {
             "cluster": self._status.cluster_name,
             "node": self._status.name,
-            "problems": list(self._problems(members, responses, shards, report)),
+            "problems": list(verdict.problems),
+            "warnings": list(verdict.warnings),
             "nodes": [self._node(each, responses[each.node]) | _membership(each.node, report) for each in members],
             "pending": [_pending(node) for node in report.nodes if node.state == Node.PENDING],
             "moves": [describe_move(move) for move in report.moves],
@@ -95,28 +109,20 @@ class Overview:
             return entry | _node(status)
         return entry | {"state": "silent" if member.reachable else "unreachable", "samples": []}
 
-    def _problems(
-        self, members: Iterable[Member], responses: Statuses, shards: Iterable[dict[str, Any]], report: NodesResponse
-    ) -> Iterator[str]:
-        """Yield a sentence for each problem that needs an operator's attention."""
-        for member in members:
-            status = responses[member.node]
-            if not member.reachable:
-                yield f"{member.node} is unreachable."
-            elif status is None:
-                yield f"{member.node} is not responding."
-            elif not status.ready:
-                cause = ", because it is copying data" if _membership(member.node, report).get("copying") else ""
-                yield f"{member.node} is not ready{cause}."
-        if leaderless := [shard["shard"] for shard in shards if not shard["leader"]]:
-            verb, whose = ("has", "its") if len(leaderless) == 1 else ("have", "their")
-            yield f"{name_groups(leaderless)} {verb} no leader, so {whose} keys cannot be written."
-        yield from placement_problems(report)
-        yield from _mismatches(status for status in responses.values() if status is not None)
+    def _verdict(self, members: Sequence[Member], responses: Statuses, report: NodesResponse) -> Verdict:
+        """Judge the cluster like `ostraka health`."""
         if self._status.is_removed:
-            yield "This node was removed from the cluster. Open the status page of another node."
-        elif self._status.serving() is None:
-            yield "The cluster is not formed yet."
+            removed = "This node was removed from the cluster. Open the status page of another node."
+            return Verdict(Health.UNAVAILABLE, "", [removed])
+        nodes = []
+        for member in members:
+            why = "the request failed or timed out" if member.reachable else f"{self._status.name} cannot reach it"
+            status = responses[member.node]
+            nodes.append(reports.NodeStatus(member.node, member.client_address, status or ConnectionLost(why)))
+        verdict = Survey(MembersResponse(header=self._status.header, members=members), nodes, report).verdict()
+        if self._status.serving() is None:
+            return replace(verdict, problems=[*verdict.problems, "The cluster is not formed yet."])
+        return verdict
 
     def _shards(self, responses: Statuses) -> Iterator[dict[str, Any]]:
         by_group: dict[int, dict[str, ReplicaStatus]] = defaultdict(dict)
@@ -179,21 +185,6 @@ def mode_name(mode: AccessMode.ValueType) -> str:
     return AccessMode.Name(mode).removeprefix("ACCESS_").lower()
 
 
-def _mismatches(statuses: Iterable[StatusResponse]) -> Iterator[str]:
-    """Describe the diverged replicas that any of the nodes reports."""
-    found = {
-        (replica.shard, mismatch.node, mismatch.outvoted)
-        for status in statuses
-        for replica in status.replicas
-        for mismatch in replica.mismatches
-    }
-    for shard, node, outvoted in sorted(found):
-        finding = (
-            "has diverged from the majority" if outvoted else "differs from another replica, and no majority agrees"
-        )
-        yield f"The replica of shard {shard} on {node} {finding}. See OstrakaReplicaDiverged in the runbook."
-
-
 def _node(status: StatusResponse) -> dict[str, object]:
     shards = [replica for replica in status.replicas if replica.shard and replica.role != "learner"]
     return {
@@ -222,7 +213,7 @@ def _membership(name: str, report: NodesResponse) -> dict[str, object]:
     if not admitted:
         return {}
     node = admitted[-1]
-    is_copying = report.version > 0 and node.reachable and node.copied_bytes < node.total_bytes
+    is_copying = reports.is_copying(node, report)
     return {
         "membership": Node.State.Name(node.state).lower(),
         "votes": node.votes,

@@ -54,10 +54,12 @@ class Reporter:
         notices: Callable[[], Notices],
         roster: Roster,
         board: NoticeBoard,
+        is_stalled: Callable[[], bool] = lambda: False,
     ) -> None:
         """Create the component that exchanges reports with the other nodes.
 
         `checks` has a digest check for each group, and grows when a shard is split. `notices` describes the replicas.
+        While `is_stalled` returns true, no notices are sent, so that placement treats this node as one that is down.
         """
         self._peers = peers
         self._links = links
@@ -66,6 +68,7 @@ class Reporter:
         self._notices = notices
         self._roster = roster
         self._board = board
+        self._is_stalled = is_stalled
         self._news = asyncio.Event()
         self._sent_links = Report()
         self._problems: list[str] = []
@@ -88,7 +91,7 @@ class Reporter:
             self._check_links()
             self._notify()
             self._sent_links = self._links.report()
-            report = Report(notices=notices)
+            report = Report(notices=None if self._is_stalled() else notices)
             report.MergeFrom(self._sent_links)
             if starts_round := now >= compare_at:
                 compare_at = now + COMPARE_INTERVAL_S

@@ -2,46 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping
 
+from ostraka._health.reports import blocked
 from ostraka.v1.cluster_pb2 import NodesResponse, ShardMove, ShardPlacement, StatusResponse
-from ostraka_server.gateway.routing import SYSTEM_SHARD
-
-NAMED_MAX = 8
-"""The number of shards that one sentence names."""
 
 
 def under_replicated(report: NodesResponse) -> list[int]:
     """Return the groups that have fewer live voters than they should have."""
     return [each.shard for each in report.shards if _is_under_replicated(each)]
-
-
-def blocked(report: NodesResponse) -> list[int]:
-    """Return the groups whose voters cannot change until a node returns or an operator acts."""
-    moves = (move.shard for move in report.moves if move.blocked)
-    return sorted({*moves, *(each.shard for each in report.shards if each.blocked)})
-
-
-def placement_problems(report: NodesResponse) -> Iterator[str]:
-    """Yield a sentence for each kind of placement problem."""
-    if groups := under_replicated(report):
-        yield f"{name_groups(groups)} {'is' if len(groups) == 1 else 'are'} under-replicated."
-    if groups := blocked(report):
-        yield f"{name_groups(groups)} cannot move. The list of moves gives the reason."
-
-
-def name_groups(groups: Sequence[int]) -> str:
-    """Return the subject of a sentence about some groups, such as "The system group and shards 1, 2 and 5"."""
-    shards = [str(each) for each in sorted(groups) if each != SYSTEM_SHARD]
-    if len(shards) > NAMED_MAX:
-        text = f"{len(shards)} shards"
-    elif len(shards) > 1:
-        text = f"shards {', '.join(shards[:-1])} and {shards[-1]}"
-    else:
-        text = "".join(f"shard {each}" for each in shards)
-    if SYSTEM_SHARD in groups:
-        return f"The system group and {text}" if text else "The system group"
-    return text.capitalize()
 
 
 def describe_placement(report: NodesResponse, statuses: Mapping[str, StatusResponse]) -> dict[str, object]:

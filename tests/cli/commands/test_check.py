@@ -7,8 +7,8 @@ import json
 import pytest
 
 from ostraka._check import ShardCheck
+from ostraka._health.verdict import Survey
 from ostraka.cli.commands import check
-from ostraka.cli.health import Survey
 from ostraka.clock import BootClock
 from ostraka.v1.check_pb2 import ComparedReplica as Replica
 from ostraka.v1.check_pb2 import CompareRangeResponse

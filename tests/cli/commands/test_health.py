@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 import pytest
 
+from ostraka._health.verdict import Health
 from ostraka.cli.commands.status import LAST_REQUEST_S, POLL_S, check
-from ostraka.cli.health import Health
 from ostraka.errors import ConnectionLost, InvalidRequest
 from ostraka.v1.cluster_pb2 import Node, NodesResponse, ReplicaStatus, StatusResponse
 from ostraka.v1.common_pb2 import ResponseHeader
@@ -52,7 +52,22 @@ def test_status_starts_with_the_verdict_and_has_one_row_for_each_node(ostraka: R
 def test_a_healthy_cluster_exits_with_0_even_if_a_node_was_drained(ostraka: Runner, client: FakeClient) -> None:
     client.statuses["n3:1"].declines_shards = True
     assert ostraka("health") == (0, b"healthy: 3 of 3 nodes ready, 2 of 2 shards with a leader\n", b"")
-    assert json.loads(ostraka("health", "--json").out) == {"health": "healthy", "problems": []}
+    assert json.loads(ostraka("health", "--json").out) == {"health": "healthy", "problems": [], "warnings": []}
+
+
+def test_a_warning_changes_neither_the_exit_code_nor_the_wait(ostraka, client):
+    for status in client.statuses.values():
+        status.problems.add(kind="of_a_later_release", warning=True, message="Something needs attention.")
+    healthy = b"healthy: 3 of 3 nodes ready, 2 of 2 shards with a leader\n"
+    assert ostraka("health", "--wait", "1h") == (0, healthy + b"  - Warning: Something needs attention.\n", b"")
+    assert json.loads(ostraka("status", "--json").out)["warnings"] == ["Something needs attention."]
+
+
+def test_a_full_disk_makes_the_cluster_degraded_and_shows_in_the_table(ostraka, client):
+    client.statuses["n2:1"].problems.add(kind="disk_full", message="The disk of n2 is full.")
+    degraded = b"degraded: 3 of 3 nodes ready, 2 of 2 shards with a leader\n  - The disk of n2 is full.\n"
+    assert ostraka("health") == (7, degraded, b"")
+    assert b"n2    n2:1     disk full" in ostraka("status").out
 
 
 FAULTS: list[tuple[Callable[[FakeClient], object], int, str]] = [
@@ -240,13 +255,16 @@ def test_three_nodes_are_not_healthy_until_all_of_them_vote(ostraka: Runner, rep
     outcome = ostraka("health")
     assert (outcome.code, outcome.out.splitlines()[-1]) == (
         7,
-        b"  - Under-replicated with 1 of 3 replicas available: shard 2.",
+        b"  - Under-replicated with 1 of 3 replicas available: shard 2. "
+        b"`ostraka placement` shows the progress of the repair, or what blocks it.",
     )
 
 
 def test_a_shard_that_no_responding_node_stores_is_not_overlooked(ostraka: Runner, client: FakeClient, report) -> None:
     shard = report.shards.add(shard=3)
-    assert ostraka("health").out.splitlines()[-1] == b"  - Shard 3 has no leader."
+    assert ostraka("health").out.splitlines()[-1] == (
+        b"  - Shard 3 has no leader. Start a majority of the voters, or run `ostraka recover` if they are lost for good."
+    )
     shard.leader_node = "n4"  # Only this client cannot reach the shard's replicas.
     assert ostraka("health").code == 0
     client.nodes_response = None

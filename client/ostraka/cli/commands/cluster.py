@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING
 
 import click
 
+from ostraka._health.reports import by_name, has_only_voters
 from ostraka.cli.node_status import request_with_shards, with_states
 from ostraka.cli.output.console import printable, write_json, write_table
 from ostraka.cli.output.messages import as_json, hexadecimal
-from ostraka.cli.output.nodes import by_name, has_only_voters, move_json, notes, state_of, voter_change
+from ostraka.cli.output.nodes import move_json, notes, state_of, voter_change
 from ostraka.cli.output.phrases import numbers
 from ostraka.cli.session import Session, pass_session
 

@@ -6,10 +6,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ostraka._health.reports import admitted
 from ostraka.cli.node_changes import Change, change_options, run_change
 from ostraka.cli.output.console import printable, write_json, write_table
 from ostraka.cli.output.messages import hexadecimal
-from ostraka.cli.output.nodes import admitted, move_notes, nodes_json, note_on, state_of
+from ostraka.cli.output.nodes import move_notes, nodes_json, note_on, state_of
 from ostraka.cli.parameters import Seconds, valid_name
 from ostraka.cli.session import Session, pass_session
 

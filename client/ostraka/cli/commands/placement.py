@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ostraka._health.reports import admitted
 from ostraka.cli.node_changes import Change, change_options, run_change
 from ostraka.cli.output.console import printable, write_json, write_table, write_text
-from ostraka.cli.output.nodes import admitted, nodes_json
+from ostraka.cli.output.nodes import nodes_json
 from ostraka.cli.output.phrases import size
 from ostraka.cli.output.placement import SYSTEM_LABEL, condition_of, headline, map_lines, sections
 from ostraka.cli.parameters import valid_name

@@ -7,12 +7,14 @@ from typing import TYPE_CHECKING
 
 import click
 
+from ostraka._health.reports import by_name, has_only_voters
+from ostraka._health.verdict import SYSTEM_GROUP, Health, Survey, Verdict
 from ostraka.cli.exits import Exit
-from ostraka.cli.health import SYSTEM_GROUP, Health, Survey, Verdict
+from ostraka.cli.health import verdict_json, verdict_text
 from ostraka.cli.node_status import release_of
 from ostraka.cli.output.console import printable, write_json, write_table, write_text
 from ostraka.cli.output.messages import as_json
-from ostraka.cli.output.nodes import by_name, has_only_voters, nodes_json, notes
+from ostraka.cli.output.nodes import nodes_json, notes
 from ostraka.cli.output.phrases import duration, numbers
 from ostraka.cli.parameters import Seconds
 from ostraka.cli.session import Session, pass_session
@@ -61,7 +63,8 @@ def status(session: Session, replicas: bool) -> None:
     """Show the health of the cluster and its nodes.
 
     The first line says whether the cluster is healthy, degraded or unavailable, as `ostraka health` does. Any problems
-    follow, and then a table of the nodes. The exit code is 0 if any node responds, so use `ostraka health` in scripts.
+    and warnings follow, and then a table of the nodes. The exit code is 0 if any node responds, so use `ostraka health`
+    in scripts.
 
     Unless every node stores every shard, a REPLICAS column counts the shards on each node. Pending, leaving and drained
     nodes and remaining moves are listed below the table.
@@ -76,9 +79,9 @@ def status(session: Session, replicas: bool) -> None:
     if session.json:
         nodes = [_node_json(*each) for each in found.nodes]
         membership = nodes_json(found.report) if found.report.nodes else None
-        write_json(_verdict_json(found.verdict()) | {"nodes": nodes, "membership": membership})
+        write_json(verdict_json(found.verdict()) | {"nodes": nodes, "membership": membership})
         return
-    write_text(_verdict_text(found.verdict()) + "\n")
+    write_text(verdict_text(found.verdict()) + "\n")
     if replicas:
         write_table(REPLICA_COLUMNS, _replica_rows(found), breakable=())
     elif has_only_voters(found.report):
@@ -109,7 +112,10 @@ def health(session: Session, wait: float) -> Exit:
 
     The cluster is healthy if every node responds and is ready, every shard has a leader, and no replica has diverged.
     It is then safe to stop one node of a cluster that has three or more. The command prints a verdict and any problems.
-    The cluster is also degraded while a shard has fewer running replicas than it should have.
+    The cluster is also degraded while a shard has fewer running replicas than it should, or a disk is full or hangs.
+
+    Warnings, such as a wrong clock or a certificate near its expiry, are printed too. They change neither the verdict
+    nor the exit code, and --wait does not wait for them to end.
 
     \b
     Exit codes:
@@ -126,12 +132,12 @@ def health(session: Session, wait: float) -> Exit:
     """
 
     def waiting(verdict: Verdict) -> None:
-        click.echo(f"Waiting; the cluster is {_verdict_text(verdict)}", err=True, nl=False)
+        click.echo(f"Waiting; the cluster is {verdict_text(verdict)}", err=True, nl=False)
 
     verdict = session.run(
         lambda client: check(client, BootClock(), wait, session.timeout, waiting), reports_outages=wait > 0
     )
-    write_json(_verdict_json(verdict)) if session.json else write_text(_verdict_text(verdict))
+    write_json(verdict_json(verdict)) if session.json else write_text(verdict_text(verdict))
     return EXITS[verdict.health]
 
 
@@ -167,15 +173,6 @@ async def check(
         await clock.sleep(min(POLL_S, deadline - clock.now()))
 
 
-def _verdict_text(verdict: Verdict) -> str:
-    problems = (f"  - {printable(problem.encode(errors='replace'))}\n" for problem in verdict.problems)
-    return f"{verdict.health}: {verdict.summary}\n{''.join(problems)}"
-
-
-def _verdict_json(verdict: Verdict) -> dict[str, object]:
-    return {"health": verdict.health.value, "problems": list(verdict.problems)}
-
-
 def _node_json(node: str, address: str, response: StatusResponse | OstrakaError) -> dict[str, object]:
     if isinstance(response, OstrakaError):
         is_up = isinstance(response, PermissionDenied | Unauthenticated)
@@ -191,7 +188,8 @@ def _node_rows(found: Survey) -> Iterator[tuple[object, ...]]:
             yield node, address, states[node], "", "", ""
             continue
         led = sorted(shard for shard, leader in leaders.items() if leader == node and shard != SYSTEM_GROUP)
-        state = "diverged" if node in diverged else states[node]
+        faults = [each.kind.replace("_", " ") for each in response.problems if not each.warning]
+        state = "diverged" if node in diverged else ", ".join(faults) or states[node]
         yield node, address, state, numbers(led) or "none", release_of(response), duration(response.uptime_ms // 1000)
 
 

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from ostraka._health.reports import admitted, groups_named
 from ostraka.cli.dev.control import Request, send
 from ostraka.cli.exits import Exit
-from ostraka.cli.output.nodes import admitted, groups_named
 from ostraka.cli.session import Failure
 from ostraka.v1.cluster_pb2 import Node, NodesResponse, ShardsResponse
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 
 from ostraka._calls.changes import needed_copies, own_moves
+from ostraka._health.reports import admitted, by_name, groups_named
 from ostraka.cli.output.messages import as_json
-from ostraka.cli.output.phrases import counted, duration, numbers
-from ostraka.v1.cluster_pb2 import ChangeResponse, Node, NodesResponse, ReplicaStatus, ShardMove
+from ostraka.cli.output.phrases import counted, duration
+from ostraka.v1.cluster_pb2 import ChangeResponse, Node, NodesResponse, ShardMove
 
 COPY_SHARE = 0.9
 """The part of a move's progress that stands for copying the data."""
@@ -17,32 +17,6 @@ COPY_SHARE = 0.9
 def state_of(node: Node) -> str:
     """Return "pending", "active", "leaving" or "removed", or "unknown" for a state of a later release."""
     return Node.State.Name(node.state).lower() if node.state and node.state in Node.State.values() else "unknown"
-
-
-def admitted(report: NodesResponse) -> list[Node]:
-    """Return the nodes that are active or leaving, sorted by name, with n9 before n10."""
-    nodes = (node for node in report.nodes if node.state in (Node.ACTIVE, Node.LEAVING))
-    return sorted(nodes, key=lambda node: re.sub("[0-9]+", lambda digits: digits[0].zfill(20), node.node))
-
-
-def by_name(report: NodesResponse) -> dict[str, Node]:
-    """Return the admitted nodes by name. If a node and its replacement share a name, the replacement has it."""
-    nodes = admitted(report)
-    names = {node.id: node.node for node in nodes}
-    return {node.node: node for node in nodes if not node.successor or names.get(node.successor) != node.node}
-
-
-def has_only_voters(report: NodesResponse) -> bool:
-    """Return whether every admitted node is active and votes in every group, so that placement needs no mention."""
-    return not report.moves and all(
-        node.state == Node.ACTIVE and node.votes >= report.groups for node in admitted(report)
-    )
-
-
-def reported_leaders(replicas: Iterable[ReplicaStatus]) -> dict[int, str]:
-    """Return the leader of each shard according to the replica with the highest ballot that knows one, or else ""."""
-    ordered = sorted(replicas, key=lambda replica: (bool(replica.leader_node), replica.ballot_round))
-    return {replica.shard: replica.leader_node for replica in ordered}
 
 
 def nodes_json(report: NodesResponse) -> dict[str, object]:
@@ -97,16 +71,6 @@ def move_notes(report: NodesResponse) -> Iterator[str]:
         yield "Automatic repair and balancing are paused until `ostraka placement --resume`."
 
 
-def shortfalls(report: NodesResponse) -> dict[str, list[int]]:
-    """Return the under-replicated groups by what they lack, such as "2 of 3 replicas available"."""
-    found: dict[str, list[int]] = {}
-    for shard in sorted(report.shards if report.version else (), key=lambda shard: len(shard.live_voters)):
-        if len(shard.live_voters) < shard.wanted_voters:
-            lack = f"{len(shard.live_voters)} of {counted(shard.wanted_voters, 'replica')} available"
-            found.setdefault(lack, []).append(shard.shard)
-    return found
-
-
 def voter_change(move: ShardMove) -> str:
     """Describe a move, such as "n3 -> n4", "n3 -> new n3", "+n2,n3" or "-n5"."""
     old = ",".join(move.from_nodes)
@@ -126,13 +90,6 @@ def obstacles(moves: Sequence[ShardMove]) -> list[str]:
     """Describe what the moves wait for, with one line for all the groups that wait for the same thing."""
     reasons = dict.fromkeys(move.waits_for for move in moves if move.waits_for)
     return [f"waiting in {groups_named([m.shard for m in moves if m.waits_for == each])}: {each}" for each in reasons]
-
-
-def groups_named(shards: Sequence[int]) -> str:
-    """Name groups by their shards, such as "shards 1-3 and the system group". Shard 0 is the system group."""
-    ordinary = sorted(set(shards) - {0})
-    parts = [f"shard{'s' if len(ordinary) > 1 else ''} {numbers(ordinary)}"] if ordinary else []
-    return " and ".join([*parts, "the system group"] if 0 in shards else parts)
 
 
 def move_progress(move: ShardMove) -> str:

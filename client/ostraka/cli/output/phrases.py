@@ -1,13 +1,10 @@
-"""Formats counts, durations and lists of numbers for messages and tables."""
+"""Formats counts, durations and sizes for messages and tables."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from ostraka._phrases import counted, duration, numbers
 
-
-def counted(number: int, noun: str) -> str:
-    """Format a count with its noun, such as "1 record" or "1,200 records"."""
-    return f"{number:,} {noun}{'' if number == 1 else 's'}"
+__all__ = ["counted", "duration", "numbers", "seconds", "size"]
 
 
 def seconds(ms: int) -> str:
@@ -15,22 +12,6 @@ def seconds(ms: int) -> str:
     return f"{ms / 1000:.1f} s"
 
 
-def duration(whole_seconds: int) -> str:
-    """Format a duration in the largest unit of which it has at least two."""
-    for unit, length in (("d", 86_400), ("h", 3600), ("min", 60)):
-        if whole_seconds >= 2 * length:
-            return f"{whole_seconds // length} {unit}"
-    return f"{whole_seconds} s"
-
-
 def size(count: int) -> str:
     """Format a number of bytes in MiB or GiB, such as "1.5 MiB"."""
     return f"{count / 2**30:,.1f} GiB" if count >= 2**30 else f"{count / 2**20:,.1f} MiB"
-
-
-def numbers(values: Sequence[int]) -> str:
-    """Format ascending numbers compactly, such as "1-3,7"."""
-    present = set(values)
-    firsts = [value for value in values if value - 1 not in present]
-    lasts = [value for value in values if value + 1 not in present]
-    return ",".join(str(a) if a == b else f"{a}-{b}" for a, b in zip(firsts, lasts, strict=True))

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from ostraka.cli.output.nodes import admitted, by_name, groups_named, move_progress, obstacles, shortfalls
+from ostraka._health.reports import admitted, by_name, groups_named, shortfalls
+from ostraka.cli.output.nodes import move_progress, obstacles
 from ostraka.cli.output.phrases import counted
 from ostraka.v1.cluster_pb2 import Node, NodesResponse, ShardMove, ShardPlacement
 

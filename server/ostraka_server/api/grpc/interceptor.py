@@ -79,6 +79,9 @@ class MethodStats:
 class RpcStats(dict[str, MethodStats]):
     """The counters of the methods that exist and have been called, keyed by `/package.Service/Method`."""
 
+    rejected = 0
+    """The number of RPCs that were rejected because of `rpcs_max`."""
+
     def unary_rpcs(self) -> Counter[int]:
         """Return the number of completed unary RPCs of all methods, by status code."""
         return sum((method.handled for method in self.values() if method.kind == "unary"), Counter())
@@ -139,7 +142,7 @@ class Interceptor(grpc.GenericRpcHandler):
         self.rpcs_max = rpcs_max
         self.running = 0
         self.clock = clock
-        self._stats = stats
+        self.stats = stats
         self._trailers = None if load is None else Trailers(load)
         self._services: list[grpc.GenericRpcHandler] = []
         self._wrapped: dict[str, Handler] = {}
@@ -166,7 +169,7 @@ class Interceptor(grpc.GenericRpcHandler):
 
     def _wrap(self, method: str, handler: Handler) -> Handler:
         kind, make_handler = _KINDS[handler.request_streaming, handler.response_streaming]
-        stats = self._stats.setdefault(method, MethodStats(kind))
+        stats = self.stats.setdefault(method, MethodStats(kind))
         trailers = self._trailers if kind == "unary" else None
         inner: Any = handler.unary_unary or handler.stream_unary or handler.unary_stream or handler.stream_stream
 
@@ -232,6 +235,7 @@ class _Rpc:
         if isinstance(request, Malformed):
             return request.error()
         if interceptor.running >= interceptor.rpcs_max:
+            interceptor.stats.rejected += 1
             return errors.overloaded(f"this node's quota of concurrent RPCs, rpcs_max ({interceptor.rpcs_max}),").error
         interceptor.running += 1
         self._is_admitted = True

@@ -86,6 +86,8 @@ class ExchangeService:
         self._open: dict[_Stream, None] = {}
         self.streams = 0
         """The number of open streams."""
+        self.streams_rejected = 0
+        """The number of streams that were rejected because of `streams_max`."""
         self.streams_cut = 0
         """The number of streams that were terminated because their client did not read them or replace them in time."""
         self.replies_dropped = 0
@@ -106,6 +108,7 @@ class ExchangeService:
         """Serve one stream until it breaks, or until the client has half-closed it and received all replies."""
         limits, clock = self._limits, self._clock
         if self.streams >= limits.streams_max:
+            self.streams_rejected += 1
             await abort(
                 context,
                 errors.overloaded(f"this node's quota of open streams, streams_max ({limits.streams_max}),").error,

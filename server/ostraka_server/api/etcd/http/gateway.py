@@ -142,6 +142,7 @@ class JsonGateway:
         if (rejection := caller.open(method.path, is_stream=method.streams_responses)) is not None:
             raise admission_error(rejection)
         if self._running >= self._limits.rpcs_max:
+            self._stats.rejected += 1
             raise Known.TOO_MANY_REQUESTS.error()
         self._api.check_enabled(method)
         self._running += 1

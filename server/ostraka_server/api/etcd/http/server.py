@@ -88,6 +88,7 @@ class HttpServer:
     def __init__(self, application: Application, limits: Limits, clock: Clock) -> None:
         self.application, self.limits, self.clock = application, limits, clock
         self.connections: set[Connection] = set()
+        self.connections_rejected = 0
         self._listener: listening.Server | None = None
 
     async def listen(self, address: Address, contexts: MadeOfFiles[ssl.SSLContext] | None = None) -> Address:
@@ -135,6 +136,7 @@ class Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's transports do not inherit from it.
         if len(self._server.connections) >= self._server.limits.connections_max:
+            self._server.connections_rejected += 1
             self._is_discarding = True
             return self._transport.abort()
         self._server.connections.add(self)

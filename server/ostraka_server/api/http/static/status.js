@@ -245,9 +245,10 @@ function verdict(isOutdated) {
   if (rejection) return ["bad", [rejection]];
   if (hasFailed) return ["bad", ["This node is not responding. Open the status page of another node."]];
   if (!latest || isOutdated) return ["waiting", ["Waiting for current data."]];
-  const { problems, nodes, moves, placement } = latest.cluster;
+  const { problems, warnings, nodes, moves, placement } = latest.cluster;
   const remaining = moves.filter((move) => move.state !== "blocked").length;
   const change = [
+    ...warnings.map((warning) => `Warning: ${warning}`),
     remaining ? `Replicas are moving: ${counted(remaining, "move")} left.` : "",
     placement.paused ? 'Automatic placement is paused, so nothing is repaired or balanced. Run "ostraka placement --resume".'
       : placement.suspended && `Automatic placement is suspended: ${placement.suspended}`,

@@ -1,0 +1,73 @@
+"""Interprets the responses to the Status and Nodes RPCs."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from ostraka._phrases import counted, numbers
+from ostraka.errors import OstrakaError
+from ostraka.v1.cluster_pb2 import Node, NodesResponse, ReplicaStatus, StatusResponse
+
+
+class NodeStatus(NamedTuple):
+    """A node's name and client address, with its status or the error that the request raised."""
+
+    node: str
+    address: str
+    response: StatusResponse | OstrakaError
+
+
+def admitted(report: NodesResponse) -> list[Node]:
+    """Return the nodes that are active or leaving, sorted by name, with n9 before n10."""
+    nodes = (node for node in report.nodes if node.state in (Node.ACTIVE, Node.LEAVING))
+    return sorted(nodes, key=lambda node: re.sub("[0-9]+", lambda digits: digits[0].zfill(20), node.node))
+
+
+def by_name(report: NodesResponse) -> dict[str, Node]:
+    """Return the admitted nodes by name. If a node and its replacement share a name, the replacement has it."""
+    nodes = admitted(report)
+    names = {node.id: node.node for node in nodes}
+    return {node.node: node for node in nodes if not node.successor or names.get(node.successor) != node.node}
+
+
+def has_only_voters(report: NodesResponse) -> bool:
+    """Return whether every admitted node is active and votes in every group, so that placement needs no mention."""
+    return not report.moves and all(
+        node.state == Node.ACTIVE and node.votes >= report.groups for node in admitted(report)
+    )
+
+
+def reported_leaders(replicas: Iterable[ReplicaStatus]) -> dict[int, str]:
+    """Return the leader of each shard according to the replica with the highest ballot that knows one, or else ""."""
+    ordered = sorted(replicas, key=lambda replica: (bool(replica.leader_node), replica.ballot_round))
+    return {replica.shard: replica.leader_node for replica in ordered}
+
+
+def shortfalls(report: NodesResponse) -> dict[str, list[int]]:
+    """Return the under-replicated groups by what they lack, such as "2 of 3 replicas available"."""
+    found: dict[str, list[int]] = {}
+    for shard in sorted(report.shards if report.version else (), key=lambda shard: len(shard.live_voters)):
+        if len(shard.live_voters) < shard.wanted_voters:
+            lack = f"{len(shard.live_voters)} of {counted(shard.wanted_voters, 'replica')} available"
+            found.setdefault(lack, []).append(shard.shard)
+    return found
+
+
+def groups_named(shards: Sequence[int]) -> str:
+    """Name groups by their shards, such as "shards 1-3 and the system group". Shard 0 is the system group."""
+    ordinary = sorted(set(shards) - {0})
+    parts = [f"shard{'s' if len(ordinary) > 1 else ''} {numbers(ordinary)}"] if ordinary else []
+    return " and ".join([*parts, "the system group"] if 0 in shards else parts)
+
+
+def blocked(report: NodesResponse) -> list[int]:
+    """Return the groups whose voters cannot change until a node returns or an operator acts."""
+    moves = (move.shard for move in report.moves if move.blocked)
+    return sorted({*moves, *(each.shard for each in report.shards if each.blocked)})
+
+
+def is_copying(node: Node, report: NodesResponse) -> bool:
+    """Return whether a node is receiving the data of its new replicas."""
+    return report.version > 0 and node.reachable and node.copied_bytes < node.total_bytes

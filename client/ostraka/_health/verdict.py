@@ -1,0 +1,225 @@
+"""Judges the health of a cluster from the responses of its nodes. This module does no I/O.
+
+Rules:
+1. The cluster is *unavailable* if no responding node knows a leader for one of the shards, or if no node has a shard.
+   A replica forgets a silent leader within two election timeouts, so any replica's report counts. A leader that only
+   this client cannot reach therefore does not make the cluster unavailable. If none of a shard's replicas responds,
+   the node that reports the placement is asked instead. A shard that is closed for a restore counts as unavailable too.
+2. Otherwise it is *degraded* if a node is down, unreachable or not ready, if a replica has diverged, or if the system
+   group has no leader. Reads and writes do not wait for the system group. It is also degraded while a voter is missing:
+   a node that still votes has lost its name to its replacement, or a group has fewer live voters than it should.
+   Finally, it is degraded while a node reports a problem that is not a warning, such as a full or hung disk.
+3. Otherwise it is *healthy*. Every node is then ready, so any one node of three or more can be stopped. A change that
+   keeps all voters running, such as the replacement of a running node, is not a problem.
+4. *Warnings* never change the verdict, because scripts restart nodes only while the cluster is healthy, and a restart
+   may be the remedy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import TYPE_CHECKING
+
+from ostraka._health.reports import (
+    NodeStatus,
+    admitted,
+    blocked,
+    by_name,
+    groups_named,
+    has_only_voters,
+    is_copying,
+    reported_leaders,
+    shortfalls,
+)
+from ostraka._phrases import counted, numbers
+from ostraka.errors import OstrakaError, PermissionDenied, Unauthenticated
+from ostraka.v1.cluster_pb2 import NodesResponse
+
+if TYPE_CHECKING:
+    from ostraka.v1.cluster_pb2 import MembersResponse, ReplicaStatus, StatusResponse
+
+SYSTEM_GROUP = 0
+
+_NEEDS_MAJORITY = "Start a majority of the voters, or run `ostraka recover` if they are lost for good."
+_SEE_PLACEMENT = "`ostraka placement` shows the progress of the repair, or what blocks it."
+
+_REMEDIES = {
+    "denied": "Use credentials that every node accepts.",
+    "down": "Start it, or run `ostraka node replace` if it is lost for good.",
+    "wrong node": "Stop the other node, or correct the address.",
+    "unreachable": "Check the network between the nodes.",
+}
+"""The remedy for each state of a node. The description of a node that is not ready includes its own."""
+
+
+class Health(StrEnum):
+    """The overall state of a cluster. The values appear in JSON output."""
+
+    HEALTHY = "healthy"
+    DEGRADED = "degraded"
+    UNAVAILABLE = "unavailable"
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """The health of a cluster, with a one-line summary and a description of each problem and its remedy."""
+
+    health: Health
+    summary: str
+    problems: Sequence[str] = ()
+    warnings: Sequence[str] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Survey:
+    """The member list according to one node, and each member's response to a status request, in the same order."""
+
+    members: MembersResponse
+    nodes: Sequence[NodeStatus]
+    report: NodesResponse = field(default_factory=NodesResponse)
+    """The states and votes of the nodes. It is empty for an older release, in which every node votes."""
+
+    def verdict(self) -> Verdict:
+        """Return whether the cluster is healthy, degraded or unavailable, with a summary and a list of problems."""
+        leaders = self.leaders()
+        shards = sorted(leaders.keys() - {SYSTEM_GROUP})
+        leaderless = [shard for shard in shards if not leaders[shard]]
+        node_problems = list(self._node_problems())
+        problems = [
+            *self._reported(warning=False),
+            *node_problems,
+            *self._voter_problems(),
+            *self._divergence_problems(),
+        ]
+        if leaderless:
+            subject = f"Shard {leaderless[0]} has" if len(leaderless) == 1 else f"Shards {numbers(leaderless)} have"
+            problems.append(f"{subject} no leader. {_NEEDS_MAJORITY}")
+        if leaders.get(SYSTEM_GROUP) == "":
+            problems.append(f"The system group has no leader, so shards cannot be split or moved. {_NEEDS_MAJORITY}")
+        shard_summary = (
+            f"{len(shards) - len(leaderless)} of {counted(len(shards), 'shard')} with a leader"
+            if shards
+            else "no shard is being served"
+        )
+        node_summary = f"{len(self.nodes) - len(node_problems)} of {counted(len(self.nodes), 'node')} ready"
+        summary = f"{node_summary}{self._voter_summary()}, {shard_summary}"
+        if restoring := self.unfinished_restore():
+            problems.append(
+                f"A restore of {restoring} has not finished, so requests are rejected. If it was interrupted, run "
+                "the same `ostraka restore` command again."
+            )
+            summary += ", being restored"
+        warnings = self._reported(warning=True)
+        if stuck := blocked(self.report):
+            warnings.append(f"The replicas of {groups_named(stuck)} cannot move. `ostraka placement` gives the reason.")
+        if leaderless or restoring or not shards:
+            return Verdict(Health.UNAVAILABLE, summary, problems, warnings)
+        return Verdict(Health.DEGRADED if problems else Health.HEALTHY, summary, problems, warnings)
+
+    def leaders(self) -> dict[int, str]:
+        """Return the leader of each shard and of the system (metadata) group, or "" if no node reports one."""
+        listed = {replica.group: "" for member in self.members.members for replica in member.replicas}
+        placed = {shard.shard: shard.leader_node for shard in self.report.shards}
+        return listed | placed | reported_leaders(self._replicas())
+
+    def mismatches(self) -> set[tuple[int, str, bool]]:
+        """Return the replicas whose state differs from that of other replicas, as reported by any node.
+
+        Each entry has the replication group, the node, and whether a majority of replicas disagrees with that node.
+        """
+        return {
+            (replica.group, each.node, each.outvoted) for replica in self._replicas() for each in replica.mismatches
+        }
+
+    def states(self) -> dict[str, str]:
+        """Return the state of each node: "down", "denied", "wrong node", "not ready", "unreachable" or "ready"."""
+        return {node: state for node, state, _ in self._findings()}
+
+    def unfinished_restore(self) -> str:
+        """Return the backup for which a shard is closed, or "". A replica that lags may not have seen the finish."""
+        by_progress = sorted(self._replicas(), key=lambda replica: (replica.applied_slot, replica.restoring))
+        return max({replica.group: replica.restoring for replica in by_progress}.values(), default="")
+
+    def _node_problems(self) -> Iterator[str]:
+        empty = {name for name, node in by_name(self.report).items() if not node.votes}
+        for node, state, finding in self._findings():
+            if finding:
+                sentences = f"{node} {finding}.", "It has no replicas, so no quorum depends on it." * (node in empty)
+                yield " ".join(filter(None, (*sentences, _REMEDIES.get(state))))
+
+    def _reported(self, *, warning: bool) -> list[str]:
+        """Return the problems or the warnings that the nodes report. Several nodes may report the same one."""
+        problems = (problem for status in self._statuses() for problem in status.problems)
+        return list(dict.fromkeys(problem.message for problem in problems if problem.warning == warning))
+
+    def _voter_summary(self) -> str:
+        if has_only_voters(self.report):
+            return ""
+        states, named = self.states(), by_name(self.report)
+        voters = [node for node in admitted(self.report) if node.votes]
+        ready = sum(named[node.node].id == node.id and states.get(node.node) == "ready" for node in voters)
+        if list(states.values()).count("ready") - ready == len(states) - len(voters) >= 0:  # The count adds nothing.
+            return ""
+        return f" ({ready} of {len(voters)} with replicas)"
+
+    def _voter_problems(self) -> Iterator[str]:
+        """Describe the missing voters that the status of the members does not reveal."""
+        states, named = self.states(), by_name(self.report)
+        for node in admitted(self.report):
+            if node.votes and (named[node.node].id != node.id or node.node not in states):
+                subject = node.node if named[node.node].id == node.id else f"The former {node.node}"
+                yield (
+                    f"{subject} still votes in {counted(node.votes, 'group')}, but does not serve requests. "
+                    + _SEE_PLACEMENT
+                )
+        for lack, shards in shortfalls(self.report).items():
+            yield f"Under-replicated with {lack}: {groups_named(shards)}. {_SEE_PLACEMENT}"
+
+    def _findings(self) -> Iterator[tuple[str, str, str]]:
+        """Yield each node's name and state, and a description of its problem, which is empty if it has none."""
+        copying = {name for name, node in by_name(self.report).items() if is_copying(node, self.report)}
+        for member, entry in zip(self.members.members, self.nodes, strict=True):
+            node, address, status = entry
+            if isinstance(status, PermissionDenied | Unauthenticated):
+                yield node, "denied", f"is running, but does not report its status to you: {status.why.rstrip('.')}"
+            elif isinstance(status, OstrakaError):
+                yield node, "down", f"does not respond at {address}: {status.why.rstrip('.')}"
+            elif self._is_wrong_node(entry):
+                yield node, "wrong node", f"is not at {address}: another node or another cluster responds there"
+            elif not status.ready:
+                page = f"/readyz at {member.http_address}" if member.http_address else "its /readyz endpoint"
+                cause = ", because it is copying data" if node in copying else f"; {page} gives the reason"
+                yield node, "not ready", f"is not ready{cause}"
+            elif not member.reachable:
+                yield node, "unreachable", f"cannot be reached from {self.members.header.node}"
+            else:
+                yield node, "ready", ""
+
+    def _divergence_problems(self) -> Iterator[str]:
+        for group, node, outvoted in sorted(self.mismatches()):
+            finding = (
+                "has diverged from the majority" if outvoted else "differs from another replica, and no majority agrees"
+            )
+            owner = "the system group" if group == SYSTEM_GROUP else f"shard {group}"
+            yield f"The replica of {owner} on {node} {finding}. See OstrakaReplicaDiverged in the runbook."
+
+    def _replicas(self) -> Iterator[ReplicaStatus]:
+        return (replica for status in self._statuses() for replica in status.replicas)
+
+    def _statuses(self) -> Iterator[StatusResponse]:
+        for entry in self.nodes:
+            if not isinstance(status := entry.response, OstrakaError) and not self._is_wrong_node(entry):
+                yield status
+
+    def _is_wrong_node(self, entry: NodeStatus) -> bool:
+        """Return whether a status response came from a different node or cluster than the member list names.
+
+        A cluster that is still forming has no ID to compare.
+        """
+        node, _, status = entry
+        if isinstance(status, OstrakaError):
+            return False
+        clusters = {status.header.cluster, self.members.header.cluster} - {0}
+        return status.header.node not in (node, "") or len(clusters) > 1

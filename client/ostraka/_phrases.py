@@ -1,0 +1,26 @@
+"""Formats counts, durations and lists of numbers for the messages of the command line and the server."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+
+def counted(number: int, noun: str) -> str:
+    """Format a count with its noun, such as "1 record" or "1,200 records"."""
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"
+
+
+def numbers(values: Sequence[int]) -> str:
+    """Format ascending numbers compactly, such as "1-3,7"."""
+    present = set(values)
+    firsts = [value for value in values if value - 1 not in present]
+    lasts = [value for value in values if value + 1 not in present]
+    return ",".join(str(a) if a == b else f"{a}-{b}" for a, b in zip(firsts, lasts, strict=True))
+
+
+def duration(whole_seconds: int) -> str:
+    """Format a duration in the largest unit of which it has at least two."""
+    for unit, length in (("d", 86_400), ("h", 3600), ("min", 60)):
+        if whole_seconds >= 2 * length:
+            return f"{whole_seconds // length} {unit}"
+    return f"{whole_seconds} s"

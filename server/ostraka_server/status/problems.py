@@ -1,0 +1,148 @@
+"""The one list of a node's problems, which the Status RPC, the status page, the metrics and the log all show.
+
+To add a problem, add a `Kind`, a check that yields it, an alert and a runbook entry.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from enum import StrEnum, auto
+from math import inf
+
+from ostraka._health.reports import groups_named
+from ostraka._phrases import duration
+from ostraka.clock import Clock, WallClock
+from ostraka.v1.cluster_pb2 import Problem
+from ostraka_server.calls.errors import FREE_SPACE
+from ostraka_server.gateway.routing import SYSTEM_GROUP, RoutingTable
+from ostraka_server.hosting.replicas import Replicas
+from ostraka_server.logging_setup import fields
+from ostraka_server.membership.roster import Roster
+from ostraka_server.peers.clock_offsets import ClockOffsets
+from ostraka_server.tls.certificates import Certificates
+
+CHECK_INTERVAL_S = 1.0
+
+LIMIT_REPORTED_S = 60.0
+"""How long a limit is reported after its last rejection."""
+
+EXPIRY_WARNING_S, EXPIRY_WARNING_SHARE = 7 * 86_400, 0.25
+"""A certificate is near its expiry once less than this time and less than this share of its lifetime remain."""
+
+log = logging.getLogger("ostraka.node")
+
+Check = Callable[[], Iterable[Problem]]
+
+
+class Kind(StrEnum):
+    """The kinds of problem. The values appear in the API and as labels of metrics."""
+
+    DISK_FULL = auto()
+    DISK_HUNG = auto()
+    CLOCK_OFFSET = auto()
+    MAJORITY_IN_ONE_ZONE = auto()
+    CERTIFICATE_EXPIRING = auto()
+    LIMIT_REACHED = auto()
+
+    def problem(self, message: str) -> Problem:
+        """Build a problem of this kind. Only those of the disk make the cluster degraded."""
+        return Problem(kind=self, warning=self not in (Kind.DISK_FULL, Kind.DISK_HUNG), message=message)
+
+
+class ProblemMonitor:
+    """Runs the checks of one node, and logs when a kind of problem begins or ends."""
+
+    def __init__(self, node: str, clock: Clock) -> None:
+        self.checks: list[Check] = []
+        self._node = node
+        self._clock = clock
+        self._logged: set[str] = set()
+
+    def current(self) -> list[Problem]:
+        """Return the problems that the node has now."""
+        return [problem for check in self.checks for problem in check()]
+
+    async def run(self) -> None:
+        """Log the changes until cancelled."""
+        while True:
+            problems = self.current()
+            for each in problems:
+                if each.kind not in self._logged:
+                    level = logging.WARNING if each.warning else logging.ERROR
+                    log.log(level, "problem found", extra=fields(kind=each.kind, why=each.message))
+            kinds = {each.kind for each in problems}
+            for kind in sorted(self._logged - kinds):
+                log.info("problem resolved", extra=fields(kind=kind))
+            self._logged = kinds
+            await self._clock.sleep(CHECK_INTERVAL_S)
+
+    def watch_limit(self, setting: str, what: str, rejections: Callable[[], int]) -> None:
+        """Report the limit `setting` for some time after the counter `rejections` has increased."""
+        seen, reported_until = 0, -inf
+
+        def check() -> Iterator[Problem]:
+            nonlocal seen, reported_until
+            if (count := rejections()) != seen:
+                seen, reported_until = count, self._clock.now() + LIMIT_REPORTED_S
+            if self._clock.now() < reported_until:
+                yield Kind.LIMIT_REACHED.problem(
+                    f"{self._node} has reached limits.{setting} within the last minute, and rejects further {what} at "
+                    "that limit. Raise the setting, or spread the clients over more nodes."
+                )
+
+        self.checks.append(check)
+
+
+def of_disk(node: str, replicas: Replicas) -> Iterator[Problem]:
+    """Yield the problems of a node's disk."""
+    reserve, disk = replicas.reserve, replicas.disk
+    if reserve.refusal is not None:
+        yield Kind.DISK_FULL.problem(
+            f"The disk of {node} is full: {reserve.free_bytes >> 20:,} MiB are free, and storing new data needs "
+            f"{reserve.needed_bytes >> 20:,} MiB. To create free space, {FREE_SPACE}."
+        )
+    if disk.log_hangs or disk.store_hangs:
+        yield Kind.DISK_HUNG.problem(
+            f"The disk of {node} hangs: a write to {'its log' if disk.log_hangs else 'a store'} has not returned. "
+            "Check its volume and the kernel log, or run `ostraka node replace` if the disk has failed."
+        )
+
+
+def of_clock(node: str, clocks: ClockOffsets) -> Iterator[Problem]:
+    """Yield a problem if a node's wall clock disagrees with those of the other nodes."""
+    if offsets := clocks.disagreements():
+        other, offset_ms = min(sorted(offsets.items()), key=lambda each: abs(each[1]))
+        distance, direction = duration(round(abs(offset_ms) / 1000)), "behind" if offset_ms > 0 else "ahead of"
+        yield Kind.CLOCK_OFFSET.problem(
+            f"The clock of {node} is {distance} {direction} the clock of {other}. Synchronize the clocks with NTP."
+        )
+
+
+def of_zones(table: RoutingTable, roster: Roster) -> Iterator[Problem]:
+    """Yield a problem for each zone whose loss would cost a group its majority, if there are several zones."""
+    zones = {name: roster.contact(node).zone for name, node in roster.directory.occupants.items()}
+    if len(set(zones.values()) - {""}) < 2:
+        return
+    dependent = defaultdict[str, list[int]](list)
+    for group in SYSTEM_GROUP, *(shard.group for shard in table.layout.shards):
+        voters = () if (descriptor := table.descriptor(group)) is None else descriptor.replicas
+        for zone, count in Counter(map(zones.get, voters)).items():
+            if zone and count > 1 and 2 * count >= len(voters):
+                dependent[zone].append(group)
+    for zone, groups in sorted(dependent.items()):
+        yield Kind.MAJORITY_IN_ONE_ZONE.problem(
+            f"The loss of zone {zone} would leave {groups_named(groups)} without a majority. Run nodes in at least "
+            "three zones; `ostraka placement` then shows the moves that spread the replicas."
+        )
+
+
+def of_certificate(node: str, certificates: Certificates, wall: WallClock) -> Iterator[Problem]:
+    """Yield a problem if a node's certificate has expired or soon will."""
+    left_s = certificates.expiry() - wall.unix_ms() / 1000
+    if left_s < min(EXPIRY_WARNING_S, EXPIRY_WARNING_SHARE * (certificates.expiry() - certificates.start())):
+        when = f"expires in {duration(int(left_s))}" if left_s > 0 else "has expired"
+        yield Kind.CERTIFICATE_EXPIRING.problem(
+            f"The certificate of {node} {when}. Replace the files in tls.cert and tls.key; no restart is needed."
+        )

@@ -1,0 +1,52 @@
+"""The checks for problems that the simulator cannot produce."""
+
+import asyncio
+from contextlib import AsyncExitStack
+from types import SimpleNamespace
+
+import grpc
+import pytest
+
+from ostraka_server.api.grpc.connections import COUNT_INTERVAL_S, ConnectionLimit
+from ostraka_server.api.grpc.server import listen, new_server
+from ostraka_server.config import Address, Limits
+from ostraka_server.status.problems import of_certificate
+
+DAY_S = 86_400
+
+
+@pytest.mark.parametrize(
+    ("lifetime_days", "left_days", "expected"),
+    [
+        (365, 7.1, []),
+        (365, 6.9, ["expires in 6 d"]),
+        (4, 1.1, []),
+        (4, 0.5, ["expires in 12 h"]),
+        (4, -1, ["has expired"]),
+    ],
+)
+def test_a_certificate_is_reported_in_its_last_week_or_quarter(lifetime_days, left_days, expected):
+    certificates = SimpleNamespace(start=lambda: 0, expiry=lambda: lifetime_days * DAY_S)
+    wall = SimpleNamespace(unix_ms=lambda: 1000 * DAY_S * (lifetime_days - left_days))
+    problems = list(of_certificate("n1", certificates, wall))
+    assert [each.message.split(".")[0].removeprefix("The certificate of n1 ") for each in problems] == expected
+    assert all(each.warning for each in problems)
+
+
+def test_a_grpc_server_is_found_at_its_limit_of_connections():
+    async def scenario():
+        server = new_server(Limits(connections_max=30), lambda server: None)
+        address = str(listen(server, Address("127.0.0.1", 0)))
+        await server.start()
+        clock = SimpleNamespace(now=lambda: COUNT_INTERVAL_S * len(reached))
+        limit, reached = ConnectionLimit(30, clock), []
+        async with AsyncExitStack() as channels:
+            channels.push_async_callback(server.stop, None)
+            for _ in range(30):
+                channel = grpc.aio.insecure_channel(address, [("grpc.use_local_subchannel_pool", 1)])
+                with pytest.raises(grpc.aio.AioRpcError, match="UNIMPLEMENTED"):
+                    await (await channels.enter_async_context(channel)).unary_unary("/no/method")(b"")
+                reached.append(limit.times_reached())
+        return reached
+
+    assert asyncio.run(scenario()) == [0] * 29 + [1]
