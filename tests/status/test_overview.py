@@ -52,7 +52,7 @@ def with_a_second_node(node: MeteredNode, wire: Wire) -> Overview:
 def test_the_first_request_after_a_pause_reports_the_current_state() -> None:
     silent = (
         "n2 does not respond at h:6: the request failed or timed out. It has no replicas, so no quorum depends on it. "
-        "Start it, or run `ostraka node replace` if it is lost for good."
+        "Start it, or run `ostraka node replace` after a permanent loss."
     )
 
     async def visit() -> None:
@@ -62,7 +62,7 @@ def test_the_first_request_after_a_pause_reports_the_current_state() -> None:
             (
                 StatusResponse(ready=False).SerializeToString(),
                 "starting",
-                ["n2 is not ready, because it is copying data."],
+                ["n2 is not ready, because it is copying data. It has no replicas, so no quorum depends on it."],
             ),
         ]:
             wire.answer = response

@@ -42,12 +42,12 @@ if TYPE_CHECKING:
 
 SYSTEM_GROUP = 0
 
-_NEEDS_MAJORITY = "Start a majority of the voters, or run `ostraka recover` if they are lost for good."
+_NEEDS_MAJORITY = "Start a majority of the voters, or run `ostraka recover` after a permanent loss."
 _SEE_PLACEMENT = "`ostraka placement` shows the progress of the repair, or what blocks it."
 
 _REMEDIES = {
     "denied": "Use credentials that every node accepts.",
-    "down": "Start it, or run `ostraka node replace` if it is lost for good.",
+    "down": "Start it, or run `ostraka node replace` after a permanent loss.",
     "wrong node": "Stop the other node, or correct the address.",
     "unreachable": "Check the network between the nodes.",
 }

@@ -15,7 +15,7 @@ MARKER_BYTES_MAX = 64
 
 
 class Growth(IntEnum):
-    """What a write adds to a shard, in ascending order."""
+    """The kinds of state that a write can add to a shard, in ascending order of size."""
 
     NONE = 0
     """The write removes something, keeps something alive, or is needed to administer the cluster."""

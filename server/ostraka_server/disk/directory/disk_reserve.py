@@ -22,7 +22,7 @@ CHECK_INTERVAL_S = 0.5
 """The interval between checks of the free space. The reserve must exceed what can be written in this time."""
 
 FLOOR_BYTES_MAX = 128 << 20
-"""The floor is half of the configured reserve, but at most this much, plus one log segment."""
+"""The floor is one log segment plus half of the configured reserve. This is the limit for the second part."""
 
 log = logging.getLogger("ostraka.disk")
 
