@@ -559,9 +559,13 @@ class KeyClient(WatchClient):
         request = kv_pb2.RangeRequest(key=SMALLEST_KEY, range_end=END_OF_KEYS, count_only=True, without_count=True)
         ReadOptions(at=at).put_into(request)
         seconds, began = self._seconds(timeout), self._clock.now()
-        answer = await self._range(request, seconds)
-        if answer.HasField("position") and at is None:
-            answer = await self._range_atomically(request, began + seconds - self._clock.now()) or answer
+        answer = (
+            await self._range_atomically(request, seconds) if at is None and self._caller.router.is_sharded else None
+        )
+        if answer is None:
+            answer = await self._range(request, seconds)
+            if answer.HasField("position") and at is None:
+                answer = await self._range_atomically(request, began + seconds - self._clock.now()) or answer
         if answer.HasField("position"):
             return Position(answer.position)
         return Position.at(answer.read_revision, SMALLEST_KEY, b"")

@@ -39,6 +39,7 @@ class Attempt(_message.Message):
     REPLICA_FIELD_NUMBER: _builtins.int
     NUMBER_FIELD_NUMBER: _builtins.int
     ANCHOR_FIELD_NUMBER: _builtins.int
+    PRIORITY_MS_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     """The anchor's group. Its log records whether the attempt committed."""
     round: _builtins.int
@@ -48,6 +49,10 @@ class Attempt(_message.Message):
     """Distinguishes the attempts of that leader."""
     anchor: _builtins.bytes
     """The lowest key in the transaction."""
+    priority_ms: _builtins.int
+    """If set, the attempt has priority over attempts without a value or with a higher one. It is the time at which the
+    coordinator began the transaction, in milliseconds since the Unix epoch. Since 0.4.
+    """
     def __init__(
         self,
         *,
@@ -56,10 +61,11 @@ class Attempt(_message.Message):
         replica: _builtins.int = ...,
         number: _builtins.int = ...,
         anchor: _builtins.bytes = ...,
+        priority_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["anchor", b"anchor", "group", b"group", "number", b"number", "replica", b"replica", "round", b"round"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["anchor", b"anchor", "group", b"group", "number", b"number", "priority_ms", b"priority_ms", "replica", b"replica", "round", b"round"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -187,12 +193,15 @@ class StageRequest(_message.Message):
     WAITS_FIELD_NUMBER: _builtins.int
     START_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
+    HOLDS_NOTHING_FIELD_NUMBER: _builtins.int
     waits: _builtins.bool
     """Waits for conflicting claims to be released. Otherwise a conflict fails the request immediately."""
     start: _builtins.bytes
     """The start of the part's key range."""
     end: _builtins.bytes
     """The exclusive end of the range. Empty means unbounded."""
+    holds_nothing: _builtins.bool
+    """True if the attempt has no claims in other shards while this request waits. Since 0.4."""
     @_builtins.property
     def attempt(self) -> Global___Attempt: ...
     @_builtins.property
@@ -205,10 +214,11 @@ class StageRequest(_message.Message):
         waits: _builtins.bool = ...,
         start: _builtins.bytes = ...,
         end: _builtins.bytes = ...,
+        holds_nothing: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "part", b"part"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "end", b"end", "part", b"part", "start", b"start", "waits", b"waits"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "end", b"end", "holds_nothing", b"holds_nothing", "part", b"part", "start", b"start", "waits", b"waits"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

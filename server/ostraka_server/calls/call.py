@@ -56,6 +56,7 @@ class Call:
         "is_read",
         "is_relayed",
         "is_shared",
+        "needs_leader",
         "parsed",
         "queue",
         "received_at",
@@ -105,6 +106,8 @@ class Call:
         """Whether a node that cannot reach the leader relayed the call to this node, which may forward it once more."""
         self.is_cross_shard = False
         """Whether the request spans shards, according to this node's shard layout."""
+        self.needs_leader = False
+        """Whether a follower has given up this read, because transactions kept claiming its keys."""
         self.is_done = False
         """Whether the caller has received its reply or has cancelled the call."""
         self.queue: Queue | None = None

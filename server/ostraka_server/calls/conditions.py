@@ -150,6 +150,11 @@ def is_claimed(reply: Reply) -> bool:
     return reply.error.detail.reason == Reason.CLAIMED
 
 
+def is_not_upgraded(reply: Reply) -> bool:
+    """Return whether the request uses a feature that its shard does not have yet."""
+    return reply.error.detail.reason == Reason.NOT_UPGRADED
+
+
 def is_too_large(reply: Reply) -> bool:
     """Return whether the request or its response exceeded a limit."""
     return reply.error.detail.reason == Reason.TOO_LARGE

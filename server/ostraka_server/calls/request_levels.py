@@ -32,6 +32,7 @@ class Feature(NamedTuple):
 
 _COMMANDS = {spec: Feature(spec.level, spec.feature) for spec in SPECS.values() if spec.level > Level.FIRST}
 _CROSS_SHARD = _COMMANDS[STAGE]
+_PRIORITIES = Feature(Level.RELEASE_0_4, "a priority among cross-shard transactions")
 
 GUARDED: Final[Mapping[str, Feature]] = {
     **{f"ostraka.v1.Command.{spec.name}": feature for spec, feature in _COMMANDS.items()},
@@ -39,6 +40,8 @@ GUARDED: Final[Mapping[str, Feature]] = {
     "ostraka.v1.Operation.leased_put": _COMMANDS[LEASED_PUT],
     "ostraka.v1.Operation.update": _COMMANDS[UPDATE],
     "ostraka.v1.OperationResponse.update": _COMMANDS[UPDATE],  # A commit carries the responses of other shards.
+    "ostraka.v1.Attempt.priority_ms": _PRIORITIES,
+    "ostraka.v1.StageRequest.holds_nothing": _PRIORITIES,
     "ostraka.v1.Compare.held": _COMMANDS[ACQUIRE],
     "ostraka.v1.Compare.signed_lease": Feature(Level.ETCD, "a comparison of signed lease ids"),
     "ostraka.v1.SortOrder.DESCENDING_TIES_ASCENDING": Feature(Level.ETCD, "a descending order with ascending ties"),

@@ -15,6 +15,7 @@ from typing import Any, Final, cast
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.kv_pb2 import GetsRequest
 from ostraka.v1.lease_pb2 import LeaseInfo
+from ostraka.v1.lock_pb2 import LocksResponse
 from ostraka.v1.session_pb2 import CloseRequest, RegisterRequest
 from ostraka_server.calls import errors
 from ostraka_server.calls.lease_responses import KEYS_MAX, PAGE_MAX
@@ -68,18 +69,20 @@ async def merge_gets(scatter: Scatter) -> Reply:
 
 
 async def merge_locks(scatter: Scatter) -> Reply:
-    """List the locks of several shards in name order, reading one shard after another until the response is full."""
+    """List the locks of several shards in name order, until the response is full."""
     reply, limit = Reply(), min(scatter.call.parsed.locks.limit or PAGE_MAX, PAGE_MAX)
-    page = reply.locks
-    for request in _copy_for_each_shard(scatter):
-        request.limit = limit - len(page.locks)
-        (found,) = await scatter.gather([request])
+    page, later_shards = reply.locks, len(scatter.shards)
+
+    def take(found: LocksResponse) -> bool:
+        nonlocal later_shards
+        later_shards, room = later_shards - 1, limit - len(page.locks)
         if not page.header.node:
             page.header.CopyFrom(found.header)
-        page.locks.extend(found.locks)
-        page.more = found.more or (len(page.locks) == limit and request.end != b"")
-        if page.more:
-            break
+        page.locks.extend(found.locks[:room])
+        page.more = found.more or len(found.locks) > room or (len(page.locks) == limit and later_shards > 0)
+        return not page.more
+
+    await scatter.in_order(_copy_for_each_shard(scatter), take)
     return reply
 
 

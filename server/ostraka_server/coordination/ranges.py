@@ -7,7 +7,7 @@ Each shard has its own revisions, so a cross-shard read reports a *position*: th
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from heapq import merge
 from itertools import pairwise
 from math import inf
@@ -135,25 +135,31 @@ async def _fix_revisions(scatter: Scatter, parts: Sequence[RangeRequest], page: 
 
 
 async def _read_page(scatter: Scatter, parts: Sequence[RangeRequest], page: RangeResponse) -> None:
-    """Read the shards' parts of a range one after another, in key order, until the page is full."""
+    """Read the shards' parts of a range in key order, until the page is full."""
     request, size = scatter.call.parsed.range, 0
-    for part in reversed(parts) if request.sort_order == DESCENDING else parts:
-        is_full = len(page.kvs) == request.limit > 0 or size > scatter.bytes_max // 2
-        part.without_count = True
-        part.keys_only = part.keys_only or is_full  # A full page only needs to know whether another key follows.
-        part.limit = 1 if is_full else request.limit and request.limit - len(page.kvs)
-        (found,) = await scatter.gather([part])
+
+    def is_full() -> bool:
+        return len(page.kvs) == request.limit > 0 or size > scatter.bytes_max // 2
+
+    def requests() -> Iterator[RangeRequest]:
+        for part in reversed(parts) if request.sort_order == DESCENDING else parts:
+            part.without_count = True
+            part.keys_only |= is_full()  # A full page only needs to know whether another key follows.
+            part.limit = 1 if is_full() else request.limit and request.limit - len(page.kvs)
+            yield part
+
+    def take(found: RangeResponse) -> bool:
+        nonlocal size
         if not page.header.node:
             page.header.CopyFrom(found.header)
             page.position.CopyFrom(request.position)
-        if is_full and found.kvs:
-            page.more = True
-            return
-        size += sum(MESSAGE_BYTES + len(kv.key) + len(kv.value) for kv in found.kvs)
-        page.kvs.extend(found.kvs)
-        page.more = found.more
-        if found.more:
-            return
+        kvs = [] if is_full() else found.kvs[: request.limit - len(page.kvs) if request.limit else None]
+        size += sum(MESSAGE_BYTES + len(kv.key) + len(kv.value) for kv in kvs)
+        page.kvs.extend(kvs)
+        page.more = found.more or len(kvs) < len(found.kvs)
+        return not page.more
+
+    await scatter.in_order(requests(), take)
 
 
 def _revision_for_next_page(request: RangeRequest, parts: Sequence[RangeRequest], page: RangeResponse) -> int:

@@ -7,10 +7,11 @@ requests that need no atomicity, with one merge function per command (`merges.py
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import pairwise
+from itertools import islice, pairwise
 from typing import Any, Final, NamedTuple, TypeVar
 
 from ostraka.background import Background
@@ -31,6 +32,9 @@ OVERLOAD_RETRY_S: Final = 0.5
 The other parts of the same call may be what fills that node, and they finish soon. The limit is short because calls
 that wait for each other's capacity would otherwise never release it.
 """
+
+READ_AHEAD_MAX: Final = 32
+"""The maximum number of parts that a listing requests before it knows whether its page has room for their results."""
 
 T = TypeVar("T")
 
@@ -149,6 +153,28 @@ class Scatter:
             if reply.HasField("error"):
                 raise PartFailed(reply)
         return [getattr(reply, self.call.spec.name) for reply in replies]
+
+    async def in_order(self, requests: Iterable[Any], take: Callable[[Any], bool]) -> None:
+        """Pass the responses of the parts to `take` in order, until it returns False. Raises PartFailed.
+
+        As many parts are in flight as have been taken, up to `READ_AHEAD_MAX`. Many small shards then cost few round
+        trips, and at most half of the work is wasted. A part that is not taken can neither fail nor delay the call.
+        """
+        unsent, in_flight, taken = iter(requests), deque[asyncio.Task[Reply]](), 0
+        try:
+            while True:
+                room = min(max(1, taken), READ_AHEAD_MAX) - len(in_flight)
+                in_flight.extend(asyncio.create_task(self.send(request)) for request in islice(unsent, room))
+                if not in_flight:
+                    return
+                if (reply := await in_flight.popleft()).HasField("error"):
+                    raise PartFailed(reply)
+                if not take(getattr(reply, self.call.spec.name)):
+                    return
+                taken += 1
+        finally:
+            for task in in_flight:
+                task.cancel()
 
 
 Merge = Callable[[Scatter], Awaitable[Reply]]

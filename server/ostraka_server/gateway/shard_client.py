@@ -147,7 +147,9 @@ class ShardClient:
         """
         leader = self.table.leader_of(group)
         is_cut_off = not call.forwarded and bool(self._relays(leader))
-        if self.local.try_execute(group, call, submit, reaches_leader=leader is not None and not is_cut_off):
+        reaches_leader = leader is not None and not is_cut_off
+        is_for_leader = call.needs_leader and reaches_leader and leader != self._node
+        if not is_for_leader and self.local.try_execute(group, call, submit, reaches_leader=reaches_leader):
             return True
         if not call.forwarded or call.is_relayed:
             return self._forward(group, call, (leader,)) or self._forward_stale_read(group, call)

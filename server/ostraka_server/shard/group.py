@@ -112,6 +112,7 @@ class Group:
         self.stats, self.holds = GroupStats(), Holds(clock)
         self.listeners: list[Callable[[], None]] = []
         """Called when the known leader or the voters change, or this replica starts or stops serving as the leader."""
+        self.wall = wall
         self._host, self._replies, self._clock = host, replies, clock
         self.applier = Applier(
             group,

@@ -6,6 +6,7 @@ lowest key.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from enum import Enum
 
@@ -24,7 +25,7 @@ from ostraka.v1.transaction_pb2 import (
 )
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
-from ostraka_server.calls.conditions import is_claimed, is_too_large, is_transient
+from ostraka_server.calls.conditions import is_claimed, is_not_upgraded, is_too_large, is_transient
 from ostraka_server.calls.stamping import actor_of
 from ostraka_server.commands.spans import bounds_of, of_part
 from ostraka_server.commands.table import FENCED
@@ -32,6 +33,9 @@ from ostraka_server.coordination.scatter import Slice, fan_out
 from ostraka_server.coordination.txn.plan import ANCHOR, Plan, as_reply, as_transaction, never_true
 from ostraka_server.gateway.shard_client import ShardClient
 from ostraka_server.machine.txn.evaluation import TXN_RESPONSE_BYTES_MAX
+
+ORDERED_MAX = 3
+"""The number of participants that an attempt may stage one after another. A transaction with more is *wide*."""
 
 
 class Retry(Enum):
@@ -48,17 +52,23 @@ class Retry(Enum):
 class AttemptRun:
     """Sends the requests of one cross-shard transaction attempt, and records which shards must release their keys."""
 
-    def __init__(self, shards: ShardClient, call: Call, plan: Plan, attempt: Attempt, *, waits: bool) -> None:
+    def __init__(
+        self, shards: ShardClient, call: Call, plan: Plan, attempt: Attempt, *, waits: bool, has_priorities: bool
+    ) -> None:
         """Set up one attempt to commit a cross-shard transaction with two-phase commit.
 
-        If `waits` is set, the shards are prepared one after another and wait for conflicting transactions. Their fixed
-        order prevents deadlocks (rule X10 in `DESIGN.md`).
+        If `waits` is set, the attempt waits for conflicting transactions (rules X10 and X13 in `DESIGN.md`).
+        `has_priorities` says whether the shards are expected to know rule X13.
         """
         self._shards = shards
         self._call = call
         self._plan = plan
         self.attempt = attempt
         self._waits = waits
+        self.has_priorities = has_priorities
+        """Becomes false if a shard has not been upgraded far enough for priorities."""
+        self.holds_nothing = False
+        """Whether the attempt has sent nothing but a single stage that waits, and so has no claims yet."""
         self._responses: dict[int, StageResponse] = {}
         self._rejection: Reply | None = None
         """An error that a shard returned for one of the transaction's operations.
@@ -95,17 +105,38 @@ class AttemptRun:
 
     async def run(self) -> Reply | Retry:
         """Run two-phase commit once. Return the reply, or the reason why the transaction must be retried."""
-        participants = self._plan.participants
-        if self._waits:  # A fixed order, with the anchor last, prevents deadlocks (rule X10).
-            for index in reversed(participants):
-                if (failure := await self._stage(index)) is not None:
-                    return failure
-        else:
-            for failure in await fan_out(map(self._stage, participants)):
-                if failure is not None:
-                    return failure
+        rounds = self._rounds()
+        self.holds_nothing = self._waits and bool(rounds) and len(rounds[0]) == 1
+        for indexes in rounds:
+            if (failure := await self._stage_all(indexes)) is not None:
+                return failure
+            self.holds_nothing = False
         self._plan.set_anchor_checks([response.held for response in self._responses.values()])
         return await (self._commit() if self._rejection is None else self._confirm(self._rejection))
+
+    def _rounds(self) -> list[Sequence[int]]:
+        """Divide the participants into the groups that are staged concurrently, in the order of their staging."""
+        participants = self._plan.participants
+        if not self._waits:
+            return [participants]
+        if not (self.attempt.priority_ms and is_wide(self._plan)):
+            return [[index] for index in reversed(participants)]  # A fixed order prevents deadlocks (rule X10).
+        # Writers of the same keys queue at their last shard, instead of aborting each other in all shards.
+        return [participants] if self._call.is_read else [participants[-1:], participants[:-1]]
+
+    async def _stage_all(self, indexes: Sequence[int]) -> Reply | Retry | None:
+        """Stage several parts concurrently, and return the first failure, if there is one."""
+        if not self._waits or len(indexes) == 1:
+            return next((each for each in await fan_out(map(self._stage, indexes)) if each is not None), None)
+        stages = [asyncio.create_task(self._stage(index)) for index in indexes]
+        try:
+            for finished in asyncio.as_completed(stages):
+                if (failure := await finished) is not None:
+                    return failure  # The others may be waiting for a transaction that waits for this one's claims.
+            return None
+        finally:
+            for stage in stages:
+                stage.cancel()
 
     async def _stage(self, index: int) -> Reply | Retry | None:
         """Prepare one shard's part of a cross-shard transaction.
@@ -117,11 +148,15 @@ class AttemptRun:
         assert bounds is not None, "a participating shard's part of a transaction must have keys"
         start, end = bounds.start, bounds.end or b""
         request = StageRequest(attempt=self.attempt, part=part, waits=self._waits, start=start, end=end)
+        request.holds_nothing = self.holds_nothing and self.has_priorities
         self.staged[index] = Staged(start=start, end=end, many=any(each.delete.range_end for each in part.operations))
         reply = await self._send(Command(stage=request))
         if not reply.HasField("stage"):
             if reply.error.detail.surely_not_done:
                 del self.staged[index]
+            if is_not_upgraded(reply) and (request.holds_nothing or self.attempt.priority_ms):
+                self.has_priorities = False
+                return Retry.MOVED
             failure = _after_error(reply)
             if isinstance(failure, Retry) or not (part.operations and self._plan.has_compares):
                 return failure
@@ -227,6 +262,11 @@ class AttemptRun:
         if (actor := actor_of(self._call.parsed)) is not None:
             command.actor.CopyFrom(actor)
         return await self._shards.request(command, self._call.deadline)
+
+
+def is_wide(plan: Plan) -> bool:
+    """Return whether a transaction has too many participants to stage them one after another."""
+    return len(plan.participants) > ORDERED_MAX
 
 
 def _after_error(reply: Reply) -> Reply | Retry:

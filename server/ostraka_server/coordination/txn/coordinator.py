@@ -19,16 +19,23 @@ from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.stamping import actor_of
 from ostraka_server.coordination.scatter import CallTasks, split
-from ostraka_server.coordination.txn.attempt import AttemptRun, Retry
+from ostraka_server.coordination.txn.attempt import AttemptRun, Retry, is_wide
 from ostraka_server.coordination.txn.plan import Plan, as_transaction, cross_shard_problem
 from ostraka_server.coordination.txn.resolver import Resolver, UnfinishedTransaction
 from ostraka_server.gateway.shard_client import ShardClient
+from ostraka_server.levels import Level
 from ostraka_server.machine.txn.staging import name_of
 from ostraka_server.metrics.histogram import seconds
 from ostraka_server.shard.group import Group
 
 RETRY_PAUSE_S = 0.005
 """The pause before a transaction's next attempt after a split or a change of leader."""
+
+YIELD_PAUSE_MAX_S = 0.1
+"""The limit of the exponential backoff of a transaction that yields to others of a higher priority."""
+
+YIELDS_MAX = 2
+"""How often a transaction yields its claims to others before it gets a priority itself."""
 
 
 class TransactionStats:
@@ -114,7 +121,7 @@ class Coordinator:
         request, bounds = as_transaction(call.parsed), call.bounds
         assert bounds is not None, "a cross-shard transaction must access at least one key"
         guesses: Sequence[bool] = ()
-        waits = False
+        waits, has_priorities, began_ms, yields, pause_s = False, True, 0, 0, RETRY_PAUSE_S
         while self._clock.now() < call.deadline:
             shards = self._shards.table.layout.within(*bounds)
             anchor = self._shards.local.groups.get(shards[0].group)
@@ -124,19 +131,28 @@ class Coordinator:
             slices = split(shards)
             if problem := cross_shard_problem(request, slices):
                 return errors.invalid(f"the transaction spans {len(shards)} shards: {problem}")
-            plan = Plan(request, guesses, slices)
-            run = AttemptRun(self._shards, call, plan, self._next_attempt(anchor, bounds.start), waits=waits)
+            plan, attempt = Plan(request, guesses, slices), self._next_attempt(anchor, bounds.start)
+            has_priorities &= anchor.machine.level >= Level.RELEASE_0_4
+            began_ms = began_ms or max(1, anchor.wall.unix_ms())
+            # A wide read nearly always meets a writer, so an attempt that does not wait would be wasted.
+            if has_priorities and (yields >= YIELDS_MAX or ((waits or call.is_read) and is_wide(plan))):
+                attempt.priority_ms, waits = began_ms, True
+            run = AttemptRun(self._shards, call, plan, attempt, waits=waits, has_priorities=has_priorities)
             outcome = await self._run(call, run, anchor)
             aborting = self._release(run)
             if isinstance(outcome, Reply):
                 self._count(call, run, failed=outcome.HasField("error"))
                 return outcome
             self.stats.repeated[outcome.name.lower()] += 1
-            guesses, waits = run.guesses, waits or outcome is Retry.CLAIMED
+            has_yielded = waits and outcome is Retry.CLAIMED and not run.holds_nothing
+            guesses, waits, has_priorities = run.guesses, waits or outcome is Retry.CLAIMED, run.has_priorities
             if outcome is Retry.MOVED:
                 await self._clock.sleep(RETRY_PAUSE_S)
             elif aborting is not None:
                 await asyncio.shield(aborting)  # Otherwise the next attempt would conflict with this one's claims.
+            if has_yielded:
+                await self._clock.sleep(pause_s)
+                yields, pause_s = yields + 1, min(2 * pause_s, YIELD_PAUSE_MAX_S)
         return errors.deadline(surely_not_done=True)
 
     async def _run(self, call: Call, run: AttemptRun, anchor: Group) -> Reply | Retry:

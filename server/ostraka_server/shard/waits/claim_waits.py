@@ -10,6 +10,11 @@ Rule 4. A stage that would keep an expired lease alive waits until that lease ha
 Rule 5. A batch waits for at most `BATCH_WAIT_S`, because most of its requests may be unrelated to the claim.
 Rule 6. A stage of an attempt that was aborted is rejected, whether it is waiting or arrives after the abort. Its claims
 would block others until the resolver finds them.
+Rule 7. A stage or commit that may have claims elsewhere does not wait here while an attempt of a higher priority is
+staged or waiting here. It is rejected instead, which prevents deadlocks (rule X13 in `coordination/txn/DESIGN.md`).
+A stage without claims elsewhere is rejected only if such an attempt waits behind it.
+Rule 8. Only the leader can keep later transactions behind a waiting read. A follower therefore passes a read to the
+leader if the transactions that blocked it have finished, and others have claimed its keys meanwhile.
 """
 
 from __future__ import annotations
@@ -20,6 +25,7 @@ from typing import NamedTuple
 
 from ostraka.clock import Clock
 from ostraka.v1.common_pb2 import SERIALIZABLE
+from ostraka.v1.transaction_pb2 import Attempt
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.deadlines import DeadlineQueue
@@ -41,11 +47,16 @@ If a part of an older one is still staged (prepared), `coordination/txn/resolver
 """
 
 
+_NO_PRIORITY = (inf, b"")
+
+
 class _Wanted(NamedTuple):
     """The claims (intents) on what a waiting call would access, and the ID under which they are indexed."""
 
     id: bytes
     claims: Sequence[Claim]
+    since_slot: int
+    """The applied slot when the call began to wait."""
 
 
 class ClaimWaits:
@@ -79,7 +90,7 @@ class ClaimWaits:
         wanted = machine.claims_of(call.spec, call.request)
         if not machine.staging.claims.conflict_with(wanted):
             return False
-        self._hold(call, wanted)
+        self._hold(call, wanted, machine)
         return True
 
     def take_new_write(self, call: Call, machine: Machine) -> bool:
@@ -99,7 +110,7 @@ class ClaimWaits:
         if _never_waits(call):
             call.respond(errors.claimed("earlier requests are waiting for the same keys: retry the transaction"))
         else:
-            self._hold(call, wanted)
+            self._hold(call, wanted, machine)
         return True
 
     def take_rejected_write(self, call: Call, machine: Machine) -> bool:
@@ -110,7 +121,7 @@ class ClaimWaits:
         if _never_waits(call):
             return False
         if not self._reject_if_aborted(call):
-            self._hold(call, machine.claims_of(call.spec, call.request))
+            self._hold(call, machine.claims_of(call.spec, call.request), machine)
         return True
 
     def take_unblocked(self, machine: Machine) -> list[Call]:
@@ -119,7 +130,7 @@ class ClaimWaits:
             return []
         self._checked_state, unblocked, ahead = state, [], Claims()
         # Sorting by arrival lets a call keep its place if it was released and then blocked again.
-        for call, (number, wanted) in sorted(self._waiting.items(), key=lambda item: item[0].received_at):
+        for call, (number, wanted, _) in sorted(self._waiting.items(), key=lambda item: item[0].received_at):
             if (
                 machine.staging.claims.conflict_with(wanted)
                 or ahead.conflict_with(wanted)
@@ -130,30 +141,56 @@ class ClaimWaits:
                 unblocked.append(self._release(call))
                 if call.spec is STAGE:  # Other writes leave no claims, and the log preserves their order.
                     ahead.add(number, wanted)
+        self._reject_outranked(machine)
         return unblocked
+
+    def take_overtaken(self, machine: Machine) -> list[Call]:
+        """Remove and return the calls that are blocked only by transactions that came after them (rule 8)."""
+        overtaken = []
+        for call, (_, wanted, since_slot) in self._waiting.items():
+            earlier = (stage for stage in machine.staging.stages.values() if stage.slot <= since_slot)
+            if not any(claim.conflicts_with(each) for stage in earlier for claim in stage.claimed for each in wanted):
+                overtaken.append(self._release(call))
+        return overtaken
 
     def take_all(self, *, only_for_leader: bool = False) -> list[Call]:
         """Remove and return the calls that wait for transactions: all of them, or only those that need the leader."""
         return [self._release(call) for call in list(self._waiting) if not (only_for_leader and call.spec.any_replica)]
 
-    def _hold(self, call: Call, claims: Sequence[Claim]) -> None:
+    def _hold(self, call: Call, claims: Sequence[Claim], machine: Machine) -> None:
         if call.is_shared:
             call.respond(errors.batch_would_wait())
         if call.is_done:
             return
         self._last_id += 1
-        wanted = _Wanted(self._last_id.to_bytes(8), claims)
-        self._wanted.add(*wanted)
+        wanted = _Wanted(self._last_id.to_bytes(8), claims, machine.applied_slot)
+        self._wanted.add(wanted.id, claims)
         batch_until = self._clock.now() + BATCH_WAIT_S if call.size > 1 else inf
         self._waiting.add(call, wanted, min(call.waits_until, batch_until))
         self._on_blocked()
+        if call.spec in (STAGE, COMMIT):
+            self._reject_outranked(machine)
+
+    def _reject_outranked(self, machine: Machine) -> None:
+        """Reject the waiting stages and commits that must yield to an attempt of a higher priority (rule 7)."""
+        attempts = [(call, _rank(getattr(call.parsed, call.spec.name).attempt)) for call in self._waiting if call.spec in (STAGE, COMMIT)]
+        staged = (_rank(stage.attempt) for stage in machine.staging.stages.values())
+        waiting = (rank for call, rank in attempts if not call.parsed.stage.holds_nothing)
+        highest, highest_behind = min((_NO_PRIORITY, *staged, *waiting)), _NO_PRIORITY
+        for call, rank in sorted(attempts, key=lambda item: item[0].received_at, reverse=True):
+            holds_nothing = call.parsed.stage.holds_nothing
+            if (highest_behind if holds_nothing else highest) < rank:
+                call.respond(errors.claimed("a transaction of a higher priority uses the shard: retry the transaction"))
+            elif not holds_nothing:
+                highest_behind = rank
 
     def _release(self, call: Call) -> Call:
-        self._wanted.remove(*self._waiting.remove(call))
+        wanted = self._waiting.remove(call)
+        self._wanted.remove(wanted.id, wanted.claims)
         return call
 
     def _on_drop(self, call: Call, wanted: _Wanted) -> None:
-        self._wanted.remove(*wanted)
+        self._wanted.remove(wanted.id, wanted.claims)
         self._checked_state = None
         if self._waiting:  # Calls that were queued behind this one may be able to continue.
             self._wake()
@@ -178,6 +215,11 @@ class ClaimWaits:
                 errors.claimed("the transaction was aborted before this shard prepared it: retry the transaction")
             )
         return is_aborted
+
+
+def _rank(attempt: Attempt) -> tuple[float, bytes]:
+    """Return a key that sorts attempts from the highest priority to the lowest. Those without a priority are equal."""
+    return (attempt.priority_ms, name_of(attempt)) if attempt.priority_ms else _NO_PRIORITY
 
 
 def _prolongs_lease(call: Call, wanted: Sequence[Claim], machine: Machine) -> bool:

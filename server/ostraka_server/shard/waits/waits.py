@@ -106,7 +106,13 @@ class Waits:
 
     def take_unblocked(self) -> list[Call]:
         """Remove and return the waiting calls that no longer conflict with a cross-shard transaction."""
-        return self._claims.take_unblocked(self._applier.machine)
+        machine = self._applier.machine
+        unblocked = self._claims.take_unblocked(machine)
+        if self._claims and not self._replica.leads:
+            for call in self._claims.take_overtaken(machine):
+                call.needs_leader = True
+                self._reroute(call)
+        return unblocked
 
     # Events of the group
 
