@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Sequence
 from random import Random
 
+from ostraka.clock import SKEW_MS_MAX
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import RangeRequest
@@ -32,7 +33,7 @@ class World:
     def __init__(self, factories: tuple[ConnectionFactory, ConnectionFactory]) -> None:
         self.met: Counter[str] = Counter()
         """What was asked, and how it was answered: as often as it was compared with the model's."""
-        self._wall_ms = 1_000_000
+        self._wall_ms = self._highest_ms = 1_000_000
         self._sent: list[Command] = []
         self._entries: list[bytes] = []
         self._model = Shard()
@@ -52,7 +53,9 @@ class World:
         commands = [requests.write(draws, self._sent) for _ in range(chance.choice((0, 1, 1, 1, 2, 4)))]
         self._sent += (command for command in commands if command.client)
         noise = [requests.NOT_EVEN_A_MESSAGE] * (chance.randrange(50) == 0)
-        self._wall_ms += chance.choice((0, 1, 300, 700, 5000, -400))
+        step_ms = chance.choice((0, 1, 300, 700, 5000, -400))
+        self._wall_ms = max(self._wall_ms + step_ms, self._highest_ms - SKEW_MS_MAX)  # The model has no wrong clocks.
+        self._highest_ms = max(self._highest_ms, self._wall_ms)
         self._entries.append(entry(*commands, *noise, wall_ms=self._wall_ms, level=HIGHEST) if commands else b"")
         told = [replica.execute(commands) for replica in self._replicas]
         for command, one, other, outcomes in zip(

@@ -133,6 +133,8 @@ def serve(level):
         node = LoneNode(clock, level=level)
         group = node.groups[1]
         for command in commands(group.machine, seed=level):
+            if group.machine.unflushed_entries > 500:  # The node stops applying entries at 1,000.
+                node.flush(1)
             before = group.machine.applied_slot
             replies = node.ask(command, timeout_ms=20)
             if not replies:  # It is executed by a task, or it waits for a lock to change and gets no reply.

@@ -25,8 +25,8 @@ class DecodedEntry(NamedTuple):
     """The decoded payload of a Paxos log entry.
 
     It holds the feature level (format version), the proposal time by the leader's wall clock and by the clock for
-    leases, the serialized commands in order, an optional shard split, the ballot under which it was proposed, and the
-    two fields that a recovery sets.
+    leases, the serialized commands in order, an optional shard split, the ballot under which it was proposed, the two
+    fields that a recovery sets, and whether its time is recorded even if it creates no revision.
     """
 
     level: int
@@ -37,6 +37,7 @@ class DecodedEntry(NamedTuple):
     ballot: tuple[int, int] = (0, 0)
     skip_to_revision: int = 0
     follows_loss: bool = False
+    marks_time: bool = False
 
 
 _NO_OP = DecodedEntry(Level.FIRST, 0, 0, ())
@@ -63,4 +64,5 @@ def decode_entry(slot: int, payload: bytes) -> DecodedEntry:
         ballot,
         entry.skip_to_revision,
         entry.follows_loss,
+        entry.marks_time,
     )

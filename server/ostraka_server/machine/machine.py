@@ -214,7 +214,8 @@ class Machine:
         unusable.
         """
         assert slot == self._applied_slot + 1, f"slot {slot} cannot be applied after slot {self._applied_slot}"
-        level, wall_ms, group_ms, commands, split, ballot, skip_to_revision, follows_loss = decode_entry(slot, payload)
+        entry = decode_entry(slot, payload)
+        level, wall_ms, group_ms, commands, split, ballot, skip_to_revision, follows_loss, marks_time = entry
         digest = StateDigest(self._digest, slot)
         if level > self._level:
             previous, self._level = self._level, level
@@ -244,8 +245,9 @@ class Machine:
             self._split(slot, split, digest)
         if payload.startswith(SEAL_TAG):
             self._seal(slot, payload, digest)
-        if self._revision != before:
-            digest.revision_time(self._times.note(wall_ms, self._revision))
+        heals_times = self._level >= Level.RELEASE_0_4
+        if self._revision != before or (marks_time and heals_times):
+            digest.revision_time(self._times.note(wall_ms, self._revision, may_go_back=heals_times))
         self._applied_slot, self._digest = slot, digest.value()
         return results
 
@@ -485,6 +487,14 @@ class Machine:
         A future time yields the current revision. The result may already be compacted.
         """
         return self._times.revision_at(unix_ms)
+
+    def knows_revision_at(self, unix_ms: int, now_ms: int) -> bool:
+        """Return False if a wrong clock makes `revision_at` unreliable for this time. `now_ms` is the reader's time."""
+        return self._times.is_known(unix_ms, now_ms)
+
+    def revision_times(self) -> Sequence[tuple[int, int]]:
+        """Return the recorded pairs of a time and a revision, oldest first."""
+        return self._times.points()
 
     @property
     def compact_revision(self) -> int:

@@ -133,7 +133,7 @@ class Group:
         self.read_index = ReadIndex(replica, first_nonce, host.send, clock)
         self._waits = Waits(replica, self.applier, self.proposer, replies, clock, host.reroute, host.wake)
         reads, buffers = self.read_index.pending, change_buffers or ChangeBuffers()
-        self._local = LocalReads(replies, reads, replica, clock, step_rows, self._waits.take_read, self.stats)
+        self._local = LocalReads(replies, reads, replica, clock, wall, step_rows, self._waits.take_read, self.stats)
         self.watches = Watches(replica, self.applier, reads, replies, buffers, clock, self._confirm)
         replica.may_lead = not self.lost
         self._inbox: list[tuple[ReplicaId, Message]] = []

@@ -248,10 +248,13 @@ class Proposer:
         self._wake()
         return True
 
-    def propose_empty(self) -> None:
-        """Propose an empty entry. With the first entry after a split, each shard drops the other shard's state."""
+    def propose_empty(self, *, marks_time: bool = False) -> None:
+        """Propose an empty entry. With the first entry after a split, each shard drops the other shard's state.
+
+        With `marks_time`, which needs feature level 11, the entry records that the current revision exists by now.
+        """
         if self._replica.has_room:
-            self._propose(self._clock.now())
+            self._propose(self._clock.now(), marks_time=marks_time)
         self._wake()
 
     def _propose(
@@ -264,6 +267,7 @@ class Proposer:
         level: int = 0,
         split: Split | None = None,
         seal: bytes = b"",
+        marks_time: bool = False,
     ) -> int:
         self._sequence += 1
         entry = EntryPayload(
@@ -275,6 +279,7 @@ class Proposer:
             group_ms=group_ms,
             commands=commands,
             split=split,
+            marks_time=marks_time,
         )
         payload = seal + entry.SerializeToString()
         slot = self._replica.propose(payload, now)

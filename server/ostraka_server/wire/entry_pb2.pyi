@@ -35,6 +35,7 @@ class Entry(_message.Message):
     SEAL_FIELD_NUMBER: _builtins.int
     SKIP_TO_REVISION_FIELD_NUMBER: _builtins.int
     FOLLOWS_LOSS_FIELD_NUMBER: _builtins.int
+    MARKS_TIME_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     """The feature level at which the entry was proposed."""
     proposer: _builtins.int
@@ -55,6 +56,8 @@ class Entry(_message.Message):
     """Set by a recovery if entries up to this one are lost. They may have registered clients, so until the forced seal
     the write of an unknown client registers it.
     """
+    marks_time: _builtins.bool
+    """Records `wall_ms` as a time of the current revision, although the entry creates none. It requires feature level 11."""
     @_builtins.property
     def commands(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Each is an ostraka.v1.Command, exactly as its sender serialized it."""
@@ -81,10 +84,11 @@ class Entry(_message.Message):
         seal: Global___Seal | None = ...,
         skip_to_revision: _builtins.int = ...,
         follows_loss: _builtins.bool = ...,
+        marks_time: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["seal", b"seal", "split", b"split"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commands", b"commands", "follows_loss", b"follows_loss", "format", b"format", "group_ms", b"group_ms", "number", b"number", "proposer", b"proposer", "round", b"round", "seal", b"seal", "skip_to_revision", b"skip_to_revision", "split", b"split", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commands", b"commands", "follows_loss", b"follows_loss", "format", b"format", "group_ms", b"group_ms", "marks_time", b"marks_time", "number", b"number", "proposer", b"proposer", "round", b"round", "seal", b"seal", "skip_to_revision", b"skip_to_revision", "split", b"split", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -209,7 +209,8 @@ Global___Configuration: _TypeAlias = Configuration  # noqa: Y015
 @_typing.final
 class Moments(_message.Message):
     """The times of the revisions created within one interval. The record's name is `moments/` followed by the 8-byte number
-    of the interval. Both lists are ascending and have the same length.
+    of the interval. Both lists are ascending and have the same length. Since feature level 11, a revision can repeat, and
+    after a clock has gone back n times, the number has 16 bytes and includes n * 2^46.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

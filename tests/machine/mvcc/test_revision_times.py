@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from ostraka.v1 import common_pb2
 from ostraka_server.commands.results import Rejected
+from ostraka_server.levels import Level
 from ostraka_server.machine import Machine
 from ostraka_server.machine.mvcc.revision_times import POINTS_MAX, RevisionTimes
 from tests.machine.bases import DictBase, apply, empty, flush
@@ -134,3 +136,29 @@ def test_the_stamp_is_in_the_digest() -> None:
         apply(machine, entry(put(b"a"), wall_ms=wall_ms))
         digests.add(machine.digest)
     assert len(digests) == 2
+
+
+YEAR_MS = 365 * 86_400_000
+
+
+def test_a_future_time_from_an_earlier_release_heals_with_the_first_write_after_the_upgrade() -> None:
+    base = DictBase()
+    machine = Machine(base, base.state)
+    for wall_ms in (10_000, YEAR_MS, 20_000):
+        apply(machine, entry(put(b"a"), wall_ms=wall_ms, level=Level.BACKUPS))
+    assert machine.written_at_ms == YEAR_MS and not machine.knows_revision_at(25_000, now_ms=30_000)
+    apply(machine, entry(put(b"a"), wall_ms=30_000, level=Level.RELEASE_0_4))
+    flush(machine, base)
+    for each in (machine, Machine(base, base.state)):
+        assert each.revision_at(35_000) == 5 and each.knows_revision_at(35_000, now_ms=40_000)
+        assert not each.knows_revision_at(25_000, now_ms=40_000)
+
+
+@pytest.mark.parametrize(("wrong_ms", "is_known"), [(1_000, False), (YEAR_MS, True)])
+def test_compaction_drops_a_future_time_but_does_not_hide_a_contradiction(wrong_ms: int, is_known: bool) -> None:
+    times = RevisionTimes()
+    for revision, unix_ms in enumerate((10_000, 20_000, wrong_ms, 40_000), 2):
+        times.note(unix_ms, revision, may_go_back=True)
+    times.prune(5 if is_known else 4)
+    assert times.is_known(15_000, now_ms=2 * YEAR_MS) == is_known
+    assert times.is_known(45_000, now_ms=2 * YEAR_MS)

@@ -9,6 +9,7 @@ import pytest
 
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.machine import Machine
+from ostraka_server.shard.checkpoint.ages import RevisionAges
 from ostraka_server.shard.checkpoint.compaction import CHECK_INTERVAL_S, Compactor, due
 from ostraka_server.wire.entry_pb2 import Entry as EntryPayload
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
@@ -56,7 +57,8 @@ def grown(revisions: int, *, first_ms: int = 1000, step_ms: int = 1000, compacte
 def test_what_is_old_or_far_back_is_given_up_once_it_is_worth_it(
     kept: Kept, unix_ms: int, expected: int | None
 ) -> None:
-    assert due(grown(100), unix_ms, kept) == expected
+    machine = grown(100)
+    assert due(machine, machine.revision_at(unix_ms - kept.age_ms) if kept.age_ms else 1, kept) == expected
 
 
 def test_what_is_given_up_already_is_not_given_up_again() -> None:
@@ -70,7 +72,7 @@ def test_what_is_given_up_already_is_not_given_up_again() -> None:
 
 
 def test_a_new_shard_has_nothing_to_give_up() -> None:
-    assert due(empty(), 1 << 50, Kept(age_ms=1, revisions=1)) is None
+    assert due(empty(), 1, Kept(age_ms=1, revisions=1)) is None
 
 
 def proposed(script: Script) -> list[Command]:
@@ -118,3 +120,8 @@ async def test_one_that_is_not_decided_is_given_up_before_the_next(clock: Virtua
     assert script.group.queued_writes <= 1
     running.cancel()
     await turns()
+
+
+def test_history_from_before_a_restart_keeps_its_age_apart_from_a_margin() -> None:
+    ages, machine = RevisionAges(30), grown(100)
+    assert [ages.newest_aged(machine, now) for now in (0, 10, 30)] == [68, 78, 101]

@@ -2,9 +2,12 @@
 
 1. The last revision of each second is recorded with its time. A lookup therefore returns a revision that existed at
 that time, and misses at most one second of writes.
-2. Times never decrease. A timestamp below the last recorded one is raised to it.
+2. A timestamp that is slightly below the last recorded one is raised to it. One that is more than `SKEW_MS_MAX`
+lower shows that a clock was wrong, and starts a new *run* of ascending times. Below feature level 11 it is raised too.
 3. At most `POINTS_MAX` points are kept. When the map is full, every second point of its older half is dropped.
-4. After a compaction, the map starts with the last point at or before the compaction revision.
+4. After a compaction, the map starts with the last point at or before the compaction revision. An earlier point
+with a later time is kept too, unless that time is still ahead of the newest point, because it makes lookups ambiguous.
+5. `is_known` tells whether the result of a lookup can be trusted. It uses the reader's clock, so no entry may use it.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
 
+from ostraka.clock import SKEW_MS_MAX, is_unambiguous
 from ostraka_server.machine.records import MalformedRecord, decoded, named
 from ostraka_server.wire.record_pb2 import Moments as StoredMoments
 
@@ -22,6 +26,8 @@ POINTS_MAX = 16_384
 _PREFIX = b"moments/"
 _RECORD_MS = 1 << 18
 """The span of time whose (time, revision) points share one checkpoint record, about four minutes."""
+_RUN = 1 << 64
+"""A point's place is `run * _RUN + time`, so that places ascend even if times do not."""
 
 
 class RevisionTimes:
@@ -31,44 +37,54 @@ class RevisionTimes:
     """
 
     def __init__(self) -> None:
-        self._times: list[int] = []
+        self._places: list[int] = []
         self._revisions: list[int] = []
         self._dirty: set[int] = set()  # The numbers of the changed records.
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
-        for _, data in named(records, _PREFIX):
-            stored = decoded(StoredMoments, data)
-            self._times += stored.unix_ms
+        for number, data in sorted((int.from_bytes(name), data) for name, data in named(records, _PREFIX)):
+            stored, run = decoded(StoredMoments, data), number * _RECORD_MS // _RUN
+            self._places += (run * _RUN + unix_ms for unix_ms in stored.unix_ms)
             self._revisions += stored.revision
-        if len(self._times) != len(self._revisions) or not (_ascends(self._times) and _ascends(self._revisions)):
+        places, revisions = self._places, self._revisions
+        if len(places) != len(revisions) or not _ascends(places) or revisions != sorted(revisions):
             raise MalformedRecord("the revision times in the checkpoint are not in ascending order")
 
     def changed(self) -> Mapping[bytes, bytes | None]:
-        changed = {_PREFIX + number.to_bytes(8, "big"): self._record(number) for number in sorted(self._dirty)}
+        changed = {_name(number): self._record(number) for number in sorted(self._dirty)}
         self._dirty.clear()
         return changed
 
-    def note(self, unix_ms: int, revision: int) -> int:
-        """Record that the shard reached `revision`. Return the recorded time, which is never below the previous one."""
-        times, revisions = self._times, self._revisions
-        if times:
-            last = times[-1]
-            unix_ms = max(unix_ms, last)
-            if unix_ms // 1000 == last // 1000:
+    def note(self, unix_ms: int, revision: int, *, may_go_back: bool = False) -> int:
+        """Record that the shard had reached `revision` at a time. Return the time that was recorded (rule 2)."""
+        places, revisions, place = self._places, self._revisions, unix_ms
+        if places:
+            last = places[-1]
+            run, last_ms = divmod(last, _RUN)
+            if may_go_back and unix_ms < last_ms - SKEW_MS_MAX:
+                place = (run + 1) * _RUN + unix_ms
+            else:
+                unix_ms = max(unix_ms, last_ms)
+                place = run * _RUN + unix_ms
+            if unix_ms // 1000 == last_ms // 1000:
                 self._touch(last)
-                times.pop()
+                places.pop()
                 revisions.pop()
-            elif len(times) == POINTS_MAX:
+            elif len(places) == POINTS_MAX:
                 self._thin()
-        times.append(unix_ms)
+        places.append(place)
         revisions.append(revision)
-        self._touch(unix_ms)
+        self._touch(place)
         return unix_ms
 
     @property
     def last_ms(self) -> int:
         """The last recorded time, or 0 if there is none."""
-        return self._times[-1] if self._times else 0
+        return self._places[-1] % _RUN if self._places else 0
+
+    def points(self) -> list[tuple[int, int]]:
+        """Return the (time, revision) points in the order in which they were recorded."""
+        return [(place % _RUN, revision) for place, revision in zip(self._places, self._revisions, strict=True)]
 
     def note_gap(self, revision: int) -> None:
         """Map the times after the last recorded second to `revision`, the first one that a recovery has lost."""
@@ -76,32 +92,55 @@ class RevisionTimes:
 
     def revision_at(self, unix_ms: int) -> int:
         """Return the last revision known to exist at this time, or 1 (the empty shard) if there is none."""
-        after = bisect_right(self._times, unix_ms)
-        return self._revisions[after - 1] if after else 1
+        places = self._places
+        end = len(places)
+        while end:
+            run = places[end - 1] // _RUN * _RUN
+            end, after = bisect_left(places, run), bisect_right(places, run + unix_ms)
+            if after > end:
+                return self._revisions[after - 1]
+        return 1
+
+    def is_known(self, unix_ms: int, now_ms: int) -> bool:
+        """Return whether `revision_at` is right for this time, as far as the points and the reader's clock show."""
+        places = self._places
+        if not places or (places[0] // _RUN == places[-1] // _RUN and self.last_ms <= now_ms + SKEW_MS_MAX):
+            return True
+        return is_unambiguous(self.points(), unix_ms, now_ms)
 
     def prune(self, compact_revision: int) -> None:
-        """Drop the (time, revision) points of compacted revisions, except the last one."""
-        keep = max(0, bisect_right(self._revisions, compact_revision) - 1)
-        for unix_ms in self._times[:keep]:
-            self._touch(unix_ms)
-        del self._times[:keep]
-        del self._revisions[:keep]
+        """Drop the (time, revision) points of compacted revisions, except the last one (rule 4)."""
+        places = self._places
+        keep = bisect_right(self._revisions, compact_revision) - 1
+        if keep <= 0:
+            return
+        for place in places[:keep]:
+            self._touch(place)
+        latest = max(range(keep), key=lambda index: places[index] % _RUN)
+        contradicts = places[keep] % _RUN < places[latest] % _RUN <= self.last_ms
+        for column in (places, self._revisions):
+            column[:keep] = [column[latest]] if contradicts else []
 
     def _thin(self) -> None:
-        half = len(self._times) // 2
-        for unix_ms in self._times[1:half:2]:
-            self._touch(unix_ms)
-        del self._times[1:half:2]
+        half = len(self._places) // 2
+        for place in self._places[1:half:2]:
+            self._touch(place)
+        del self._places[1:half:2]
         del self._revisions[1:half:2]
 
-    def _touch(self, unix_ms: int) -> None:
-        self._dirty.add(unix_ms // _RECORD_MS)
+    def _touch(self, place: int) -> None:
+        self._dirty.add(place // _RECORD_MS)
 
     def _record(self, number: int) -> bytes | None:
-        first, end = (bisect_left(self._times, each * _RECORD_MS) for each in (number, number + 1))
+        first, end = (bisect_left(self._places, each * _RECORD_MS) for each in (number, number + 1))
         if first == end:
             return None
-        return StoredMoments(unix_ms=self._times[first:end], revision=self._revisions[first:end]).SerializeToString()
+        times = [place % _RUN for place in self._places[first:end]]
+        return StoredMoments(unix_ms=times, revision=self._revisions[first:end]).SerializeToString()
+
+
+def _name(number: int) -> bytes:
+    return _PREFIX + number.to_bytes(8 if number * _RECORD_MS < _RUN else 16)
 
 
 def _ascends(numbers: Sequence[int]) -> bool:

@@ -1,7 +1,8 @@
 """Automatic compaction: the leader of a group discards the history that exceeds the configured limits.
 
 A revision is kept if it is younger than `age_ms` and among the newest `revisions`. A compaction is an ordinary command
-in the log, so a new leader needs no state to continue. It never passes a compaction hold (`holds.py`).
+in the log, so a new leader needs no state to continue. It never passes a compaction hold (`holds.py`). Ages do not
+depend on the node's wall clock (`ages.py`).
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from ostraka.v1.kv_pb2 import CompactRequest
 from ostraka_server.calls.call import Call
 from ostraka_server.levels import Level
 from ostraka_server.machine import Machine
+from ostraka_server.shard.checkpoint.ages import RevisionAges
 from ostraka_server.shard.checkpoint.holds import NEW_LEADER_GRACE_S
 from ostraka_server.shard.group import Group
 from ostraka_server.values import Ballot
@@ -24,6 +26,12 @@ CHECK_INTERVAL_S = 5.0
 
 MIN_SHARE_DIVISOR = 10
 """A compaction is proposed only if it discards at least 1/10 of the history."""
+
+MARK_TIME_AFTER_S = 60.0
+"""How long reads at the current time may fail because of a wrong clock, before a leader records the time again.
+
+The next write does that too. The delay keeps a leader whose own clock is briefly wrong from affecting idle shards.
+"""
 
 
 class HistoryLimits(Protocol):
@@ -35,13 +43,13 @@ class HistoryLimits(Protocol):
     def revisions(self) -> int: ...
 
 
-def due(machine: Machine, unix_ms: int, limits: HistoryLimits, held: int | None = None) -> int | None:
+def due(machine: Machine, by_age: int, limits: HistoryLimits, held: int | None = None) -> int | None:
     """Return the revision to which a shard's history should be compacted, or None if that would discard too little.
 
-    `held` is the oldest revision that must stay readable, if there is one.
+    `by_age` is the newest revision that has reached the age limit. `held` is the oldest revision that must stay
+    readable, if there is one.
     """
     revision = machine.revision
-    by_age = machine.revision_at(unix_ms - limits.age_ms) if limits.age_ms else 1
     by_number = revision - limits.revisions if limits.revisions else 1
     oldest, wanted = max(1, machine.compact_revision), min(max(by_age, by_number), held or revision)
     return wanted if wanted > oldest and (wanted - oldest) * MIN_SHARE_DIVISOR >= revision - oldest else None
@@ -55,6 +63,8 @@ class Compactor:
         self._limits = limits
         self._clock = clock
         self._wall = wall
+        self._ages = RevisionAges(limits.age_ms / 1000)
+        self._time_unknown_since = inf
         self._ballot: Ballot | None = None
         self._leads_since = inf
         """The time of the first check at which this replica led under `_ballot`."""
@@ -63,7 +73,21 @@ class Compactor:
         """Check every `CHECK_INTERVAL_S` whether the shard's history needs a compaction, and propose it if so."""
         while True:
             await self._clock.sleep(CHECK_INTERVAL_S)
-            self._compact_if_due()
+            if not self._group.lost:
+                self._compact_if_due()
+                self._mark_time_if_due()
+
+    def _mark_time_if_due(self) -> None:
+        """Record the current time in a shard whose last write has a time that is evidently wrong."""
+        group, now, now_ms = self._group, self._clock.now(), self._wall.unix_ms()
+        is_able = group.replica.serving and group.machine.level >= Level.RELEASE_0_4
+        if not is_able or group.machine.knows_revision_at(now_ms, now_ms):
+            self._time_unknown_since = inf
+        elif now >= self._time_unknown_since + MARK_TIME_AFTER_S:
+            self._time_unknown_since = inf
+            group.proposer.propose_empty(marks_time=True)
+        else:
+            self._time_unknown_since = min(self._time_unknown_since, now)
 
     def _may_lack_holds(self) -> bool:
         """Return whether an earlier leader may have had holds that their clients have not renewed with this one yet."""
@@ -75,13 +99,15 @@ class Compactor:
 
     def _compact_if_due(self) -> None:
         group = self._group
-        if not group.replica.serving or group.lost:
+        # Followers track ages too, so that a change of leader does not postpone compaction.
+        by_age = self._ages.newest_aged(group.machine, self._clock.now()) if self._limits.age_ms else 1
+        if not group.replica.serving:
             return
         if self._ballot != group.replica.ballot:
             self._ballot, self._leads_since = group.replica.ballot, self._clock.now()
         if self._may_lack_holds():
             return
-        revision = due(group.machine, self._wall.unix_ms(), self._limits, group.holds.oldest())
+        revision = due(group.machine, by_age, self._limits, group.holds.oldest())
         if revision is None:
             return
         command = Command(compact=CompactRequest(revision=revision))

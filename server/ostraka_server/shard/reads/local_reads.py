@@ -17,8 +17,8 @@ from collections.abc import Callable
 from math import ceil, inf
 from typing import Protocol
 
-from ostraka.clock import Clock
-from ostraka.v1.common_pb2 import BOUNDED
+from ostraka.clock import Clock, WallClock
+from ostraka.v1.common_pb2 import BOUNDED, COMPACTED
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
@@ -103,6 +103,7 @@ class LocalReads:
         pending: PendingReads,
         replica: Replica,
         clock: Clock,
+        wall: WallClock,
         step_rows: int,
         take_blocked: Callable[[Call], bool],
         stats: GroupStats,
@@ -118,6 +119,7 @@ class LocalReads:
         self._pending = pending
         self._replica = replica
         self._clock = clock
+        self._wall = wall
         self._step_rows = step_rows
         self._take_blocked = take_blocked
         self._stats = stats
@@ -136,6 +138,16 @@ class LocalReads:
                 f"{machine.revision}: retry, or pass a revision that this shard has returned"
             )
             call.respond(errors.future_revision(message))
+        elif (
+            call.spec.has_read_options
+            and (at_ms := call.read_options.at_unix_ms)
+            and not machine.knows_revision_at(at_ms, self._wall.unix_ms())
+        ):
+            message = (
+                "the state of the shard at that time is unknown, because the clock of a node is or was wrong: "
+                "read at a revision or at another time, and synchronize the clocks"
+            )
+            call.respond(errors.rejected(Rejected(COMPACTED, message, machine.compact_revision)))
         elif call.spec is RANGE and needs_scan(call.parsed.range):
             self.add(RangeRead(call, self._replies))
             return False

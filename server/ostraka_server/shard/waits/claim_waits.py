@@ -173,7 +173,11 @@ class ClaimWaits:
 
     def _reject_outranked(self, machine: Machine) -> None:
         """Reject the waiting stages and commits that must yield to an attempt of a higher priority (rule 7)."""
-        attempts = [(call, _rank(getattr(call.parsed, call.spec.name).attempt)) for call in self._waiting if call.spec in (STAGE, COMMIT)]
+        attempts = [
+            (call, _rank(call.parsed.stage.attempt if call.spec is STAGE else call.parsed.commit.attempt))
+            for call in self._waiting
+            if call.spec in (STAGE, COMMIT)
+        ]
         staged = (_rank(stage.attempt) for stage in machine.staging.stages.values())
         waiting = (rank for call, rank in attempts if not call.parsed.stage.holds_nothing)
         highest, highest_behind = min((_NO_PRIORITY, *staged, *waiting)), _NO_PRIORITY
