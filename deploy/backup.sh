@@ -5,7 +5,7 @@
 # A run that fails deletes no backup. Retention counts files instead of days, so an outage does not age out the last good ones.
 set -eu
 umask 077
-export LC_ALL=C # File names then sort by time.
+export LC_ALL=C # File names then sort by their dates.
 
 usage() {
   echo "usage: $0 DIRECTORY KEEP, where KEEP is the number of backups to keep, 1 or more" >&2
@@ -32,9 +32,22 @@ mv ".incomplete/$name" "$name"
 sync .
 echo "Saved $PWD/$name"
 
-# Other files are left alone, so renaming a backup exempts it. The new backup is kept even if the clock has moved backwards.
-printf '%s\n' ostraka-*.db | grep -E '^ostraka-[0-9]{8}T[0-9]{6}Z\.db$' | grep -vxF "$name" | sort -r | tail -n "+$keep" |
-  while read -r old; do
-    rm "$old"
-    echo "Deleted $PWD/$old"
-  done
+# The file .order lists the backups from the newest to the oldest, because a wrong clock can give a backup any date.
+# Backups that it lacks count as older, and are ordered by their dates. A date in the future counts as the oldest.
+# Other files are left alone, so renaming a backup exempts it.
+touch .order
+dated=$(printf '%s\n' ostraka-*.db | grep -E '^ostraka-[0-9]{8}T[0-9]{6}Z\.db$' | sort -r)
+{
+  echo "$name"
+  cat .order
+  echo "$dated" | sed -n "/^$name\$/,\$p"
+  echo "$dated"
+} | awk '!seen[$0]++' | grep -xF "$dated" > .incomplete/order
+mv .incomplete/order .order
+tail -n "+$((keep + 1))" .order | while read -r old; do
+  rm "$old"
+  echo "Deleted $PWD/$old"
+done
+if head -n "$keep" .order | sort -r | head -n 1 | grep -qvxF "$name"; then
+  echo "warning: an older backup has a later date than $name, because a clock is or was wrong; $PWD/.order lists the newest first" >&2
+fi

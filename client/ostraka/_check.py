@@ -34,6 +34,8 @@ class ShardHash(NamedTuple):
     revision: int
     row_hash: int
     keys: int
+    is_unconfirmed_copy: bool = False
+    """Whether the replica came from a snapshot and has not been compared with the others since."""
 
 
 async def hash_shard(
@@ -61,7 +63,7 @@ async def hash_shard(
         if advance is not None:
             advance(page.keys)
         if not page.more:
-            return ShardHash(shard, start, page.end, page.revision, total, keys)
+            return ShardHash(shard, start, page.end, page.revision, total, keys, page.unconfirmed_copy)
         request.start, request.revision, request.min_slot, request.linearizable = (
             page.end,
             page.revision,

@@ -38,7 +38,7 @@ def back_up(directory: Path, keep: str, failing: str = "") -> int:
 
 
 def files(directory: Path) -> set[str]:
-    return {path.name for path in directory.iterdir()} - {".lock"}
+    return {path.name for path in directory.iterdir()} - {".lock", ".order"}
 
 
 @pytest.mark.parametrize("keep", [1, 2, 4, 10])
@@ -54,6 +54,17 @@ def test_the_new_backup_is_kept_although_another_has_a_later_date(backups: Path)
     assert back_up(backups, "1") == 0
     (kept,) = files(backups) - UNRELATED
     assert (backups / kept).read_text() == "create --verify\n"
+
+
+@pytest.mark.parametrize("wrong", ["99990101T030000Z", "19700101T030000Z"])
+def test_a_backup_with_a_wrong_date_is_deleted_in_its_turn(backups: Path, wrong: str) -> None:
+    dates, clock = [wrong, "20300101T030000Z", "20300102T030000Z"], backups.parent / "date"
+    for number, date in enumerate(dates):
+        clock.write_text(f"#!/bin/sh\necho {date}\n")
+        clock.chmod(0o755)
+        assert back_up(backups, "2") == 0
+        assert files(backups) >= {f"ostraka-{each}.db" for each in dates[: number + 1][-2:]}
+    assert len(files(backups) - UNRELATED) == 2
 
 
 def test_a_failed_run_leaves_no_file_and_deletes_none(backups: Path) -> None:

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from ostraka.backup.cuts import Cuts, copy_lease_pages, copy_leases, describe, meta_of, name_of
+from ostraka.backup.cuts import Cuts, confirmer, copy_lease_pages, copy_leases, describe, meta_of, name_of
 from ostraka.backup.errors import BackupDamaged
 from ostraka.backup.job import BackupRejected, Job, Observer, Result, RunBlocking, in_thread, record
 from ostraka.backup.model import Shard
@@ -37,6 +37,7 @@ async def create_backup(
     overwrite: bool = False,
     should_verify: bool = False,
     should_record: bool = True,
+    should_confirm: bool = True,
     observer: Observer | None = None,
     run_blocking: RunBlocking = in_thread,
 ) -> Result:
@@ -46,6 +47,7 @@ async def create_backup(
         overwrite: Replace the file even if the new backup does not supersede it.
         should_verify: Verify the new backup before it replaces the file and counts for the last-backup metric.
         should_record: If false, do not update the last-backup metric. Call `record` once the file is stored safely.
+        should_confirm: If false, do not compare the rows with the replicas. The cut's `confirmation` has the result.
         observer: Receives the progress.
 
     Raises:
@@ -53,7 +55,7 @@ async def create_backup(
         Retryable: The cluster was unavailable at the start, or for 60 seconds afterwards.
         Compacted: The cut was compacted manually, or after its hold could not be renewed.
         BackupRejected: The file is a backup that is damaged, belongs to another cluster, predates a recovery or has
-            more than one cut; or the cluster was replaced or recovered meanwhile.
+            more than one cut; or the cluster was replaced or recovered meanwhile; or the replicas contradict the rows.
         BackupFileError: The file cannot be written, or it exists and is not a backup.
     """
     job = Job(client, observer or Observer(), run_blocking)
@@ -76,6 +78,7 @@ async def create_backup(
                 shards=taken.shards,
                 meta=meta,
                 settings=source.settings,
+                confirm=await confirmer(job, taken) if should_confirm else None,
                 verify=job.verifier(_UNVERIFIED) if should_verify else None,
                 before_replacing=check,
             )

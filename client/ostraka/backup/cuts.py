@@ -9,9 +9,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Self
 
 from ostraka.backup import source as sources
+from ostraka.backup.confirmation import ask_replicas
 from ostraka.backup.hold import RELEASE_TIMEOUT_S
 from ostraka.backup.job import BackupRejected, Job
-from ostraka.backup.model import Lease, Shard
+from ostraka.backup.model import Confirmation, Lease, Shard
 from ostraka.backup.source import Hold, LeaseFields, Source
 from ostraka.errors import NotUpgraded
 from ostraka.position import Position
@@ -134,6 +135,11 @@ def check_identity(meta: Mapping[str, str], source: Source) -> None:
 def name_of(meta: Mapping[str, str]) -> str:
     """Return the words for a cluster in a message."""
     return f"cluster {meta.get('cluster_name', '')!r} (id {meta.get('cluster_id', 'unknown')})"
+
+
+async def confirmer(job: Job, cut: TakenCut) -> Callable[[int], Confirmation]:
+    """Let the replicas hash their rows at a cut. Return the function that compares the cut's row hash with theirs."""
+    return (await job.retry(lambda: ask_replicas(job.client, cut.position))).confirm
 
 
 async def copy_leases(job: Job, cut: TakenCut, add: Callable[[list[Lease]], None]) -> None:

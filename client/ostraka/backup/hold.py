@@ -10,10 +10,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
+from ostraka._calls.scatter import scatter
 from ostraka._codec import SMALLEST_KEY
 from ostraka.background import Background
 from ostraka.errors import OstrakaError, Permanent
@@ -30,6 +31,22 @@ RENEW_INTERVAL_S: Final = 3.0
 
 RELEASE_TIMEOUT_S: Final = 0.5
 """The time limit for releasing a hold. A hold that is not released expires."""
+
+
+async def shard_starts(client: Client) -> list[bytes]:
+    """Return the first keys of the shards that some node knows, in order. Later splits may be missing."""
+    return [shard.start or SMALLEST_KEY for shard in (await client.shards()).shards]
+
+
+async def visit_shards(client: Client, visit: Callable[[bytes], Awaitable[bytes]]) -> None:
+    """Call `visit` concurrently with the first key of each shard. It returns the shard's end, which reveals splits."""
+    starts = dict.fromkeys(await shard_starts(client))
+
+    async def step(start: bytes) -> None:
+        if end := await visit(start):
+            starts[end] = None
+
+    await scatter(step, starts.keys)
 
 
 class Hold:
@@ -104,12 +121,17 @@ class _Renewer:
 
     async def start(self) -> None:
         """Hold every shard, and start the renewals."""
-        current, key = WirePosition(), SMALLEST_KEY
-        while key:
-            response = await self._send(key, self.client._timeout)
-            current.parts.add(start=key, revision=response.header.revision)
-            self._starts[key] = None
-            key = response.end
+        revisions = dict[bytes, int]()
+
+        async def hold(start: bytes) -> bytes:
+            response = await self._send(start, self.client._timeout)
+            revisions[start], self._starts[start] = response.header.revision, None
+            return response.end
+
+        await visit_shards(self.client, hold)
+        current = WirePosition(
+            parts=[WirePosition.Part(start=key, revision=revisions[key]) for key in sorted(revisions)]
+        )
         self.position = self.position or Position(current)
         for start in self._starts:
             self._background.start(self._renew(start, delay=RENEW_INTERVAL_S))

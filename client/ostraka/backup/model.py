@@ -37,6 +37,17 @@ class Lease(NamedTuple):
     """The user who owns the lease, or empty if it has no owner."""
 
 
+class Confirmation(NamedTuple):
+    """The result of comparing the rows of a cut with the row hashes of the replicas. Since 0.4."""
+
+    is_confirmed: bool = False
+    """Whether two independent replicas of every shard had exactly the cut's rows."""
+    reason: str = "the replicas were not compared"
+    """Why the rows are not confirmed, or empty if they are."""
+    dissent: str = ""
+    """Names the outvoted replicas that had other rows, if there were any."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cut:
     """A state of the source cluster that a backup has recorded, and that can be restored."""
@@ -60,6 +71,8 @@ class Cut:
     row_hash: int
     lease_hash: int
     settings_hash: int
+    confirmation: Confirmation = Confirmation()  # noqa: RUF009
+    """Whether a second replica has confirmed the rows."""
 
     @property
     def position(self) -> Position:

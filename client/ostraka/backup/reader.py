@@ -28,7 +28,8 @@ from ostraka.backup.database import (
     uri_of,
 )
 from ostraka.backup.errors import BackupDamaged, NoSuchCut
-from ostraka.backup.model import Cut, Lease, Shard, timestamp
+from ostraka.backup.model import Confirmation, Cut, Lease, Shard, timestamp
+from ostraka.clock import SystemWallClock, is_unambiguous
 from ostraka.row_hash import RowFields
 
 PAGE_ROWS, PAGE_BYTES = 2000, 1 << 20  # The limits on what one transaction reads.
@@ -108,15 +109,23 @@ class BackupReader:
     def cut(self, number: int | None = None, at_ms: int | None = None) -> Cut:
         """Return the cut with a `number`, or the last one taken at or before the Unix time `at_ms`, or the latest.
 
-        Raises NoSuchCut if there is none, and ValueError if both arguments are given.
+        Raises NoSuchCut if there is none or a wrong clock has made it uncertain, and ValueError if both arguments are
+        given.
         """
         latest = self.latest.number
         if at_ms is not None:
             if number is not None:
                 raise ValueError("select a cut either by its number or by a time, but not both")
             with self.transaction() as connection, decoding(self.name):
-                select = "SELECT max(cut) FROM cuts WHERE cut <= ? AND time_ms <= ?"
-                if found := connection.execute(select, (latest, at_ms)).fetchone()[0]:
+                times = connection.execute(
+                    "SELECT time_ms, cut FROM cuts WHERE cut <= ? ORDER BY cut", (latest,)
+                ).fetchall()
+                if not is_unambiguous(times, at_ms, SystemWallClock().unix_ms()):
+                    raise NoSuchCut(
+                        f"it is unknown which cut of {self.name} was the latest at {timestamp(at_ms)}, because a clock "
+                        "is or was wrong; list the cuts with `ostraka backup info --all`, and select one with --cut"
+                    )
+                if found := max((cut for time_ms, cut in times if time_ms <= at_ms), default=0):
                     return self._read_cut(connection, found)
             raise NoSuchCut(
                 f"{self.name} has no cut at or before {timestamp(at_ms)}: its first cut was taken at "
@@ -284,10 +293,22 @@ class BackupReader:
             row_hash=int(of_rows, 16),
             lease_hash=int(of_leases, 16),
             settings_hash=int(of_settings, 16),
+            confirmation=self._read_confirmation(connection, number, stored),
         )
         if stored != schema.cut_checksum(previous[0][0], cut) or shown_time != timestamp(time_ms):
             raise BackupDamaged.because(self.name, f"the description of cut {number} does not match its checksum")
         return cut
+
+    def _read_confirmation(self, connection: sqlite3.Connection, number: int, of_cut: str) -> Confirmation:
+        has_table = connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'confirmations'").fetchall()
+        select = "SELECT confirmed, reason, dissent, checksum FROM confirmations WHERE cut = ?"
+        if not (has_table and (found := connection.execute(select, (number,)).fetchall())):
+            return Confirmation()
+        confirmed, reason, dissent, stored = found[0]
+        confirmation = Confirmation(confirmed == 1, reason, dissent)
+        if stored != schema.confirmation_checksum(of_cut, confirmation):
+            raise BackupDamaged.because(self.name, f"the confirmation of cut {number} does not match its checksum")
+        return confirmation
 
 
 def latest_number(connection: sqlite3.Connection) -> int:

@@ -12,8 +12,9 @@ from ostraka._check import hash_shards
 from ostraka.backup.model import Cut, timestamp
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.restore_import import import_cut
-from ostraka.backup.restore_start import Start, start_after
+from ostraka.backup.restore_start import TOKEN_EPOCH_MS, Start, start_after
 from ostraka.backup.restore_steps import Steps
+from ostraka.backup.source import cluster_time_ms
 from ostraka.backup.verification import stored_rows, verify
 from ostraka.clock import SystemWallClock, WallClock
 from ostraka.errors import (
@@ -77,13 +78,13 @@ async def restore(
         allow_stale: Accept a backup that was taken from one node and is not a consistent cut.
         split: Split the cluster at the shard boundaries of the source.
         progress: Reports the progress of the long steps.
-        wall: The source of the current time.
+        wall: This machine's clock. If the cluster's clock is later, that one is used.
 
     Raises:
         BackupDamaged: The file is damaged. Nothing was changed.
         RestoreRejected: The cluster is not empty, is being restored from another backup, or has lower limits than the
             backup needs; it has another prefix for etcd's API, or is split inside the backup's; the backup is stale;
-            the clock is earlier than the backup; or the backup's access policy would lock out the client.
+            the clocks are evidently wrong; or the backup's access policy would lock out the client.
         RestoreIncomplete: The restore was interrupted after it had begun.
         OstrakaError: The cluster could not be reached, or has not been upgraded to 0.3. Nothing was changed.
 
@@ -100,12 +101,15 @@ async def restore(
             "see `ostraka backup info`, and pass --allow-stale (allow_stale=True) to restore it anyway"
         )
 
-    def start() -> Start:
-        return _checked_start(backup, clock.unix_ms(), min_revision)
-
-    start()
     with progress("verify", stored_rows(backup), "rows") as advance:
         verify(backup, advance)
+    # A time that is too late only skips more revisions and tokens, whereas one that is too early could repeat them.
+    behind_ms = max(0, await cluster_time_ms(client) - clock.unix_ms())
+
+    def start() -> Start:
+        return _checked_start(backup, clock.unix_ms() + behind_ms, min_revision)
+
+    start()
     return await _Restore(client, backup, cut, progress).run(start, split=split)
 
 
@@ -232,10 +236,10 @@ class _Restore:
 
 
 def _checked_start(backup: BackupReader, now_ms: int, min_revision: int) -> Start:
-    if now_ms < (latest_ms := backup.latest.time_ms):
+    if now_ms < TOKEN_EPOCH_MS:
         raise RestoreRejected(
-            f"this machine's clock shows {timestamp(now_ms)}, which is before the backup's latest cut at "
-            f"{timestamp(latest_ms)}: correct the clock, because new revisions and fencing tokens are derived from it"
+            f"the clocks of this machine and of the cluster show at most {timestamp(now_ms)}: correct the clock, "
+            "because new revisions and fencing tokens are derived from it"
         )
     start = start_after(backup.cuts(), now_ms, min_revision)
     if start.token_floor >= _TOKEN_LIMIT:

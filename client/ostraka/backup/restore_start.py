@@ -16,9 +16,11 @@ REVISIONS_PER_MS: Final = 200
 REVISION_JUMP_MAX: Final = 1 << 38
 TOKEN_MARGIN: Final = 1 << 36
 """Covers 16 forced recoveries of the source after the backup, each of which skips 2^32 revisions."""
+CLOCK_TOLERANCE_MS: Final = 60_000
+"""A cut that is further in the future than this has a wrong time."""
 
 _GENERATION_SHIFT: Final = 44
-_TOKEN_EPOCH_MS: Final = 1_767_225_600_000
+TOKEN_EPOCH_MS: Final = 1_767_225_600_000
 """The start of 2026, from which a new cluster counts its tokens in microseconds."""
 
 
@@ -33,13 +35,18 @@ class Start(NamedTuple):
 
 def start_after(cuts: Iterable[Cut], now_ms: int, min_revision: int = 0) -> Start:
     """Return the start of a cluster that is restored at `now_ms`. `cuts` are all cuts of the file, not only one."""
-    highest = latest_ms = floor = 0
-    for cut in cuts:
-        highest, latest_ms = max(highest, cut.highest_revision), max(latest_ms, cut.time_ms)
-        reached = max(cut.highest_revision + 1000 * max(0, now_ms - cut.time_ms), min_revision) + TOKEN_MARGIN
+    highest = floor = 0
+    age_ms = None  # The age of the oldest cut so far, going backward. No cut is younger than a later one.
+    latest_age_ms = 0
+    for cut in reversed(list(cuts)):
+        if age_ms is None:
+            is_wrong = cut.time_ms > now_ms + CLOCK_TOLERANCE_MS  # The cut can then be as old as any cluster.
+            age_ms = latest_age_ms = max(0, now_ms - (TOKEN_EPOCH_MS if is_wrong else cut.time_ms))
+        highest, age_ms = max(highest, cut.highest_revision), max(age_ms, now_ms - cut.time_ms)
+        reached = max(cut.highest_revision + 1000 * age_ms, min_revision) + TOKEN_MARGIN
         for shard in cut.shards:
-            count = max(shard.token_base + reached, 1000 * (now_ms - _TOKEN_EPOCH_MS))
+            count = max(shard.token_base + reached, 1000 * (now_ms - TOKEN_EPOCH_MS))
             floor = max(floor, (shard.generation << _GENERATION_SHIFT) + count)
-    jump = min(REVISIONS_PER_MS * max(0, now_ms - latest_ms), REVISION_JUMP_MAX)
+    jump = min(REVISIONS_PER_MS * latest_age_ms, REVISION_JUMP_MAX)
     # A watch can start one revision before the first, so that one must be unknown to the source as well.
     return Start(max(highest + jump + 2, min_revision), floor)

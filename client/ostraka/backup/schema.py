@@ -9,7 +9,7 @@ from hashlib import sha256
 from typing import Any, Final
 
 from ostraka import row_hash
-from ostraka.backup.model import Cut
+from ostraka.backup.model import Confirmation, Cut
 from ostraka.row_hash import RowFields
 
 APPLICATION_ID: Final = int.from_bytes(b"OSTB")
@@ -75,6 +75,11 @@ _UNIQUE_INDEXES: Final = {
     "setting_versions": ["until_cut", "key"],
 }
 
+CREATE_CONFIRMATIONS: Final = """CREATE TABLE IF NOT EXISTS {database}.confirmations (
+  cut INTEGER PRIMARY KEY, confirmed INTEGER NOT NULL, reason TEXT NOT NULL, dissent TEXT NOT NULL,
+  checksum TEXT NOT NULL)"""
+"""The table is optional, so that files of release 0.3 can get it and that release can still use them."""
+
 _TEXT_KEY: Final = "CASE WHEN key_is_text THEN CAST(key AS TEXT) ELSE key END"
 _TEXT_ROW: Final = f"""{_TEXT_KEY} AS key,
   CASE WHEN value_is_text THEN CAST(value AS TEXT) ELSE value END AS value,
@@ -107,6 +112,7 @@ def create_tables(connection: sqlite3.Connection) -> None:
             table.create_index(_UNIQUE_INDEXES[name], f"{name}_index", unique=True)
     database.execute("CREATE INDEX kv_lease_index ON kv (lease) WHERE lease IS NOT NULL")
     database.table("lease_versions").create_index(["lease", "cut"], "lease_versions_lease_index", unique=True)
+    connection.execute(CREATE_CONFIRMATIONS.format(database="main"))
     for name, select in _VIEWS.items():
         database.create_view(name, select)
 
@@ -149,6 +155,12 @@ def cut_checksum(previous: str, cut: Cut) -> str:
     for records in (cut.shards, cut.missing):
         fields += [len(records), *(field for record in records for field in record)]
     return _checksum(fields)
+
+
+def confirmation_checksum(of_cut: str, confirmation: Confirmation) -> str:
+    """Return the checksum that ties a confirmation to the cut whose checksum is `of_cut`."""
+    is_confirmed, reason, dissent = confirmation
+    return _checksum([bytes.fromhex(of_cut), is_confirmed, reason.encode(), dissent.encode()])
 
 
 def _checksum(fields: Iterable[bytes | int]) -> str:

@@ -12,22 +12,24 @@ Example:
     await record_backup(client, source.time_ms)
 
 `describe_node`, `node_rows` and `node_leases` read one node instead, and need no quorum. The client's timeout applies
-to each request. Shards are visited by following the end of each one to the next, so a split cannot hide a shard.
+to each request. Shards are visited concurrently. Each response names the end of its shard, so a split cannot hide one.
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import pairwise
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from google.protobuf.message import Message
 
 from ostraka._admin import _newer_rpc
+from ostraka._calls.scatter import scatter
 from ostraka._codec import SMALLEST_KEY, next_key
 from ostraka._routing.endpoints import checked
-from ostraka.backup.hold import Hold, held_cut
+from ostraka.backup.hold import Hold, held_cut, shard_starts, visit_shards
 from ostraka.errors import InvalidRequest
 from ostraka.row_hash import RowFields
 from ostraka.transport import DESCRIBE_CLUSTER, RECORD_BACKUP, Method
@@ -114,20 +116,23 @@ async def describe(client: Client) -> Source:
         Retryable: The system group or a shard did not respond in time.
     """
 
-    async def read(request: pb.DescribeClusterRequest) -> pb.DescribeClusterResponse:
-        with _newer_rpc("backups"):
-            return await client._caller.call_any(DESCRIBE_CLUSTER, request, write=False, timeout=client._timeout)
+    async def describe_shard(start: bytes) -> bytes:
+        reply = await _call_shard(client, Command(describe_shard=pb.DescribeShardRequest(key=start)), start)
+        shards.append(shard := _shard(reply.describe_shard.description))
+        return shard.end
 
-    response, shards, key = await _with_all_settings(read), list[SourceShard](), SMALLEST_KEY
-    while key:
-        reply = await _call_shard(client, Command(describe_shard=pb.DescribeShardRequest(key=key)), key)
-        shards.append(_shard(reply.describe_shard.description))
-        key = shards[-1].end
-    return _source(response, shards)
+    response, shards = await _with_all_settings(partial(_describe_cluster, client)), list[SourceShard]()
+    await visit_shards(client, describe_shard)
+    return _source(response, sorted(shards, key=lambda shard: shard.start))
+
+
+async def cluster_time_ms(client: Client) -> int:
+    """Return the Unix time on the clock of a node. This also works while the cluster is closed for a restore."""
+    return (await _describe_cluster(client, pb.DescribeClusterRequest())).unix_ms
 
 
 async def leases(client: Client) -> AsyncIterator[list[LeaseFields]]:
-    """Yield all leases in pages, shard by shard, without their keys. The time is linear and the memory constant.
+    """Yield all leases in pages, without their keys. The time is linear, and the memory is one page for each shard.
 
     Every lease that exists throughout the listing is included. A key with a TTL has a lease of its own. A lease with
     copies in several shards occurs once for each copy, and a split during the listing can repeat any lease. The lease
@@ -137,12 +142,24 @@ async def leases(client: Client) -> AsyncIterator[list[LeaseFields]]:
         NotUpgraded: The cluster has not been upgraded to 0.3 or later.
         Retryable: A shard did not respond in time.
     """
-    request = pb.ExportLeasesRequest(key=SMALLEST_KEY)
-    while request.key:
-        page = (await _call_shard(client, Command(export_leases=request), request.key)).export_leases
-        if page.leases:
-            yield _lease_fields(page)
-        request = pb.ExportLeasesRequest(key=request.key if page.next else page.end, after=page.next)
+    after = dict.fromkeys(await shard_starts(client), 0)
+    known = set(after)
+
+    async def read(start: bytes) -> pb.ExportLeasesResponse:
+        request = pb.ExportLeasesRequest(key=start, after=after[start])
+        return (await _call_shard(client, Command(export_leases=request), start)).export_leases
+
+    while after:
+        for start, page in zip(list(after), await scatter(read, after.keys), strict=True):
+            if page.leases:
+                yield _lease_fields(page)
+            if page.next:
+                after[start] = page.next
+                continue
+            del after[start]
+            if page.end and page.end not in known:
+                known.add(page.end)
+                after[page.end] = 0
 
 
 async def record_backup(client: Client, time_ms: int = 0) -> None:
@@ -208,6 +225,11 @@ async def node_leases(client: Client, endpoint: str, source: Source) -> AsyncIte
             if not page.next:
                 break
             request.after = page.next
+
+
+async def _describe_cluster(client: Client, request: pb.DescribeClusterRequest) -> pb.DescribeClusterResponse:
+    with _newer_rpc("backups"):
+        return await client._caller.call_any(DESCRIBE_CLUSTER, request, write=False, timeout=client._timeout)
 
 
 async def _call_shard(client: Client, command: Command, key: bytes) -> Reply:

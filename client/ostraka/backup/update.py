@@ -14,13 +14,14 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from ostraka.backup.cuts import Cuts, NewBackupNeeded, check_identity, copy_leases, describe
+from ostraka.backup.cuts import Cuts, NewBackupNeeded, check_identity, confirmer, copy_leases, describe
 from ostraka.backup.errors import BackupChanged
 from ostraka.backup.job import Job, Observer, Result, RunBlocking, in_thread, record
 from ostraka.backup.model import Cut, timestamp
 from ostraka.backup.pages import copy_changes
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.writer import CutWriter
+from ostraka.clock import SKEW_MS_MAX, SystemWallClock, WallClock
 from ostraka.errors import Compacted
 
 if TYPE_CHECKING:
@@ -40,16 +41,21 @@ async def update_backup(
     should_verify: bool = True,
     observer: Observer | None = None,
     run_blocking: RunBlocking = in_thread,
+    should_confirm: bool = True,
+    wall: WallClock | None = None,
 ) -> Result:
     """Append a new cut to a backup. The file either gets the complete cut or is left unchanged.
 
     Args:
         should_verify: If false, do not read the whole file first. Damage to it may then go unnoticed.
         observer: Receives the progress.
+        should_confirm: If false, do not compare the cut's rows with the replicas, which hash all their rows for it.
+        wall: This machine's clock. It is used only if the cluster's time is earlier than the latest cut.
 
     Raises:
         NewBackupNeeded: Some changes were compacted, the backup is stale or belongs to another cluster, or the cluster
             was recovered from the loss of a quorum.
+        BackupContradicted: The replicas contradict the rows of the new cut.
         NotUpgraded: The cluster has not been upgraded to 0.3 or later.
         Retryable: The cluster was unavailable at the start, or for 60 seconds afterwards.
         BackupFileError: The file is not a backup, is damaged, cannot be written, or was changed by another process.
@@ -60,7 +66,7 @@ async def update_backup(
     async with Cuts(job, since=latest.position) as cuts:
         if should_verify:
             await _verify(job, cuts, path)
-        return await _append_cut(job, cuts, path)
+        return await _append_cut(job, cuts, path, wall, should_confirm=should_confirm)
 
 
 async def follow_backup(
@@ -72,6 +78,8 @@ async def follow_backup(
     should_verify: bool = True,
     observer: Observer | None = None,
     run_blocking: RunBlocking = in_thread,
+    should_confirm: bool = True,
+    wall: WallClock | None = None,
 ) -> NoReturn:
     """Append a cut to a backup now and at regular intervals, until the call is cancelled.
 
@@ -85,9 +93,12 @@ async def follow_backup(
         should_verify: If false, never verify the file. By default it is verified at the start, after it has been
             replaced, and once a day.
         observer: Receives the progress, the start and end of each outage, and each replacement of the file.
+        should_confirm: If false, never compare the rows with the replicas. By default the first cut is compared, and
+            then one a day.
+        wall: As in `update_backup`.
 
     Raises:
-        NewBackupNeeded, NotUpgraded, BackupFileError: As in `update_backup`.
+        NewBackupNeeded, BackupContradicted, NotUpgraded, BackupFileError: As in `update_backup`.
         ValueError: `interval` is not positive, or is longer than 5 hours.
     """
     if not 0 < interval <= INTERVAL_S_MAX:
@@ -96,22 +107,23 @@ async def follow_backup(
     meta, first, latest = await job.access_file(lambda: _inspect(path))
     check_identity(meta, await job.retry(lambda: describe(client)))
     async with Cuts(job, since=latest.position) as cuts:
-        verified_at = -inf
+        verified_at = compared_at = -inf
         while True:
             due = clock.now() + interval
             known_first, known_latest = first, latest
             _, first, latest = await job.access_file(lambda: _inspect(path))
             if first != known_first or latest.number < known_latest.number:
                 job.observer.replaced(latest)
-                verified_at = -inf
+                verified_at = compared_at = -inf
             if should_verify and clock.now() >= verified_at + VERIFY_INTERVAL_S:
                 await _verify(job, cuts, path)
                 verified_at = clock.now()
+            compares = should_confirm and clock.now() >= compared_at + VERIFY_INTERVAL_S
             try:
-                result = await _append_cut(job, cuts, path)
+                result = await _append_cut(job, cuts, path, wall, should_confirm=compares)
             except BackupChanged:
                 continue
-            latest = result.cut
+            latest, compared_at = result.cut, clock.now() if compares else compared_at
             on_cut(result)
             await clock.sleep(due - clock.now())
 
@@ -134,11 +146,24 @@ def _continuable(cut: Cut) -> Cut:
     return cut
 
 
-async def _append_cut(job: Job, cuts: Cuts, path: str | os.PathLike[str]) -> Result:
+def _time_of_cut(previous_ms: int, cluster_ms: int, own_ms: int) -> int:
+    """Return the time of a new cut, given that of the previous one and the clocks of the cluster and of this machine.
+
+    If the cluster's time is well before the previous cut, this machine's clock decides which of the two is wrong.
+    """
+    if cluster_ms >= previous_ms - SKEW_MS_MAX:
+        return max(cluster_ms, previous_ms + 1)
+    return own_ms if own_ms > previous_ms else cluster_ms
+
+
+async def _append_cut(
+    job: Job, cuts: Cuts, path: str | os.PathLike[str], wall: WallClock | None, *, should_confirm: bool
+) -> Result:
     with ExitStack() as resources:
         writer = await job.access_file(lambda: resources.enter_context(CutWriter(path)))
         previous = _continuable(writer.previous)
         taken = await cuts.take(writer.meta)
+        time_ms = _time_of_cut(previous.time_ms, taken.source.time_ms, (wall or SystemWallClock()).unix_ms())
         await copy_leases(job, taken, writer.add_leases)
         try:
             await copy_changes(job, previous.position, taken, writer.add_events)
@@ -148,10 +173,9 @@ async def _append_cut(job: Job, cuts: Cuts, path: str | os.PathLike[str]) -> Res
                 f"{timestamp(previous.time_ms)} ({error.why}). The existing cuts remain usable. To prevent "
                 "gaps, use `ostraka backup update --follow`, or raise history.age_ms and history.revisions"
             ) from error
-        # Cuts are selected by their time, which must therefore increase even if the nodes' clocks disagree.
-        time_ms = max(taken.source.time_ms, previous.time_ms + 1)
+        confirm = await confirmer(job, taken) if should_confirm else None
         cut = await job.access_file(
-            lambda: writer.commit(time_ms=time_ms, shards=taken.shards, settings=taken.source.settings)
+            lambda: writer.commit(time_ms=time_ms, shards=taken.shards, settings=taken.source.settings, confirm=confirm)
         )
     cuts.release_before(taken)
     return await record(job.client, Result(cut, taken.source))

@@ -21,7 +21,7 @@ from ostraka._atomic_file import replacing
 from ostraka.backup import lease_versions, schema
 from ostraka.backup.database import check_format, code_of, connect, decoding, explained, is_same_file, sidecar, uri_of
 from ostraka.backup.errors import BackupChanged, BackupDamaged, BackupFileError, NewerFormat, NotABackup
-from ostraka.backup.model import Cut, Shard, timestamp
+from ostraka.backup.model import Confirmation, Cut, Shard, timestamp
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.schema import ROW_COLUMNS, STORED_COLUMNS, is_text
 from ostraka.row_hash import RowFields
@@ -29,6 +29,9 @@ from ostraka.values import Event
 
 MODE: Final = 0o600
 ROWS_PER_STATEMENT: Final = 100  # Old versions of SQLite allow 999 parameters.
+
+Confirm = Callable[[int], Confirmation]
+"""Compares the row hash of a cut with the replicas. It may raise an error, which prevents the commit."""
 
 
 @dataclass(slots=True)
@@ -109,6 +112,7 @@ class _Writer:
         settings: Mapping[bytes, bytes] | None,
         consistent: bool,
         missing: Iterable[tuple[bytes, bytes]],
+        confirm: Confirm | None,
     ) -> Cut:
         """Write the leases, the settings and the description of a cut whose rows are in the table `kv`."""
         connection, number = self._connection, previous.number + 1 if previous else 1
@@ -136,6 +140,7 @@ class _Writer:
             row_hash=rows.hash,
             lease_hash=leases.hash,
             settings_hash=of_settings.hash,
+            confirmation=confirm(rows.hash) if confirm else Confirmation(),
         )
         connection.executemany("INSERT INTO shards VALUES (?, ?, ?, ?, ?)", [(number, *each) for each in cut.shards])
         connection.executemany("INSERT INTO missing_ranges VALUES (?, ?, ?)", [(number, *gap) for gap in cut.missing])
@@ -147,6 +152,9 @@ class _Writer:
             "INSERT INTO cuts VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
             (number, timestamp(time_ms), time_ms, consistent, *counts, *hashes, checksum),
         )
+        if confirm:
+            sealed = schema.confirmation_checksum(checksum, cut.confirmation)
+            connection.execute("INSERT INTO confirmations VALUES (?, ?, ?, ?, ?)", (number, *cut.confirmation, sealed))
         return cut
 
     def _record_settings(self, number: int, settings: Mapping[bytes, bytes]) -> None:
@@ -211,6 +219,7 @@ class BackupWriter(_Writer):
         settings: Mapping[bytes, bytes] | None = None,
         consistent: bool = True,
         missing: Iterable[tuple[bytes, bytes]] = (),
+        confirm: Confirm | None = None,
         verify: Callable[[Path], None] | None = None,
         before_replacing: Callable[[], None] = lambda: None,
     ) -> Cut:
@@ -236,6 +245,7 @@ class BackupWriter(_Writer):
                     settings=settings,
                     consistent=consistent,
                     missing=missing,
+                    confirm=confirm,
                 )
             with self._adding():
                 os.fsync(self._partial.fileno())  # The data must be durable before the header calls it complete.
@@ -336,6 +346,7 @@ class CutWriter(_Writer):
         settings: Mapping[bytes, bytes] | None = None,
         consistent: bool = True,
         missing: Iterable[tuple[bytes, bytes]] = (),
+        confirm: Confirm | None = None,
     ) -> Cut:
         """Append the cut durably, and return it. The arguments are those of `BackupWriter.commit`.
 
@@ -345,6 +356,7 @@ class CutWriter(_Writer):
         """
         self._check_complete()
         with self._lock, explained(self._name, "write"), self._exclusive_transaction():
+            self._connection.execute(schema.CREATE_CONFIRMATIONS.format(database="backup"))
             rows, changes = self._apply_staged(self.previous.number + 1)
             return self._record(
                 self.previous,
@@ -356,6 +368,7 @@ class CutWriter(_Writer):
                 settings=settings,
                 consistent=consistent,
                 missing=missing,
+                confirm=confirm,
             )
 
     @contextmanager

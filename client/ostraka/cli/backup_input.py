@@ -79,7 +79,12 @@ def verify_with_progress(backup: BackupReader) -> None:
 
 
 def warn_if_stale(cut: Cut) -> None:
-    """Print a warning if a cut is not consistent, and one for each key range that it lacks."""
+    """Print a warning if a cut is not consistent or a replica has contradicted it, and one for each missing range."""
+    if dissent := cut.confirmation.dissent:
+        click.echo(
+            f"warning: the replicas differed at cut {cut.number}: {printable(dissent.encode())}; run `ostraka check`",
+            err=True,
+        )
     if not cut.consistent:
         click.echo(
             f"warning: cut {cut.number} was read from one node without a quorum, so it may lack recent writes and "
@@ -88,6 +93,18 @@ def warn_if_stale(cut: Cut) -> None:
         )
     for start, end in cut.missing:
         click.echo(f"warning: cut {cut.number} lacks {described_range(start, end)}", err=True)
+
+
+def confirmation_text(cut: Cut) -> str:
+    """Say whether a second replica has confirmed the rows of a cut."""
+    is_confirmed, reason, _ = cut.confirmation
+    return "confirmed by a second replica" if is_confirmed else f"not confirmed by a second replica ({reason})"
+
+
+def confirmation_fields(cut: Cut) -> dict[str, object]:
+    """Return the JSON fields that say whether a second replica has confirmed the rows of a cut."""
+    is_confirmed, reason, dissent = cut.confirmation
+    return {"confirmed": is_confirmed, "unconfirmed_reason": reason or None, "dissent": dissent or None}
 
 
 def described_range(start: bytes, end: bytes) -> str:

@@ -33,7 +33,7 @@ MEANINGS = {
     Exit.NOT_INSTALLED: "an optional dependency is missing; the message shows how to install it",
     Exit.DEGRADED: "`ostraka health` found a problem, but every shard has a leader",
     Exit.CONDITION_FALSE: "not applied: the condition of `put` or `del`, such as --if-absent, was false",
-    Exit.DIVERGED: "`ostraka check` found replicas that differ",
+    Exit.DIVERGED: "`ostraka check` or a backup found replicas that differ",
     Exit.FAULT: "internal error in this command; please report the traceback",
     Exit.INTERRUPTED: "interrupted (Ctrl-C)",
     Exit.BROKEN_PIPE: "broken pipe: the program reading the output has exited",

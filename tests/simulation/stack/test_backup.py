@@ -9,14 +9,16 @@ from contextlib import closing, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from ostraka.backup import database, pages, source
 from ostraka.backup.create import create_backup, create_stale_backup
 from ostraka.backup.cuts import NewBackupNeeded, copy_leases
-from ostraka.backup.errors import BackupBusy, BackupDamaged
+from ostraka.backup.errors import BackupBusy, BackupDamaged, NoSuchCut
 from ostraka.backup.job import BackupRejected, Observer, Result
 from ostraka.backup.model import Cut
 from ostraka.backup.reader import BackupReader
@@ -32,6 +34,7 @@ from ostraka_server.config import History
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.shard.checkpoint.holds import Holds
 from tests.backup.files import shop, sql
+from tests.simulation.clock import BEGIN_MS
 from tests.simulation.stack import recovery
 from tests.simulation.stack.cluster import Cluster, SimulatedClient, run
 from tests.simulation.stack.test_upgrade import from_older_releases
@@ -583,17 +586,24 @@ def test_leases_have_the_remaining_time_of_the_cut_or_10_seconds(path: Path, mon
     run(scenario, size=1)
 
 
-def test_the_time_of_a_cut_comes_from_the_cluster_and_never_decreases(path: Path) -> None:
+def test_the_time_of_a_cut_comes_from_the_cluster_unless_that_is_behind(path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         client, wall = cluster.client(), cluster.nodes[0].wall
         wall.put(7200)
         before, first = wall.unix_ms(), await create(client, path)
         assert before <= first.cut.time_ms <= wall.unix_ms()
         assert first.is_recorded and await recorded_ms(cluster) == first.cut.time_ms
-        wall.put(-3600)
-        assert (await update(client, path)).cut.time_ms == first.cut.time_ms + 1
-        wall.put(7200)
-        before, third = wall.unix_ms(), await update(client, path)
-        assert before <= third.cut.time_ms == await recorded_ms(cluster)
+        right = SimpleNamespace(unix_ms=lambda: BEGIN_MS + 7_200_000 + int(1000 * cluster.now))
+        await cluster.sleep(10)
+        for offset_s in (-3600, 3600, 10**7, -(10**7)):  # The clock is behind, right, ahead and right again.
+            wall.put(offset_s)
+            cut = (await update(client, path, wall=right)).cut
+            assert (abs(cut.time_ms - right.unix_ms()) < 1000) == (offset_s != 10**7)
+            await cluster.sleep(10)
+        assert cut.time_ms == await recorded_ms(cluster)
+        with BackupReader(path) as backup, patch("ostraka.backup.reader.SystemWallClock", lambda: right):
+            assert [backup.cut(at_ms=right.unix_ms() - 1000 * age_s).number for age_s in (5, 35)] == [5, 2]
+            with pytest.raises(NoSuchCut, match="clock"):
+                backup.cut(at_ms=right.unix_ms() - 15_000)
 
     run(scenario, size=1)

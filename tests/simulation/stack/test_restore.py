@@ -344,6 +344,19 @@ def test_a_cluster_whose_rows_differ_from_the_cut_stays_closed(file: Path) -> No
     run(scenario, size=1)
 
 
+@pytest.mark.parametrize(("cut_ms", "own_ms"), [(BEGIN_MS + 10**10, BEGIN_MS), (BEGIN_MS - 10**7, 0)])
+def test_a_wrong_clock_neither_prevents_a_restore_nor_repeats_revisions(
+    tmp_path: Path, cut_ms: int, own_ms: int
+) -> None:
+    path = write_backup(tmp_path / "wrong.db", time_ms=cut_ms)
+
+    async def scenario(cluster: Cluster) -> None:
+        restored = await restore_into(cluster, path, wall=SimpleNamespace(unix_ms=lambda: own_ms))
+        assert restored.revision > 200 * 10**7
+
+    run(scenario, size=1)
+
+
 def test_an_unsuitable_backup_changes_nothing(file: Path, tmp_path: Path) -> None:
     damaged = tmp_path / "damaged.db"
     damaged.write_bytes(file.read_bytes().replace(b"p expiring", b"p expirinG"))
@@ -351,7 +364,6 @@ def test_an_unsuitable_backup_changes_nothing(file: Path, tmp_path: Path) -> Non
     cases = [
         (damaged, BackupDamaged, "damaged"),
         (stale, RestoreRejected, "--allow-stale"),
-        (write_backup(tmp_path / "future.db", time_ms=BEGIN_MS + 3_600_000), RestoreRejected, "correct the clock"),
         (write_backup(tmp_path / "value.db", [(b"z", bytes(20_000), 2, 2, 1, 0)]), RestoreRejected, "value_bytes_max"),
         (write_backup(tmp_path / "key.db", [(b"z" * 5000, b"", 2, 2, 1, 0)]), RestoreRejected, "key_bytes_max"),
     ]

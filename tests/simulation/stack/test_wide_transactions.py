@@ -9,6 +9,7 @@ from functools import partial
 
 import pytest
 
+from ostraka.backup import source
 from ostraka.txn import Increment, Put
 from tests.simulation.network import Conditions
 from tests.simulation.stack.cluster import PAXOS, Cluster, SimulatedClient, run
@@ -70,6 +71,18 @@ def test_positions_and_writers_do_not_hold_each_other_up() -> None:
         cluster.wires.calm()
         for position in positions:
             assert sum([int(kv.value) async for kv in client.range(revision=position)]) == 0
+
+    run(scenario, paxos=FAR)
+
+
+def test_the_steps_around_a_cut_do_not_visit_one_shard_after_another() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = await far_apart(cluster)
+        began = cluster.now
+        async with source.held_cut(client):
+            assert len((await source.describe(client)).shards) == SHARDS
+            assert [page async for page in source.leases(client)] == []
+        assert (cluster.now - began) / ROUND_TRIP_S < 1.5 * SHARDS
 
     run(scenario, paxos=FAR)
 

@@ -10,14 +10,20 @@ import sys
 import tempfile
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Final, TypeVar
 
 import click
 from click.core import ParameterSource
 
-from ostraka.cli.backup_input import backup_argument, require_sqlite_utils, warn_if_stale
+from ostraka.cli.backup_input import (
+    backup_argument,
+    confirmation_fields,
+    confirmation_text,
+    require_sqlite_utils,
+    warn_if_stale,
+)
 from ostraka.cli.commands.backup_file import info, query, verify
 from ostraka.cli.exits import Exit
 from ostraka.cli.formats.records import text_field
@@ -39,6 +45,10 @@ T = TypeVar("T")
 CLOCK_TOLERANCE_MS: Final = 60_000
 """The amount by which a cut's time may be ahead of this machine's clock without a warning."""
 COMPRESSED_SUFFIXES: Final = (".gz", ".tgz", ".zst", ".xz", ".bz2", ".lz4", ".zip")
+
+_no_confirm = click.option(
+    "--no-confirm", is_flag=True, help="Do not compare the rows with the hashes of the replicas, which takes time."
+)
 
 
 @click.group(commands=[verify, info, query])
@@ -72,12 +82,15 @@ def backup() -> None:
 @click.option(
     "--verify", "should_verify", is_flag=True, help="Verify the backup before it replaces FILE and updates the metric."
 )
+@_no_confirm
 @pass_session
-def create(session: Session, file: Path, stale: bool, overwrite: bool, should_verify: bool) -> None:
+def create(session: Session, file: Path, stale: bool, overwrite: bool, should_verify: bool, no_confirm: bool) -> None:
     """Write a consistent backup of the cluster.
 
     The cluster keeps serving requests, and keeps the history that the backup needs. FILE is replaced only when the new
     backup is complete and durable. The cluster then updates the metric ostraka_last_backup_timestamp_seconds.
+
+    The command compares the rows with the hashes of all replicas, and reports whether a second replica confirmed them.
 
     If FILE is `-` or a pipe, the backup is first built in the temporary directory (TMPDIR), which needs space for it.
     The summary then goes to standard error.
@@ -93,6 +106,7 @@ def create(session: Session, file: Path, stale: bool, overwrite: bool, should_ve
       3    The cluster was unavailable at the start, or for 60 s afterwards.
       4    FILE is a backup that --overwrite must allow to be replaced, the
            cluster has not been upgraded to 0.3 or later, or the cut was compacted.
+      9    The replicas contradict the rows that were read.
       130  Interrupted by Ctrl-C. After SIGTERM, the code is 143.
       141  The program that reads the output exited before the end.
 
@@ -103,12 +117,11 @@ def create(session: Session, file: Path, stale: bool, overwrite: bool, should_ve
       ostraka backup create --stale --endpoints db3:7401 rescued.db
     """
     require_sqlite_utils()
+    write = partial(_create, session, stale=stale, should_verify=should_verify, should_confirm=not no_confirm)
     if is_stream(file):
-        result = _create_in_stream(session, file, stale=stale, should_verify=should_verify)
+        result = _create_in_stream(session, file, partial(write, overwrite=True, should_record=False))
     else:
-        result = _create(
-            session, file, stale=stale, overwrite=overwrite, should_verify=should_verify, should_record=True
-        )
+        result = write(file, overwrite=overwrite, should_record=True)
         if file.suffix.lower() in COMPRESSED_SUFFIXES:
             click.echo(
                 "warning: despite its name, the file is not compressed; to compress a backup, use a pipe such as "
@@ -122,7 +135,14 @@ def create(session: Session, file: Path, stale: bool, overwrite: bool, should_ve
 
 
 def _create(
-    session: Session, file: Path, *, stale: bool, overwrite: bool, should_verify: bool, should_record: bool
+    session: Session,
+    file: Path,
+    *,
+    stale: bool,
+    overwrite: bool,
+    should_verify: bool,
+    should_record: bool,
+    should_confirm: bool,
 ) -> Result:
     from ostraka.backup.create import create_backup, create_stale_backup
 
@@ -141,13 +161,14 @@ def _create(
                 overwrite=overwrite,
                 should_verify=should_verify,
                 should_record=should_record,
+                should_confirm=should_confirm,
                 observer=observer,
             )
 
     return _run(session, creating)
 
 
-def _create_in_stream(session: Session, file: Path, *, stale: bool, should_verify: bool) -> Result:
+def _create_in_stream(session: Session, file: Path, write: Callable[[Path], Result]) -> Result:
     """Build a backup in a temporary file, because SQLite cannot write to a pipe, and copy it to the stream `file`."""
     from ostraka.backup.job import record
 
@@ -156,7 +177,7 @@ def _create_in_stream(session: Session, file: Path, *, stale: bool, should_verif
             raise click.UsageError("a backup is binary data and cannot go to a terminal; pass a file name, or a pipe")
         directory = resources.enter_context(tempfile.TemporaryDirectory(prefix="ostraka-backup-"))
         path = Path(directory, "backup.db")
-        result = _create(session, path, stale=stale, overwrite=True, should_verify=should_verify, should_record=False)
+        result = write(path)
         with path.open("rb") as complete:
             if os.name == "posix":  # The open file stays readable, and even a killed process leaves nothing behind.
                 resources.close()
@@ -192,8 +213,9 @@ def _copy(complete: BinaryIO, descriptor: int) -> None:
     help="The time between two cuts of --follow, such as 10s or 5m. The maximum is 5h. [default: 60s]",
 )
 @click.option("--no-verify", is_flag=True, help="Do not verify FILE. This saves time if it is large.")
+@_no_confirm
 @pass_session
-def update(session: Session, file: Path, follow: bool, interval: float, no_verify: bool) -> None:
+def update(session: Session, file: Path, follow: bool, interval: float, no_verify: bool, no_confirm: bool) -> None:
     """Add the latest changes to a backup.
 
     The command verifies FILE, and appends a new cut. The earlier cuts can still be restored. If the command fails or is
@@ -202,7 +224,7 @@ def update(session: Session, file: Path, follow: bool, interval: float, no_verif
     The cluster must still have all changes since the latest cut; see the settings history.age_ms and history.revisions.
     It keeps them for 60 s after a backup command, and for as long as --follow runs and can reach it. With --follow, the
     command waits during outages, which it reports on standard error, and prints one line for each cut. It also verifies
-    FILE again every 24 hours.
+    FILE again every 24 hours, and compares only one cut a day with the replicas.
 
     \b
     Exit codes:
@@ -211,6 +233,7 @@ def update(session: Session, file: Path, follow: bool, interval: float, no_verif
       3    The cluster was unavailable at the start, or for 60 s afterwards.
       4    A new backup is needed: the history has a gap, FILE is stale or from
            another cluster, or `ostraka recover` has changed the cluster.
+      9    The replicas contradict the rows of the new cut.
       130  Interrupted by Ctrl-C. After SIGTERM without --follow, the code is 143.
 
     \b
@@ -237,11 +260,21 @@ def update(session: Session, file: Path, follow: bool, interval: float, no_verif
             # This bar starts with the first page, so that it does not overlap the bar of the verification.
             bar = cache(lambda: bars.enter_context(progress("update", None, "changes", 1)))
             observer = _observer(lambda count: bar()(count))
-            return await update_backup(client, file, should_verify=not no_verify, observer=observer)
+            return await update_backup(
+                client, file, should_verify=not no_verify, should_confirm=not no_confirm, observer=observer
+            )
 
     async def following(client: Client) -> None:
         observer = _observer(lambda count: None)
-        await follow_backup(client, file, report, interval=interval, should_verify=not no_verify, observer=observer)
+        await follow_backup(
+            client,
+            file,
+            report,
+            interval=interval,
+            should_verify=not no_verify,
+            should_confirm=not no_confirm,
+            observer=observer,
+        )
 
     if follow:
         _run(session, following, runs_until_stopped=True)
@@ -271,12 +304,13 @@ def _run(session: Session, work: Callable[[Client], Awaitable[T]], *, runs_until
 
 @contextmanager
 def _explaining_rejection() -> Iterator[None]:
+    from ostraka.backup.confirmation import BackupContradicted
     from ostraka.backup.job import BackupRejected
 
     try:
         yield
     except BackupRejected as error:
-        raise Failure(str(error), Exit.REFUSED) from error
+        raise Failure(str(error), Exit.DIVERGED if isinstance(error, BackupContradicted) else Exit.REFUSED) from error
 
 
 def _observer(advance: Callable[[int], None], before_verifying: Callable[[], object] = lambda: None) -> Observer:
@@ -320,10 +354,10 @@ def _report(session: Session, file: Path, result: Result, text: str) -> None:
     if (ahead_ms := cut.time_ms - SystemWallClock().unix_ms()) > CLOCK_TOLERANCE_MS:
         click.echo(
             f"warning: the cut's time, which comes from the cluster, is {phrases.duration(ahead_ms // 1000)} ahead of "
-            "this machine's clock; synchronize the clocks, because a cut from the future cannot be restored",
+            "this machine's clock; synchronize the clocks, because --at cannot select a cut with a wrong time",
             err=True,
         )
-    document, line = _document(result), f"{timestamp(cut.time_ms)}  {text}"
+    document, line = _document(result), f"{timestamp(cut.time_ms)}  {text}, {confirmation_text(cut)}"
     if is_stream(file):
         click.echo(json.dumps(document, separators=(",", ":")) if session.json else line, err=True)
     else:
@@ -350,4 +384,5 @@ def _document(result: Result) -> dict[str, object]:
         "cluster_id": result.source.cluster_id,
         "node": result.source.node,
         "recorded": result.is_recorded,
+        **confirmation_fields(cut),
     }

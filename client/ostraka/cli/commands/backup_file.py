@@ -17,6 +17,8 @@ import click
 
 from ostraka.cli.backup_input import (
     backup_argument,
+    confirmation_fields,
+    confirmation_text,
     cut_options,
     described_range,
     opened_backup,
@@ -68,7 +70,8 @@ def verify(session: Session, file: Path) -> None:
     session.print(
         {"ok": True, "cuts": cut.number, "latest": _cut_document(cut)},
         f"{_shown(backup.name)} is intact: {counted(cut.number, 'cut')}; the latest was taken at "
-        f"{timestamp(cut.time_ms)} and has {counted(cut.keys, 'key')} and {counted(cut.leases, 'lease')}",
+        f"{timestamp(cut.time_ms)} and has {counted(cut.keys, 'key')} and {counted(cut.leases, 'lease')}, "
+        f"{_shown(confirmation_text(cut))}",
     )
 
 
@@ -135,6 +138,7 @@ def _cut_document(cut: Cut) -> dict[str, object]:
         "leases": cut.leases,
         "changes": cut.changes,
         "row_hash": hash_text(cut.row_hash),
+        **confirmation_fields(cut),
     }
 
 
@@ -154,6 +158,7 @@ def _write_info(backup: BackupReader, selected: Cut, listed: Iterable[Cut]) -> N
             "all shards at one point in time" if selected.consistent else "stale: read from one node without a quorum",
         ),
         ("data", "not verified; run `ostraka backup verify` to check it"),
+        ("rows", "; ".join(filter(None, (confirmation_text(selected), selected.confirmation.dissent)))),
         ("keys", f"{selected.keys:,} ({phrases.size(selected.size_bytes)})"),
         ("leases", f"{selected.leases:,}"),
         ("shards", f"{len(selected.shards):,}"),

@@ -1,0 +1,117 @@
+"""Compares the rows of a cut with the row hashes of the replicas.
+
+A backup reads each page from a single replica, which may have diverged. Every voter therefore hashes its shard at the
+cut's revision. The hashes on which the voters agree must add up to the hash of the cut.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
+
+from ostraka import row_hash
+from ostraka._check import hash_shard
+from ostraka._codec import SMALLEST_KEY
+from ostraka.backup.job import BackupRejected
+from ostraka.backup.model import Confirmation
+from ostraka.errors import OstrakaError, Retryable
+from ostraka.position import Position
+from ostraka.v1.cluster_pb2 import Shard
+
+if TYPE_CHECKING:
+    from ostraka.aio import Client
+
+SHARDS_AT_ONCE: Final = 16
+"""The number of shards that are hashed concurrently."""
+
+
+class BackupContradicted(BackupRejected):
+    """The replicas contradict the rows that were read for a backup. The file is unchanged."""
+
+    def __str__(self) -> str:
+        return (
+            f"the backup was not written, because {self.args[0]}. Run `ostraka check`, and create a new backup once "
+            "the replicas agree. To save the rows as they are, pass --no-confirm (should_confirm=False)"
+        )
+
+
+@dataclass(slots=True)
+class _Votes:
+    """The hashes that the voters of one shard have returned."""
+
+    shard: int
+    hashes: dict[str, int] = field(default_factory=dict)
+    copies: set[str] = field(default_factory=set)
+    """The nodes whose replica is a copy of another one, and has not been compared since."""
+    problem: str = "it has no second replica"
+
+    def tally(self) -> list[tuple[int, int]]:
+        """Return each hash with its number of independent replicas, the most common one first."""
+        counts = Counter(dict.fromkeys(self.hashes.values(), 0))
+        counts.update(value for node, value in self.hashes.items() if node not in self.copies)
+        return counts.most_common()
+
+
+class Witnesses:
+    """The row hashes of all voters at one position. Obtain them from `ask_replicas`."""
+
+    def __init__(self, votes: Sequence[_Votes]) -> None:
+        self._votes = votes
+
+    def confirm(self, cut_hash: int) -> Confirmation:
+        """Compare the row hash of a cut with those of the replicas. Raises BackupContradicted."""
+        agreed, dissent, gaps = list[int](), list[str](), list[str]()
+        for votes in self._votes:
+            tally = votes.tally()
+            value, count = tally[0] if tally else (0, 0)
+            if len(tally) > 1:
+                if tally[1][1] == count:
+                    raise BackupContradicted(f"the replicas of shard {votes.shard} differ, and none has a majority")
+                others = ", ".join(sorted(node for node, each in votes.hashes.items() if each != value))
+                dissent.append(f"shard {votes.shard} has other rows on {others}")
+            if count < 2:
+                gaps.append(f"shard {votes.shard}: {votes.problem}")
+            if tally:
+                agreed.append(value)
+        if len(agreed) == len(self._votes) and row_hash.combine(*agreed) != cut_hash:
+            raise BackupContradicted("; ".join(["its rows differ from those of the replicas", *dissent]))
+        return Confirmation(not gaps, gaps[0] if gaps else "", "; ".join(dissent))
+
+
+async def ask_replicas(client: Client, position: Position) -> Witnesses:
+    """Let every voter hash its shard at a position. A replica that fails is left out."""
+    turns, failed = asyncio.Semaphore(SHARDS_AT_ONCE), dict[str, str]()
+
+    async def ask(shard: Shard, revision: int, node: str, votes: _Votes) -> None:
+        if node in failed:  # A node that hangs would otherwise cost a timeout for each shard.
+            votes.problem = failed[node]
+            return
+        began = client._clock.now()
+        try:
+            found = await hash_shard(client, shard.shard, node=node, revision=revision)
+        except OstrakaError as error:
+            votes.problem = f"node {node} could not hash it ({error.why})"
+            if isinstance(error, Retryable) and client._clock.now() - began >= client._timeout:
+                failed[node] = f"node {node} did not respond"
+            return
+        if (found.start, found.end) != (shard.start, shard.end):
+            votes.problem = "it was split meanwhile"
+            return
+        votes.hashes[node] = found.row_hash
+        if found.is_unconfirmed_copy:
+            votes.copies.add(node)
+            votes.problem = f"its replica on node {node} is a new copy"
+
+    async def ask_voters(shard: Shard) -> _Votes:
+        revision = position.revision_of_range(shard.start or SMALLEST_KEY, shard.end)
+        if revision is None:
+            return _Votes(shard.shard, problem="it was split meanwhile")
+        votes = _Votes(shard.shard)
+        async with turns:
+            await asyncio.gather(*(ask(shard, revision, node, votes) for node in shard.replica_nodes))
+        return votes
+
+    return Witnesses(await asyncio.gather(*map(ask_voters, (await client.shards()).shards)))
