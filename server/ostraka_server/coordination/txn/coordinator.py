@@ -144,7 +144,7 @@ class Coordinator:
                 self._count(call, run, failed=outcome.HasField("error"))
                 return outcome
             self.stats.repeated[outcome.name.lower()] += 1
-            has_yielded = waits and outcome is Retry.CLAIMED and not run.holds_nothing
+            has_yielded = waits and outcome is Retry.CLAIMED
             guesses, waits, has_priorities = run.guesses, waits or outcome is Retry.CLAIMED, run.has_priorities
             if outcome is Retry.MOVED:
                 await self._clock.sleep(RETRY_PAUSE_S)
@@ -152,7 +152,7 @@ class Coordinator:
                 await asyncio.shield(aborting)  # Otherwise the next attempt would conflict with this one's claims.
             if has_yielded:
                 await self._clock.sleep(pause_s)
-                yields, pause_s = yields + 1, min(2 * pause_s, YIELD_PAUSE_MAX_S)
+                yields, pause_s = yields + (not run.holds_nothing), min(2 * pause_s, YIELD_PAUSE_MAX_S)
         return errors.deadline(surely_not_done=True)
 
     async def _run(self, call: Call, run: AttemptRun, anchor: Group) -> Reply | Retry:

@@ -181,7 +181,7 @@ class ClaimWaits:
         staged = (_rank(stage.attempt) for stage in machine.staging.stages.values())
         waiting = (rank for call, rank in attempts if not call.parsed.stage.holds_nothing)
         highest, highest_behind = min((_NO_PRIORITY, *staged, *waiting)), _NO_PRIORITY
-        for call, rank in sorted(attempts, key=lambda item: item[0].received_at, reverse=True):
+        for call, rank in sorted(attempts, key=lambda item: item[0].received_at)[::-1]:
             holds_nothing = call.parsed.stage.holds_nothing
             if (highest_behind if holds_nothing else highest) < rank:
                 call.respond(errors.claimed("a transaction of a higher priority uses the shard: retry the transaction"))
