@@ -83,11 +83,12 @@ class Witnesses:
 
 async def ask_replicas(client: Client, position: Position) -> Witnesses:
     """Let every voter hash its shard at a position. A replica that fails is left out."""
-    turns, failed = asyncio.Semaphore(SHARDS_AT_ONCE), dict[str, str]()
+    turns, nodes = asyncio.Semaphore(SHARDS_AT_ONCE), (await client.nodes()).nodes
+    silent = {each.node for each in nodes} - {each.node for each in nodes if each.reachable}
 
     async def ask(shard: Shard, revision: int, node: str, votes: _Votes) -> None:
-        if node in failed:  # A node that hangs would otherwise cost a timeout for each shard.
-            votes.problem = failed[node]
+        if node in silent:  # The node would otherwise cost a timeout for each shard.
+            votes.problem = f"node {node} does not respond"
             return
         began = client._clock.now()
         try:
@@ -95,7 +96,7 @@ async def ask_replicas(client: Client, position: Position) -> Witnesses:
         except OstrakaError as error:
             votes.problem = f"node {node} could not hash it ({error.why})"
             if isinstance(error, Retryable) and client._clock.now() - began >= client._timeout:
-                failed[node] = f"node {node} did not respond"
+                silent.add(node)
             return
         if (found.start, found.end) != (shard.start, shard.end):
             votes.problem = "it was split meanwhile"

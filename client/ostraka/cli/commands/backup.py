@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 CLOCK_TOLERANCE_MS: Final = 60_000
-"""The amount by which a cut's time may be ahead of this machine's clock without a warning."""
+"""The amount by which a cut's time may differ from this machine's clock without a warning."""
 COMPRESSED_SUFFIXES: Final = (".gz", ".tgz", ".zst", ".xz", ".bz2", ".lz4", ".zip")
 
 _no_confirm = click.option(
@@ -116,7 +116,10 @@ def create(session: Session, file: Path, stale: bool, overwrite: bool, should_ve
       ostraka backup create - | rclone rcat s3:bucket/shop.db
       ostraka backup create --stale --endpoints db3:7401 rescued.db
     """
+    from ostraka.clock import SystemWallClock
+
     require_sqlite_utils()
+    began_ms = SystemWallClock().unix_ms()
     write = partial(_create, session, stale=stale, should_verify=should_verify, should_confirm=not no_confirm)
     if is_stream(file):
         result = _create_in_stream(session, file, partial(write, overwrite=True, should_record=False))
@@ -129,6 +132,8 @@ def create(session: Session, file: Path, stale: bool, overwrite: bool, should_ve
                 err=True,
             )
     cut, name = result.cut, "standard output" if str(file) == "-" else printable(os.fsencode(file))
+    if (behind_ms := began_ms - cut.time_ms) > CLOCK_TOLERANCE_MS:
+        _warn_about_clocks(behind_ms, "behind")
     origin = "" if cut.consistent else f" from node {result.source.node}"
     contents = f"{counted(cut.keys, 'key')} ({phrases.size(cut.size_bytes)}) and {counted(cut.leases, 'lease')}"
     _report(session, file, result, f"backed up {contents}{origin} to {name}")
@@ -352,17 +357,21 @@ def _report(session: Session, file: Path, result: Result, text: str) -> None:
     if cut.consistent and not result.is_recorded:
         click.echo("warning: the cut is complete, but the cluster's last-backup metric could not be updated", err=True)
     if (ahead_ms := cut.time_ms - SystemWallClock().unix_ms()) > CLOCK_TOLERANCE_MS:
-        click.echo(
-            f"warning: the cut's time, which comes from the cluster, is {phrases.duration(ahead_ms // 1000)} ahead of "
-            "this machine's clock; synchronize the clocks, because --at cannot select a cut with a wrong time",
-            err=True,
-        )
+        _warn_about_clocks(ahead_ms, "ahead of")
     document, line = _document(result), f"{timestamp(cut.time_ms)}  {text}, {confirmation_text(cut)}"
     if is_stream(file):
         click.echo(json.dumps(document, separators=(",", ":")) if session.json else line, err=True)
     else:
         session.print(document, line)
         sys.stdout.flush()
+
+
+def _warn_about_clocks(offset_ms: int, direction: str) -> None:
+    click.echo(
+        f"warning: the cut's time, which comes from the cluster, is {phrases.duration(offset_ms // 1000)} {direction} "
+        "this machine's clock; synchronize the clocks, because --at selects cuts by their time",
+        err=True,
+    )
 
 
 def _document(result: Result) -> dict[str, object]:
