@@ -11,7 +11,7 @@ import asyncio
 import sys
 import time
 import types
-from collections.abc import AsyncIterator, Callable, Generator, Iterable
+from collections.abc import AsyncIterator, Callable, Generator
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Final, Protocol
@@ -46,31 +46,6 @@ class WallClock(Protocol):
 
     def unix_ms(self) -> int:
         """Return the number of milliseconds since the Unix epoch."""
-
-
-SKEW_MS_MAX: Final = 2_000
-"""The amount by which two wall clocks may differ although neither counts as wrong."""
-
-
-def is_unambiguous(states: Iterable[tuple[int, int]], at_ms: int, now_ms: int) -> bool:
-    """Return whether the last state with a time of at most `at_ms` is certainly the one that was current then.
-
-    `states` has the Unix time and the number of each state, in the order of their creation. A time in the future is
-    wrong, so its state can have begun anywhere between its neighbors. If the other times are out of order, it is
-    unknown which of them are wrong, and nothing is certain in the period in which they contradict each other.
-    """
-    latest_ms, current, is_certain = 0, 0, True
-    trusts_now = at_ms <= now_ms + SKEW_MS_MAX
-    for unix_ms, number in states:
-        if trusts_now and unix_ms > now_ms + SKEW_MS_MAX:
-            is_certain &= latest_ms > at_ms
-            continue
-        if unix_ms <= at_ms:
-            if latest_ms > at_ms:
-                return False
-            is_certain, current = unix_ms >= latest_ms or (is_certain and number == current), number
-        latest_ms = max(latest_ms, unix_ms)
-    return is_certain
 
 
 @types.coroutine

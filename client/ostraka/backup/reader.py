@@ -29,8 +29,9 @@ from ostraka.backup.database import (
 )
 from ostraka.backup.errors import BackupDamaged, NoSuchCut
 from ostraka.backup.model import Confirmation, Cut, Lease, Shard, timestamp
-from ostraka.clock import SystemWallClock, is_unambiguous
+from ostraka.clock import SystemWallClock
 from ostraka.row_hash import RowFields
+from ostraka.wall_times import is_unambiguous
 
 PAGE_ROWS, PAGE_BYTES = 2000, 1 << 20  # The limits on what one transaction reads.
 LOCK_ATTEMPTS = 300

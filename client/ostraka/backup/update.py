@@ -21,8 +21,9 @@ from ostraka.backup.model import Cut, timestamp
 from ostraka.backup.pages import copy_changes
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.writer import CutWriter
-from ostraka.clock import SKEW_MS_MAX, SystemWallClock, WallClock
+from ostraka.clock import SystemWallClock, WallClock
 from ostraka.errors import Compacted
+from ostraka.wall_times import SKEW_MS_MAX
 
 if TYPE_CHECKING:
     from ostraka.aio import Client

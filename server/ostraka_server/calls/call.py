@@ -107,7 +107,7 @@ class Call:
         self.is_cross_shard = False
         """Whether the request spans shards, according to this node's shard layout."""
         self.needs_leader = False
-        """Whether a follower has given up this read, because transactions kept claiming its keys."""
+        """Whether a follower has passed this read on, because transactions kept claiming its keys."""
         self.is_done = False
         """Whether the caller has received its reply or has cancelled the call."""
         self.queue: Queue | None = None

@@ -117,10 +117,12 @@ def cuts_of(name: str) -> int:
 def test_create_and_update_print_a_summary_and_record_their_cuts(backup, cluster, recorded) -> None:
     created = backup("create shop.db")
     assert (created.code, created.err) == (Exit.OK, b"")
-    assert created.out.endswith(b"Z  backed up 1,100 keys (0.3 MiB) and 0 leases to shop.db\n")
+    alone = b", not confirmed by a second replica (shard 1: it has no second replica)\n"
+    assert created.out.endswith(b"Z  backed up 1,100 keys (0.3 MiB) and 0 leases to shop.db" + alone)
     cluster.client(timeout=60).put("key/1", "changed")
-    assert backup("update shop.db").out.endswith(b"Z  added cut 2 with 1 change, 1,100 keys and 0 leases\n")
-    document = json.loads(backup("update shop.db --json").out)
+    assert backup("update shop.db").out.endswith(b"Z  added cut 2 with 1 change, 1,100 keys and 0 leases" + alone)
+    document = json.loads(backup("update shop.db --json --no-confirm").out)
+    assert (document["confirmed"], document["unconfirmed_reason"]) == (False, "the replicas were not compared")
     expected = {"cut": 3, "changes": 0, "keys": KEYS, "consistent": True, "recorded": True, "time_ms": recorded[2]}
     assert document.items() >= expected.items()
     assert cuts_of("shop.db") == 3

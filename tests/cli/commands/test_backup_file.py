@@ -44,7 +44,8 @@ def pipe_in(monkeypatch, data):
 
 def test_verify_accepts_an_intact_backup_from_a_file_or_a_pipe(ostraka, path, monkeypatch):
     assert ostraka("backup", "verify", "shop.db").out == (
-        b"shop.db is intact: 3 cuts; the latest was taken at 2026-03-01T12:32:00.250Z and has 3 keys and 1 lease\n"
+        b"shop.db is intact: 3 cuts; the latest was taken at 2026-03-01T12:32:00.250Z and has 3 keys and 1 lease, "
+        b"not confirmed by a second replica (the replicas were not compared)\n"
     )
     pipe_in(monkeypatch, path.read_bytes())
     document = json.loads(ostraka("backup", "verify", "-", "--json").out)

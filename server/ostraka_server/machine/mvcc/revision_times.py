@@ -7,7 +7,7 @@ lower shows that a clock was wrong, and starts a new *run* of ascending times. B
 3. At most `POINTS_MAX` points are kept. When the map is full, every second point of its older half is dropped.
 4. After a compaction, the map starts with the last point at or before the compaction revision. An earlier point
 with a later time is kept too, unless that time is still ahead of the newest point, because it makes lookups ambiguous.
-5. `is_known` tells whether the result of a lookup can be trusted. It uses the reader's clock, so no entry may use it.
+5. `is_known` reports whether a lookup can be trusted. It uses the reader's clock, so no entry may use it.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
 
-from ostraka.clock import SKEW_MS_MAX, is_unambiguous
+from ostraka.wall_times import SKEW_MS_MAX, is_unambiguous
 from ostraka_server.machine.records import MalformedRecord, decoded, named
 from ostraka_server.wire.record_pb2 import Moments as StoredMoments
 

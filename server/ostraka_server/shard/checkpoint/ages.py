@@ -3,8 +3,8 @@
 Rule 1. A revision that this process has seen is at least as old as the monotonic clock says.
 Rule 2. The age of the history from before the process started is derived from the intervals between its recorded times.
 The time since its last write does not count, because a long downtime looks like a clock that is ahead.
-Rule 3. Any of those intervals may be a jump of a clock. Each therefore counts for at most a tenth of the age, and one
-tenth is deducted from their sum.
+Rule 3. Any of those intervals may be a jump of a clock. Each therefore counts for at most 10 % of the age, and that
+much is deducted from their sum.
 """
 
 from __future__ import annotations
