@@ -109,10 +109,9 @@ class Group:
         self.replica = replica
         self.names = names
         """The node of every replica that can be reached, including this one. The mapping is live."""
-        self.stats, self.holds = GroupStats(), Holds(clock)
+        self.stats, self.holds, self.wall = GroupStats(), Holds(clock), wall
         self.listeners: list[Callable[[], None]] = []
         """Called when the known leader or the voters change, or this replica starts or stops serving as the leader."""
-        self.wall = wall
         self._host, self._replies, self._clock = host, replies, clock
         self.applier = Applier(
             group,

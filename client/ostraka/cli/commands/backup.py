@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, Final, TypeVar
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, TypeVar
 
 import click
 from click.core import ParameterSource
@@ -255,36 +255,30 @@ def update(session: Session, file: Path, follow: bool, interval: float, no_verif
     if is_stream(file):
         raise click.UsageError("only a regular file can be updated; save the backup to a file first")
 
-    def report(result: Result) -> None:
-        cut = result.cut
-        contents = f"{counted(cut.changes, 'change')}, {counted(cut.keys, 'key')} and {counted(cut.leases, 'lease')}"
-        _report(session, file, result, f"added cut {cut.number} with {contents}")
+    report = partial(_report_update, session, file)
+    options: dict[str, Any] = {"should_verify": not no_verify, "should_confirm": not no_confirm}
 
     async def updating(client: Client) -> Result:
         with ExitStack() as bars:
             # This bar starts with the first page, so that it does not overlap the bar of the verification.
             bar = cache(lambda: bars.enter_context(progress("update", None, "changes", 1)))
             observer = _observer(lambda count: bar()(count))
-            return await update_backup(
-                client, file, should_verify=not no_verify, should_confirm=not no_confirm, observer=observer
-            )
+            return await update_backup(client, file, observer=observer, **options)
 
     async def following(client: Client) -> None:
         observer = _observer(lambda count: None)
-        await follow_backup(
-            client,
-            file,
-            report,
-            interval=interval,
-            should_verify=not no_verify,
-            should_confirm=not no_confirm,
-            observer=observer,
-        )
+        await follow_backup(client, file, report, interval=interval, observer=observer, **options)
 
     if follow:
         _run(session, following, runs_until_stopped=True)
     else:
         report(_run(session, updating))
+
+
+def _report_update(session: Session, file: Path, result: Result) -> None:
+    cut = result.cut
+    contents = f"{counted(cut.changes, 'change')}, {counted(cut.keys, 'key')} and {counted(cut.leases, 'lease')}"
+    _report(session, file, result, f"added cut {cut.number} with {contents}")
 
 
 def _run(session: Session, work: Callable[[Client], Awaitable[T]], *, runs_until_stopped: bool = False) -> T:
