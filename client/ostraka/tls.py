@@ -107,7 +107,7 @@ class GrpcCredentials(Generic[Made]):
         The same object is returned until the certificates change.
         """
         pem = self._pem.get()
-        if pem is not self._source or self._wall.unix_ms() / 1000 >= self._rebuild_at:
+        if pem is not self._source or not self._valid_from <= self._wall.unix_ms() / 1000 < self._rebuild_at:
             self._build(pem)
         return self._made
 
@@ -120,10 +120,11 @@ class GrpcCredentials(Generic[Made]):
         for ca in namesakes:
             if ca not in valid and any(other.subject == ca.subject for other in valid):
                 selected = selected.replace(ca.pem, b"")
-        changes = (time for ca in namesakes for time in (ca.not_before, ca.not_after) if time > now)
+        changes = [time for ca in namesakes for time in (ca.not_before, ca.not_after)]
         self._made = self._make(pem._replace(ca=selected))
         self._source: Pem = pem
-        self._rebuild_at: float = min(changes, default=math.inf)
+        self._valid_from: float = max((time for time in changes if time <= now), default=-math.inf)
+        self._rebuild_at: float = min((time for time in changes if time > now), default=math.inf)
 
 
 @dataclass(frozen=True, slots=True)

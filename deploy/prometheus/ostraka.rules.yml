@@ -404,7 +404,7 @@ groups:
 
       # The threshold allows for one backup a day, as in deploy/systemd and deploy/kubernetes, that takes up to two hours.
       - alert: OstrakaBackupOld
-        expr: time() - (max by (job) (ostraka_last_backup_timestamp_seconds) > 0) > 26 * 3600
+        expr: abs(time() - (max by (job) (ostraka_last_backup_timestamp_seconds) > 0)) > 26 * 3600
         for: 5m
         labels:
           severity: warning

@@ -49,6 +49,13 @@ class Level(IntEnum):
     RELEASE_0_4 = 11
     """The level that all features of release 0.4 share. Each feature adds its own name for it."""
 
+    TXN_PRIORITIES = HEALING_TIMES = DISCARDING_CHANGES = 11
+    """Priorities among cross-shard transactions; revision times that recover from a wrong clock; and discarding the
+    changes of the compaction revision."""
+
+    VOTER_FRESHNESS = INIT = 11
+    """Access policies that need only a majority of the system group's voters, and forming a cluster on request."""
+
 
 SUPPORTED: Final = frozenset(Level)
 HIGHEST: Final = max(Level)

@@ -179,7 +179,7 @@ def test_the_selection_of_cas_follows_the_clock(certs: Path) -> None:
     (certs / "both.crt").write_bytes(old + new)
     wall = SimpleNamespace(unix_ms=lambda: 1000 * (today + day * 86_400))
     credentials = GrpcCredentials(MadeOfFiles(tls.files, tls.read), lambda pem: pem.ca.split(), wall)
-    for day, expected in ((0, old), (2, old + new), (4, new)):
+    for day, expected in ((0, old), (2, old + new), (4, new), (0, old)):
         assert credentials.get() == expected.split(), day
         assert credentials.get() is credentials.get()
 

@@ -177,7 +177,7 @@ class PolicySource:
         admitted = self._roster.directory.admitted
         confirmed = {node.system_replica for node in admitted if self._has_confirmed(node, version)}
         voters = self._freshness.contact.configuration.voters
-        if self._system.group.machine.level < Level.RELEASE_0_4 and 2 * len(confirmed) <= len(admitted):
+        if self._system.group.machine.level < Level.VOTER_FRESHNESS and 2 * len(confirmed) <= len(admitted):
             return False
         return 2 * len(confirmed.intersection(voters)) > len(voters)
 

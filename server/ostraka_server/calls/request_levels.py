@@ -32,7 +32,7 @@ class Feature(NamedTuple):
 
 _COMMANDS = {spec: Feature(spec.level, spec.feature) for spec in SPECS.values() if spec.level > Level.FIRST}
 _CROSS_SHARD = _COMMANDS[STAGE]
-_PRIORITIES = Feature(Level.RELEASE_0_4, "a priority among cross-shard transactions")
+_PRIORITIES = Feature(Level.TXN_PRIORITIES, "a priority among cross-shard transactions")
 
 GUARDED: Final[Mapping[str, Feature]] = {
     **{f"ostraka.v1.Command.{spec.name}": feature for spec, feature in _COMMANDS.items()},

@@ -105,12 +105,12 @@ class DiskMonitor:
         others.pop(self._roster.own.name, None)
         self._full_nodes = {name for name, free_bytes in others.items() if not free_bytes}
         self._nodes_with_space = {self._roster.own.name, *others} - self._full_nodes
-        was_full = self._full_since < inf
-        self._full_since = inf if self._reserve.refusal is None else min(self._full_since, now)
-        if was_full:
-            allowed = self._short_log_bytes if now >= self._full_since + SHORTEN_LOG_AFTER_S else inf
-            for each in self._hosted.values():
-                each.flusher.limit_log(allowed / len(self._hosted))
+        is_full = self._reserve.refusal is not None
+        self._full_since = min(self._full_since, now) if is_full else inf
+        log_bytes = self._short_log_bytes if now >= self._full_since + SHORTEN_LOG_AFTER_S else inf
+        for each in self._hosted.values():
+            rejects_data = self.shortage(each.group) is not None
+            each.conserve_space(is_full=is_full, rejects_data=rejects_data, log_bytes_max=log_bytes / len(self._hosted))
 
 
 def _is_blocked(group: Group) -> bool:

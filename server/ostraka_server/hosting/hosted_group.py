@@ -298,6 +298,12 @@ class HostedGroup:
                     self.group.applier.report_damage(damage)
         self._node.services.refresh()
 
+    def conserve_space(self, *, is_full: bool, rejects_data: bool, log_bytes_max: float) -> None:
+        """Adapt the background tasks to the free space of this node (`is_full`) and of the shard's voters."""
+        self._factory.keeps_wal_short = is_full
+        self._compactor.is_short_of_space = rejects_data
+        self.flusher.limit_log(log_bytes_max)
+
     def measure(self) -> None:
         """Update `load`. Call this periodically. The averages restart after a snapshot, a split or a recovery."""
         if self._measured != (measured := self._measured_state):

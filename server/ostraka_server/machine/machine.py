@@ -245,7 +245,7 @@ class Machine:
             self._split(slot, split, digest)
         if payload.startswith(SEAL_TAG):
             self._seal(slot, payload, digest)
-        heals_times = self._level >= Level.RELEASE_0_4
+        heals_times = self._level >= Level.HEALING_TIMES
         if self._revision != before or (marks_time and heals_times):
             digest.revision_time(self._times.note(wall_ms, self._revision, may_go_back=heals_times))
         self._applied_slot, self._digest = slot, digest.value()
@@ -436,6 +436,10 @@ class Machine:
 
     def _compact(self, request: CompactRequest, digest: StateDigest) -> CompactResult | Rejected:
         revision = request.revision
+        if not revision and self._history.compact_revision and self._level >= Level.DISCARDING_CHANGES:
+            self._history.discard_changes()  # Only a leader proposes this. The gateway rejects revision 0.
+            digest.compact(revision)
+            return CompactResult(self._revision)
         rejected = self._history.compact(revision, self._revision, keep_changes=self._level >= Level.WATCHES)
         if rejected is not None:
             return rejected

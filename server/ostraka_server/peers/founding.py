@@ -148,7 +148,7 @@ class Founding:
                 f"nodes {own.identity.node} and {name} disagree about the founders, because a data directory was "
                 "emptied while the cluster was forming. No data is stored yet: empty the founders' data directories"
             )
-        elif name in self._others and greeting.hello.feature_level < Level.RELEASE_0_4:
+        elif name in self._others and greeting.hello.feature_level < Level.INIT:
             yield f"node {name} runs a release before 0.4, which does not support `ostraka init`: upgrade it"
 
     async def _probe_all(self, deadline: float) -> _Responses:

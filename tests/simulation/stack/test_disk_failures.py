@@ -10,6 +10,7 @@ from ostraka.errors import Overloaded
 from ostraka.txn import Delete, Put, exists
 from ostraka_server.config import KiB, Log, Store
 from ostraka_server.hosting.disk_monitor import HUNG_STORE_S, SHORTEN_LOG_AFTER_S
+from ostraka_server.shard.checkpoint import compaction
 from tests.simulation.stack.cluster import run
 from tests.simulation.stack.disk import PLENTY
 from tests.simulation.stack.placing import move, outsiders, settled, sharded
@@ -144,6 +145,24 @@ def test_a_cross_shard_transaction_stores_nothing_in_a_full_shard():
         assert await client.get("z") is None
 
     run(scenario)
+
+
+def test_a_compaction_frees_the_values_of_the_last_delete_only_on_a_full_disk():
+    async def scenario(cluster):
+        client = cluster.client()
+        await client.put_many({f"key {number}": "value" for number in range(10)})
+        await client.delete(prefix="key")
+        await client.compact(await client.position())
+        stores = [host.up.replicas.hosted[1].store for host in cluster.nodes]
+        await cluster.sleep(compaction.CHECK_INTERVAL_S + 2)
+        assert [store.past_rows for store in stores] == [10] * 3
+        await fill(cluster)
+        await cluster.until(lambda: not any(store.past_rows for store in stores), compaction.CHECK_INTERVAL_S + 2)
+        slot = cluster.must_lead.up.group.machine.applied_slot
+        await cluster.sleep(compaction.CHECK_INTERVAL_S)
+        assert cluster.must_lead.up.group.machine.applied_slot == slot
+
+    run(scenario, store=Store(flush_interval_ms=200))
 
 
 def test_a_disk_that_stays_full_gets_the_space_of_the_log_back():

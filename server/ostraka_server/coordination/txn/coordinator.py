@@ -132,7 +132,7 @@ class Coordinator:
             if problem := cross_shard_problem(request, slices):
                 return errors.invalid(f"the transaction spans {len(shards)} shards: {problem}")
             plan, attempt = Plan(request, guesses, slices), self._next_attempt(anchor, bounds.start)
-            has_priorities &= anchor.machine.level >= Level.RELEASE_0_4
+            has_priorities &= anchor.machine.level >= Level.TXN_PRIORITIES
             began_ms = began_ms or max(1, anchor.wall.unix_ms())
             # A wide read nearly always meets a writer, so an attempt that does not wait would be wasted.
             if has_priorities and (yields >= YIELDS_MAX or ((waits or call.is_read) and is_wide(plan))):

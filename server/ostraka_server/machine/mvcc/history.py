@@ -83,6 +83,10 @@ class History:
         self.compact_revision, self.changes_after, self._changed = revision, revision - keep_changes, True
         return None
 
+    def discard_changes(self) -> None:
+        """Discard the rows that the compaction revision itself replaced or deleted."""
+        self.changes_after, self._changed = self.compact_revision, True
+
     def _compacted(self, what: str) -> Rejected:
         oldest = self.compact_revision
         return Rejected(common_pb2.COMPACTED, f"{what}: the oldest readable revision is {oldest}", oldest)

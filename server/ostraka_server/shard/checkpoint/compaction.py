@@ -63,6 +63,8 @@ class Compactor:
         self._limits = limits
         self._clock = clock
         self._wall = wall
+        self.is_short_of_space = False
+        """Whether the shard rejects new data because a disk is full."""
         self._ages = RevisionAges(limits.age_ms / 1000)
         self._time_unknown_since = inf
         self._ballot: Ballot | None = None
@@ -75,12 +77,13 @@ class Compactor:
             await self._clock.sleep(CHECK_INTERVAL_S)
             if not self._group.lost:
                 self._compact_if_due()
+                self._discard_changes_if_due()
                 self._mark_time_if_due()
 
     def _mark_time_if_due(self) -> None:
         """Record the current time in a shard whose last write has a time that is evidently wrong."""
         group, now, now_ms = self._group, self._clock.now(), self._wall.unix_ms()
-        is_able = group.replica.serving and group.machine.level >= Level.RELEASE_0_4
+        is_able = group.replica.serving and group.machine.level >= Level.HEALING_TIMES
         if not is_able or group.machine.knows_revision_at(now_ms, now_ms):
             self._time_unknown_since = inf
         elif now >= self._time_unknown_since + MARK_TIME_AFTER_S:
@@ -108,9 +111,22 @@ class Compactor:
         if self._may_lack_holds():
             return
         revision = due(group.machine, by_age, self._limits, group.holds.oldest())
-        if revision is None:
-            return
+        if revision is not None:
+            self._propose(revision)
+
+    def _discard_changes_if_due(self) -> None:
+        """Free the values that the last write has deleted, if the history is otherwise compacted and the disk is full.
+
+        They would normally go with the next compaction, but that needs a later revision, and so a write.
+        """
+        machine = self._group.machine
+        if self.is_short_of_space and self._group.replica.serving and machine.level >= Level.DISCARDING_CHANGES:
+            keeps_changes = machine.check_changes(machine.revision - 1) is None
+            if machine.compact_revision == machine.revision and keeps_changes:
+                self._propose(0)
+
+    def _propose(self, revision: int) -> None:
         command = Command(compact=CompactRequest(revision=revision))
         deadline = self._clock.now() + CHECK_INTERVAL_S
         # The call is marked as forwarded so that it is not sent to a new leader, which runs its own check.
-        group.submit(Call(command.SerializeToString(), command, deadline, lambda reply: None, forwarded=True))
+        self._group.submit(Call(command.SerializeToString(), command, deadline, lambda reply: None, forwarded=True))
