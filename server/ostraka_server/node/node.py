@@ -327,7 +327,7 @@ class Node:
             board=self.board,
             storage=self.surroundings.storage,
             clock=self.surroundings.clock,
-            wall=self.surroundings.wall,
+            wall=self.clocks,
             random=self.surroundings.random,
         )
         await replicas.open()
@@ -349,7 +349,7 @@ class Node:
             serving.control.admin,
             self.roster,
             self.surroundings.clock,
-            self.surroundings.wall,
+            self.clocks,
         )
         checker = self.services.check.checker = self._checker_for(serving)
         editor = self.services.access.editor = self._editor_for(serving)

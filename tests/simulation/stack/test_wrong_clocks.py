@@ -53,6 +53,21 @@ def test_reads_at_a_time_are_right_or_rejected(offset_s: float, earlier: bytes |
 
 
 @pytest.mark.parametrize("offset_s", [YEAR_S, -YEAR_S])
+def test_a_leader_with_the_only_wrong_clock_of_three_records_the_right_times(offset_s):
+    async def scenario(cluster):
+        client, times = cluster.client(), []
+        await cluster.sleep(2)
+        for value, step_s in (("0", 0), ("1", offset_s), ("2", -offset_s)):
+            cluster.must_lead.wall.put(step_s)
+            await client.put("key", value)
+            await cluster.sleep(2)
+            times.append(cluster.followers[0].wall.unix_ms() - 500)
+        assert [await value_at(client, unix_ms) for unix_ms in times] == [b"0", b"1", b"2"]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("offset_s", [YEAR_S, -YEAR_S])
 def test_an_idle_shard_whose_last_write_has_a_wrong_time_heals(offset_s: float) -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
