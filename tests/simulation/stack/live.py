@@ -7,11 +7,13 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from typing import Any
+from unittest.mock import patch
 
 from ostraka.aio import Client
 from ostraka.errors import NotUpgraded, OutcomeUnknown, Retryable
 from ostraka.v1.cluster_pb2 import NodesResponse
 from ostraka_server.config import Access, Placement
+from ostraka_server.coordination.txn import attempt
 from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
 from tests.simulation.coverage import MET
 from tests.simulation.faults import Fault
@@ -79,11 +81,15 @@ class Run:
         collecting = gc.isenabled()
         gc.disable()
         try:
-            with self._bounds(), short_timings(self.plan.random("timings")):
+            with self._bounds(), short_timings(self.plan.random("timings")), self._wide_transactions():
                 loop.run(self.timeline, self._live(), adopt)
         finally:
             if collecting:
                 gc.enable()
+
+    def _wide_transactions(self) -> AbstractContextManager[object]:
+        """Let small transactions count as wide in half of the runs, because a run has only a few shards."""
+        return patch.object(attempt, "ORDERED_MAX", self.plan.random("wide").choice((1, attempt.ORDERED_MAX)))
 
     def _bounds(self) -> AbstractContextManager[None]:
         if Fault.TINY_LIMITS not in self.plan.lasting:
