@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import re
+import subprocess
+import sys
 from types import SimpleNamespace
 
 import pytest
@@ -82,10 +84,31 @@ def test_the_backup_of_a_release_restores_its_users_queues_and_etcd_keys(level, 
 
 
 def test_a_new_backup_has_the_tables_and_views_of_its_format(tmp_path):
+    """The table `confirmations` is optional, and release 0.3 ignores it."""
     columns = """select m.name, c.name, c.type from sqlite_master m, pragma_table_info(m.name) c
-        where m.type in ('table', 'view') order by m.name, c.cid"""
+        where m.type in ('table', 'view') and m.name != 'confirmations' order by m.name, c.cid"""
     create(tmp_path / "new.db")
     assert sql(tmp_path / "new.db", columns) == sql(backups.unpack(FORMAT, tmp_path)[0], columns)
+
+
+@pytest.mark.e2e
+@pytest.mark.long
+def test_release_0_3_verifies_a_backup_with_confirmations(tmp_path):
+    async def back_up(cluster):
+        async with cluster.client(timeout=30.0) as client:
+            await cluster.until_ready(client)
+            await client.put("key", "value")
+
+    path, old = tmp_path / "new.db", releases.install(releases.wheel(Level.BACKUPS), tmp_path / "release")
+    command = sys.executable, "-m", "ostraka"
+    with configured(tmp_path / "cluster", size=1) as cluster:
+        cluster.start()
+        asyncio.run(back_up(cluster))
+        subprocess.run([*command, "--endpoints", cluster.endpoints[0], "backup", "create", path], check=True)
+    assert sql(path, "select cut from confirmations") == [(1,)]
+    verified = subprocess.run([*old, *command, "backup", "verify", path], check=True, capture_output=True, text=True)
+    assert "is intact" in verified.stdout
+    assert "confirmed" not in verified.stdout
 
 
 def test_the_documented_queries_return_rows(stored):

@@ -230,7 +230,7 @@ def names_in_a_restore():
     """Execute a restore, and return the names in its commands. It needs an empty shard, which generated logs lack."""
     machine, step = empty_machine(), {"key": b"a", "run": 1}
     rows = {"keys": [b"a"], "values": [b"b"], "create_revisions": [2], "mod_revisions": [3], "versions": [2]}
-    lease = {"lease": 1, "ttl_ms": 100, "remaining_ms": 100, "of_key": True}
+    lease = {"lease": 1, "ttl_ms": 100, "remaining_ms": 100, "of_key": True, "owner": "ada"}
     steps = [
         Command(restore_begin={**step, "backup": "text"}),
         Command(

@@ -263,6 +263,9 @@ LEVEL_10_CALLS = {
 }
 """Calls that releases before 0.3 reject. They come last, because the revisions of the two clusters then differ."""
 
+LEVEL_11_CALLS = {"init_cluster": lambda client: done(client.init_cluster())}
+"""Calls that releases before 0.4 reject."""
+
 BACKUP_CALLS = {
     "held_cut": take_held_cut,
     "describe": settings_of_source,
@@ -279,7 +282,7 @@ NOT_COMPARED = {"status", "close", "balancer", "from_url", "from_env"}
 
 def test_every_method_of_the_client_is_compared():
     public = {name for name in dir(Client) if not name.startswith("_")}
-    assert public == READS.keys() | OTHER_CALLS.keys() | LEVEL_10_CALLS.keys() | NOT_COMPARED
+    assert public == READS.keys() | OTHER_CALLS.keys() | LEVEL_10_CALLS.keys() | LEVEL_11_CALLS.keys() | NOT_COMPARED
 
 
 async def outcome(call, client):
@@ -323,6 +326,7 @@ def test_a_call_has_todays_result_or_raises_not_upgraded(release, tmp_path):
                 rejected_reads += await compare(reads(), *clients)
             for calls in (LEVEL_10_CALLS, BACKUP_CALLS):
                 assert await compare(calls.items(), *clients) == (list(calls) if release.level < 10 else [])
+            assert await compare(LEVEL_11_CALLS.items(), *clients) == list(LEVEL_11_CALLS)
             async with source.held_cut(clients[0], required=False) as hold:  # This is how `dump` takes its cut.
                 assert hold.cut == await clients[0].position()
             return rejected_reads, rejected_others
