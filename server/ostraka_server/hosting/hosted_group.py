@@ -300,7 +300,7 @@ class HostedGroup:
 
     def conserve_space(self, *, is_full: bool, rejects_data: bool, log_bytes_max: float) -> None:
         """Adapt the background tasks to the free space of this node (`is_full`) and of the shard's voters."""
-        self._factory.keeps_wal_short = is_full
+        self._factory.is_short_of_space = is_full
         self._compactor.is_short_of_space = rejects_data
         self.flusher.limit_log(log_bytes_max)
 

@@ -147,17 +147,23 @@ def test_a_cross_shard_transaction_stores_nothing_in_a_full_shard():
     run(scenario)
 
 
-def test_a_compaction_frees_the_values_of_the_last_delete_only_on_a_full_disk():
+@pytest.mark.parametrize("later_deletes", [0, 1])
+def test_a_compaction_frees_the_values_of_the_last_delete_only_on_a_full_disk(later_deletes):
     async def scenario(cluster):
         client = cluster.client()
-        await client.put_many({f"key {number}": "value" for number in range(10)})
+        await client.put_many({f"key {number}": bytes(16 * KiB) for number in range(10)} | {"other": "value"})
+        await cluster.sleep(1)
         await client.delete(prefix="key")
         await client.compact(await client.position())
+        if later_deletes:  # Its value is flushed together with the others, and has to stay.
+            await client.delete("other")
         stores = [host.up.replicas.hosted[1].store for host in cluster.nodes]
         await cluster.sleep(compaction.CHECK_INTERVAL_S + 2)
-        assert [store.past_rows for store in stores] == [10] * 3
+        assert [store.past_rows for store in stores] == [10 + later_deletes] * 3
         await fill(cluster)
-        await cluster.until(lambda: not any(store.past_rows for store in stores), compaction.CHECK_INTERVAL_S + 2)
+        await cluster.until(
+            lambda: {store.past_rows for store in stores} == {later_deletes}, compaction.CHECK_INTERVAL_S + 2
+        )
         slot = cluster.must_lead.up.group.machine.applied_slot
         await cluster.sleep(compaction.CHECK_INTERVAL_S)
         assert cluster.must_lead.up.group.machine.applied_slot == slot

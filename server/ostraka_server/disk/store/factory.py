@@ -49,8 +49,8 @@ class ConnectionFactory(Protocol):
     `name` identifies the store in error messages.
     """
 
-    keeps_wal_short: bool
-    """Whether `committed` truncates the WAL early. On a full disk, the WALs of several shards would not fit."""
+    is_short_of_space: bool
+    """Whether the disk is full. The store then truncates its WAL early, and looks harder for garbage."""
 
     @property
     def name(self) -> str: ...
@@ -138,7 +138,7 @@ class FileFactory:
     slack_allowed = 1 << 20
     """How many unused bytes the store's files may hold before they are shrunk, which costs several syncs."""
 
-    keeps_wal_short = False
+    is_short_of_space = False
 
     def __init__(self, path: Path, *, page_bytes: int = PAGE_BYTES) -> None:
         """Create a factory of connections to a store's SQLite file. `page_bytes` applies only if the file is new."""
@@ -183,7 +183,7 @@ class FileFactory:
         return writer
 
     def committed(self, writer: sqlite3.Connection) -> None:
-        if self.keeps_wal_short and self.wal_size > self.slack_allowed:
+        if self.is_short_of_space and self.wal_size > self.slack_allowed:
             self.shrink(writer)
         elif self._wal_is_long():
             self.save(writer)
@@ -316,7 +316,7 @@ class MemoryFactory:
     """The SQLite page size of an in-memory store. It is small, so that even small tables use several pages."""
 
     wal_size = slack_allowed = 0
-    keeps_wal_short = False
+    is_short_of_space = False
 
     def __init__(
         self,

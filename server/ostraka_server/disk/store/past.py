@@ -2,12 +2,13 @@
 
 Rule 1: A flush adds one or a few *runs*. A run holds versions with consecutive end revisions, sorted by key and divided
 into blocks (see `blocks.py`). It is identified by its highest end revision. An end revision never spans two runs.
-Rule 2: A run is never modified, but a small run is merged into the next one, so that a lookup has few runs to search.
+Rule 2: A block is never modified, but a small run is merged into the next one, so that a lookup has few runs to search.
 It is merged only with a run of at least half its size. A version is thus rewritten a few times, more often if flushes
 are small.
 Rule 3: A read at a revision searches every run that ends after that revision. The versions of a key never overlap, so
 at most one of them was current at the revision.
-Rule 4: A run is removed, block by block, once compaction has made all its versions garbage.
+Rule 4: A run is removed, block by block, once compaction has made all its versions garbage. On a full disk, single
+blocks of garbage are removed from the next run too.
 Rule 5: A version only ever moves to a later run, so a scan of the runs in ascending order may continue after a flush.
 """
 
@@ -247,6 +248,19 @@ def reclaim(connection: sqlite3.Connection, compact_revision: int, blocks_max: i
             removed, bounds = "(run, key, end_revision) < (?, ?, ?)", next_one
         remove(connection, "past", "coalesce(sum(rows), 0)", removed, bounds, name)
     return next_one is not None
+
+
+def reclaim_blocks(connection: sqlite3.Connection, compact_revision: int, name: str) -> None:
+    """Delete the blocks that hold only garbage from the first run that ends after `compact_revision`.
+
+    This reads the whole run. Raises DamagedStore, sqlite3.Error.
+    """
+    query = f"SELECT {COLUMNS} FROM past WHERE run = (SELECT min(run) FROM past WHERE run > ?)"
+    with transaction(connection):
+        with closing(connection.execute(query, (compact_revision,))) as found:
+            garbage = [cells[:3] for cells in found if max(map(_END, Block(cells, name).rows())) <= compact_revision]
+        for place in garbage:
+            remove(connection, "past", "coalesce(sum(rows), 0)", "(run, key, end_revision) = (?, ?, ?)", place, name)
 
 
 def release_pages(connection: sqlite3.Connection, pages: int) -> None:

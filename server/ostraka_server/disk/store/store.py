@@ -246,6 +246,8 @@ class Store:
         """
         with translating_errors(self._name):
             more = past.reclaim(self._writer, compact_revision, blocks_max, self._name)
+            if not more and self._factory.is_short_of_space:
+                past.reclaim_blocks(self._writer, compact_revision, self._name)
             self._count_rows(read_state(self._writer, self._name)[1])
         self._committed()
         return more

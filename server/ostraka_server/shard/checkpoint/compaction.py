@@ -115,15 +115,15 @@ class Compactor:
             self._propose(revision)
 
     def _discard_changes_if_due(self) -> None:
-        """Free the values that the last write has deleted, if the history is otherwise compacted and the disk is full.
+        """On a full disk, free the values that the compaction revision itself has replaced or deleted.
 
-        They would normally go with the next compaction, but that needs a later revision, and so a write.
+        They would normally go with the next compaction, but that needs a later revision, which may never come.
         """
         machine = self._group.machine
-        if self.is_short_of_space and self._group.replica.serving and machine.level >= Level.DISCARDING_CHANGES:
-            keeps_changes = machine.check_changes(machine.revision - 1) is None
-            if machine.compact_revision == machine.revision and keeps_changes:
-                self._propose(0)
+        if not (self.is_short_of_space and self._group.replica.serving and machine.level >= Level.DISCARDING_CHANGES):
+            return
+        if machine.compact_revision and machine.check_changes(machine.compact_revision - 1) is None:
+            self._propose(0)
 
     def _propose(self, revision: int) -> None:
         command = Command(compact=CompactRequest(revision=revision))
