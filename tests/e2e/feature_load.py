@@ -5,9 +5,10 @@ An operation may raise NotUpgraded, in which case it must have had no effect. An
 """
 
 import asyncio
+import time
 from collections import Counter
 
-from ostraka import NotUpgraded
+from ostraka import InvalidRequest, NotUpgraded
 
 TIMEOUT_S = 30.0
 PAUSE_S = 0.05
@@ -100,8 +101,16 @@ class FeatureLoad:
         await self._client.split(f"{self._prefix}account/m", timeout=TIMEOUT_S)
 
     async def _accounts(self, position):
-        scan = self._client.range(prefix=f"{self._prefix}account/", revision=position, page_size=1, timeout=TIMEOUT_S)
-        return [int(kv.value) async for kv in scan]
+        prefix, deadline = f"{self._prefix}account/", time.monotonic() + TIMEOUT_S
+        while True:
+            scan = self._client.range(prefix=prefix, revision=position, page_size=1, timeout=TIMEOUT_S)
+            try:
+                return [int(kv.value) async for kv in scan]
+            except InvalidRequest as error:
+                # A node of release 0.2 or 0.3 returns this while it has a child shard, but lags behind the split.
+                if "share only the revisions up to 0;" not in str(error) or time.monotonic() > deadline:
+                    raise
+            await asyncio.sleep(PAUSE_S)
 
     async def verify(self):
         """Check that exactly the acknowledged operations took effect."""

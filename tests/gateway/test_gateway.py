@@ -16,6 +16,7 @@ from ostraka_server.config import Limits
 from ostraka_server.gateway.gateway import LAYOUT_LAG_S, PARKED_RETRY_S, Gateway
 from ostraka_server.gateway.local import LocalReplicas, Shortage
 from ostraka_server.gateway.routing import RoutingTable
+from ostraka_server.levels import Level
 from ostraka_server.paxos.messages import Heartbeat
 from ostraka_server.values import Ballot
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
@@ -410,3 +411,12 @@ async def test_where_there_are_several_shards_one_has_to_be_named(clock: Virtual
     assert reply.error.detail.reason == Reason.INVALID
     assert "shard" in reply.error.message
     assert entrance.gateway.in_flight == 0
+
+
+@virtual_time
+async def test_a_request_is_retried_while_the_level_that_it_needs_is_being_raised(clock):
+    entrance, increment = Entrance(clock), Command(update={"key": b"counter", "increment": 1})
+    entrance.data.lead()
+    assert reason(entrance.submit(increment)) == Reason.NOT_UPGRADED
+    assert entrance.data.group.proposer.raise_level(Level.UPDATES)
+    assert reason(entrance.submit(increment)) == Reason.NO_LEADER

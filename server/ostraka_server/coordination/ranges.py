@@ -33,6 +33,8 @@ from ostraka_server.machine.mvcc.range_scan import MESSAGE_BYTES, order_of
 
 _REVISION_FILTERS: Final = ("min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision")
 
+_ANY_REVISION: Final = 1 << 64
+
 
 async def merge_range(scatter: Scatter) -> Reply:
     """Read one page of a range that spans shards, or that names a position (one revision per shard).
@@ -42,7 +44,10 @@ async def merge_range(scatter: Scatter) -> Reply:
     """
     request = scatter.call.parsed.range
     shards, reply = scatter.shards, Reply()
-    if problem := _problem(request, shared_revision=min((shard.revision for shard in shards[1:]), default=0)):
+    shared_revision = min((shard.revision for shard in shards[1:]), default=0)
+    if problem := _problem(request, shared_revision):
+        if not shared_revision and not _problem(request, _ANY_REVISION):
+            return errors.wrong_shard("this node is still catching up with a split of the range: try again")
         return errors.invalid(f"the range spans {len(shards)} shards: {problem}")
     # The position may include splits that this node has not applied yet, so the range is divided there too.
     parts = [_part(request, keys) for keys in split(shards, cuts=_position_boundaries(request))]

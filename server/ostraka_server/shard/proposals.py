@@ -220,6 +220,10 @@ class Proposer:
         self._wake()
         return True
 
+    def is_raising_to(self, level: int) -> bool:
+        """Return whether this leader has proposed a feature level that is at least `level`."""
+        return self._raised[0] == self._replica.ballot and self._raised[1] >= level
+
     def split(self, group: int, at: bytes) -> bool:
         """Propose that the keys from `at` on move to a new shard, number `group`. Return whether it was proposed."""
         if not self._replica.has_room or self._applier.machine.level < Level.SHARDS:
