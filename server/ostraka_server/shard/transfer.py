@@ -53,7 +53,7 @@ async def _until_leader(group: Group, target: ReplicaId, clock: Clock, deadline:
     changed = asyncio.Event()
     group.listeners.append(changed.set)
     try:
-        while group.replica.leader != target:
+        while group.replica.leader != target or group.has_changed:  # The routing table must know the leader too.
             changed.clear()
             if clock.now() >= deadline or not await within(clock, deadline, changed.wait()):
                 return False
