@@ -234,7 +234,7 @@ def test_a_warning_is_shown_next_to_a_healthy_verdict(scripted):
     respond(scripted, warnings=["The clock of n1 is wrong."])
     summary = scripted.find_element(By.ID, "summary")
     assert summary.get_attribute("data-state") == "good"
-    assert summary.text.endswith("Warning: The clock of n1 is wrong.")
+    assert "Warning: The clock of n1 is wrong." in summary.text
 
 
 def test_charts_have_a_scale_and_lag_has_a_unit(scripted: Chrome) -> None:

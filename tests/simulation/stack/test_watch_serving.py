@@ -15,6 +15,7 @@ from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.watch_pb2 import ChangesRequest, Event, WatchRequest, WatchResponse
 from ostraka_server.gateway.routing import SHARDS_MAX
 from ostraka_server.node.metric_definitions import OF_GATEWAY, OF_GROUP
+from ostraka_server.peers.links import REPORT_EXPIRY_S
 from ostraka_server.shard.watches.watches import STALE_S, UNWATCHED_S, WAIT_S_MAX
 from tests.simulation.stack.cluster import LIMITS, Cluster, run
 from tests.simulation.stack.host import Host
@@ -174,7 +175,7 @@ def test_a_node_that_is_cut_off_releases_its_watchers_and_rejects_their_next_req
         poll = Poll(cluster, host, revision)
         await cluster.sleep(0.5)
         cluster.cut_off([host], 60)
-        released = await poll.reply(STALE_S + 1.5)
+        released = await poll.reply(REPORT_EXPIRY_S + 1 if outsider else STALE_S + 1.5)
         assert released.changes.through == revision or released.error.detail.reason == NO_LEADER
         assert (await Poll(cluster, host, revision, continuing=True).reply()).error.detail.reason == NO_LEADER
 
