@@ -158,7 +158,7 @@ class Overloaded(Retryable):
     """A queue is full, on the server or in this client, or the user has exceeded its rate limit."""
 
     what = "overloaded"
-    remedy = "Nothing was changed. Try again after `retry_after` seconds, with fewer concurrent calls."
+    remedy = "Nothing was changed. Try again after `retry_after` seconds. If a queue is full, send fewer calls."
 
     @property
     def retry_after(self) -> float:

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 SYSTEM_GROUP = 0
 
-_NEEDS_MAJORITY = "Start a majority of the voters, or run `ostraka recover` after a permanent loss."
+_NEEDS_MAJORITY = "Get a majority of the voters working, or run `ostraka recover` after a permanent loss."
 _SEE_PLACEMENT = "`ostraka placement` shows the progress of the repair, or what blocks it."
 
 _REMEDIES = {

@@ -25,8 +25,8 @@ RESPONSE_TIMEOUT_S = 5.0
 """How long a node may take to respond to a Hello."""
 
 _NOT_A_REPLICA_PORT = (
-    "check that this is a replica port and not a client or HTTP port, that both nodes use TLS or neither does, and "
-    "that the node runs release 0.3 or later"
+    "check that this is a replica port and not a client or HTTP port, that both nodes use TLS or neither does, "
+    "that its tls.node_names allows this node's certificate, and that it runs release 0.3 or later"
 )
 
 log = logging.getLogger("ostraka.peers")

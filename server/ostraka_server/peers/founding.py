@@ -34,7 +34,7 @@ POLL_S: Final = 0.05
 
 _REMEDY: Final = (
     "To return an empty node to that cluster, run `ostraka node replace`. To form a new cluster instead, stop all "
-    "nodes of that cluster and empty their data directories"
+    "nodes of that cluster, empty their data directories, and try again once no node reports that cluster any more"
 )
 
 _Responses: TypeAlias = Mapping[Address, list[Greeting | Exception]]
@@ -68,7 +68,7 @@ class Founding:
         standing, node, began = self._standing, self._config.node, self._clock.now()
         if standing.cluster:
             if pending := sorted(self._others.keys() & standing.roster.applicants.keys()):
-                return _rejected(f"{_belongs(node, standing.cluster)}, but {', '.join(pending)} does not. {_REMEDY}")
+                return _rejected(f"{_belongs(node, standing.cluster)}, which lacks {', '.join(pending)}. {_REMEDY}")
             return self._response(changed=False)
         if not self._config.is_in_members:
             return _rejected(

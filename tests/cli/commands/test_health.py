@@ -263,7 +263,8 @@ def test_three_nodes_are_not_healthy_until_all_of_them_vote(ostraka: Runner, rep
 def test_a_shard_that_no_responding_node_stores_is_not_overlooked(ostraka: Runner, client: FakeClient, report) -> None:
     shard = report.shards.add(shard=3)
     assert ostraka("health").out.splitlines()[-1] == (
-        b"  - Shard 3 has no leader. Start a majority of the voters, or run `ostraka recover` after a permanent loss."
+        b"  - Shard 3 has no leader. Get a majority of the voters working, "
+        b"or run `ostraka recover` after a permanent loss."
     )
     shard.leader_node = "n4"  # Only this client cannot reach the shard's replicas.
     assert ostraka("health").code == 0

@@ -163,7 +163,9 @@ async def check(
             verdict, known = found.verdict(), found.members
         except Retryable as error:
             verdict = Verdict(
-                Health.UNAVAILABLE, "no node responded in time", [f"{error.what.capitalize()}: {error.why}."]
+                Health.UNAVAILABLE,
+                "no node reported the state of the cluster",
+                [f"{error.what.capitalize()}: {error.why}."],
             )
         if verdict.health is Health.HEALTHY or clock.now() >= deadline:
             return verdict
