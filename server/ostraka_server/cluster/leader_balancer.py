@@ -115,11 +115,10 @@ class LeaderBalancer:
             shards = [group for number, group in groups.items() if number != SYSTEM_GROUP]
             self._led_since = {group: self._led_since.get(group, due) for group in shards if group.leads}
             self._is_fully_drained = self._is_fully_drained and not self._led_since
+            may_move = self._must_leave or not self._table.has_one_shard
             if self._is_drained:
                 await self._evacuate(groups[SYSTEM_GROUP])
-            elif (self._must_leave or not self._table.has_one_shard) and (
-                move := self._choose(groups[SYSTEM_GROUP])
-            ) is not None:
+            elif may_move and (move := self._choose(groups[SYSTEM_GROUP])) is not None:
                 await self._offer(*move)
 
     async def _evacuate(self, system: Group) -> None:

@@ -124,9 +124,8 @@ class Retention:
         The estimate assumes that all entries have the same size.
         """
         held = self._log.held(self._group)
-        share = min(
-            self._entries_max / max(1, held.entries), min(self._bytes_max, self.bytes_allowed) / max(1, held.bytes)
-        )
+        bytes_max = min(self._bytes_max, self.bytes_allowed)
+        share = min(self._entries_max / max(1, held.entries), bytes_max / max(1, held.bytes))
         return 0 if share >= 1 else held.entries - int(held.entries * share / 2)
 
     def truncate_behind(self, durable: int) -> None:

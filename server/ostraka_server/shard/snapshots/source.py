@@ -126,10 +126,8 @@ class SnapshotSource:
             return
         slot = max(want.slot, self._applier.machine.forced_slot)  # Logs can disagree up to a forced seal.
         if self._snapshot is None or self._snapshot.slot < slot:
-            if (
-                not await self._flusher.flush_through(slot) or self._applier.lost
-            ):  # A copy of the store would be useless.
-                return
+            if not await self._flusher.flush_through(slot) or self._applier.lost:
+                return  # A copy of the store would be useless.
             await self._renew()
         snapshot = self._snapshot
         if snapshot is not None and snapshot.slot >= slot:
