@@ -38,3 +38,14 @@ def test_a_kept_store_replaces_the_earlier_one_and_can_be_read_with_sqlite(tmp_p
     assert [each.name for each in tmp_path.iterdir()] == ["group-1.db.kept"]
     with closing(sqlite3.connect(tmp_path / "group-1.db.kept")) as kept:
         assert kept.execute("SELECT key, value FROM kv ORDER BY key").fetchall() == [(b"key", b"second")]
+
+
+def test_a_store_from_a_snapshot_has_only_the_metadata_that_release_0_1_knows(tmp_path: Path) -> None:
+    """Release 0.1 computes the checksum of a received snapshot from these names alone, and stops if there are more."""
+    receiver = FileFactory(tmp_path / "receiver.db")
+    assert transfer(filled(tmp_path / "sender.db", b"value"), receiver)
+    with closing(Store.open(receiver, RECEIVER)) as store, closing(sqlite3.connect(receiver.name)) as reader:
+        for step in (lambda: None, store.confirm):
+            step()
+            names = {name for (name,) in reader.execute("SELECT name FROM meta")}
+            assert names == {"cluster", "node", "group", "format", "installed", "crc"}

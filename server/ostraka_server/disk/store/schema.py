@@ -138,18 +138,19 @@ def adopt(connection: sqlite3.Connection, name: str, owner: Owner, slot: int, *,
     """
     sender = owner._replace(node=_meta(connection).get("node", ""), group=owner.group if group is None else group)
     prepare(connection, name, sender)
-    unconfirmed = int(group is None or is_unconfirmed(connection))
-    _change_meta(connection, installed=slot, unconfirmed=unconfirmed, **owner._asdict())
+    _change_meta(connection, installed=slot, **owner._asdict())
+    if group is None:
+        connection.execute("PRAGMA user_version = 1")
 
 
 def is_unconfirmed(connection: sqlite3.Connection) -> bool:
     """Return whether the store came from a snapshot, and has not been confirmed since. Raises sqlite3.Error."""
-    return _meta(connection).get("unconfirmed") == "1"
+    return connection.execute("PRAGMA user_version").fetchone() != (0,)
 
 
 def confirm(connection: sqlite3.Connection) -> None:
     """Remove the mark of an unconfirmed store inside the current transaction. Raises sqlite3.Error."""
-    _change_meta(connection, unconfirmed=0)
+    connection.execute("PRAGMA user_version = 0")
 
 
 def installed_slot(connection: sqlite3.Connection) -> int:
