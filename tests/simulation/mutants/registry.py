@@ -35,6 +35,7 @@ from tests.simulation.stack import deletions
 from tests.simulation.stack.missed_split import crash_after_the_parents_snapshot
 from tests.simulation.stack.resent_increments import resend_increments
 from tests.simulation.stack.slow_child import seal_before_the_copy
+from tests.simulation.stack.unsynced_snapshot import power_loss_after_a_snapshot
 
 
 def _mutant(number: int | None, invariants: str, faults: set[Fault], *bugs: Callable[[], Patches]) -> Mutant:
@@ -170,8 +171,9 @@ MUTANTS: dict[str, Mutant] = {
         14, "P8", {Fault.SHORT_LOG, Fault.POWER_LOSS, Fault.CRASH}, surroundings.log_cut_too_early
     ),
     "forgets a flush": _around(15, "P6 P10 P13", {Fault.CRASH}, surroundings.forgets_a_flush),
-    "snapshot not synced": _around(
-        None, "P8", {Fault.LOST_STORE, Fault.SHORT_LOG, Fault.POWER_LOSS, Fault.CRASH}, surroundings.snapshot_not_synced
+    "snapshot not synced": replace(
+        _around(None, "P8", {Fault.SHORT_LOG, Fault.POWER_LOSS}, surroundings.snapshot_not_synced),
+        script=power_loss_after_a_snapshot,
     ),
     "log cut before the snapshot": _around(
         None,

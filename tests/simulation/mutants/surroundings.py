@@ -110,12 +110,14 @@ OF_UNIT_TESTS_BYTES = 32 * 1024
 
 
 def snapshot_not_synced() -> Patches:
-    """What another node sent is the store from now on, and not yet on the disk."""
+    """A received snapshot replaces the store although only its first sector is durable."""
     original = MemoryImage.sync
 
     def sync(self: MemoryImage) -> None:
         if self.size <= OF_UNIT_TESTS_BYTES:
             original(self)
+        else:  # The simulator would take an empty file for a removed store, and report another invariant.
+            self.durable = self.read(0, 512)
 
     return [patch.object(MemoryImage, "sync", sync)]
 

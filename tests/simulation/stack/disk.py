@@ -80,6 +80,10 @@ class Disk:
         kept = random.choice(self._images)
         self._images = deque([kept], IMAGES_KEPT)
 
+    def lose_unsynced_flushes(self) -> None:
+        """Return the stores to the oldest state that a power loss could leave."""
+        self._images = deque([self._images[0]], IMAGES_KEPT)
+
     def marks(self) -> list[tuple[str, int]]:
         """The heads of the newest segment's marks, of which there are two: file and offset."""
         newest = segment_name(segment_numbers(self.log.list())[-1])
