@@ -1,4 +1,4 @@
-"""Nodes that run as a file of deploy/ has them run: they have to become a cluster, serve, and stop."""
+"""Runs nodes as the files in deploy/ specify, and checks that they form a cluster, serve requests and stop."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ STOP_SECONDS_MAX = 20
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """How one starts, and how it is asked whether it is ready."""
+    """A node's start command and its readiness probe."""
 
     container: Container
     start: Sequence[str]
-    asking: Container
+    probe_container: Container
     ready: Sequence[str]
-    """A command of `asking` that succeeds once the node is ready."""
+    """A command of `probe_container` that succeeds once the node is ready."""
 
 
 class Running:
@@ -46,9 +46,9 @@ class Running:
         """Wait until every node is ready. Raises AssertionError if one exits."""
 
         async def are_ready() -> bool:
-            ended = sum(process.poll() is not None for _, process in self._nodes)
-            assert not ended, f"{ended} of {len(self._nodes)} nodes ended before all were ready"
-            return all(node.asking.run(*node.ready).returncode == 0 for node, _ in self._nodes)
+            exited = sum(process.poll() is not None for _, process in self._nodes)
+            assert not exited, f"{exited} of {len(self._nodes)} nodes exited before all were ready"
+            return all(node.probe_container.run(*node.ready).returncode == 0 for node, _ in self._nodes)
 
         asyncio.run(until(are_ready, "every node is ready", READY_SECONDS_MAX))
 

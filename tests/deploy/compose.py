@@ -1,4 +1,4 @@
-"""The services of deploy/compose.yaml, and the containers that docker-compose would make of them."""
+"""The services of deploy/compose.yaml, and the containers that docker-compose would create for them."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Project:
         self._hosts = hosts
 
     def container(self, name: str) -> Container:
-        """Of a service, with its volumes; new ones where no service before has had them."""
+        """Return the container of a service. Its volumes are created if they do not exist yet."""
         service = self.services[name]
         assert service["read_only"]
         assert service["cap_drop"] == ["ALL"]
@@ -37,14 +37,14 @@ class Project:
         return self._image.container(service.get("environment"), mounts, self._hosts[name])
 
     def command(self, name: str) -> list[str]:
-        """What the service runs."""
+        """Return the command that a service runs."""
         service = self.services[name]
-        if "entrypoint" in service:  # the image's command does not count then
+        if "entrypoint" in service:  # Overriding the entrypoint discards the image's command.
             return [*service["entrypoint"], *service.get("command", ())]
         return [*self._image.entrypoint, *service.get("command", self._image.command)]
 
     def _mount(self, text: str) -> Mount:
-        """`VOLUME:TARGET[:MODE]` or `/PATH:TARGET[:MODE]`"""
+        """Parse `VOLUME:TARGET[:MODE]` or `/PATH:TARGET[:MODE]`."""
         source, target, mode = (*text.split(":"), "rw")[:3]
         if source.startswith("/"):
             return Mount(target, Path(source), writable=mode == "rw")
@@ -55,6 +55,6 @@ class Project:
 
 
 def read() -> dict[str, Any]:
-    """The file with its aliases and relative paths resolved. AssertionError where docker-compose refuses it."""
+    """Return the file with aliases and relative paths resolved. Raises AssertionError if docker-compose rejects it."""
     document: dict[str, Any] = yaml.safe_load(output(tool("docker-compose"), "--file", str(FILE), "config"))
     return document

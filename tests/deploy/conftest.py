@@ -1,4 +1,4 @@
-"""The image of deploy/container, for all tests that start containers of it."""
+"""The image of deploy/container, shared by all tests that start containers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.deploy.image import Image, built
 
 @pytest.fixture(scope="session")
 def image(tmp_path_factory: pytest.TempPathFactory) -> Image:
-    """Built once, by the first worker of pytest-xdist that needs it."""
+    """The container image. The first pytest-xdist worker that needs it builds it."""
     if os.geteuid() != 0:
         pytest.skip("only root can start containers: run it as root")
     directory = tmp_path_factory.getbasetemp()

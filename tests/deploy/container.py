@@ -1,6 +1,6 @@
-"""What a container engine makes of an image: a process with files, variables, a user and rights of its own.
+"""Emulates a container engine: runs a process with its own files, environment, user and capabilities.
 
-The image's files lie over those of this machine, which stands in for the image's base. /tmp is empty.
+The image's files are overlaid on those of this machine, which stands in for the base image. /tmp is empty.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ LOG_TAIL: Final = 4000
 
 @dataclass(frozen=True, slots=True)
 class Mount:
-    """A file or directory of this machine at a path in the container; an empty directory in memory without `source`."""
+    """A local file or directory mounted at `target` in the container, or an empty tmpfs if `source` is None."""
 
     target: str
     source: Path | None = None
@@ -32,22 +32,22 @@ class Mount:
 
 @dataclass(frozen=True, slots=True)
 class Container:
-    """How its processes are started."""
+    """The settings with which the processes of a container are started."""
 
     layer: Path
     environment: Mapping[str, str]
     user: str = "0:0"
     mounts: Sequence[Mount] = ()
     host: Host | None = None
-    """None: this machine's network."""
+    """The host whose network the container uses, or None for this machine's network."""
     builds: bool = False
-    """What is written stays in the layer, and root keeps its rights. Else nothing can be written beside the mounts."""
+    """If true, writes persist in the layer and root keeps its capabilities. Otherwise only mounts are writable."""
 
     def command(self, *argv: str) -> list[str]:
-        """Runs `argv`, as a process that has the id of the one that is started."""
+        """Return a command that runs `argv` in the container without changing the process ID."""
         mounted = ["unshare", "--mount", "--propagation", "private", "--", "sh", "-euc", self._files(), "sh"]
         variables = ["env", "-i", *(f"{name}={value}" for name, value in self.environment.items())]
-        # Again with --pdeathsig: the kernel forgets it where the user changes.
+        # --pdeathsig is set again because the kernel clears it when the user changes.
         limits = ["setpriv", "--pdeathsig", "KILL"]
         if not self.builds:
             uid, gid = self.user.split(":")
@@ -56,20 +56,23 @@ class Container:
         return [*DIES_WITH_US, *(self.host.enter if self.host else ()), *mounted, *variables, *limits, "--", *argv]
 
     def run(self, *argv: str) -> subprocess.CompletedProcess[str]:
-        """To its end: exit code and output."""
+        """Run a command to completion, and return its exit code and output."""
         return subprocess.run(
             self.command(*argv), stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=SECONDS_MAX
         )
 
     def output(self, *argv: str) -> str:
-        """Its standard output. AssertionError, with all that it said, where it fails."""
-        answer = self.run(*argv)
-        assert answer.returncode == 0, f"{argv} exited with {answer.returncode}:\n{answer.stdout}{answer.stderr}"
-        return answer.stdout
+        """Run a command and return its standard output. Raises AssertionError with all of its output if it fails."""
+        result = self.run(*argv)
+        assert result.returncode == 0, f"{argv} exited with {result.returncode}:\n{result.stdout}{result.stderr}"
+        return result.stdout
 
     @contextmanager
     def running(self, *argv: str) -> Iterator[subprocess.Popen[bytes]]:
-        """The process, which is killed at the end unless it has ended. Its log is a note of what fails meanwhile."""
+        """Start a process, and kill it when the block ends.
+
+        Its log is added as a note to any exception in the block.
+        """
         with tempfile.TemporaryFile() as log:
             process = subprocess.Popen(self.command(*argv), stdin=subprocess.DEVNULL, stdout=log, stderr=log)
             try:
@@ -83,13 +86,13 @@ class Container:
                 process.wait()
 
     def _files(self) -> str:
-        """A script that lays out the files under /mnt/root and runs its arguments there."""
+        """Return a script that mounts the container's files under /mnt/root and runs its arguments there."""
         upper = shlex.quote(str(self.layer)) if self.builds else "/mnt/upper"
         lines = [
             "mount -t tmpfs tmpfs /mnt",
             "mkdir /mnt/root /mnt/upper",
             f"upper={upper}",
-            'mkdir -p "$upper.work"',  # beside it, since it has to be on the same file system
+            'mkdir -p "$upper.work"',  # The work directory must be on the same file system.
             'mount -t overlay overlay -o "lowerdir=/,upperdir=$upper,workdir=$upper.work" /mnt/root',
             "mount --rbind /proc /mnt/root/proc; mount --rbind /dev /mnt/root/dev",
         ]
@@ -106,7 +109,7 @@ class Container:
 
 
 def _added(layer: Path, below: Path = Path()) -> Iterator[Path]:
-    """What a layer has beside this machine's files. The kernel takes no layer that lies within another one."""
+    """Yield the paths that a layer adds to this machine's files. The kernel rejects nested overlay layers."""
     for path in sorted((layer / below).iterdir()):
         inside = path.relative_to(layer)
         if path.is_dir() and not path.is_symlink() and (Path("/") / inside).is_dir():

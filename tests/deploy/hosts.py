@@ -1,4 +1,4 @@
-"""Machines with names of their own that reach one another and nothing else: network namespaces at one switch."""
+"""An isolated network of named hosts, built from network namespaces that are connected to one bridge."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from pathlib import Path
 from tests.e2e.member import DIES_WITH_US
 
 ADDRESS = "192.0.2.{}"
-"""Addresses that are for documentation, and that nobody has."""
+"""The address range that is reserved for documentation, which no real host uses."""
 
 _HOLD = ("unshare", "--net", "--", *DIES_WITH_US, "sh", "-euc", "ip link set lo up; echo up; exec sleep infinity")
 
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """One of them, while the network is there."""
+    """A host, which exists as long as its network does."""
 
     name: str
     names_file: Path
-    """The /etc/hosts of all."""
+    """The /etc/hosts file that all hosts share."""
     enter: tuple[str, ...]
-    """Begins a command that runs there."""
+    """The command prefix that runs a program in the host's network namespace."""
 
     def output(self, *command: str) -> str:
         """Run a local program in the host's network, with the names of all hosts, and return its output."""
@@ -36,7 +36,7 @@ class Host:
 
 @contextmanager
 def network(directory: Path, *names: Sequence[str]) -> Iterator[list[Host]]:
-    """A host for each list of names. `directory` is there, and gets a file."""
+    """Create one host for each list of names. The hosts file is written to `directory`, which must exist."""
     names_file = directory / "hosts"
     lines = [f"{ADDRESS.format(number)} {' '.join(each)}" for number, each in enumerate(names, 1)]
     names_file.write_text("\n".join(["127.0.0.1 localhost", "::1 localhost", *lines, ""]))
@@ -55,11 +55,11 @@ def network(directory: Path, *names: Sequence[str]) -> Iterator[list[Host]]:
 
 @contextmanager
 def _namespace() -> Iterator[int]:
-    """The process that keeps it."""
+    """Create a network namespace, and yield the ID of the process that keeps it alive."""
     with subprocess.Popen(_HOLD, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as holder:
         assert holder.stdout is not None
         try:
-            assert holder.stdout.readline() == b"up\n", "this machine allows no network namespaces"
+            assert holder.stdout.readline() == b"up\n", "this machine does not allow network namespaces"
             yield holder.pid
         finally:
             holder.kill()

@@ -1,5 +1,6 @@
-"""Builds an image as its Dockerfile says, without a container engine: on top of this machine's files and Python, which
-stand in for those of the base image.
+"""Builds an image from its Dockerfile without a container engine.
+
+This machine's files and Python stand in for the base image.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ PATH = f"{sys.base_prefix}/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin
 
 @dataclass(slots=True)
 class Image:
-    """The files that a stage adds, and how a container of it starts."""
+    """The files that a build stage adds, and the settings with which its containers start."""
 
     layer: Path
     environment: dict[str, str] = field(default_factory=lambda: {"PATH": PATH})
@@ -38,11 +39,11 @@ class Image:
     def container(
         self, environment: Mapping[str, str] | None = None, mounts: Sequence[Mount] = (), host: Host | None = None
     ) -> Container:
-        """One that runs with a read-only root, without any rights."""
+        """Return a container with a read-only root file system and no capabilities."""
         return Container(self.layer, {**self.environment, **(environment or {})}, self.user, mounts, host)
 
     def new_volume(self, directory: Path, target: str) -> Path:
-        """A new named volume, as the engine makes it for `target`: owner, mode and content are those of the image."""
+        """Create a named volume for `target`. As with Docker, its owner, mode and content come from the image."""
         shutil.copytree(self.layer / target.lstrip("/"), directory)
         found = (self.layer / target.lstrip("/")).stat()
         os.chown(directory, found.st_uid, found.st_gid)
@@ -50,12 +51,12 @@ class Image:
 
 
 def built(directory: Path) -> Image:
-    """The last stage of the Dockerfile."""
+    """Build the Dockerfile, and return its last stage."""
     stages: dict[str, Image] = {}
     image = Image(directory)
     for number, (instruction, rest) in enumerate(instructions(DOCKERFILE.read_text())):
         match instruction:
-            case "ARG":  # the version of Python: this machine's is taken
+            case "ARG":  # The argument is the Python version, and this machine's Python is used instead.
                 continue
             case "FROM":
                 image = Image(directory / f"stage{number}")
@@ -74,7 +75,7 @@ def built(directory: Path) -> Image:
 
 
 def instructions(text: str) -> Iterator[tuple[str, str]]:
-    """Each with what follows its name."""
+    """Yield the name and the arguments of each instruction."""
     lines = "\n".join(line for line in text.splitlines() if not line.startswith("#"))
     for line in lines.replace("\\\n", " ").splitlines():
         if line.strip():
@@ -83,19 +84,19 @@ def instructions(text: str) -> Iterator[tuple[str, str]]:
 
 
 def pip_settings() -> dict[str, str]:
-    """What tells pip where packages come from."""
+    """Return the environment variables that configure pip's package index."""
     return {name: value for name, value in os.environ.items() if name.startswith("PIP_") or name == "HOME"}
 
 
 def context() -> set[str]:
-    """The files that the engine gets to see: .dockerignore leaves out everything, and takes some back."""
+    """Return the files in the build context. The .dockerignore file excludes everything and then lists exceptions."""
     ignored = DOCKERFILE.with_name("Dockerfile.dockerignore").read_text().splitlines()
     assert "*" in ignored
     return tracked(*(line[1:] for line in ignored if line.startswith("!")))
 
 
 def _copy(image: Image, stages: Mapping[str, Image], words: list[str]) -> None:
-    """COPY [--from=STAGE] SOURCE... TARGET"""
+    """Execute `COPY [--from=STAGE] SOURCE... TARGET`."""
     *sources, target = [word for word in words if not word.startswith("--")]
     place = image.layer / os.path.join(image.directory, target).lstrip("/")
     if words[0].startswith("--from="):
@@ -113,7 +114,7 @@ def _copy(image: Image, stages: Mapping[str, Image], words: list[str]) -> None:
 
 def _below(source: str, names: Iterable[str]) -> list[str]:
     found = [name for name in names if name == source or name.startswith(f"{source}/")]
-    assert found, f"the engine does not get to see {source}"
+    assert found, f"{source} is not in the build context"
     return found
 
 
@@ -137,4 +138,4 @@ def _configure(image: Image, instruction: str, rest: str) -> None:
         case "EXPOSE":
             pass
         case _:
-            raise AssertionError(f"{instruction} is not known here")
+            raise AssertionError(f"unsupported instruction: {instruction}")

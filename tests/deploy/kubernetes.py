@@ -1,4 +1,4 @@
-"""The pods of deploy/kubernetes, and what cert-manager and the kubelet make of the manifests for them."""
+"""Emulates what cert-manager and the kubelet create from the manifests in deploy/kubernetes."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ Manifest = dict[str, Any]
 
 
 def manifests() -> list[Manifest]:
-    """All that `kubectl apply --kustomize` would apply."""
+    """Return every manifest that `kubectl apply --kustomize` would apply."""
     return [
         each for name in kustomization()["resources"] for each in yaml.safe_load_all((DIRECTORY / name).read_text())
     ]
 
 
 def kustomization() -> Manifest:
-    """What binds the files together."""
+    """Return the contents of kustomization.yaml."""
     document: Manifest = yaml.safe_load((DIRECTORY / "kustomization.yaml").read_text())
     return document
 
@@ -56,7 +56,7 @@ def _append(manifest: Manifest, operation: Manifest) -> None:
 
 
 class Secrets:
-    """What cert-manager makes of the Certificates, a directory each."""
+    """The Secrets that cert-manager would create for the Certificates, each stored as a directory."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -91,7 +91,7 @@ class Secrets:
 
 
 class Pods:
-    """Those of the StatefulSet."""
+    """The pods of the StatefulSet."""
 
     def __init__(self, image: Image, directory: Path, *components: str) -> None:
         self.spec: Manifest = named("StatefulSet", "ostraka", *components)["spec"]
@@ -120,7 +120,7 @@ class Pods:
         shutil.rmtree(self._directory / pod)
 
     def container(self, pod: str, host: Host) -> Container:
-        """With the pod's volumes; new ones where it has had none before."""
+        """Return the container of a pod. Its volumes are created if they do not exist yet."""
         return self._container(self.spec["template"]["spec"], pod, host)
 
     def backup_container(self, template: Manifest, host: Host) -> Container:
@@ -158,7 +158,8 @@ class Pods:
         if "projected" in volume:
             self._project(volume["projected"], directory, group)
         elif not directory.exists():
-            (directory / "lost+found").mkdir(mode=0o700, parents=True)  # of a new file system, for root alone
+            # As on a new file system, only root can read it.
+            (directory / "lost+found").mkdir(mode=0o700, parents=True)
             os.chown(directory, 0, group)
             directory.chmod(0o2775)
         return Mount(mount["mountPath"], directory, writable=not mount.get("readOnly"))

@@ -39,13 +39,13 @@ GIVEN = {
     "tls.client_ca": "/etc/ostraka/client-ca.crt",
     "access.admin_token_file": "/etc/ostraka/admin.token",
 }
-"""What the example sets. All else has its default."""
+"""The settings that the example sets. All others keep their defaults."""
 
 _DEFAULT = re.compile(r"^#(?=\S)", re.MULTILINE)
 
 
 def rendered() -> str:
-    """What the file has to hold."""
+    """Return the expected contents of the file."""
     of_section = {section: list(settings) for section, settings in groupby(Config.describe(), _section)}
     parts = [HEAD, *_settings(of_section.pop("")), _members()]
     for section, settings in of_section.items():
@@ -54,7 +54,7 @@ def rendered() -> str:
 
 
 def with_defaults(text: str) -> str:
-    """The file with every line in force."""
+    """Return the file with every default setting uncommented."""
     return _DEFAULT.sub("", text)
 
 
@@ -84,4 +84,4 @@ def _comment(text: str) -> str:
 def _toml(value: object, setting: Setting) -> str:
     if value is None:
         value = "off" if setting.about.default == "off" else ""
-    return json.dumps(value)  # texts, numbers and lists of them are written the same in TOML
+    return json.dumps(value)  # JSON and TOML have the same syntax for strings, numbers and lists of them.

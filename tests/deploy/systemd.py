@@ -1,7 +1,7 @@
-"""The unit of deploy/systemd, and what it forbids a node, held against what a node does.
+"""Checks a node's system calls against the restrictions of the unit in deploy/systemd.
 
-Only a running systemd enforces SystemCallFilter=, RestrictAddressFamilies= and MemoryDenyWriteExecute=. strace tells of
-the calls that it would refuse.
+Only a running systemd enforces SystemCallFilter=, RestrictAddressFamilies= and MemoryDenyWriteExecute=. The tests use
+strace instead to find the calls that systemd would reject.
 """
 
 from __future__ import annotations
@@ -20,35 +20,35 @@ FILE = ROOT / "deploy" / "systemd" / "ostraka.service"
 BACKUP = FILE.with_name("ostraka-backup.service")
 
 TRACE = "/trace"
-"""Where the traced process finds the file for its trace."""
+"""The path of the trace file inside the container."""
 
-JUDGED = {"mmap", "mprotect", "pkey_mprotect", "socket"}
-"""Calls that are allowed with some arguments."""
+CONDITIONAL = {"mmap", "mprotect", "pkey_mprotect", "socket"}
+"""The system calls that are allowed only with certain arguments."""
 
 
 def setting(name: str, unit: Path = FILE) -> str:
-    """What the unit has for it, on one or more lines."""
+    """Return the value of a unit's setting, which may be spread over several lines."""
     values = re.findall(rf"^{name}=(.*)$", unit.read_text(), re.MULTILINE)
     assert values, f"the unit has no {name}="
     return " ".join(values)
 
 
 def tracing() -> list[str]:
-    """Begins the command of a process whose calls are to be judged. Its process id stays its own (-D)."""
-    silent = ",".join(f"?{name}" for name in sorted(_allowed() - JUDGED))
+    """Return the command prefix that traces a process's system calls. With -D, the process keeps its ID."""
+    silent = ",".join(f"?{name}" for name in sorted(_allowed() - CONDITIONAL))
     options = ("-D", "-f", "--seccomp-bpf", "-qq", "-e", "signal=none")
     return [tool("strace"), *options, "-e", f"trace=!{silent}", "-o", TRACE]
 
 
-def refused(trace: str) -> list[str]:
-    """The calls that systemd would refuse."""
-    assert "socket(" in trace, "a node that did nothing proves nothing"
+def forbidden_calls(trace: str) -> list[str]:
+    """Return the traced calls that systemd would reject."""
+    assert "socket(" in trace, "the trace must show that the node was active"
     return [line for line in trace.splitlines() if not _is_allowed(line)]
 
 
 def _is_allowed(line: str) -> bool:
     if "resumed>" in line:
-        return True  # it is judged by its beginning
+        return True  # The line on which the call started has already been checked.
     call = re.match(r"\d+ +(\w+)", line)
     assert call, line
     if call[1] == "socket":
@@ -56,13 +56,13 @@ def _is_allowed(line: str) -> bool:
         return family is not None and family[0] in setting("RestrictAddressFamilies").split()
     if call[1] == "mmap":
         return not {"PROT_WRITE", "PROT_EXEC"} <= set(re.findall(r"PROT_\w+", line))
-    return call[1] in JUDGED and "PROT_EXEC" not in line
+    return call[1] in CONDITIONAL and "PROT_EXEC" not in line
 
 
 def _allowed() -> set[str]:
-    """What `@group ...` allows and, on a line with a tilde, `~@group ...` does not take back."""
-    allowed, _, taken = setting("SystemCallFilter").partition("~")
-    return set(_calls(allowed)) - set(_calls(taken))
+    """Return the system calls that `@group ...` allows, except those that a `~@group ...` line denies."""
+    allowed, _, denied = setting("SystemCallFilter").partition("~")
+    return set(_calls(allowed)) - set(_calls(denied))
 
 
 def _calls(names: str) -> Iterator[str]:

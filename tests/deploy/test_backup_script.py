@@ -57,7 +57,7 @@ def test_the_new_backup_is_kept_although_another_has_a_later_date(backups: Path)
 
 
 @pytest.mark.parametrize("wrong", ["99990101T030000Z", "19700101T030000Z"])
-def test_a_backup_with_a_wrong_date_is_deleted_in_its_turn(backups: Path, wrong: str) -> None:
+def test_a_backup_with_a_wrong_date_is_deleted_in_creation_order(backups: Path, wrong: str) -> None:
     dates, clock = [wrong, "20300101T030000Z", "20300102T030000Z"], backups.parent / "date"
     for number, date in enumerate(dates):
         clock.write_text(f"#!/bin/sh\necho {date}\n")

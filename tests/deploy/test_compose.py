@@ -1,4 +1,4 @@
-"""deploy/compose.yaml brings up a cluster with certificates of its own, and Prometheus finds it."""
+"""deploy/compose.yaml starts a cluster with its own certificates, and Prometheus scrapes it."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ NODES = ("n1", "n2", "n3")
 SERVICES = ("certs", *NODES, "prometheus")
 NOBODY = 65534
 PROMETHEUS = ("--config.file=/etc/prometheus/prometheus.yml", "--storage.tsdb.path=/prometheus")
-"""The command of its image, which the file leaves as it is."""
+"""The default command of the Prometheus image, which the file does not override."""
 
 
-def test_its_services_form_a_monitored_cluster_that_survives_a_lost_volume(image: Image, tmp_path: Path) -> None:
+def test_the_services_form_a_monitored_cluster_that_survives_a_lost_volume(image: Image, tmp_path: Path) -> None:
     with network(tmp_path, *([name] for name in SERVICES)) as hosts:
         project = compose.Project(image, tmp_path, dict(zip(SERVICES, hosts, strict=True)))
         project.container("certs").output(*project.command("certs"))
@@ -36,11 +36,11 @@ def test_its_services_form_a_monitored_cluster_that_survives_a_lost_volume(image
             running.start(_node(project, "n2"))
             running.until_ready()
             project.container("n1").output(*image.healthcheck)
-            _watch(project, tmp_path)
+            _scrape(project, tmp_path)
 
 
-def test_the_files_that_it_mounts_are_there() -> None:
-    """An engine would make directories in their place."""
+def test_the_mounted_files_exist() -> None:
+    """A container engine would create a directory in place of a missing file."""
     volumes = [volume for service in compose.read()["services"].values() for volume in service.get("volumes", ())]
     sources = [source for source in (volume.partition(":")[0] for volume in volumes) if source.startswith("/")]
     assert sources
@@ -62,8 +62,8 @@ def _node(project: compose.Project, name: str) -> Node:
     return Node(container, project.command(name), container, ready)
 
 
-def _watch(project: compose.Project, directory: Path) -> None:
-    """With this machine's Prometheus in place of that of the image."""
+def _scrape(project: compose.Project, directory: Path) -> None:
+    """Run Prometheus until it has scraped every node. This machine's Prometheus replaces that of the image."""
     (directory / "prometheus").mkdir()
     os.chown(directory / "prometheus", NOBODY, NOBODY)
     service = project.container("prometheus")
@@ -72,9 +72,9 @@ def _watch(project: compose.Project, directory: Path) -> None:
     )
     (directory / "no-layer").mkdir()
 
-    async def finds_all() -> bool:
-        answer = container.run(tool("promtool"), "query", "instant", "http://localhost:9090", "count(up == 1)")
-        return f"=> {len(NODES)} @" in answer.stdout
+    async def has_scraped_all() -> bool:
+        result = container.run(tool("promtool"), "query", "instant", "http://localhost:9090", "count(up == 1)")
+        return f"=> {len(NODES)} @" in result.stdout
 
     with container.running(tool("prometheus"), *PROMETHEUS):
-        asyncio.run(until(finds_all, "Prometheus finds every node"))
+        asyncio.run(until(has_scraped_all, "Prometheus finds every node"))

@@ -1,4 +1,4 @@
-"""The manifests of deploy/kubernetes are valid, and the pods that they describe become a cluster."""
+"""The manifests of deploy/kubernetes are valid, and their pods form a cluster."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from tests.e2e.harness import tool, until
 from tests.e2e.member import DIES_WITH_US
 from tests.e2e.prometheus import OFFERED
 
-OF_CERT_MANAGER = "cert-manager.io/v1"
-"""Whose resources Kubernetes knows only where it is installed."""
+CERT_MANAGER_API = "cert-manager.io/v1"
+"""The API version of the resources that exist only if cert-manager is installed."""
 README = (kubernetes.DIRECTORY.parent / "README.md").read_text()
 BACKUP_JOB = kubernetes.named("CronJob", "ostraka-backup")["spec"]["jobTemplate"]["spec"]["template"]
 BACKUP_SHELL = kubernetes.named("Deployment", "ostraka-backup-shell")["spec"]["template"]
@@ -33,7 +33,7 @@ BACKUP_SHELL = kubernetes.named("Deployment", "ostraka-backup-shell")["spec"]["t
 
 @pytest.mark.parametrize(
     "manifest",
-    [each for each in kubernetes.manifests() if each["apiVersion"] != OF_CERT_MANAGER],
+    [each for each in kubernetes.manifests() if each["apiVersion"] != CERT_MANAGER_API],
     ids=lambda each: f"{each['kind']}-{each['metadata']['name']}",
 )
 def test_a_manifest_is_valid(manifest: kubernetes.Manifest) -> None:
@@ -47,7 +47,7 @@ def test_every_file_is_applied() -> None:
 
 @pytest.mark.long
 @pytest.mark.e2e
-def test_its_pods_are_scraped_and_backed_up_with_access_control_on(image: Image, tmp_path: Path) -> None:
+def test_pods_are_scraped_and_backed_up_with_access_control_on(image: Image, tmp_path: Path) -> None:
     pods = kubernetes.Pods(image, tmp_path)
     names = pods.names()
     with network(tmp_path, *([name, pods.domain(name), pods.service_domain()] for name in names)) as hosts:
@@ -102,7 +102,7 @@ def test_a_backup_pod_is_isolated_and_is_not_counted_as_a_node(template: kuberne
 
 @pytest.mark.long
 @pytest.mark.e2e
-def test_a_pod_without_its_volume_replaces_itself_and_a_further_pod_joins_and_leaves(
+def test_a_pod_without_its_volume_replaces_itself_and_an_extra_pod_joins_and_leaves(
     image: Image, tmp_path: Path
 ) -> None:
     pods = kubernetes.Pods(image, tmp_path)
@@ -277,7 +277,7 @@ def _scrape(pods: kubernetes.Pods, host: Host, directory: Path) -> None:
 
 
 def _probe(pods: kubernetes.Pods, name: str, kind: str = "readinessProbe") -> list[str]:
-    """As the kubelet asks: whoever signed the certificate."""
+    """Return a command that runs a probe as the kubelet does, without verifying the certificate."""
     probe = pods.main[kind]["httpGet"]
     (port,) = (each["containerPort"] for each in pods.main["ports"] if each["name"] == probe["port"])
     url = f"{probe['scheme'].lower()}://{pods.domain(name)}:{port}{probe['path']}"

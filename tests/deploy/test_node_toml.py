@@ -1,4 +1,4 @@
-"""The example of a node's configuration has every setting, and works as it stands."""
+"""The example configuration lists every setting, and is valid without changes."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ def test_the_example_is_up_to_date(request: pytest.FixtureRequest) -> None:
     assert node_toml.FILE.read_text() == node_toml.rendered(), "run this test with --rewrite"
 
 
-def test_its_defaults_are_the_node_s(tmp_path: Path) -> None:
-    """So whoever takes the `#` away changes nothing."""
+def test_the_commented_defaults_match_the_real_defaults(tmp_path: Path) -> None:
+    """Uncommenting a setting therefore changes nothing."""
     everything = tmp_path / "node.toml"
     everything.write_text(node_toml.with_defaults(node_toml.FILE.read_text()))
-    as_it_stands = Config.from_sources(node_toml.FILE, {}, {})
-    assert as_it_stands.require_tls
-    assert Config.from_sources(everything, {}, {}) == as_it_stands
+    unmodified = Config.from_sources(node_toml.FILE, {}, {})
+    assert unmodified.require_tls
+    assert Config.from_sources(everything, {}, {}) == unmodified

@@ -1,5 +1,4 @@
-"""Servers that are set up as deploy/README.md says. The unit brings up nodes, and leaves them little that they do not
-need."""
+"""Sets up servers as deploy/README.md describes. The unit must start nodes and grant them minimal privileges."""
 
 from __future__ import annotations
 
@@ -26,7 +25,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.first]
 
 UNITS = [f"/etc/systemd/system/{path.name}" for path in sorted(systemd.FILE.parent.iterdir())]
 EXPOSURE_MAX = 1.1
-"""Of 10, as `systemd-analyze security` counts."""
+"""The highest acceptable score from `systemd-analyze security`, whose scale ends at 10."""
 SERVERS = {"n1": "db1", "n2": "db2", "n3": "db3"}
 CLIENT = {
     "PATH": f"/opt/ostraka/bin:{PATH}",
@@ -39,27 +38,27 @@ CLIENT = {
 
 @dataclass(frozen=True, slots=True)
 class Server:
-    """What all servers have after the first steps."""
+    """The state that all servers share after the installation steps."""
 
     layer: Path
     checkout: Mount
     user: str
     configure: str
-    """The step that differs: the one for n1."""
+    """The commands that differ between servers, as written for n1."""
     form: str
     """The steps that set up the operator's shell, form the cluster and check it."""
     turn_on_access_control: str
 
 
 @pytest.mark.parametrize("unit", [systemd.FILE, systemd.BACKUP], ids=lambda unit: unit.name)
-def test_a_service_is_exposed_to_little(unit: Path) -> None:
-    told = output(tool("systemd-analyze"), "security", "--offline=true", "--no-pager", str(unit))
-    exposure = re.search(r"Overall exposure level for \S+: ([\d.]+)", told)
+def test_a_service_has_a_low_exposure_score(unit: Path) -> None:
+    report = output(tool("systemd-analyze"), "security", "--offline=true", "--no-pager", str(unit))
+    exposure = re.search(r"Overall exposure level for \S+: ([\d.]+)", report)
     assert exposure
     assert float(exposure[1]) <= EXPOSURE_MAX
 
 
-def test_servers_become_a_cluster_that_does_nothing_which_the_unit_forbids(tmp_path: Path) -> None:
+def test_servers_form_a_cluster_and_make_no_forbidden_system_call(tmp_path: Path) -> None:
     if os.geteuid() != 0:
         pytest.skip("only root can set up a server: run it as root")
     server = _set_up(tmp_path)
@@ -86,7 +85,7 @@ def test_servers_become_a_cluster_that_does_nothing_which_the_unit_forbids(tmp_p
             assert "backup" in nodes[0].container.output(*emergency, "--endpoints=db1", "user", "list")
             assert "denied" not in nodes[0].container.output(*emergency, "--endpoints=db1", "status")
             _back_up(server, tmp_path / "backup", hosts[1])
-    assert systemd.refused(trace.read_text()) == []
+    assert systemd.forbidden_calls(trace.read_text()) == []
 
 
 @pytest.mark.parametrize(
@@ -98,16 +97,16 @@ def test_servers_become_a_cluster_that_does_nothing_which_the_unit_forbids(tmp_p
         "mprotect(0x7f0000000000, 4096, PROT_READ|PROT_EXEC <unfinished ...>",
     ],
 )
-def test_what_the_unit_forbids_is_found(call: str) -> None:
-    fine = "8 socket(AF_INET, SOCK_STREAM, IPPROTO_IP) = 4"
-    assert systemd.refused(f"{fine}\n7 {call}\n") == [f"7 {call}"]
+def test_a_forbidden_system_call_is_detected(call: str) -> None:
+    allowed = "8 socket(AF_INET, SOCK_STREAM, IPPROTO_IP) = 4"
+    assert systemd.forbidden_calls(f"{allowed}\n7 {call}\n") == [f"7 {call}"]
 
 
 def _set_up(directory: Path) -> Server:
-    """By the commands of deploy/README.md."""
+    """Set up a server with the commands in deploy/README.md."""
     install, certs, configure, start, form, check, token, install_token, turn_on = _documented_commands("Servers")
     install_backup, _ = _documented_commands("Backups with systemd")
-    assert start.startswith("systemctl "), "which only a running systemd obeys"
+    assert start.startswith("systemctl "), "the skipped step must be the one that needs a running systemd"
     layer = directory / "layer"
     layer.mkdir()
     layer.chmod(0o755)
@@ -132,7 +131,7 @@ def _user(layer: Path, unit: Path) -> str:
 
 def _back_up(server: Server, directory: Path, host: Host) -> None:
     """Run the backup unit's command, and check its result and its system calls."""
-    for name in ("SystemCallFilter", "RestrictAddressFamilies"):  # The trace is judged by the node's unit.
+    for name in ("SystemCallFilter", "RestrictAddressFamilies"):  # The trace is checked against the node's unit.
         assert systemd.setting(name, systemd.BACKUP) == systemd.setting(name)
     user, state, trace = _user(server.layer, systemd.BACKUP), directory / "state", directory / "trace"
     state.mkdir(mode=0o700, parents=True)
@@ -147,14 +146,14 @@ def _back_up(server: Server, directory: Path, host: Host) -> None:
     machine.output(*systemd.tracing(), *command)
     (backup,) = state.glob("*.db")
     assert "hello" in machine.output("ostraka", "backup", "query", f"{target}/{backup.name}", "select * from kv_text")
-    assert systemd.refused(trace.read_text()) == []
+    assert systemd.forbidden_calls(trace.read_text()) == []
 
 
 def _verify(server: Server) -> None:
-    """AssertionError where systemd does not take the unit as it was installed."""
+    """Raise AssertionError if systemd rejects the installed units."""
     machine = Container(server.layer, {"PATH": PATH}, mounts=[Mount("/tmp")])
-    answer = machine.run(tool("systemd-analyze"), "verify", *UNITS)
-    assert (answer.returncode, answer.stdout, answer.stderr) == (0, "", "")
+    result = machine.run(tool("systemd-analyze"), "verify", *UNITS)
+    assert (result.returncode, result.stdout, result.stderr) == (0, "", "")
 
 
 def _ready(host: str) -> list[str]:
@@ -162,7 +161,7 @@ def _ready(host: str) -> list[str]:
 
 
 def _machine(server: Server, directory: Path, name: str, host: Host) -> Container:
-    """The server of a node, after its own steps."""
+    """Run the configuration steps for one node, and return its server."""
     etc, state = directory / name / "etc", directory / name / "state"
     etc.mkdir(parents=True)
     state.mkdir(mode=0o700)
@@ -181,7 +180,7 @@ def _machine(server: Server, directory: Path, name: str, host: Host) -> Containe
 
 
 def _configuration(name: str) -> str:
-    """The example, which is for n1, with what differs on the others."""
+    """Return the example configuration, which is written for n1, adapted to the given node."""
     text = node_toml.FILE.read_text().replace('node = "n1"', f'node = "{name}"', 1)
     text = text.replace("/etc/ostraka/n1.", f"/etc/ostraka/{name}.")
     return re.sub(r'^(advertise_\w+ = ")db1', rf"\g<1>{SERVERS[name]}", text, flags=re.MULTILINE)
