@@ -1,1 +1,1 @@
-"""Tests of etcd's API. This file makes the directory a pytest package, so that its servers and clients end with it."""
+"""Tests of etcd's API. This file makes the directory a pytest package, which scopes its servers and clients."""

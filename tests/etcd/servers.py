@@ -64,7 +64,7 @@ def running_etcd(directory: Path) -> Iterator[str]:
             "initial-advertise-peer-urls": peer,
         }
         command = [*DIES_WITH_US, tool("etcd"), *(f"--{name}={value}" for name, value in settings.items())]
-        # etcd 3.4 starts on ARM processors only if this variable names the architecture.
+        # etcd 3.4 starts on ARM CPUs only if this variable names the architecture.
         variables = without_etcd_settings() | {"ETCD_UNSUPPORTED_ARCH": "arm64"}
         with subprocess.Popen(command, env=variables, stdout=log_file, stderr=log_file) as process:
             try:
