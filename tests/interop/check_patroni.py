@@ -54,7 +54,7 @@ class Member:
         return self._programs.output("psql", "--no-psqlrc", "--tuples-only", "--no-align", "-c", statement, self._url)
 
     def crash(self) -> None:
-        """Kill Patroni, so that it cannot give up its lease, and stop PostgreSQL without a checkpoint."""
+        """Kill Patroni, so that it cannot release its lease, and stop PostgreSQL without a checkpoint."""
         kill(self._process)
         pid_file = self._programs.directory / self.name / "postmaster.pid"
         with suppress(FileNotFoundError, ProcessLookupError):
