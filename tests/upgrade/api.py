@@ -1,4 +1,4 @@
-"""The gRPC API of one node, as a program uses it that has no SDK."""
+"""Calls the gRPC API of one node directly, as a program without the SDK would."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ TIMEOUT_S = 20.0
 
 
 class Api:
-    """Calls to the node at `endpoint`, one after the other. Raises grpc.RpcError where it does not answer."""
+    """Makes sequential calls to the node at `endpoint`. Raises grpc.RpcError if the node does not respond."""
 
     def __init__(self, endpoint: str) -> None:
         self._channel = grpc.insecure_channel(endpoint)
@@ -35,29 +35,29 @@ class Api:
         self._channel.close()
 
     def status(self) -> cluster_pb2.StatusResponse:
-        """What the node says of itself."""
+        """Return the node's status."""
         return self._cluster.Status(cluster_pb2.StatusRequest(), timeout=TIMEOUT_S)
 
     def command(self, command: Command) -> Reply:
-        """The reply to one command, also where it is an error."""
+        """Send one command and return its reply, even if that is an error."""
         call = Call(id=1, timeout_ms=int(TIMEOUT_S * 1000), command=command)
         (response,) = self._exchange.Exchange(iter([ExchangeRequest(calls=[call])]), timeout=TIMEOUT_S)
         (reply,) = response.replies
         return reply
 
-    def own_range(self, request: RangeRequest) -> Reply:
-        """A range over all keys, from the state that the node itself has."""
+    def local_range(self, request: RangeRequest) -> Reply:
+        """Read a range that extends to the last key from the node's local state."""
         request.strength = common_pb2.SERIALIZABLE
         request.key = request.key or b"\0"
         request.range_end = b"\0"
         return self.command(Command(range=request))
 
-    def own_rows(self, revision: int) -> Iterator[KeyValue]:
-        """All rows of a revision, from the same state. AssertionError where the revision cannot be read."""
+    def local_rows(self, revision: int) -> Iterator[KeyValue]:
+        """Yield all rows at a revision from the node's local state. Raises AssertionError if it is unreadable."""
         request = RangeRequest(revision=revision)
         more = True
         while more:
-            reply = self.own_range(request)
+            reply = self.local_range(request)
             assert reply.HasField("range"), reply
             yield from reply.range.kvs
             more = reply.range.more

@@ -1,7 +1,7 @@
-"""What a cluster holds whose data directories are kept, and all that its nodes tell of it.
+"""The contents of the stored single-shard clusters.
 
-`fill` writes it in stages: rows of many kinds, overwritten, deleted, and compacted in part. `seen` is what must be
-found again: by every later release, on every node.
+`fill` writes rows of many kinds in stages, and then overwrites, deletes and compacts some of them. `seen` returns the
+data that every later release must find again on every node.
 """
 
 from __future__ import annotations
@@ -25,10 +25,12 @@ Json = dict[str, Any]
 
 ROWS = 400
 STAGE_SECONDS = 1.1
-"""Times lead to revisions by the second: so far apart are the stages."""
+"""The pause between stages. Timestamps map to revisions with a resolution of one second."""
 EVERY_BYTE = bytes(range(256))
 LONG_VALUE = EVERY_BYTE * 3600
-"""Of 900 KiB: the answer with two of them is too long to be kept for a session, one with four for any answer."""
+"""A value of 900 KiB. A response with two of them is too large to store in a session, and one with four exceeds the
+size limit for responses.
+"""
 ODD_ROWS = {
     b"\0": b"",
     b"\xff\xfe is not UTF-8": b"\xff",
@@ -42,14 +44,14 @@ ODD_ROWS = {
 
 
 class Stage(NamedTuple):
-    """Which revision the shard had come to, and when."""
+    """The shard's revision and the time at the end of a stage."""
 
     revision: int
     unix_ms: int
 
 
 async def fill(client: Client) -> list[Stage]:
-    """Write it all. The first stage is compacted, the others can be read."""
+    """Write all stages. The first is compacted, and the others remain readable."""
     stages = []
     for number, write in enumerate((_many_rows, _odd_rows, _overwrite, _transactions)):
         await write(client)
@@ -61,12 +63,12 @@ async def fill(client: Client) -> list[Stage]:
 
 
 async def stage(client: Client) -> Stage:
-    """The stage that was just reached."""
+    """Return the stage that has just ended."""
     return Stage((await client.read("any")).revision, int(time() * 1000))
 
 
 async def _many_rows(client: Client) -> None:
-    """All at the same time, so that log entries hold many of them."""
+    """Write the rows concurrently, so that each log entry holds many of them."""
     await asyncio.gather(*(client.put(f"row/{number:03}", f"first {number}") for number in range(ROWS)))
 
 
@@ -76,7 +78,7 @@ async def _odd_rows(client: Client) -> None:
 
 
 async def _overwrite(client: Client) -> None:
-    await _odd_rows(client)  # the log goes on in a second segment
+    await _odd_rows(client)  # This makes the log continue in a second segment.
     for time_ in range(3):
         await asyncio.gather(*(client.put(f"row/{number:03}", f"again {time_}") for number in range(time_, ROWS, 3)))
     await client.delete(b"\0")
@@ -91,7 +93,7 @@ async def _transactions(client: Client) -> None:
 
 
 def seen(api: Api, stages: Sequence[Stage]) -> Json:
-    """What a node tells of every stage, by its revision and by its time, out of the state that it has itself."""
+    """Read every stage from a node's local state, both by revision and by time."""
     return {
         "by revision": {str(stage.revision): _rows(api, stage.revision) for stage in stages},
         "by time": {str(stage.unix_ms): _count(api, stage.unix_ms, stages[-1].revision) for stage in stages},
@@ -99,9 +101,9 @@ def seen(api: Api, stages: Sequence[Stage]) -> Json:
 
 
 def _rows(api: Api, revision: int) -> object:
-    """All rows as of a revision, or why they cannot be read."""
-    reply = api.own_range(RangeRequest(revision=revision, min_revision=revision, limit=1))
-    return answer(reply) if reply.HasField("error") else list(map(_row, api.own_rows(revision)))
+    """Return all rows at a revision, or the error if they cannot be read."""
+    reply = api.local_range(RangeRequest(revision=revision, min_revision=revision, limit=1))
+    return normalized(reply) if reply.HasField("error") else list(map(_row, api.local_rows(revision)))
 
 
 def _row(kv: KeyValue) -> list[object]:
@@ -110,19 +112,21 @@ def _row(kv: KeyValue) -> list[object]:
 
 
 def _count(api: Api, unix_ms: int, last_revision: int) -> object:
-    """Which revision a time leads to, and how many rows it has; or why it cannot be read."""
-    reply = api.own_range(RangeRequest(at_unix_ms=unix_ms, min_revision=last_revision, count_only=True))
-    return answer(reply) if reply.HasField("error") else [reply.range.read_revision, reply.range.count]
+    """Return the revision at a given time and its number of rows, or the error if it cannot be read."""
+    reply = api.local_range(RangeRequest(at_unix_ms=unix_ms, min_revision=last_revision, count_only=True))
+    return normalized(reply) if reply.HasField("error") else [reply.range.read_revision, reply.range.count]
 
 
-def answer(reply: Reply) -> Json:
-    """A reply without who gave it and under which ballot, and without the words of an error, and what only later
-    releases say of it."""
+def normalized(reply: Reply) -> Json:
+    """Return a reply as JSON data that can be compared between releases.
+
+    The node, the ballot, the text of an error and the error details that only later releases set are removed.
+    """
     fields: Json = MessageToDict(reply)
     del fields["id"]
     for result in fields.values():
         result.pop("message", None)
         result.get("detail", {}).pop("neverDone", None)
-        for who in ("node", "ballotRound"):
-            result.get("header", {}).pop(who, None)
+        for name in ("node", "ballotRound"):
+            result.get("header", {}).pop(name, None)
     return fields

@@ -23,12 +23,12 @@ from tests.e2e.packages import build
 from tests.repo.sources import ROOT
 from tests.upgrade import administered, releases, sharded
 from tests.upgrade.api import Api
-from tests.upgrade.contents import Json, answer, fill, seen, stage
+from tests.upgrade.contents import Json, fill, normalized, seen, stage
 from tests.upgrade.sessions import commands
 
 GIT = ("git", "-C", str(ROOT))
 SETTINGS = "\n[log]\nsegment_bytes = 9437184\nretain_entries = 20\n"
-"""A small log, which is truncated soon."""
+"""Settings for a small log, which is truncated early."""
 
 
 def main() -> None:
@@ -38,14 +38,14 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="ostraka-generate-") as name:
         directory = Path(name)
         wheel = build(_checkout(commit, directory / "project"), directory / "dist").wheel
-        begins = releases.install(wheel, directory / "installed")
+        prefix = releases.install(wheel, directory / "installed")
         archives = [
-            asyncio.run(_keep(directory / f"{end}-{size}", begins, size, killed=end == "killed"))
+            asyncio.run(_archive_cluster(directory / f"{end}-{size}", prefix, size, killed=end == "killed"))
             for size in (1, 3)
             for end in ("stopped", "killed")
         ]
-        archives.append(asyncio.run(keep_sharded(directory / "sharded", begins)))
-        archives += asyncio.run(keep_administered(directory / "administered", begins))
+        archives.append(asyncio.run(_archive_sharded(directory / "sharded", prefix)))
+        archives += asyncio.run(_archive_administered(directory / "administered", prefix))
         folder = releases.folder(releases.level_of(directory / "stopped-1" / "n1" / "data"))
         folder.mkdir()
         for file in (wheel, *archives):
@@ -60,15 +60,17 @@ def _checkout(commit: str, directory: Path) -> Path:
     return directory
 
 
-async def _keep(directory: Path, begins: tuple[str, ...], size: int, *, killed: bool) -> Path:
-    """The archive of a cluster that was filled, and then stopped or killed."""
-    with configured(directory, size=size, wrapper=lambda node: begins, settings=SETTINGS) as cluster:
+async def _archive_cluster(directory: Path, prefix: tuple[str, ...], size: int, *, killed: bool) -> Path:
+    """Fill a cluster, stop or kill it, and return its archive."""
+    with configured(directory, size=size, wrapper=lambda node: prefix, settings=SETTINGS) as cluster:
         cluster.start()
         async with cluster.client(timeout=20.0) as client:
             await cluster.until_ready(client)
             contents = await _fill(cluster, client)
             if killed:
-                assert all(each.checkpoint_slot < each.applied_slot for each in _replicas(cluster)), "flushed just now"
+                assert all(each.checkpoint_slot < each.applied_slot for each in _replicas(cluster)), (
+                    "the log must be ahead of the store"
+                )
                 cluster.kill()
             else:
                 assert set(cluster.terminate().values()) == {0}
@@ -77,9 +79,9 @@ async def _keep(directory: Path, begins: tuple[str, ...], size: int, *, killed: 
     return archive
 
 
-async def keep_sharded(directory: Path, begins: tuple[str, ...]) -> Path:
+async def _archive_sharded(directory: Path, prefix: tuple[str, ...]) -> Path:
     """Return the archive of a cluster with the contents of `sharded.py`."""
-    with configured(directory, wrapper=lambda node: begins) as cluster:
+    with configured(directory, wrapper=lambda node: prefix) as cluster:
         cluster.start()
         async with cluster.client(timeout=20.0) as client:
             await cluster.until_ready(client)
@@ -89,12 +91,12 @@ async def keep_sharded(directory: Path, begins: tuple[str, ...]) -> Path:
     return archive
 
 
-async def keep_administered(directory: Path, begins: tuple[str, ...]) -> list[Path]:
+async def _archive_administered(directory: Path, prefix: tuple[str, ...]) -> list[Path]:
     """Return the archives of a cluster with the contents of `administered.py`: killed, stopped, and its backup."""
     killed, stopped, backup = map(directory.with_name, (*administered.ARCHIVES, administered.BACKUP))
-    with configured(directory, wrapper=lambda node: begins, etcd=True) as cluster:
+    with configured(directory, wrapper=lambda node: prefix, etcd=True) as cluster:
         cluster.start()
-        contents = await administered.fill(cluster, begins, directory / "backup" / "backup.db")
+        contents = await administered.fill(cluster, prefix, directory / "backup" / "backup.db")
         data = {member.name: member.node.directory / "data" for member in cluster}
         cluster.kill()
         releases.pack(killed, data, contents)
@@ -109,9 +111,12 @@ async def keep_administered(directory: Path, begins: tuple[str, ...]) -> list[Pa
 
 
 async def _fill(cluster: Cluster, client: Client) -> Json:
-    """What is to be found in the end. Of several nodes one is away at first: it has its state by snapshot."""
-    away = list(cluster)[2:]
-    for member in away:
+    """Fill a cluster, and return its expected contents.
+
+    In a cluster of three, one node is down at first, so that it catches up from a snapshot.
+    """
+    absent = list(cluster)[2:]
+    for member in absent:
         member.kill()
     stages = await fill(client)
 
@@ -120,12 +125,12 @@ async def _fill(cluster: Cluster, client: Client) -> Json:
         return truncated and all(each.checkpoint_slot == each.applied_slot for each in _replicas(cluster))
 
     async def installed() -> bool:
-        return all("snapshot installed" in member.log_text() for member in away)
+        return all("snapshot installed" in member.log_text() for member in absent)
 
-    await until(checkpointed, "all that was applied is in the stores, and the logs are truncated")
-    for member in away:
+    await until(checkpointed, "all applied entries are flushed and the logs are truncated")
+    for member in absent:
         member.start()
-    await until(installed, "a snapshot taken by who was away")
+    await until(installed, "the restarted node has installed a snapshot")
     await cluster.until_ready(client)
 
     with Api(cluster.endpoints[0]) as api:
@@ -133,13 +138,13 @@ async def _fill(cluster: Cluster, client: Client) -> Json:
         for command in written:
             api.command(command)
         stages.append(await stage(client))
-        again = [command for command in written if command.sequence]
-        answers = [[MessageToDict(command), answer(api.command(command))] for command in again]
-        return {"nodes": len(cluster.members), "stages": stages, "answers": answers, "seen": seen(api, stages)}
+        retries = [command for command in written if command.sequence]
+        responses = [[MessageToDict(command), normalized(api.command(command))] for command in retries]
+        return {"nodes": len(cluster.members), "stages": stages, "answers": responses, "seen": seen(api, stages)}
 
 
 def _replicas(cluster: Cluster) -> list[ReplicaStatus]:
-    """The replicas of the data group on all nodes that run."""
+    """Return the status of the data group's replica on each running node."""
     return [_replica(member) for member in cluster if member.runs]
 
 

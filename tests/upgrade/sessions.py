@@ -1,6 +1,6 @@
-"""Commands of sessions whose answers are kept: sent again they are answered again, and have no effect.
+"""Session commands whose responses are stored, so that a retry returns the same response and has no effect.
 
-Among the answers are all kinds that a session can hold, and the refusals of writes that it does not know any more.
+They cover every kind of response that a session can store, and the rejection of writes that it has forgotten.
 """
 
 from __future__ import annotations
@@ -20,12 +20,15 @@ from ostraka.v1.kv_pb2 import (
 from ostraka.v1.session_pb2 import CloseRequest, RegisterRequest
 from tests.upgrade.contents import Stage
 
-KEEPS_ALL, PASSED_ONE, CLOSED = 0xFFFF_FFFF_FFFF_FFF1, 2, 3
-"""Clients: one that may ask for every answer again, one that wants no more of its first, one that is gone."""
+KEEPS_ALL, ACKNOWLEDGED_ONE, CLOSED = 0xFFFF_FFFF_FFFF_FFF1, 2, 3
+"""Client IDs.
+
+The first may retry every write, the second has acknowledged its first response, and the third has closed its session.
+"""
 
 
 def commands(stages: list[Stage]) -> list[Command]:
-    """In the order in which they are to be sent, when the cluster is filled with these stages."""
+    """Return the commands to send, in order, to a cluster that was filled with these stages."""
     compacted, last = stages[0].revision, stages[-1].revision
     writes = (
         Command(put=PutRequest(key=b"session/a", value=b"1")),
@@ -35,17 +38,19 @@ def commands(stages: list[Stage]) -> list[Command]:
         Command(delete=DeleteRequest(key=b"session/absent")),
         Command(txn=_transaction(version=2)),
         Command(txn=_transaction(version=9)),
-        Command(compact=CompactRequest(revision=compacted)),  # refused: it is compacted
-        Command(compact=CompactRequest(revision=1000 * last)),  # refused: it is to come
+        Command(compact=CompactRequest(revision=compacted)),  # Rejected: already compacted.
+        Command(compact=CompactRequest(revision=1000 * last)),  # Rejected: a future revision.
         Command(compact=CompactRequest(revision=compacted + 2)),
-        Command(delete=DeleteRequest(key=b"long/", range_end=b"long0", prev_kv=True)),  # refused: too long an answer
-        Command(delete=DeleteRequest(key=b"long/", range_end=b"long/2", prev_kv=True)),  # an answer too long to keep
+        # Rejected: the response is too large.
+        Command(delete=DeleteRequest(key=b"long/", range_end=b"long0", prev_kv=True)),
+        # The response is too large to store.
+        Command(delete=DeleteRequest(key=b"long/", range_end=b"long/2", prev_kv=True)),
     )
     return [
-        *(Command(register=RegisterRequest(client=client)) for client in (KEEPS_ALL, PASSED_ONE, CLOSED)),
+        *(Command(register=RegisterRequest(client=client)) for client in (KEEPS_ALL, ACKNOWLEDGED_ONE, CLOSED)),
         *(_numbered(write, KEEPS_ALL, sequence) for sequence, write in enumerate(writes, 1)),
-        _numbered(_put(b"session/passed"), PASSED_ONE, 1),
-        _numbered(_put(b"session/kept"), PASSED_ONE, 2, answered_below=2),
+        _numbered(_put(b"session/passed"), ACKNOWLEDGED_ONE, 1),
+        _numbered(_put(b"session/kept"), ACKNOWLEDGED_ONE, 2, answered_below=2),
         _numbered(_put(b"session/closed"), CLOSED, 1),
         Command(close=CloseRequest(client=CLOSED)),
     ]
@@ -61,7 +66,7 @@ def _numbered(command: Command, client: int, sequence: int, answered_below: int 
 
 
 def _transaction(version: int) -> TxnRequest:
-    """Each kind of operation, or a read alone where `session/a` has another version."""
+    """Return a transaction with every kind of operation. If `session/a` has another version, it only reads."""
     key = b"session/a"
     nested = TxnRequest(then=[Operation(put=PutRequest(key=b"session/nested", value=b"1"))])
     return TxnRequest(

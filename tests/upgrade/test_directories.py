@@ -17,7 +17,7 @@ from tests.repo.sources import ROOT
 from tests.tiers import short_and_long
 from tests.upgrade import administered, releases, sharded
 from tests.upgrade.api import Api
-from tests.upgrade.contents import Stage, answer, seen
+from tests.upgrade.contents import Stage, normalized, seen
 
 ARCHIVES = [archive for level in releases.RELEASED for archive in releases.archives(level)]
 LATEST_KILLED = releases.folder(releases.RELEASED[-1]) / "killed-3.tar.xz"
@@ -46,7 +46,7 @@ def test_every_level_has_a_version_and_every_earlier_version_has_a_record_and_a_
     short_and_long([LATEST_KILLED], [each for each in ARCHIVES if each != LATEST_KILLED]),
     ids=lambda archive: f"{archive.parent.name}-{archive.name[:-7]}",
 )
-def test_a_directory_opens_whole(archive, tmp_path):
+def test_a_directory_opens_with_nothing_lost(archive, tmp_path):
     contents = releases.unpack(archive, tmp_path / "kept")
     with configured(tmp_path / "cluster", size=contents["nodes"], settings=ALL_HISTORY) as cluster:
         for member in cluster:
@@ -58,7 +58,9 @@ def test_a_directory_opens_whole(archive, tmp_path):
         _check_retries(cluster, contents["answers"])
         _check_next_write(cluster, contents)
         assert not list(cluster.directory.rglob("*.damaged"))
-        assert not any("snapshot installed" in member.log_text() for member in cluster), "not from its own files"
+        assert not any("snapshot installed" in member.log_text() for member in cluster), (
+            "a node installed a snapshot instead of using its own files"
+        )
         assert set(cluster.terminate().values()) == {0}
 
 
@@ -118,11 +120,11 @@ def _check_rows(endpoint, contents):
             assert found[by][when] == rows, f"{endpoint} {by} {when}"
 
 
-def _check_retries(cluster, answers):
+def _check_retries(cluster, responses):
     """A repeated write of a session gets its original response."""
     with Api(cluster.endpoints[0]) as api:
-        for command, expected in answers:
-            assert answer(api.command(ParseDict(command, Command()))) == expected, command
+        for command, expected in responses:
+            assert normalized(api.command(ParseDict(command, Command()))) == expected, command
 
 
 def _check_next_write(cluster, contents):
