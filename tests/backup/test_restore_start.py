@@ -27,7 +27,7 @@ def test_the_floor_is_at_least_that_of_a_cluster_that_is_formed_now() -> None:
     assert start_after([cut(10, Shard(b"", 5, 9000))], NOW_MS).token_floor == (9000 << 44) + token_base_at(NOW_MS)
 
 
-def test_the_floor_follows_the_cut_and_the_shard_that_can_have_come_furthest() -> None:
+def test_the_floor_follows_the_cut_and_shard_with_the_highest_possible_token() -> None:
     base = 1 << 52
     cuts = [cut(100, Shard(b"", 50), Shard(b"m", 5, 0, base)), cut(10, Shard(b"", 70), Shard(b"m", 5, 0, base))]
     assert start_after(cuts, NOW_MS).token_floor == base + 50 + 100_000_000 + MARGIN
