@@ -1,4 +1,4 @@
-"""Moments: every spelling that has one meaning, and refusals of what has several or lies ahead."""
+"""Parsing points in time: unambiguous formats are accepted, and ambiguous or future times are rejected."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NOW = datetime(2024, 12, 18, 4, 10, 56, tzinfo=UTC)
 
 @pytest.fixture
 def berlin() -> Iterator[None]:
-    """This machine's time is that of Berlin."""
+    """Set the local time zone to that of Berlin."""
     with Zone("Europe/Berlin"):
         yield
 
@@ -30,7 +30,7 @@ def utc() -> Iterator[None]:
     ("text", "minutes"),
     [("10m", 10), ("10 min ago", 10), ("-10m", 10), ("now-10m", 10), ("1h30m", 90), ("now", 0), ("1.5 hours ago", 90)],
 )
-def test_so_long_ago(text: str, minutes: int) -> None:
+def test_a_relative_time(text: str, minutes: int) -> None:
     assert moment(text, NOW) == NOW - timedelta(minutes=minutes)
 
 
@@ -71,11 +71,11 @@ def test_so_long_ago(text: str, minutes: int) -> None:
         "1709292600000000000",
     ],
 )
-def test_one_moment_in_many_spellings(berlin: None, text: str) -> None:
+def test_one_time_in_many_formats(berlin: None, text: str) -> None:
     assert moment(text, NOW) == datetime(2024, 3, 1, 11, 30, tzinfo=UTC)
 
 
-def test_parts_that_are_left_out_are_zero_or_today(utc: None) -> None:
+def test_omitted_parts_default_to_zero_or_today(utc: None) -> None:
     assert moment("2024-03-01", NOW) == datetime(2024, 3, 1, tzinfo=UTC)
     assert moment("2024-03-01T12", NOW) == datetime(2024, 3, 1, 12, tzinfo=UTC)
     assert moment("03:30", NOW) == datetime(2024, 12, 18, 3, 30, tzinfo=UTC)
@@ -83,7 +83,7 @@ def test_parts_that_are_left_out_are_zero_or_today(utc: None) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "message"),
     [
         (
             "01/02/2024",
@@ -113,19 +113,19 @@ def test_parts_that_are_left_out_are_zero_or_today(utc: None) -> None:
         ('"10m"', "remove them"),
     ],
 )
-def test_what_has_no_or_several_meanings_is_refused(utc: None, text: str, says: str) -> None:
+def test_an_invalid_or_ambiguous_time_is_rejected(utc: None, text: str, message: str) -> None:
     with pytest.raises(ValueError) as caught:  # noqa: PT011
         moment(text, NOW)
-    assert says in str(caught.value)
+    assert message in str(caught.value)
 
 
 @pytest.mark.parametrize("text", ["2024-12-18T05:00", "05:00", "2025-01-01", "1734499000", "2024-12-18T04:11Z"])
-def test_what_is_yet_to_come_is_refused(utc: None, text: str) -> None:
+def test_a_future_time_is_rejected(utc: None, text: str) -> None:
     with pytest.raises(ValueError, match=r"is in the future: it means .* add its offset"):
         moment(text, NOW)
 
 
-def test_an_hour_in_which_clocks_were_set_needs_its_offset(berlin: None) -> None:
+def test_a_time_in_a_daylight_saving_transition_needs_an_offset(berlin: None) -> None:
     for text in ("2024-10-27 02:30", "2024-03-31 02:30"):
         with pytest.raises(ValueError, match="add a UTC offset"):
             moment(text, NOW)

@@ -1,4 +1,4 @@
-"""Paths: what shells would have expanded, and directories that hold data under the literal name."""
+"""Parsing paths: shell expansions, and directories that hold data under the unexpanded name."""
 
 from __future__ import annotations
 
@@ -17,28 +17,28 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.parametrize("text", ["/var/lib/ostraka", "data", "/data/~old", "a 'b' c", "/data/5$"])
-def test_a_plain_path_stays_as_it_is(text: str) -> None:
+def test_a_plain_path_is_unchanged(text: str) -> None:
     assert path(text, "identity.json") == Path(text)
     assert literal_reason(path(text)) is None
 
 
 @pytest.mark.parametrize(
-    ("text", "meant"), [("~", "."), ("~/data", "data"), (" ~/data\r", "data"), ("~/a b/c", "a b/c")]
+    ("text", "expected"), [("~", "."), ("~/data", "data"), (" ~/data\r", "data"), ("~/a b/c", "a b/c")]
 )
-def test_the_home_directory_is_put_in(home: Path, text: str, meant: str) -> None:
-    assert path(text, "identity.json") == home / meant
+def test_a_tilde_expands_to_the_home_directory(home: Path, text: str, expected: str) -> None:
+    assert path(text, "identity.json") == home / expected
 
 
-def test_a_directory_of_that_very_name_can_be_written(tmp_path: Path) -> None:
+def test_a_directory_named_tilde_can_be_specified(tmp_path: Path) -> None:
     assert path("./~/data", "identity.json") == tmp_path / "~" / "data"
 
 
-def test_blanks_around_it_and_a_scheme_are_left_out() -> None:
+def test_surrounding_whitespace_and_a_file_scheme_are_removed() -> None:
     assert path("/data\r\n", "identity.json") == path("file:///data", "identity.json") == Path("/data")
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "message"),
     [
         ('"/data"', 'the quotes in "/data" are part of the value: remove them'),
         ("'~/data'", "remove them"),
@@ -48,10 +48,10 @@ def test_blanks_around_it_and_a_scheme_are_left_out() -> None:
         ("~nobody-of-this-name/data", "cannot find that user's home directory"),
     ],
 )
-def test_what_would_name_a_directory_that_nobody_means_is_refused(text: str, says: str) -> None:
+def test_quotes_and_unexpanded_variables_are_rejected(text: str, message: str) -> None:
     with pytest.raises(ValueError) as caught:  # noqa: PT011
         path(text, "identity.json")
-    assert says in str(caught.value)
+    assert message in str(caught.value)
 
 
 def test_a_directory_may_have_a_dollar_in_its_name(tmp_path: Path) -> None:
@@ -60,7 +60,7 @@ def test_a_directory_may_have_a_dollar_in_its_name(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["~/data", '"data"', "$HOME/data", "data "])
-def test_a_literal_path_is_meant_where_it_holds_data(text: str) -> None:
+def test_the_literal_path_is_used_if_it_holds_data(text: str) -> None:
     literal = Path(text)
     literal.mkdir(parents=True)
     if text == "~/data":

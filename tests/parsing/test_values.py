@@ -1,4 +1,4 @@
-"""Addresses, durations, numbers, words: spellings with one meaning, and refusals of the others."""
+"""Parsing addresses, durations, numbers and words: unambiguous formats are accepted, and the others are rejected."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_an_ipv6_address_is_in_brackets() -> None:
     assert written(*host_and_port("http://[fe80::1%eth0]:7401/")) == "[fe80::1%eth0]:7401"
 
 
-def test_lists_may_end_with_a_comma_and_hold_blanks() -> None:
+def test_lists_may_have_whitespace_and_a_trailing_comma() -> None:
     assert several("a:1, b:2,\n c:3,") == several("a:1;b:2 c:3") == ["a:1", "b:2", "c:3"]
     assert several(" , ") == []
 
@@ -81,7 +81,7 @@ def test_a_size(text: str, number: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("read", "text", "says"),
+    ("read", "text", "message"),
     [
         (host_and_port, "db1", "'db1' is not of the form host:port"),
         (host_and_port, "::1:7401", "[::1]:7401 for IPv6"),
@@ -107,19 +107,19 @@ def test_a_size(text: str, number: int) -> None:
         (lambda text: choice(text, ("debug", "info")), "loud", "must be one of debug, info, not 'loud'"),
     ],
 )
-def test_what_has_no_or_several_meanings_is_refused(read: Callable[[str], object], text: str, says: str) -> None:
+def test_an_invalid_or_ambiguous_value_is_rejected(read: Callable[[str], object], text: str, message: str) -> None:
     with pytest.raises(ValueError) as caught:  # noqa: PT011
         read(text)
-    assert says in str(caught.value)
+    assert message in str(caught.value)
 
 
-def test_a_file_with_a_byte_order_mark_is_read_as_one_without() -> None:
+def test_a_byte_order_mark_is_ignored() -> None:
     assert [as_utf8("ü = 1".encode(encoding)) for encoding in ("utf-8", "utf-8-sig", "utf-16")] == [
         "ü = 1".encode()
     ] * 3
     assert as_utf8(b"\xff\x00") == b"\xff\x00"
 
 
-def test_characters_that_nobody_sees_are_named() -> None:
+def test_invisible_characters_are_reported() -> None:
     assert invisible("lock\u200b") == "U+200B"
     assert invisible("Straße\u00a0 \u200d") is None

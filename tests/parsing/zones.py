@@ -1,4 +1,4 @@
-"""This machine's time zone, for a while."""
+"""Changes the local time zone temporarily."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import time
 
 
 class Zone:
-    """A context in which local time is that of a zone."""
+    """A context manager that sets the local time zone."""
 
     def __init__(self, name: str) -> None:
         self._name = name
