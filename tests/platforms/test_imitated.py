@@ -53,7 +53,7 @@ def windows(endpoint: str, tmp_path) -> Python:
     return python
 
 
-def test_the_cluster_is_healthy_and_has_its_shards_when_it_says_ready(windows: Python) -> None:
+def test_the_cluster_is_healthy_and_has_its_shards_when_it_reports_ready(windows: Python) -> None:
     assert windows(*CLI, "health").stdout == b"healthy: 2 of 2 nodes ready, 3 of 3 shards with a leader\n"
     members = json.loads(windows(*CLI, "members", "--json").stdout)["members"]
     assert [len(member["replicas"]) for member in members] == [4, 4]
