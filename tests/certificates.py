@@ -1,4 +1,4 @@
-"""Certificates for tests, made as `ostraka certs` makes them."""
+"""Creates certificates for tests in the same way as `ostraka certs`."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from ostraka.cli.certificate_authority import Authority
 from ostraka.cli.commands.certs import Subject, create_certificates
 
 EXPIRED = -1 / 48
-"""Days that a certificate holds which has expired half an hour ago."""
+"""The validity, in days, of a certificate that expired 30 minutes ago."""
 
 
 def made(directory: Path, *nodes: str, clients: tuple[str, ...] = (), days: float = 365) -> Path:
-    """The directory, with authorities and a certificate for each of these nodes and clients."""
+    """Create the CAs and a certificate for each node and client in `directory`, and return the directory."""
     directory.mkdir(exist_ok=True)
     create_certificates(directory, [Subject(node) for node in nodes], [Subject(client) for client in clients], days)
     return directory
 
 
 def authority(directory: Path) -> Authority:
-    """What signs the certificates of nodes there."""
+    """Return the CA that signs the node certificates in `directory`."""
     return Authority.load_or_create(directory / "ca.crt", directory / "ca.key", "")

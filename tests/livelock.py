@@ -1,20 +1,23 @@
-"""Notices an event loop that turns for ever: round after round, and no time passes, or hardly any."""
+"""Detects a livelock: an event loop that keeps iterating while virtual time barely advances."""
 
 from __future__ import annotations
 
 MOMENT_S = 0.001
-"""More than the nanosecond by which a timer is late that is set within the clock's resolution."""
+"""The interval in which iterations are counted.
+
+It exceeds the nanosecond by which a timer fires late if its delay is below the clock's resolution.
+"""
 
 
 class Rounds:
-    """Of one event loop on virtual time."""
+    """Counts the iterations of one event loop that runs on virtual time."""
 
-    def __init__(self, in_a_moment_max: int) -> None:
-        self._max = in_a_moment_max
+    def __init__(self, iterations_max: int) -> None:
+        self._max = iterations_max
         self._began, self._count = 0.0, 0
 
     def count(self, now: float) -> None:
-        """One more. AssertionError where there were too many in this moment."""
+        """Count one iteration. Raises AssertionError if there were too many within `MOMENT_S`."""
         if now - self._began > MOMENT_S:
             self._began, self._count = now, 0
         self._count += 1

@@ -1,4 +1,4 @@
-"""A node in memory with its metrics, without sockets: turned by hand, on a clock set by hand."""
+"""An in-memory node with metrics and without sockets. The test drives its iterations and its clock."""
 
 from __future__ import annotations
 
@@ -67,8 +67,8 @@ CONFIG = Config(
 NEEDED = CONFIG.limits.disk_reserve_bytes + CONFIG.log.segment_bytes
 
 
-class AtOnce:
-    """A runner without a thread, whose work takes its time by the clock."""
+class InlineRunner:
+    """A runner without a thread. Each piece of work advances the clock by `SYNC_S`."""
 
     def __init__(self, clock: ManualClock) -> None:
         self._clock = clock
@@ -81,19 +81,19 @@ class AtOnce:
     def close(self) -> None: ...
 
 
-class Recorded:
-    """A `storage.Record` of a formation that is over."""
+class FormedRecord:
+    """A `storage.Record` of a cluster that has finished forming."""
 
     announcement = FORMED
 
     def record(self, announcement: Announcement) -> None:
-        raise AssertionError("nothing changes any more")
+        raise AssertionError("the announcement must not change after the cluster has formed")
 
     def close(self) -> None: ...
 
 
 class InMemory:
-    """A `storage.Storage`."""
+    """An in-memory `storage.Storage`."""
 
     path = CONFIG.data_dir
 
@@ -102,8 +102,8 @@ class InMemory:
         self._log = MemoryDirectory()
         self._image = image
 
-    def record(self, cluster: str, node: str, groups: Sequence[int], random: Random) -> Recorded:
-        return Recorded()
+    def record(self, cluster: str, node: str, groups: Sequence[int], random: Random) -> FormedRecord:
+        return FormedRecord()
 
     def seen_logs(self) -> dict[str, int]:
         return {}
@@ -124,12 +124,12 @@ class InMemory:
     def store(self, group: int) -> MemoryFactory:
         return MemoryFactory(self._image)
 
-    def runner(self, name: str) -> AtOnce:
-        return AtOnce(self._clock)
+    def runner(self, name: str) -> InlineRunner:
+        return InlineRunner(self._clock)
 
 
-class Sequenced:
-    """As much of a handler as sending asks for."""
+class StubHandler:
+    """The part of a peer handler that is needed to send messages."""
 
     def takes_part(self, node: str) -> bool:
         return True
@@ -138,11 +138,11 @@ class Sequenced:
         return 0
 
 
-def _nothing(told: object) -> None: ...
+def _nothing(_: object) -> None: ...
 
 
-class Lasting:
-    """Certificates that have not expired."""
+class ValidCertificates:
+    """Fake certificates that have not expired."""
 
     def expiry(self) -> float:
         return 2e9
@@ -152,14 +152,14 @@ class Lasting:
 
 
 class MeteredNode:
-    """A cluster of one, as `node` puts it together but for sockets; turned by hand."""
+    """A single-node cluster, assembled as in `node` but without sockets, and driven by the test."""
 
     def __init__(self, image: bytes | None = None) -> None:
-        """`image`: of its stores, as it finds them."""
+        """Create the node. `image` is the initial content of its stores."""
         clock = self.clock = ManualClock()
         self.gateway = Gateway(node="n1", limits=Limits(), clock=clock)
         self.exchange = ExchangeService(self.gateway, Limits(), clock, Random(1), SteadyLoad())
-        self.peers = Peers(cast(Handler, Sequenced()), self.gateway.serve, {"n2": [Address("h", 4)]}, clock)
+        self.peers = Peers(cast(Handler, StubHandler()), self.gateway.serve, {"n2": [Address("h", 4)]}, clock)
         storage = InMemory(clock, image)
         handshake = Handshake(
             CONFIG,
@@ -219,10 +219,10 @@ class MeteredNode:
             methods={"/ostraka.v1.KV/Get": self.rpcs},
         )
         metric_definitions.show_access(self.metrics, self.access, self.audit, SystemWallClock())
-        metric_definitions.show_certificates(self.metrics, cast(Certificates, Lasting()))
+        metric_definitions.show_certificates(self.metrics, cast(Certificates, ValidCertificates()))
 
     def serve(self) -> None:
-        """Elect oneself."""
+        """Start serving, and wait until the node has elected itself leader."""
         self.serving = Serving(
             self.replicas,
             connect(self.gateway, self.replicas.local, self.clock),
@@ -280,5 +280,5 @@ class MeteredNode:
         return value
 
     def of_group(self, prefix: str, *names: str) -> Mapping[str, float]:
-        """Of the data group."""
+        """Return the values of the given metrics for the data group."""
         return {name: self.value(prefix + name, group="1") for name in names}

@@ -1,4 +1,4 @@
-"""Puts, gets and deletes through the SDK, each recorded as its caller saw it."""
+"""Performs puts, gets and deletes through the SDK, and records each as its caller observed it."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def ask(client: Client, history: History, caller: int, kind: Kind, key: by
 
 
 async def read(client: Client, history: History, caller: int, key: bytes) -> bytes | None:
-    """The value as it stands; whatever goes wrong is raised."""
+    """Read a key, record the call and return the value. Any error is raised."""
     with history.get(caller, key) as call:
         await _get(client, call, key)
     return call.operation.value

@@ -23,17 +23,17 @@ from ostraka_server.peers.sockets import TcpSockets
 from ostraka_server.shard.transfer import within
 from tests.tls.organization import Organization
 
-TURNS_MAX = 12
+ITERATIONS_MAX = 12
 Work = Callable[[], Coroutine[Any, Any, object]]
 
 
-async def turns(count: int) -> None:
+async def iterations(count: int) -> None:
     for _ in range(count):
         await next_turn()
 
 
 async def fail() -> None:
-    await turns(2)
+    await iterations(2)
     raise OSError("failed")
 
 
@@ -48,20 +48,20 @@ async def logged_when_cancelled(work: Work) -> list[str]:
     """Cancel `work` after each number of event loop iterations, and return what the event loop would have logged."""
     logged: list[str] = []
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: logged.append(context["message"]))
-    for count in range(TURNS_MAX):
+    for count in range(ITERATIONS_MAX):
         task = asyncio.create_task(work())
-        await turns(count)
+        await iterations(count)
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
-        await turns(TURNS_MAX)
+        await iterations(ITERATIONS_MAX)
     del task
-    await turns(1)
+    await iterations(1)
     gc.collect()
     return logged
 
 
 @pytest.mark.parametrize("work", [fail, fail_in_cleanup])
-def test_within(work: Work) -> None:
+def test_work_under_a_deadline_is_not_logged(work: Work) -> None:
     clock = BootClock()
 
     async def wait() -> None:
@@ -79,12 +79,12 @@ def test_a_shielded_task_continues_and_is_not_logged() -> None:
         await shielded(task)
 
     assert asyncio.run(logged_when_cancelled(wait)) == []
-    assert cancelled == [False] * (TURNS_MAX - 1)
+    assert cancelled == [False] * (ITERATIONS_MAX - 1)
     with pytest.raises(OSError, match="failed"):
         asyncio.run(wait())
 
 
-def test_the_page_that_a_backup_reads_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_backups_failed_read_ahead_is_not_logged(monkeypatch: pytest.MonkeyPatch) -> None:
     async def read(job: object, start: bytes, end: bytes, revision: int) -> RangeResponse:
         if start > b"a":
             raise OSError("failed")
@@ -99,13 +99,15 @@ def test_the_page_that_a_backup_reads_ahead(monkeypatch: pytest.MonkeyPatch) -> 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")  # The garbage collector closes a socket that was just accepted.
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
-def test_a_tls_port_that_closes_while_a_connection_arrives(tmp_path: Path, run: Callable[..., list[str]]) -> None:
+def test_closing_a_tls_port_while_a_connection_arrives_is_not_logged(
+    tmp_path: Path, run: Callable[..., list[str]]
+) -> None:
     sockets = TcpSockets(BootClock(), Organization(tmp_path).node("n1"))
 
     async def accept() -> None:
         listener = await sockets.listen(asyncio.Protocol, Address("127.0.0.1", 0))
         try:
-            await turns(2)
+            await iterations(2)
             with socket.create_connection(listener.address):
                 await asyncio.Event().wait()
         finally:

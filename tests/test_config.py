@@ -1,4 +1,4 @@
-"""A node's settings: precedence, names, types, ranges, relations."""
+"""A node's settings: precedence of sources, names, types, ranges and constraints between settings."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def extended(file: Path, text: str, *, top: str = "") -> Path:
     return file
 
 
-def refusal(file: Path | None = None, environ: dict[str, str] | None = None, **flags: str) -> str:
+def config_error(file: Path | None = None, environ: dict[str, str] | None = None, **flags: str) -> str:
     with pytest.raises(ConfigError) as caught:
         Config.from_sources(file, environ or {}, flags)
     return str(caught.value)
@@ -57,14 +57,14 @@ def test_flags_alone_and_variables_alone_describe_the_same_node(file: Path) -> N
     assert Config.from_sources(None, variables, {}) == expected
 
 
-def test_a_flag_goes_before_a_variable_before_the_file(file: Path) -> None:
+def test_a_flag_overrides_a_variable_which_overrides_the_file(file: Path) -> None:
     extended(file, "[paxos]\nheartbeat_ms = 10\nwindow_entries = 10\nelection_timeout_ms = 910\n")
     environ = {"OSTRAKA_PAXOS_HEARTBEAT_MS": "20", "OSTRAKA_PAXOS_WINDOW_ENTRIES": "20"}
     paxos = Config.from_sources(file, environ, {"paxos.heartbeat_ms": "30"}).paxos
     assert (paxos.heartbeat_ms, paxos.window_entries, paxos.election_timeout_ms) == (30, 20, 910)
 
 
-def test_text_is_converted_and_values_of_every_type_arrive() -> None:
+def test_text_is_converted_to_each_type() -> None:
     environ = {
         "OSTRAKA_REFLECTION": "false",
         "OSTRAKA_LOGGING_FORMAT": "json",
@@ -92,9 +92,7 @@ def test_text_is_converted_and_values_of_every_type_arrive() -> None:
         ("listen_channelz", ["off", "OFF"], None),
     ],
 )
-def test_each_source_takes_every_spelling_with_one_meaning(
-    file: Path, key: str, texts: list[str], value: object
-) -> None:
+def test_each_source_accepts_every_unambiguous_format(file: Path, key: str, texts: list[str], value: object) -> None:
     section, _, name = key.rpartition(".")
     for text in texts:
         top, below = ("", f'[{section}]\n{name} = "{text}"') if section else (f'{name} = "{text}"\n', "")
@@ -114,19 +112,21 @@ def test_each_source_takes_every_spelling_with_one_meaning(
         " n1=127.0.0.1:7501/127.0.0.1:7401\n",
     ],
 )
-def test_members_are_listed_as_people_type_lists(text: str) -> None:
+def test_the_member_list_tolerates_whitespace_schemes_and_a_trailing_comma(text: str) -> None:
     assert Config.from_sources(None, {}, FLAGS | {"members": text}) == Config.from_sources(None, {}, FLAGS)
 
 
 @pytest.mark.parametrize(
     "key", ["paxos.heartbeat_ms", "store.cache_bytes", "reflection", "logging.level", "listen_http"]
 )
-def test_no_kind_of_value_may_be_in_quotes(key: str) -> None:
+def test_quotes_are_rejected_for_every_type_of_value(key: str) -> None:
     variable = "OSTRAKA_" + key.replace(".", "_").upper()
-    assert refusal(None, {variable: '"1"'}, **FLAGS).startswith(f'{variable}: the quotes in "1" are part of the value')
+    assert config_error(None, {variable: '"1"'}, **FLAGS).startswith(
+        f'{variable}: the quotes in "1" are part of the value'
+    )
 
 
-def test_members_in_a_file_may_be_texts(file: Path) -> None:
+def test_members_in_a_file_may_be_strings(file: Path) -> None:
     listed = MINIMAL.partition("[[")[0] + f'members = ["{FLAGS["members"]}"]'
     expected = Config.from_sources(file, {}, {})
     file.write_text(listed)
@@ -142,10 +142,10 @@ def test_a_file_may_begin_with_a_byte_order_mark(file: Path, encoding: str) -> N
 
 @pytest.mark.parametrize("key", FLAGS)
 @pytest.mark.parametrize("quotes", ['""', "''", "“”"])
-def test_quotes_that_an_env_file_keeps_are_refused_by_name(key: str, quotes: str) -> None:
+def test_quotes_from_an_env_file_are_rejected_with_the_variable_name(key: str, quotes: str) -> None:
     text = quotes[0] + FLAGS[key] + quotes[1]
-    said = refusal(None, {"OSTRAKA_" + key.upper(): text}, **{k: v for k, v in FLAGS.items() if k != key})
-    assert said.startswith(f"OSTRAKA_{key.upper()}: the quotes in {text} are part of the value: remove them")
+    error = config_error(None, {"OSTRAKA_" + key.upper(): text}, **{k: v for k, v in FLAGS.items() if k != key})
+    assert error.startswith(f"OSTRAKA_{key.upper()}: the quotes in {text} are part of the value: remove them")
 
 
 @pytest.mark.parametrize(
@@ -174,10 +174,10 @@ def test_quotes_that_an_env_file_keeps_are_refused_by_name(key: str, quotes: str
         pytest.param("a = " + "1" * 5000, "is not valid TOML", id="a number that is too long"),
     ],
 )
-def test_a_wrong_file_is_refused_by_key_and_file(file: Path, text: str, message: str) -> None:
-    said = refusal(extended(file, text))
-    assert message in said
-    assert str(file) in said
+def test_an_error_in_a_file_names_the_key_and_the_file(file: Path, text: str, message: str) -> None:
+    error = config_error(extended(file, text))
+    assert message in error
+    assert str(file) in error
 
 
 @pytest.mark.parametrize(
@@ -189,23 +189,23 @@ def test_a_wrong_file_is_refused_by_key_and_file(file: Path, text: str, message:
         ("paxos = 3\n", "paxos is a section: write [paxos]"),
     ],
 )
-def test_a_wrong_top_level_value_is_refused(file: Path, top: str, message: str) -> None:
-    assert message in refusal(extended(file, "", top=top))
+def test_an_invalid_top_level_value_is_rejected(file: Path, top: str, message: str) -> None:
+    assert message in config_error(extended(file, "", top=top))
 
 
-def test_an_unreadable_file_is_named(tmp_path: Path) -> None:
-    assert refusal(tmp_path / "absent.toml").startswith(f"cannot read {tmp_path}/absent.toml: No such file")
+def test_an_unreadable_file_is_reported(tmp_path: Path) -> None:
+    assert config_error(tmp_path / "absent.toml").startswith(f"cannot read {tmp_path}/absent.toml: No such file")
 
 
-def test_a_missing_setting_says_how_to_give_it() -> None:
-    assert refusal(cluster="dev") == (
+def test_the_error_for_a_missing_setting_explains_how_to_set_it() -> None:
+    assert config_error(cluster="dev") == (
         "node is required: set it in a file named with --config, as OSTRAKA_NODE or --node"
     )
 
 
-def test_a_mistyped_variable_is_refused_and_names_its_neighbour(file: Path) -> None:
-    said = refusal(file, {"OSTRAKA_PAXOS_HEARTBEAT": "1"})
-    assert said == "unknown environment variable OSTRAKA_PAXOS_HEARTBEAT; did you mean OSTRAKA_PAXOS_HEARTBEAT_MS?"
+def test_a_mistyped_variable_is_rejected_with_a_suggestion(file: Path) -> None:
+    error = config_error(file, {"OSTRAKA_PAXOS_HEARTBEAT": "1"})
+    assert error == "unknown environment variable OSTRAKA_PAXOS_HEARTBEAT; did you mean OSTRAKA_PAXOS_HEARTBEAT_MS?"
 
 
 def test_variables_of_the_client_and_of_kubernetes_are_not_settings(file: Path) -> None:
@@ -221,8 +221,8 @@ def test_variables_of_the_client_and_of_kubernetes_are_not_settings(file: Path) 
 
 
 @pytest.mark.parametrize("value", ["", "-n", "a b", "x" * 64, "é"])
-def test_names_are_plain_words(value: str) -> None:
-    assert "is not a valid name" in refusal(None, None, **FLAGS | {"cluster": value})
+def test_an_invalid_name_is_rejected(value: str) -> None:
+    assert "is not a valid name" in config_error(None, None, **FLAGS | {"cluster": value})
 
 
 @pytest.mark.parametrize(
@@ -250,19 +250,19 @@ def test_names_are_plain_words(value: str) -> None:
         ({"members": FLAGS["members"] + ",n2=h:1/h:1"}, "members lists an address twice"),
     ],
 )
-def test_settings_that_contradict_each_other_are_refused(flags: dict[str, str], message: str) -> None:
-    assert message in refusal(None, None, **FLAGS | flags)
+def test_contradictory_settings_are_rejected(flags: dict[str, str], message: str) -> None:
+    assert message in config_error(None, None, **FLAGS | flags)
 
 
-def test_the_log_takes_whatever_a_window_may_hold() -> None:
+def test_a_log_segment_fits_a_full_window() -> None:
     window = 64 * 1024
     log = LogConfig(segment_bytes=window + SEGMENT_OVERHEAD_BYTES)
     assert log.max_payload_bytes >= window
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "[::]", "192.0.2.1", "localhost", "db1.example"])
-def test_channelz_is_shown_to_this_machine_only(host: str) -> None:
-    assert "is not a loopback address" in refusal(None, None, **FLAGS | {"listen_channelz": f"{host}:9501"})
+def test_channelz_rejects_a_non_loopback_address(host: str) -> None:
+    assert "is not a loopback address" in config_error(None, None, **FLAGS | {"listen_channelz": f"{host}:9501"})
 
 
 @pytest.mark.parametrize("text", ["127.0.0.1:9501", "127.1.2.3:0", "[::1]:9501"])
@@ -270,25 +270,25 @@ def test_channelz_listens_on_any_loopback_address(text: str) -> None:
     assert str(Config.from_sources(None, {}, FLAGS | {"listen_channelz": text}).listen_channelz) == text
 
 
-def test_channelz_is_off_unless_asked_for() -> None:
+def test_channelz_is_off_by_default() -> None:
     assert Config.from_sources(None, {}, FLAGS).listen_channelz is None
     given = {"OSTRAKA_LISTEN_CHANNELZ": "127.0.0.1:9501"}
     assert Config.from_sources(None, given, FLAGS | {"listen_channelz": "off"}).listen_channelz is None
 
 
-def test_a_wildcard_is_fine_behind_an_advertised_address() -> None:
+def test_a_wildcard_address_is_allowed_with_an_advertised_address() -> None:
     addresses = {"listen_client": "0.0.0.0:7401", "advertise_client": "db1.example:7401"}
     config = Config.from_sources(None, {}, FLAGS | addresses | {"members": "n1=127.0.0.1:7501/db1.example:7401"})
     assert str(config.advertise_client) == "db1.example:7401"
 
 
-def test_a_node_alone_may_take_any_free_port() -> None:
+def test_a_single_node_may_use_any_free_port() -> None:
     ports = {"listen_client": "127.0.0.1:0", "listen_replica": "127.0.0.1:0", "listen_http": "127.0.0.1:0"}
     config = Config.from_sources(None, {}, FLAGS | ports | {"members": "n1=127.0.0.1:0/127.0.0.1:0"})
     assert config.advertise_client.port == 0
 
 
-def test_a_changed_copy_is_checked_too(file: Path) -> None:
+def test_a_modified_copy_is_validated_too(file: Path) -> None:
     config = Config.from_sources(file, {}, {})
     with pytest.raises(ConfigError, match="more than twice"):
         dataclasses.replace(config, paxos=Paxos(heartbeat_ms=400))
@@ -307,22 +307,22 @@ def test_every_setting_is_described_and_has_its_unit_in_its_name() -> None:
 CERTIFICATES = '[tls]\ncert = "n1.crt"\nkey = "n1.key"\nca = "ca.crt"\n'
 
 
-def test_plain_text_is_for_this_machine_alone_where_tls_is_required(file: Path) -> None:
+def test_require_tls_allows_plaintext_only_on_loopback(file: Path) -> None:
     required = 'require_tls = true\nlisten_http = "localhost:9401"\n'
     assert Config.from_sources(extended(file, "", top=required), {}, {}).open_to_others == []
     open_port = 'listen_http = "0.0.0.0:9401"\nadvertise_http = "db1:9401"\n'
     file.write_text(open_port + MINIMAL)
     assert list(map(str, Config.from_sources(file, {}, {}).open_to_others)) == ["0.0.0.0:9401"]
-    says = "require_tls does not allow listening on 0.0.0.0:9401 without TLS: set tls.cert, tls.key and tls.ca"
-    assert refusal(file, require_tls="true") == says
+    expected = "require_tls does not allow listening on 0.0.0.0:9401 without TLS: set tls.cert, tls.key and tls.ca"
+    assert config_error(file, require_tls="true") == expected
     file.write_text(open_port + MINIMAL + CERTIFICATES)
     assert Config.from_sources(file, {}, {"require_tls": "true"}).open_to_others == []
 
 
 @pytest.mark.parametrize("missing", ["cert", "key", "ca"])
-def test_a_certificate_comes_with_its_key_and_an_authority(file: Path, missing: str) -> None:
+def test_a_certificate_requires_its_key_and_a_ca(file: Path, missing: str) -> None:
     lines = [line for line in CERTIFICATES.splitlines() if not line.startswith(missing)]
-    assert "incomplete: set tls.cert, tls.key and tls.ca" in refusal(extended(file, "\n".join(lines)))
+    assert "incomplete: set tls.cert, tls.key and tls.ca" in config_error(extended(file, "\n".join(lines)))
 
 
 JOINING = {"cluster": "dev", "node": "n4", "data_dir": "/d/n4"}
@@ -338,7 +338,7 @@ def test_join_accepts_lists_and_a_missing_port_and_needs_no_members(tmp_path: Pa
 
 
 @pytest.mark.parametrize(
-    ("flags", "said"),
+    ("flags", "error"),
     [
         ({}, "members is required to form a new cluster, or join"),
         ({"join": ""}, "members is required to form a new cluster, or join"),
@@ -351,8 +351,8 @@ def test_join_accepts_lists_and_a_missing_port_and_needs_no_members(tmp_path: Pa
         ({"join": "db1", "placement.replicas": "4"}, "must be 1, 3, 5, 7 or 0"),
     ],
 )
-def test_settings_that_cannot_join_are_rejected(flags: dict[str, str], said: str) -> None:
-    assert said in refusal(None, None, **JOINING, **flags)
+def test_settings_that_cannot_join_are_rejected(flags: dict[str, str], error: str) -> None:
+    assert error in config_error(None, None, **JOINING, **flags)
 
 
 def test_with_join_members_need_not_list_this_node() -> None:

@@ -28,24 +28,33 @@ MODULES = {
     [("true", "1 failed, 1 passed, 1 xfailed, 3 errors"), ("", "1 passed, 4 skipped, 1 xfailed")],
     ids=["in CI", "elsewhere"],
 )
-def test_a_test_that_is_left_out_fails_in_ci(ci: str, outcome: str, tmp_path: Path) -> None:
+def test_a_skipped_test_fails_in_ci(ci: str, outcome: str, tmp_path: Path) -> None:
     for name, module in MODULES.items():
         (tmp_path / f"test_{name}.py").write_text(module)
-    apart = ["-c", os.devnull, "--rootdir", str(tmp_path), "-p", "no:cacheprovider"]
-    answer = subprocess.run(
-        [sys.executable, "-m", "pytest", *apart, "-p", "tests.conftest", "--continue-on-collection-errors", tmp_path],
+    isolation = ["-c", os.devnull, "--rootdir", str(tmp_path), "-p", "no:cacheprovider"]
+    result = subprocess.run(
+        [
+            sys.executable,
+            "-m",
+            "pytest",
+            *isolation,
+            "-p",
+            "tests.conftest",
+            "--continue-on-collection-errors",
+            tmp_path,
+        ],
         env=os.environ | {"CI": ci},
         capture_output=True,
         text=True,
     )
-    assert outcome in answer.stdout
+    assert outcome in result.stdout
 
 
 def _pytest(module: str, directory: Path, *options: str, before: tuple[str, ...] = ()) -> str:
     """Run the tests in `module` in a separate pytest process that has this project's hooks. Return its output."""
     (directory / "test_it.py").write_text(module)
-    apart = ["-c", os.devnull, "--rootdir", str(directory), "-p", "no:cacheprovider", "-p", "tests.conftest"]
-    command = [*before, sys.executable, "-m", "pytest", *apart, *options, str(directory)]
+    isolation = ["-c", os.devnull, "--rootdir", str(directory), "-p", "no:cacheprovider", "-p", "tests.conftest"]
+    command = [*before, sys.executable, "-m", "pytest", *isolation, *options, str(directory)]
     return subprocess.run(command, capture_output=True, text=True).stdout
 
 

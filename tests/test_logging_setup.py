@@ -1,4 +1,4 @@
-"""A line an event: for machines one JSON object, for people words and fields; never more than one line by accident."""
+"""Each event is logged as exactly one line: a JSON object for machines, or text with fields for people."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ log = logging.getLogger("ostraka.test")
 
 
 @pytest.fixture(autouse=True)
-def _restored() -> Iterator[None]:
-    """The configuration of the process's logging is put back, pytest's own part of it too."""
+def _restore_logging() -> Iterator[None]:
+    """Restore the process's logging configuration afterwards, including pytest's handlers."""
     root, ours = logging.getLogger(), logging.getLogger("ostraka")
     before = root.handlers[:], root.level, ours.level
     root.handlers = []
@@ -57,18 +57,18 @@ def test_json_is_one_object_with_the_event_and_its_fields() -> None:
     }
 
 
-def test_json_holds_an_exception_in_its_line() -> None:
+def test_json_includes_an_exception_in_the_same_line() -> None:
     stream = logged("json")
     try:
-        raise ValueError("as told")
+        raise ValueError("on purpose")
     except ValueError:
         log.exception("broken")
     document = json_line(stream)
     assert document["level"] == "error"
-    assert document["exception"].endswith("ValueError: as told")
+    assert document["exception"].endswith("ValueError: on purpose")
 
 
-def test_console_is_a_line_for_people() -> None:
+def test_the_console_format_is_one_readable_line() -> None:
     stream = logged("console")
     log.warning("refused", extra=fields(peer="10.0.0.1:7", why="two words", node=None, empty=""))
     _, _, line = stream.getvalue().partition(" ")
@@ -83,7 +83,7 @@ def test_a_field_cannot_forge_a_line(format: Literal["console", "json"]) -> None
     assert "\x1b" not in stream.getvalue()
 
 
-def test_what_is_below_the_level_is_not_logged_and_others_must_warn() -> None:
+def test_the_level_filters_events_and_other_libraries_log_only_warnings() -> None:
     stream = logged("console", "warning")
     log.info("not this")
     log.warning("this")
@@ -95,25 +95,25 @@ def test_what_is_below_the_level_is_not_logged_and_others_must_warn() -> None:
     assert stream.getvalue().count("\n") == 2
 
 
-def test_configuring_again_replaces_the_first() -> None:
+def test_configuring_again_replaces_the_first_configuration() -> None:
     first, second = logged("console"), logged("json")
     log.info("once")
     assert first.getvalue() == ""
     assert json_line(second)["event"] == "once"
 
 
-def test_a_field_cannot_take_the_place_of_what_every_line_has() -> None:
+def test_a_field_cannot_use_a_reserved_name() -> None:
     with pytest.raises(AssertionError, match="taken"):
         fields(level="mine")
 
 
-def test_what_happens_again_and_again_is_said_once_a_minute() -> None:
+def test_a_repeated_event_is_logged_once_a_minute() -> None:
     clock = ManualClock()
-    told = LogLimiter(clock)
-    assert [told.is_due("db1", "expired"), told.is_due("db1", "expired"), told.is_due("db2", "expired")] == [
+    limiter = LogLimiter(clock)
+    assert [limiter.is_due("db1", "expired"), limiter.is_due("db1", "expired"), limiter.is_due("db2", "expired")] == [
         True,
         False,
         True,
     ]
     clock.advance(AGAIN_S)
-    assert told.is_due("db1", "expired")
+    assert limiter.is_due("db1", "expired")

@@ -1,4 +1,4 @@
-"""Rows over rows, against dictionaries."""
+"""Merging an overlay of changes into batches of rows, checked against dictionaries."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ KEYS = st.binary(min_size=1, max_size=1)
 
 
 @given(st.sets(KEYS), st.dictionaries(KEYS, st.booleans()), st.lists(st.integers(1, 5), min_size=1), st.booleans())
-def test_what_lies_above_hides_what_has_the_same_key_below(
+def test_the_overlay_hides_rows_with_the_same_key(
     keys: set[bytes], changes: dict[bytes, bool], sizes: list[int], descending: bool
 ) -> None:
     ordered = iter([(key, "below") for key in sorted(keys, reverse=descending)])
@@ -27,17 +27,17 @@ def test_what_lies_above_hides_what_has_the_same_key_below(
     assert [*chain(*found)] == [
         (key, expected[key]) for key in sorted(expected, reverse=descending) if changes.get(key, True)
     ]
-    assert all(found), "no batch is empty"
+    assert all(found), "no batch may be empty"
 
 
-def test_a_batch_that_nothing_touches_passes_as_it_is() -> None:
+def test_an_unaffected_batch_is_not_copied() -> None:
     first, second = [(b"a", "below"), (b"c", "below")], [(b"d", "below"), (b"f", "below")]
     found = list(merge_overlay(iter([(b"e", (b"e", "above"))]), [first, second]))
     assert found[0] is first
     assert [*chain(*found[1:])] == [(b"d", "below"), (b"e", "above"), (b"f", "below")]
 
 
-def test_no_more_is_read_above_than_has_to_be() -> None:
+def test_the_overlay_is_read_lazily() -> None:
     read: list[tuple[bytes, Row]] = []
 
     def above() -> Iterator[tuple[bytes, Row]]:

@@ -10,11 +10,11 @@ from ostraka_server.values import NO_BALLOT, Ballot
 numbers = st.integers(1, 1 << 63)
 ballots = st.builds(Ballot, numbers, numbers, numbers)
 close_ballots = st.builds(Ballot, *[st.integers(1, 3)] * 3)
-"""From few numbers, so that ties are common."""
+"""Ballots built from few numbers, so that ties are common."""
 
 
 @given(close_ballots, close_ballots)
-def test_the_epoch_counts_before_the_round_and_the_round_before_the_replica(one: Ballot, other: Ballot) -> None:
+def test_ballots_are_ordered_by_epoch_then_round_then_replica(one: Ballot, other: Ballot) -> None:
     if one.epoch != other.epoch:
         assert (one < other) == (one.epoch < other.epoch)
     elif one.round != other.round:
@@ -42,5 +42,5 @@ def test_a_higher_round_beats_every_replica_of_a_lower_one(ballot: Ballot, repli
 
 
 @given(ballots)
-def test_no_ballot_is_below_all(ballot: Ballot) -> None:
+def test_no_ballot_is_lower_than_every_real_ballot(ballot: Ballot) -> None:
     assert ballot > NO_BALLOT
