@@ -1,4 +1,4 @@
-"""A call: what it is, and that it is answered once."""
+"""The classification of a call, and the rule that it gets exactly one reply."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.machine.commands import txn
 from tests.shard.asking import Asked, delete, get, local_get, put, whole_range
 
 
-def test_only_the_first_answer_counts() -> None:
+def test_only_the_first_reply_counts() -> None:
     call = Asked(put())
     call.respond(errors.deadline(surely_not_done=False))
     call.respond(Reply())
@@ -19,16 +19,16 @@ def test_only_the_first_answer_counts() -> None:
     assert call.is_done
 
 
-def test_an_answer_given_from_within_the_answer_comes_too_late() -> None:
-    told: list[int] = []
+def test_reply_from_within_the_reply_callback_is_ignored() -> None:
+    received: list[int] = []
 
-    def answer(reply: Reply) -> None:
-        told.append(reply.id)
+    def on_reply(reply: Reply) -> None:
+        received.append(reply.id)
         call.respond(Reply(id=2))
 
-    call = Call(b"", put(), 1.0, answer)
+    call = Call(b"", put(), 1.0, on_reply)
     call.respond(Reply(id=1))
-    assert told == [1]
+    assert received == [1]
 
 
 @pytest.mark.parametrize(
@@ -45,6 +45,6 @@ def test_an_answer_given_from_within_the_answer_comes_too_late() -> None:
         (txn(then=[delete()]), False, False),
     ],
 )
-def test_what_may_be_repeated_and_what_is_answered_here(command: Command, is_read: bool, is_local_read: bool) -> None:
+def test_commands_are_classified_as_reads_and_local_reads(command: Command, is_read: bool, is_local_read: bool) -> None:
     call = Asked(command)
     assert (call.is_read, call.is_local_read) == (is_read, is_local_read)

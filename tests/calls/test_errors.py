@@ -1,4 +1,4 @@
-"""The error replies: their wire values, what they promise, and what a node does about them."""
+"""The error replies: their wire values, their guarantees, and how a node handles them."""
 
 from __future__ import annotations
 
@@ -98,12 +98,12 @@ def test_an_error_says_whether_a_write_may_have_been_applied(builder: Callable[.
 
 
 @pytest.mark.parametrize("builder", EITHER_OUTCOME)
-@pytest.mark.parametrize("surely", [True, False])
-def test_an_interrupted_request_reports_what_is_known(builder: Callable[..., Reply], surely: bool) -> None:
-    error = built(builder, surely_not_done=surely).error
-    assert error.detail.surely_not_done is surely
-    assert isinstance(from_wire(error, write=True, origin="a1:1"), OutcomeUnknown) is not surely
-    assert ("unknown" in error.message) is not surely
+@pytest.mark.parametrize("not_applied", [True, False])
+def test_an_interrupted_request_reports_what_is_known(builder: Callable[..., Reply], not_applied: bool) -> None:
+    error = built(builder, surely_not_done=not_applied).error
+    assert error.detail.surely_not_done is not_applied
+    assert isinstance(from_wire(error, write=True, origin="a1:1"), OutcomeUnknown) is not not_applied
+    assert ("unknown" in error.message) is not not_applied
 
 
 def test_a_lost_response_reports_that_the_write_took_effect() -> None:

@@ -1,4 +1,4 @@
-"""What the machine says, in the API's words."""
+"""The conversion of the state machine's results into API responses."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def read(machine: Machine, command: Command) -> Asked:
     return call
 
 
-def test_every_answer_says_who_gave_it_and_when() -> None:
+def test_every_response_has_a_header_with_its_origin_and_revision() -> None:
     machine = empty()
     for call in (write(machine, put()), read(machine, get()), write(machine, delete())):
         response = getattr(call.reply, call.spec.name)
@@ -44,7 +44,7 @@ def test_every_answer_says_who_gave_it_and_when() -> None:
         assert header.revision == machine.revision or call.spec.name != "delete"
 
 
-def test_a_put_answers_its_own_revision_and_what_was_there_if_asked() -> None:
+def test_put_returns_its_revision_and_optionally_the_previous_value() -> None:
     machine = empty()
     first = write(machine, put(value=b"one")).reply.put
     assert first.header.revision == 2
@@ -54,7 +54,7 @@ def test_a_put_answers_its_own_revision_and_what_was_there_if_asked() -> None:
     assert (prev.key, prev.value, prev.create_revision, prev.mod_revision, prev.version) == (b"k", b"one", 2, 2, 1)
 
 
-def test_a_delete_answers_how_many_and_which_if_asked() -> None:
+def test_delete_returns_the_count_and_optionally_the_deleted_keys() -> None:
     machine = empty()
     for key in (b"a", b"b", b"c"):
         write(machine, put(key))
@@ -64,13 +64,13 @@ def test_a_delete_answers_how_many_and_which_if_asked() -> None:
     assert response.header.revision == 5
 
 
-def test_a_get_of_an_absent_key_is_an_answer_without_a_key() -> None:
+def test_get_of_an_absent_key_returns_no_key() -> None:
     reply = read(empty(), get()).reply
     assert reply.HasField("get")
     assert not reply.get.HasField("kv")
 
 
-def test_many_gets_are_answered_by_the_keys_that_exist_until_the_answer_is_full() -> None:
+def test_multi_get_returns_existing_keys_until_the_response_is_full() -> None:
     machine = empty()
     write(machine, puts(*((b"%d" % i, bytes(200)) for i in range(10))))
     some = read(machine, gets(b"7", b"none", b"1", b"7")).reply.range
@@ -80,7 +80,7 @@ def test_many_gets_are_answered_by_the_keys_that_exist_until_the_answer_is_full(
     assert [kv.key for kv in full.kvs] == [b"%d" % i for i in range(full.count - 1)]
 
 
-def test_a_full_answer_to_many_gets_tells_their_leases() -> None:
+def test_full_multi_get_response_includes_leases() -> None:
     machine, keys = empty(), [b"%d" % i for i in range(10)]
     leased = [Command(leased_put={"put": put(key, bytes(200)).put, "lease": 7, "ttl_ms": 5000}) for key in keys]
     payload = Entry(format=Level.LEASES, commands=[each.SerializeToString() for each in leased])
@@ -89,11 +89,11 @@ def test_a_full_answer_to_many_gets_tells_their_leases() -> None:
     assert full.more and {kv.lease for kv in full.kvs} == {7}
 
 
-def test_many_puts_answer_the_revision_of_the_last() -> None:
+def test_multi_put_returns_the_revision_of_the_last_put() -> None:
     assert write(empty(), puts((b"a", b""), (b"b", b""), (b"a", b""))).reply.put.header.revision == 4
 
 
-def test_a_range_is_cut_by_its_limit_and_by_the_bytes_of_a_page() -> None:
+def test_range_is_truncated_by_its_limit_and_by_the_page_size() -> None:
     machine = empty()
     for i in range(10):
         write(machine, put(b"%d" % i, bytes(200)))
@@ -109,7 +109,7 @@ def test_a_range_is_cut_by_its_limit_and_by_the_bytes_of_a_page() -> None:
     assert (len(count.kvs), count.count) == (0, 5)
 
 
-def test_a_transaction_answers_for_each_operation_of_the_list_that_was_done() -> None:
+def test_transaction_returns_a_response_for_each_executed_operation() -> None:
     machine = empty()
     write(machine, put(b"a", b"1"))
     inner = txn(Compare(key=b"b", version=1), otherwise=[delete(b"a", prev_kv=True)])
@@ -130,17 +130,17 @@ def test_a_transaction_answers_for_each_operation_of_the_list_that_was_done() ->
     assert (deleted.delete.deleted, deleted.delete.header.revision, deleted.delete.prev_kvs[0].value) == (1, 3, b"1")
 
 
-def test_a_transaction_that_only_reads_is_answered_like_any_read() -> None:
+def test_read_only_transaction_is_served_as_a_read() -> None:
     machine = empty()
     write(machine, put(b"a", b"1"))
     response = read(machine, txn(then=[get(b"a")])).reply.txn
     assert (response.header.node, response.header.revision) == ("n1", 2)
     assert response.responses[0].get.kv.value == b"1"
-    refusal = read(machine, txn(then=[Command(get=GetRequest(key=b"a", revision=9))])).reply.error
-    assert refusal.detail.reason == Reason.FUTURE_REVISION
+    error = read(machine, txn(then=[Command(get=GetRequest(key=b"a", revision=9))])).reply.error
+    assert error.detail.reason == Reason.FUTURE_REVISION
 
 
-def test_a_read_of_the_past_says_which_revision_it_shows_and_where_the_shard_is_now() -> None:
+def test_historical_read_reports_its_read_revision_and_the_current_revision() -> None:
     machine = empty()
     for number in range(4):
         apply(machine, entry(put(value=b"%d" % number), wall_ms=1000 * (number + 1)))
@@ -165,16 +165,16 @@ def test_a_read_of_the_past_says_which_revision_it_shows_and_where_the_shard_is_
         (6, 0, Reason.FUTURE_REVISION),
     ],
 )
-def test_what_cannot_be_read_is_an_error(revision: int, at_unix_ms: int, reason: Reason.ValueType) -> None:
+def test_compacted_or_future_revision_is_an_error(revision: int, at_unix_ms: int, reason: Reason.ValueType) -> None:
     machine = empty()
     for number in range(4):
         apply(machine, entry(put(), wall_ms=1000 * (number + 1)))
     assert write(machine, compact(3)).reply.compact.header.revision == 5
-    asked = (
+    commands = (
         Command(get=GetRequest(key=b"k", revision=revision, at_unix_ms=at_unix_ms)),
         Command(range=RangeRequest(key=b"k", revision=revision, at_unix_ms=at_unix_ms)),
     )
-    for command in asked:
+    for command in commands:
         detail = read(machine, command).error.detail
         assert (detail.reason, detail.compact_revision) == (reason, 3 if reason == Reason.COMPACTED else 0)
     assert write(machine, compact(3)).error.detail.reason == Reason.COMPACTED
@@ -182,7 +182,7 @@ def test_what_cannot_be_read_is_an_error(revision: int, at_unix_ms: int, reason:
 
 
 @pytest.mark.parametrize("reason", [Reason.INVALID, Reason.TOO_LARGE, Reason.COMPACTED, Reason.FUTURE_REVISION])
-def test_a_refusal_of_the_machine_keeps_its_reason_and_words(reason: Reason.ValueType) -> None:
+def test_state_machine_rejection_keeps_its_reason_and_message(reason: Reason.ValueType) -> None:
     error = errors.rejected(Rejected(reason, "because", 7 if reason == Reason.COMPACTED else 0)).error
     assert (error.detail.reason, error.message, error.detail.surely_not_done) == (reason, "because", True)
     assert error.detail.compact_revision == (7 if reason == Reason.COMPACTED else 0)

@@ -105,13 +105,13 @@ ONE_KEY = {
     "outcome": Command(outcome=OutcomeRequest(attempt=ANCHORED)),
     "forget": Command(forget=ForgetRequest(attempts=[ANCHORED])),
 }
-OF_NO_KEY = {"compact": compact(5), "register": register(7), "close": close(7)}
+KEYLESS = {"compact": compact(5), "register": register(7), "close": close(7)}
 
 
 @pytest.mark.parametrize("kind", [field.name for field in KINDS])
 def test_a_command_that_names_one_key_is_routed_by_it(kind):
     """A new command without spans would be executed by any shard."""
-    command = ONE_KEY.get(kind) or OF_NO_KEY[kind]
+    command = ONE_KEY.get(kind) or KEYLESS[kind]
     assert command.WhichOneof("request") == kind
     assert bounds(command) == (only(b"k") if kind in ONE_KEY else None)
 
@@ -120,7 +120,7 @@ def test_a_command_that_names_one_key_is_routed_by_it(kind):
 def test_the_bounds_of_a_range(command):
     assert bounds(command(b"a", b"c")) == (b"a", b"c")
     assert bounds(command(b"a", b"a\0")) == only(b"a")
-    assert bounds(command(b"a", b"\0")) == (b"a", None), "from the key on"
+    assert bounds(command(b"a", b"\0")) == (b"a", None), "all keys from this key on"
     assert bounds(command(b"\0", b"\0")) == (b"\0", None), "all keys"
 
 
@@ -162,9 +162,9 @@ def test_one_unbounded_range_makes_the_request_unbounded():
 def test_the_bounds_of_a_batch_enclose_its_commands():
     acquire = Command(acquire=AcquireRequest(name=b"x", owner=5))
     assert bounds(batch(put(b"m"), acquire, fenced(b"b", put=PutRequest(key=b"n")))) == (b"b", b"x\0")
-    of_no_key = Command(renew=RenewRequest(leases=[5]))
-    assert bounds(batch(put(b"m"), of_no_key, Command())) == only(b"m")
-    assert bounds(batch(of_no_key)) is None
+    keyless = Command(renew=RenewRequest(leases=[5]))
+    assert bounds(batch(put(b"m"), keyless, Command())) == only(b"m")
+    assert bounds(batch(keyless)) is None
 
 
 def test_the_bounds_of_a_fenced_write_include_its_locks():
@@ -173,7 +173,7 @@ def test_the_bounds_of_a_fenced_write_include_its_locks():
     assert bounds(fenced(b"m")) == only(b"m")
 
 
-def test_locks_are_listed_by_name_by_prefix_or_by_what_a_shard_has():
+def test_bounds_of_a_lock_listing_follow_its_name_prefix_or_shard_range():
     def listed(**request):
         return bounds(Command(locks=LocksRequest(**request)))
 
@@ -183,7 +183,7 @@ def test_locks_are_listed_by_name_by_prefix_or_by_what_a_shard_has():
     assert listed(end=b"k") == (b"", b"k")
 
 
-def test_leases_are_listed_of_a_key_or_of_what_a_shard_has():
+def test_bounds_of_a_lease_listing_follow_its_shard_range():
     def listed(**request):
         return bounds(Command(leases=LeasesRequest(**request)))
 

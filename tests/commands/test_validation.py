@@ -41,12 +41,12 @@ class Sizes:
     txn_operations_max: int = 4
 
 
-there = Compare(key=b"k", version=0)
+ABSENT = Compare(key=b"k", version=0)
 local_get = Command(get=GetRequest(key=b"k", strength=common_pb2.SERIALIZABLE))
 
 
 def nested(depth: int) -> Command:
-    """So many transactions, one within the other."""
+    """Return `depth` transactions that are nested in each other."""
     return txn(then=[nested(depth - 1)]) if depth > 1 else txn()
 
 
@@ -55,30 +55,30 @@ def nested(depth: int) -> Command:
     [
         get(b"k"),
         scan(b"k"),
-        scan(b"k", b"k"),  # what is left after the last key of a range
+        scan(b"k", b"k"),  # The empty remainder after the last key of a range.
         scan(b"k", b"\0"),
-        scan(b"full\0", b"next\0"),  # a page that begins right after a key of full length
+        scan(b"full\0", b"next\0"),  # A page that begins right after a key of the maximum length.
         put(b"full", b"8 bytes!"),
         delete(b"a", b"b"),
         puts((b"k", b"8 bytes!"), (b"k", b""), (b"full", b"")),
         gets(b"k", b"full"),
         txn(),
-        txn(there, then=[put(b"k", b"8 bytes!"), delete(b"l"), get(b"k")], otherwise=[scan(b"k", b"\0")]),
+        txn(ABSENT, then=[put(b"k", b"8 bytes!"), delete(b"l"), get(b"k")], otherwise=[scan(b"k", b"\0")]),
         txn(then=[put(b"k")], otherwise=[put(b"k")]),
         txn(then=[txn(then=[put(b"k")], otherwise=[put(b"k"), delete(b"a", b"b")])]),
         txn(then=[txn(then=[put(b"k")], otherwise=[delete(b"a", b"z")])]),
         txn(then=[delete(b"a", b"z"), delete(b"k"), txn(then=[delete(b"a", b"\0")])]),
         txn(then=[put(b"k"), delete(b"a", b"k"), delete(b"k\0", b"\0")]),
         txn(then=[get(b"k")] * 4, otherwise=[get(b"k")] * 4),
-        txn(then=[txn(then=[get(b"k")]), txn(there)]),
+        txn(then=[txn(then=[get(b"k")]), txn(ABSENT)]),
     ],
 )
-def test_good_requests_pass(command: Command) -> None:
+def test_valid_requests_pass(command: Command) -> None:
     assert validate(command, Sizes()) is None
 
 
 @pytest.mark.parametrize(
-    ("command", "reason", "says"),
+    ("command", "reason", "message"),
     [
         (get(b""), common_pb2.INVALID, "key is empty"),
         (put(b"", b"v"), common_pb2.INVALID, "key is empty"),
@@ -97,7 +97,7 @@ def test_good_requests_pass(command: Command) -> None:
         (Command(range=RangeRequest(key=b"k", sort_order=4)), common_pb2.INVALID, "sort_order 4"),  # type: ignore[arg-type]
         (Command(range=RangeRequest(key=b"k", sort_target=5)), common_pb2.INVALID, "sort_target 5"),  # type: ignore[arg-type]
         (put(b"k", b"nine byte"), common_pb2.TOO_LARGE, "value_bytes_max (8)"),
-        # One that is refused costs all
+        # One invalid member invalidates the whole request.
         (puts(), common_pb2.INVALID, "keys; got 0"),
         (gets(), common_pb2.INVALID, "keys; got 0"),
         (gets(*[b"k"] * (KEYS_TOGETHER_MAX + 1)), common_pb2.INVALID, f"1 to {KEYS_TOGETHER_MAX}"),
@@ -106,7 +106,7 @@ def test_good_requests_pass(command: Command) -> None:
         (puts((b"k", b""), (b"5byte", b"")), common_pb2.TOO_LARGE, "key_bytes_max (4)"),
         (gets(b"k", b"5byte"), common_pb2.TOO_LARGE, "key_bytes_max (4)"),
         (puts((b"k", b""), (b"k", b"nine byte")), common_pb2.TOO_LARGE, "value_bytes_max (8)"),
-        # All that is in a transaction is looked at as if it stood alone
+        # Each part of a transaction is validated like a standalone request.
         (txn(then=[get(b"")]), common_pb2.INVALID, "key is empty"),
         (txn(otherwise=[txn(otherwise=[put(b"")])]), common_pb2.INVALID, "key is empty"),
         (txn(Compare(version=1)), common_pb2.INVALID, "key is empty"),
@@ -114,7 +114,7 @@ def test_good_requests_pass(command: Command) -> None:
         (txn(then=[put(b"k", b"nine byte")]), common_pb2.TOO_LARGE, "value_bytes_max (8)"),
         (txn(Compare(key=b"5byte", version=1)), common_pb2.TOO_LARGE, "key_bytes_max (4)"),
         (txn(Compare(key=b"k", value=b"nine byte")), common_pb2.TOO_LARGE, "value_bytes_max (8)"),
-        # What belongs to requests of their own
+        # These options are allowed only in standalone requests.
         (txn(then=[local_get]), common_pb2.INVALID, "cannot set strength"),
         (txn(then=[Command(get=GetRequest(key=b"k", min_revision=3))]), common_pb2.INVALID, "cannot set min_revision"),
         (txn(then=[Command(get=GetRequest(key=b"k", at_unix_ms=3))]), common_pb2.INVALID, "cannot set at_unix_ms"),
@@ -123,7 +123,7 @@ def test_good_requests_pass(command: Command) -> None:
             common_pb2.INVALID,
             "cannot set max_staleness_ms",
         ),
-        # How it is put together
+        # The structure of a transaction is validated.
         (txn(Compare(key=b"k")), common_pb2.INVALID, "no target"),
         (txn(Compare(key=b"k", version=1, operator=cast(Any, 9))), common_pb2.INVALID, "invalid operator"),
         (Command(txn=TxnRequest(then=[Operation()])), common_pb2.INVALID, "no request"),
@@ -133,7 +133,7 @@ def test_good_requests_pass(command: Command) -> None:
             "no request",
         ),
         (nested(TXN_DEPTH_MAX + 1), common_pb2.INVALID, "TXN_DEPTH_MAX (8)"),
-        # No key changes twice
+        # No key may be changed twice.
         (txn(then=[put(b"k"), put(b"k")]), common_pb2.INVALID, "b'k' is put twice"),
         (txn(otherwise=[put(b"k"), put(b"k")]), common_pb2.INVALID, "b'k' is put twice"),
         (txn(then=[put(b"k"), delete(b"k")]), common_pb2.INVALID, "b'k' is put twice"),
@@ -145,16 +145,18 @@ def test_good_requests_pass(command: Command) -> None:
         (txn(then=[txn(otherwise=[put(b"k")]), delete(b"a", b"z")]), common_pb2.INVALID, "b'k' is put twice"),
         (txn(then=[txn(then=[put(b"k")]), txn(then=[delete(b"k")])]), common_pb2.INVALID, "b'k' is put twice"),
         (txn(then=[txn(then=[txn(then=[put(b"k")]), put(b"k")])]), common_pb2.INVALID, "b'k' is put twice"),
-        # So many are enough
-        (txn(*[there] * 5), common_pb2.TOO_LARGE, "txn_operations_max (4)"),
+        # The number of operations is limited.
+        (txn(*[ABSENT] * 5), common_pb2.TOO_LARGE, "txn_operations_max (4)"),
         (txn(otherwise=[get(b"k")] * 5), common_pb2.TOO_LARGE, "txn_operations_max (4)"),
-        (txn(then=[txn(then=[get(b"k")] * 2), txn(there)]), common_pb2.TOO_LARGE, "5 compares or operations"),
+        (txn(then=[txn(then=[get(b"k")] * 2), txn(ABSENT)]), common_pb2.TOO_LARGE, "5 compares or operations"),
         (txn(then=[nested(5)]), common_pb2.TOO_LARGE, "txn_operations_max (4)"),
     ],
 )
-def test_bad_requests_are_refused_by_name(command: Command, reason: common_pb2.Reason.ValueType, says: str) -> None:
-    refused = validate(command, Sizes(txn_operations_max=100 if "DEPTH" in says else 4))
-    assert refused is not None and refused.reason == reason and says in refused.message
+def test_invalid_requests_are_rejected_with_their_cause(
+    command: Command, reason: common_pb2.Reason.ValueType, message: str
+) -> None:
+    rejected = validate(command, Sizes(txn_operations_max=100 if "DEPTH" in message else 4))
+    assert rejected is not None and rejected.reason == reason and message in rejected.message
 
 
 @pytest.mark.parametrize(
@@ -165,15 +167,15 @@ def test_bad_requests_are_refused_by_name(command: Command, reason: common_pb2.R
         *(txn(then=[put(b"")]), txn(then=[put(b"k"), put(b"k")]), nested(TXN_DEPTH_MAX + 1)),
     ],
 )
-def test_a_bad_command_in_an_entry_is_a_result_and_stops_nobody(command: Command | bytes) -> None:
+def test_invalid_command_in_an_entry_is_rejected_without_affecting_others(command: Command | bytes) -> None:
     machine = empty()
-    first, refused, last = apply(machine, entry(put(b"a"), command, put(b"b")))
-    assert isinstance(refused, Rejected) and refused.reason == common_pb2.INVALID
+    first, rejected, last = apply(machine, entry(put(b"a"), command, put(b"b")))
+    assert isinstance(rejected, Rejected) and rejected.reason == common_pb2.INVALID
     assert (first, last, machine.revision) == (PutResult(2, None), PutResult(3, None), 3)
 
 
-def test_limits_do_not_count_at_apply() -> None:
-    """They are configuration: replicas may differ in them, not in what they execute."""
+def test_limits_are_not_enforced_at_apply() -> None:
+    """Limits are configuration, which may differ between replicas, but all replicas must execute the same commands."""
     machine = empty()
     apply(machine, entry(put(bytes(1 << 16), bytes(1 << 21))))
     assert machine.revision == 2
@@ -195,11 +197,11 @@ def leased(put: Command, lease: int = 1, ttl_ms: int = 0) -> Command:
 
 
 @pytest.mark.parametrize("within", [fenced, leased, batch, lambda put: batch(fenced(put)), lambda put: txn(then=[put])])
-def test_a_put_within_another_request_is_refused_as_if_it_stood_alone(within: Callable[[Command], Command]) -> None:
+def test_nested_put_is_rejected_like_a_standalone_put(within: Callable[[Command], Command]) -> None:
     assert validate(within(put(b"full", b"8 bytes!")), Sizes()) is None
     for bad in (put(b""), put(b"5byte"), put(b"k", b"nine byte")):
-        alone, refused = (validate(command, Sizes()) for command in (bad, within(bad)))
-        assert alone is not None and refused is not None and refused.reason == alone.reason
+        alone, rejected = (validate(command, Sizes()) for command in (bad, within(bad)))
+        assert alone is not None and rejected is not None and rejected.reason == alone.reason
 
 
 LARGEST = b"v" * LOCK_VALUE_BYTES_MAX
@@ -222,12 +224,12 @@ LARGEST = b"v" * LOCK_VALUE_BYTES_MAX
         batch(*[put(b"k")] * KEYS_TOGETHER_MAX),
     ],
 )
-def test_good_requests_about_leases_and_locks_pass(command: Command) -> None:
+def test_valid_lease_and_lock_requests_pass(command: Command) -> None:
     assert validate(command, Sizes()) is None
 
 
 @pytest.mark.parametrize(
-    ("command", "says"),
+    ("command", "message"),
     [
         (Command(grant=GrantRequest(lease=1, ttl_ms=TTL_MS_MIN - 1)), "(366 days); got 99"),
         (Command(grant=GrantRequest(lease=1, ttl_ms=TTL_MS_MAX + 1)), "366 days"),
@@ -258,11 +260,11 @@ def test_good_requests_about_leases_and_locks_pass(command: Command) -> None:
         (batch(*[put(b"k")] * (KEYS_TOGETHER_MAX + 1)), "1 to 4096 commands"),
     ],
 )
-def test_bad_requests_about_leases_and_locks_are_refused_by_name(command: Command, says: str) -> None:
-    refused = validate(command, Sizes())
-    assert refused is not None and says in refused.message
+def test_invalid_lease_and_lock_requests_are_rejected_with_their_cause(command: Command, message: str) -> None:
+    rejected = validate(command, Sizes())
+    assert rejected is not None and message in rejected.message
 
 
-def test_transactions_may_be_nested_so_deep_and_no_deeper() -> None:
+def test_nesting_depth_of_transactions_is_limited() -> None:
     assert check_transaction(nested(TXN_DEPTH_MAX).txn) is None
     assert check_transaction(nested(TXN_DEPTH_MAX + 1).txn) is not None

@@ -1,4 +1,4 @@
-"""How hashes are judged, how long a finding stands, and how findings are saved."""
+"""How hashes are compared, how long a finding persists, and how findings are saved."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_an_unconfirmed_copy_counts_only_if_all_voters_agree(hashes, voters, agr
     assert judge(hashes, voters, (), copies={"c"}) == Verdicts(set(agreeing), differing)
 
 
-def test_a_finding_stands_until_its_whole_range_has_agreed():
+def test_finding_persists_until_its_whole_range_has_matched():
     rows, all_agree = RowCheck(1), Verdicts(set(VOTERS), {})
     rows.record(b"d", b"m", 7, Verdicts({"a", "b"}, {"c": True}))
     rows.record(b"", b"d", 8, all_agree)

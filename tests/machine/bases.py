@@ -1,4 +1,4 @@
-"""A checkpoint in a dict: the simplest `Base` there can be."""
+"""The simplest implementation of `Base`, which keeps the checkpoint in dicts, and helpers for state machine tests."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from ostraka_server.values import (
 
 
 class DictBase:
-    """Also counts what it is asked, to tell whether the machine asks more than it should."""
+    """A `Base` in memory. It counts its reads, so that tests can detect unnecessary ones."""
 
     def __init__(self) -> None:
         self.rows: dict[bytes, Row] = {}
@@ -108,7 +108,7 @@ class DictBase:
         self.state = delta.state
 
     def reclaim(self, compact_revision: int, blocks_max: int) -> bool:
-        """All at once."""
+        """Reclaim everything in one call."""
         self.past = {place: row for place, row in self.past.items() if row[END] > compact_revision}
         return False
 
@@ -156,5 +156,5 @@ def flush(machine: Machine, base: DictBase) -> None:
 def ranged(
     machine: Machine, key: bytes = b"\0", range_end: bytes = b"\0", *, bytes_max: int = 1 << 30, **options: Any
 ) -> RangeResult:
-    """What the present answers to a RangeRequest; of all keys, by default."""
+    """Execute a RangeRequest on the current state. By default, it covers all keys."""
     return read(machine.rows, RangeRequest(key=key, range_end=range_end, **options), bytes_max)

@@ -59,7 +59,7 @@ def txn(*compares: Compare, then: Iterable[Command] = (), otherwise: Iterable[Co
 
 
 def operation(command: Command) -> Operation:
-    """The same request, within a transaction."""
+    """Return the same request as an operation of a transaction."""
     kind = command.WhichOneof("request")
     return Operation(**{kind: getattr(command, kind)}) if kind in Operation.DESCRIPTOR.fields_by_name else Operation()
 
@@ -69,7 +69,7 @@ def batch(*commands: Command) -> Command:
 
 
 def entry(*commands: Command | bytes, wall_ms: int = 0, group_ms: int = 0, level: int = Level.FIRST) -> bytes:
-    """A decided payload. Bytes go in as they are, well-formed or not."""
+    """Return the payload of a decided entry. Commands given as bytes are included unchanged, even if malformed."""
     return Entry(
         format=level,
         proposer=7,
@@ -80,7 +80,7 @@ def entry(*commands: Command | bytes, wall_ms: int = 0, group_ms: int = 0, level
 
 
 def requested(command: Command) -> Any:
-    """The request in the envelope; None where there is none."""
+    """Return the request of a command, or None if it has none."""
     kind = command.WhichOneof("request")
     return None if kind is None else getattr(command, kind)
 
@@ -94,7 +94,7 @@ def close(client: int) -> Command:
 
 
 def numbered(command: Command, client: int, sequence: int, answered_below: int = 0) -> Command:
-    """The same, to be sent again at will."""
+    """Return a copy of the command with a session and a sequence number, so that it can be retried safely."""
     copy = Command(client=client, sequence=sequence, answered_below=answered_below)
     copy.MergeFrom(command)
     return copy

@@ -1,4 +1,4 @@
-"""Leases and locks as the API tells of them, too simple to be wrong: no bounds, no order of deadlines, no store."""
+"""A naive model of leases and locks as the API describes them, without limits, a deadline index or a store."""
 
 from __future__ import annotations
 
@@ -22,19 +22,22 @@ class Lock:
     holder: int = 0
     grants: int = 0
     queue: dict[int, int] = field(default_factory=dict)
-    """Owners and their times to live, in order."""
+    """The waiting owners and their TTLs, in order."""
 
 
 class Model:
-    """One shard's. `perform` answers as a result of the machine says it: a reason, or numbers; `GRANTED` stands for a
-    token, of which the model knows only when it is a new one."""
+    """The leases and locks of one shard.
+
+    `perform` returns an error reason or a list of numbers, like the machine's results. The string "token" stands for a
+    token, because the model knows only when a new one is issued.
+    """
 
     def __init__(self) -> None:
         self.time_ms = 0
         self.leases: dict[int, Lease] = {}
         self.locks: dict[bytes, Lock] = {}
         self.keys: dict[bytes, int] = {}
-        """Which lease each is attached to; 0 for none."""
+        """The lease of each key, or 0 if it has none."""
 
     def advance_time(self, time_ms: int) -> None:
         self.time_ms = max(self.time_ms, time_ms)
@@ -46,7 +49,7 @@ class Model:
         return getattr(self, f"_{kind}")(getattr(command, kind))
 
     def fence(self, name: bytes) -> int:
-        """How many have held the lock, if somebody does."""
+        """Return the number of the lock's current grant, or 0 if the lock is free."""
         lock = self.locks.get(name, Lock())
         return lock.grants if lock.holder else 0
 
@@ -119,11 +122,11 @@ class Model:
 
     def _put(self, request: Any, lease: int = 0) -> Any:
         self.keys[request.key] = lease
-        self._end_lonely()
+        self._end_orphaned()
         return "put"
 
-    def _end_lonely(self) -> None:
-        """Leases that came with a key that is gone."""
+    def _end_orphaned(self) -> None:
+        """End the leases that were created by a put and no longer have a key."""
         for lease in [name for name, each in self.leases.items() if each.of_key and name not in self.keys.values()]:
             self._end(lease)
 
@@ -134,11 +137,11 @@ class Model:
 
     def _delete(self, request: Any) -> Any:
         found = self.keys.pop(request.key, None)
-        self._end_lonely()
+        self._end_orphaned()
         return "nothing to delete" if found is None else "deleted"
 
     def _fenced(self, request: Any) -> Any:
-        """Whoever asks has put the number of the grant where the token belongs."""
+        """Execute a fenced put, whose fences have the number of the grant in place of the token."""
         if any(fence.token != self.fence(fence.name) for fence in request.fences):
             return FENCED
         return self._put(request.put)

@@ -1,4 +1,4 @@
-"""Shards that are split, by entries as leaders propose them."""
+"""Splits shards with the entries that a leader would propose."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from ostraka_server.wire.entry_pb2 import Entry, Split
 
 
 def split_entry(group: int, at: bytes) -> bytes:
-    """Of the keys from `at` on, which the new shard gets."""
+    """Return an entry that gives the keys from `at` on to the new shard `group`."""
     return Entry(format=Level.SHARDS, split=Split(group=group, at=at)).SerializeToString()
 
 
 def split_shard(machine: Machine, group: int, at: bytes) -> None:
-    """Have the machine apply it next."""
+    """Apply a split in the machine's next slot."""
     machine.apply(machine.applied_slot + 1, split_entry(group, at))

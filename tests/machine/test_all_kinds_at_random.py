@@ -1,4 +1,4 @@
-"""All kinds of commands, mixed: a replica that flushes, reclaims and restarts is held to one that does none of it."""
+"""Under random commands of all kinds, a replica that flushes, reclaims and restarts matches one that does not."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.machine.mvcc.change_model import all_changes
 KEYS = [b"\0", b"a", b"a\0", b"f", b"m", b"m\0", b"z", b"\xff"]
 HUGE = 2**64 - 1
 IDS = [1, 2, 3, 4, HUGE]
-"""Of leases and of owners."""
+"""The ids of leases and of lock owners."""
 SMALL = [
     "put",
     "update",
@@ -47,7 +47,7 @@ TARGETS = ["version", "create_revision", "mod_revision", "lease", "held", "uncha
 
 
 class Requests:
-    """Each method is a kind, and gives its fields: mostly such as have an effect on this machine."""
+    """Generates requests. Each method returns the fields of one kind, which usually have an effect on the machine."""
 
     def __init__(self, random, machine):
         self.pick, self.random, self.machine = random.choice, random, machine
@@ -174,7 +174,7 @@ class Requests:
         return {"start": self.machine.key_range.start, "end": self.machine.key_range.end}
 
     def stage(self):
-        """Coordinators stage only what is the shard's, of transactions that the gateway let pass."""
+        """Coordinators stage only the shard's own keys, and only for transactions that the gateway accepted."""
         while True:
             operations, compares = self.some(self.operation), self.some(self.compare)[:1]
             whole = Command(txn={"compares": compares, "then": operations}).txn
@@ -221,19 +221,19 @@ class Twins:
         self.restart()
 
     def restart(self):
-        self.restless, self.delta = Machine(self.store, self.store.state() or EMPTY_STATE, group=self.group), None
+        self.restarting, self.delta = Machine(self.store, self.store.state() or EMPTY_STATE, group=self.group), None
 
     def apply(self, payload):
-        expected, results = apply(self.steady, payload), apply(self.restless, payload)
-        assert list(map(said, results)) == list(map(said, expected))
-        assert self.restless.digest == self.steady.digest
-        assert self.restless.last_changes() == self.steady.last_changes()
+        expected, results = apply(self.steady, payload), apply(self.restarting, payload)
+        assert list(map(comparable, results)) == list(map(comparable, expected))
+        assert self.restarting.digest == self.steady.digest
+        assert self.restarting.last_changes() == self.steady.last_changes()
         if self.steady.level >= Level.WATCHES:
             self.changes += self.steady.last_changes()
 
     def check_changes(self):
         """The history has the changes that were applied, including those before a split, with their leases."""
-        machine, key_range = self.restless, self.restless.key_range
+        machine, key_range = self.restarting, self.restarting.key_range
         if self.changes:
             after = max(self.changes[0][0], machine.compact_revision) - 1
             after += machine.check_changes(after) is not None  # The compaction was applied at level 9.
@@ -243,19 +243,19 @@ class Twins:
 
     def flush_a_step(self):
         if self.delta is None:
-            self.delta = self.restless.begin_flush()
+            self.delta = self.restarting.begin_flush()
         else:
             self.store.write(self.delta)
-            self.restless.end_flush()
+            self.restarting.end_flush()
             self.delta = None
 
     def flush(self):
-        while self.restless.unflushed_entries:
+        while self.restarting.unflushed_entries:
             self.flush_a_step()
 
     def reclaim(self):
-        self.store.delete_outside(*self.restless.flushed_range, 100)
-        self.store.reclaim(self.restless.reclaimable_revision, 100)
+        self.store.delete_outside(*self.restarting.flushed_range, 100)
+        self.store.reclaim(self.restarting.reclaimable_revision, 100)
 
     def child(self, group):
         self.flush()
@@ -268,11 +268,11 @@ class Twins:
     def check(self):
         self.flush()
         start, end = self.steady.key_range.range
-        rows, expected = (ranged(each, start or b"\0", end or b"\0") for each in (self.restless, self.steady))
+        rows, expected = (ranged(each, start or b"\0", end or b"\0") for each in (self.restarting, self.steady))
         assert end == b"\0" or list(rows.rows) == list(expected.rows)
         if self.steady.applied_slot > self.steady.key_range.split_slot:
             assert all(map(self.steady.get, self.steady.lessor.leases.attached))
-        assert audit.of_machine(self.steady) == audit.of_machine(self.restless) == []
+        assert audit.of_machine(self.steady) == audit.of_machine(self.restarting) == []
         self.store.close()
 
 
@@ -280,18 +280,18 @@ def owner(group):
     return Owner("0" * 16, "n1", group)
 
 
-def said(result):
-    """Whether it has lists or tuples is no matter."""
+def comparable(result):
+    """Return a result in a form that does not distinguish lists from tuples."""
     if isinstance(result, StagedResult):
-        return (*result[:4], list(map(said, result.results)))
+        return (*result[:4], list(map(comparable, result.results)))
     if type(result).__name__ in ("Done", "OutcomeResult"):
         return result
-    encode_result(answer := Answer(), result)
-    return answer
+    encode_result(encoded := Answer(), result)
+    return encoded
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_flushes_restarts_and_splits_change_no_answer(seed):
+def test_flushes_restarts_and_splits_change_no_result(seed):
     random, time_ms = Random(seed), 1000
     level = random.choice([Level.TRANSACTIONS, HIGHEST, HIGHEST])
     shards = [Twins(1, DictBase(), MemoryFactory(name="group 1"))]

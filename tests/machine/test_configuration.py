@@ -78,8 +78,8 @@ def test_the_first_epoch_adds_nothing_to_the_records():
     base = DictBase()
     flush(machine_after(EMPTY, split_entry(2, b"m"), base=base), base)
     assert b"configuration" not in base.records()
-    (birth,) = record_pb2.Domain.FromString(base.records()[b"domain"]).births
-    assert birth == record_pb2.Birth(slot=2, group=2, start=b"m", revision=1)
+    (child,) = record_pb2.Domain.FromString(base.records()[b"domain"]).births
+    assert child == record_pb2.Birth(slot=2, group=2, start=b"m", revision=1)
 
 
 def test_a_child_starts_with_the_voters_at_its_split_and_then_moves_independently():

@@ -18,7 +18,7 @@ def test_a_no_op_takes_a_slot_and_changes_nothing_else() -> None:
 
 
 @pytest.mark.parametrize(
-    ("payload", "says"),
+    ("payload", "message"),
     [
         (Entry(format=1).SerializeToString(), "level 1;"),
         (Entry(number=1).SerializeToString(), "level 0;"),
@@ -29,17 +29,17 @@ def test_a_no_op_takes_a_slot_and_changes_nothing_else() -> None:
         (b"\xff\xff\xff", "not an entry"),
     ],
 )
-def test_an_unknown_entry_is_refused_by_name_and_changes_nothing(payload: bytes, says: str) -> None:
+def test_unknown_entry_raises_a_descriptive_error_and_changes_nothing(payload: bytes, message: str) -> None:
     machine = empty()
     apply(machine, entry(put(b"a")))
     before = (machine.applied_slot, machine.revision, machine.digest)
-    with pytest.raises(UnknownEntry, match=says) as caught:
+    with pytest.raises(UnknownEntry, match=message) as caught:
         apply(machine, payload)
     assert "slot 2" in str(caught.value)
     assert (machine.applied_slot, machine.revision, machine.digest) == before
 
 
-def test_slots_come_in_order_without_a_gap() -> None:
+def test_slots_must_be_applied_in_order_without_gaps() -> None:
     machine = empty()
     with pytest.raises(AssertionError, match="slot 2 cannot be applied after slot 0"):
         machine.apply(2, b"")

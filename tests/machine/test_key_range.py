@@ -1,4 +1,4 @@
-"""Which keys are a shard's, at the edges too, and what a split makes of them."""
+"""A shard's key range: its boundaries, and how a split changes it."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from tests.machine.commands import delete, gets, put, scan
 MIDDLE = ChildShard(slot=5, group=3, start=b"m", end=b"", revision=9)
 
 
-def domain_of(start: bytes, end: bytes) -> KeyRange:
-    """Shard 3's, which was split off from shard 2 with these keys; there is no shard behind an `end` of b""."""
+def range_of(start: bytes, end: bytes) -> KeyRange:
+    """Return the key range of shard 3, split off from shard 2 with these bounds. An empty `end` means unbounded."""
     parent = KeyRange(2)
     assert not end or parent.split(4, 7, end, 8)
     assert parent.split(5, 3, start, 9)
@@ -23,24 +23,24 @@ def domain_of(start: bytes, end: bytes) -> KeyRange:
 
 
 def restarted(key_range: KeyRange, group: int) -> KeyRange:
-    """What a shard makes of the records that the domain leaves."""
-    anew = KeyRange(group)
-    anew.load(records_of(key_range))
-    return anew
+    """Return the key range that `group` loads from the records of `key_range`."""
+    loaded = KeyRange(group)
+    loaded.load(records_of(key_range))
+    return loaded
 
 
 def records_of(key_range: KeyRange) -> dict[bytes, bytes]:
     return {name: data for name, data in key_range.changed().items() if data is not None}
 
 
-def refusal(key_range: KeyRange, command) -> int | None:
-    """The reason, where it is refused."""
-    refused = key_range.check(*request_in(command))
-    assert refused is None or isinstance(refused, Rejected)
-    return refused and refused.reason
+def rejection_reason(key_range: KeyRange, command) -> int | None:
+    """Return the reason for which the key range rejects a command, or None."""
+    rejected = key_range.check(*request_in(command))
+    assert rejected is None or isinstance(rejected, Rejected)
+    return rejected and rejected.reason
 
 
-# Edges
+# Boundaries
 
 
 @pytest.mark.parametrize("key", [b"\0", b"a", b"\xff" * 100])
@@ -50,7 +50,7 @@ def test_a_shard_that_was_never_split_has_every_key(key):
 
 
 @pytest.mark.parametrize(
-    ("key", "is_there"),
+    ("key", "is_included"),
     [
         (b"b", False),
         (b"c", True),
@@ -62,25 +62,25 @@ def test_a_shard_that_was_never_split_has_every_key(key):
         (b"l\xff\xff", True),
     ],
 )
-def test_the_start_is_among_the_keys_and_the_end_is_not(key, is_there):
-    assert domain_of(b"c", b"m").has(key) is is_there
+def test_start_is_inclusive_and_end_is_exclusive(key, is_included):
+    assert range_of(b"c", b"m").has(key) is is_included
 
 
-@pytest.mark.parametrize(("key", "is_there"), [(b"m", False), (b"m\0", True), (b"m\0\0", True), (b"m\1", True)])
-def test_zero_bytes_at_the_end_of_a_key_count(key, is_there):
-    key_range = domain_of(b"m\0", b"")
-    assert key_range.has(key) is is_there
+@pytest.mark.parametrize(("key", "is_included"), [(b"m", False), (b"m\0", True), (b"m\0\0", True), (b"m\1", True)])
+def test_trailing_zero_bytes_of_a_key_are_significant(key, is_included):
+    key_range = range_of(b"m\0", b"")
+    assert key_range.has(key) is is_included
 
 
 def test_the_last_shard_has_no_end():
-    key_range = domain_of(b"m", b"")
+    key_range = range_of(b"m", b"")
     assert key_range.has(b"\xff" * 1000) and not key_range.has_all_keys
 
 
 # Splits
 
 
-def test_a_split_leaves_no_key_without_a_shard_and_none_with_two():
+def test_every_key_has_exactly_one_shard_after_a_split():
     parent = KeyRange(2)
     assert parent.split(5, 3, b"m", 9)
     child = restarted(parent, group=3)
@@ -89,7 +89,7 @@ def test_a_split_leaves_no_key_without_a_shard_and_none_with_two():
         assert parent.has(key) is not child.has(key)
 
 
-def test_each_split_cuts_what_the_last_one_left():
+def test_each_split_divides_the_remaining_range():
     parent = KeyRange(2)
     assert parent.split(5, 3, b"m", 9) and parent.split(6, 4, b"f", 9)
     assert parent.range == (b"", b"f")
@@ -98,8 +98,8 @@ def test_each_split_cuts_what_the_last_one_left():
 
 
 @pytest.mark.parametrize("at", [b"", b"c", b"b", b"m", b"z"], ids=repr)
-def test_there_is_no_split_at_the_first_key_nor_at_one_of_another_shard(at):
-    key_range = domain_of(b"c", b"m")
+def test_split_at_the_first_key_or_outside_the_range_is_ignored(at):
+    key_range = range_of(b"c", b"m")
     assert not key_range.split(20, 9, at, 30)
     assert (key_range.range, key_range.children) == ((b"c", b"m"), ())
 
@@ -111,7 +111,7 @@ def test_the_first_shard_is_not_split_at_the_empty_key():
 
 
 @pytest.mark.parametrize("group", [2, 3, 4], ids=["its own", "its parent's", "a child's"])
-def test_a_number_is_used_once(group):
+def test_shard_number_cannot_be_reused(group):
     first = KeyRange(3)
     assert first.split(5, 2, b"c", 9)
     key_range = restarted(first, group=2)
@@ -120,8 +120,8 @@ def test_a_number_is_used_once(group):
     assert key_range.range == (b"c", b"t")
 
 
-def test_the_same_split_again_changes_nothing():
-    """A leader that did not hear of the first one proposes it once more."""
+def test_repeated_split_changes_nothing():
+    """A leader that is unaware of the first split proposes it again."""
     key_range = KeyRange(2)
     assert key_range.split(5, 3, b"m", 9)
     assert not key_range.split(6, 3, b"m", 9)
@@ -135,19 +135,19 @@ def test_nothing_is_recorded_before_the_first_split():
     assert KeyRange(2).changed() == {}
 
 
-def test_a_domain_is_recorded_once_and_comes_back():
+def test_key_range_is_recorded_once_and_loaded_again():
     parent = KeyRange(2)
     parent.split(5, 3, b"m", 9)
     records = records_of(parent)
     assert parent.changed() == {}
-    anew = KeyRange(2)
-    anew.load(records)
-    assert (anew.range, anew.children, anew.has_all_keys) == ((b"", b"m"), (MIDDLE,), False)
+    loaded = KeyRange(2)
+    loaded.load(records)
+    assert (loaded.range, loaded.children, loaded.has_all_keys) == ((b"", b"m"), (MIDDLE,), False)
     assert children_in(records, 2) == (MIDDLE,)
-    assert anew.changed() == {}
+    assert loaded.changed() == {}
 
 
-def test_a_new_shard_finds_itself_in_its_parents_records_and_then_keeps_its_own():
+def test_child_loads_its_range_from_the_parents_records_and_then_writes_its_own():
     parent = KeyRange(2)
     parent.split(5, 3, b"m", 9)
     child = restarted(parent, group=3)
@@ -159,7 +159,7 @@ def test_a_new_shard_finds_itself_in_its_parents_records_and_then_keeps_its_own(
     assert children_in(own, 3) == ()
 
 
-def test_records_of_a_shard_that_has_not_split_off_this_one_are_malformed():
+def test_records_of_a_shard_that_is_not_the_parent_are_malformed():
     parent = KeyRange(2)
     parent.split(5, 3, b"m", 9)
     with pytest.raises(MalformedRecord, match="of shard 4 has the key range of shard 2"):
@@ -190,19 +190,19 @@ def test_records_of_a_shard_that_has_not_split_off_this_one_are_malformed():
     ],
     ids=str,
 )
-def test_requests_for_another_shard_go_there_and_those_for_several_are_refused(command, reason):
-    assert refusal(domain_of(b"c", b"m"), command) == reason
+def test_requests_for_other_shards_are_redirected_and_those_for_several_are_invalid(command, reason):
+    assert rejection_reason(range_of(b"c", b"m"), command) == reason
 
 
-def test_an_empty_range_at_the_end_is_answered():
-    """So ends a scan whose last page was full."""
-    assert refusal(domain_of(b"c", b"m"), scan(b"m", b"m")) is None
+def test_empty_range_at_the_end_is_accepted():
+    """A scan whose last page was full ends with such a request."""
+    assert rejection_reason(range_of(b"c", b"m"), scan(b"m", b"m")) is None
 
 
-def test_who_names_keys_of_several_shards_is_told_those_of_this_one():
-    refused = domain_of(b"c", b"m").check(*request_in(scan(b"a", b"z")))
+def test_error_for_keys_of_several_shards_names_the_range_of_this_shard():
+    rejected = range_of(b"c", b"m").check(*request_in(scan(b"a", b"z")))
     assert (
-        refused is not None and "shard 3 holds only those from b'c' up to, but not including, b'm'" in refused.message
+        rejected is not None and "shard 3 holds only those from b'c' up to, but not including, b'm'" in rejected.message
     )
-    refused = domain_of(b"c", b"").check(*request_in(scan(b"a", b"z")))
-    assert refused is not None and "from b'c' on" in refused.message
+    rejected = range_of(b"c", b"").check(*request_in(scan(b"a", b"z")))
+    assert rejected is not None and "from b'c' on" in rejected.message

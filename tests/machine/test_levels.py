@@ -1,4 +1,4 @@
-"""Feature levels: what raises a shard's, and what follows from it."""
+"""How a shard's feature level is raised, and what that changes."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ HISTORY = (
     entry(delete(b"a", b"c"), compact(3), compact(3), b"\xff", wall_ms=7_000),
     entry(numbered(delete(b"c"), 7, 2, 2), numbered(delete(b"c"), 9, 1), wall_ms=9_000),
 )
-"""Of level 4: something of every kind."""
+"""A history at level 4 with every kind of command."""
 
 DIGEST = "2562eff45479d393a7bc8208dee9ce31"
-"""What the last release that knew no other level computed of it."""
+"""The digest of `HISTORY`, as computed by the last release that had only level 4."""
 
 RAISE = entry(level=Level.SHARDS)
 
@@ -38,18 +38,18 @@ def test_a_history_of_the_first_level_has_the_digest_that_earlier_releases_compu
     assert (machine.level, machine.revision, machine.digest.hex()) == (4, 9, DIGEST)
 
 
-def test_an_entry_of_a_higher_level_raises_the_shards_and_changes_nothing_else() -> None:
+def test_entry_of_a_higher_level_raises_the_level_and_changes_nothing_else() -> None:
     machine = after(*HISTORY, RAISE)
     assert (machine.level, machine.revision) == (9, 9)
 
 
-def test_the_digest_tells_from_which_slot_on_a_shard_has_its_level() -> None:
+def test_digest_depends_on_the_slot_at_which_the_level_was_raised() -> None:
     digests = {after(*payloads).digest for payloads in ([RAISE, b"", b""], [b"", RAISE, b""], [b"", b"", b""])}
     assert len(digests) == 3
 
 
-def test_an_entry_of_a_lower_level_is_executed_and_lowers_nothing() -> None:
-    """A leader proposes several entries before it has applied the one that raises."""
+def test_entry_of_a_lower_level_is_executed_and_does_not_lower_the_level() -> None:
+    """A leader may propose several entries before it has applied the one that raises the level."""
     machine = after(RAISE, entry(put(b"a")))
     assert (machine.level, machine.revision) == (9, 2)
     assert machine.digest == after(RAISE, entry(put(b"a"), level=9)).digest

@@ -1,4 +1,4 @@
-"""A write that is sent again takes effect once, whatever happens to machine and client in between."""
+"""A retried write takes effect only once, whatever happens to the machine and the client in between."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ OTHER = 2
 
 
 def one(machine: Machine, command: Command) -> Result:
-    """Its result, alone in an entry."""
+    """Apply a command in its own entry, and return its result."""
     (result,) = apply(machine, entry(command))
     return result
 
@@ -28,8 +28,8 @@ def reason(result: Result) -> common_pb2.Reason.ValueType:
     return result.reason
 
 
-def told(result: Result) -> bytes:
-    """Equal for answers that say the same, be it in lists or tuples."""
+def comparable(result: Result) -> bytes:
+    """Encode a result, so that it compares equal whether it uses lists or tuples."""
     return encode_session(0, 0, {1: result})
 
 
@@ -40,17 +40,17 @@ def registered(*clients: int) -> Machine:
 
 
 def restarted(machine: Machine, base: DictBase) -> Machine:
-    """Another machine on the checkpoint of this one."""
+    """Flush the machine, and return a new one that starts from its checkpoint."""
     flush(machine, base)
     return Machine(base, base.state)
 
 
 WRITES = {
     "put": put(b"a", b"1"),
-    "put that gives what was there": put(b"k", b"1", prev_kv=True),
+    "put with prev_kv": put(b"k", b"1", prev_kv=True),
     "delete": delete(b"k"),
     "delete of nothing": delete(b"none"),
-    "delete that gives what was there": delete(b"k", b"\0", prev_kv=True),
+    "delete with prev_kv": delete(b"k", b"\0", prev_kv=True),
     "transaction": txn(
         then=[
             put(b"k", b"1", prev_kv=True),
@@ -60,16 +60,16 @@ WRITES = {
             txn(Compare(key=b"l", version=7), otherwise=[delete(b"l", prev_kv=True)]),
         ]
     ),
-    "transaction that is refused": txn(then=[Command(get=GetRequest(key=b"k", revision=99))]),
-    "write of bad shape": put(b""),
+    "rejected transaction": txn(then=[Command(get=GetRequest(key=b"k", revision=99))]),
+    "malformed write": put(b""),
     "no write": Command(get=GetRequest(key=b"k")),
-    "register in an envelope of its own": register(OTHER),
+    "register with a sequence number": register(OTHER),
 }
 
 
 @pytest.mark.parametrize("restart", [False, True], ids=["", "restarted"])
 @pytest.mark.parametrize("what", WRITES)
-def test_the_second_one_gets_the_same_answer_and_does_nothing(what: str, restart: bool) -> None:
+def test_retry_gets_the_same_result_and_has_no_effect(what: str, restart: bool) -> None:
     base = DictBase()
     machine = Machine(base, base.state)
     apply(machine, entry(put(b"k", b"old"), put(b"l", b"old"), register(CLIENT)))
@@ -79,12 +79,12 @@ def test_the_second_one_gets_the_same_answer_and_does_nothing(what: str, restart
         machine = restarted(machine, base)
     apply(machine, entry(put(b"a", b"other"), put(b"k", b"other")))
     revision = machine.revision
-    assert told(one(machine, write)) == told(first)
+    assert comparable(one(machine, write)) == comparable(first)
     assert machine.revision == revision
     assert [row.value for row in (machine.get(b"a"), machine.get(b"k")) if row] == [b"other", b"other"]
 
 
-def test_the_second_one_may_stand_in_the_same_entry() -> None:
+def test_retry_may_be_in_the_same_entry() -> None:
     machine = registered()
     write = numbered(put(b"a"), CLIENT, 1)
     assert apply(machine, entry(write, write, write)) == [PutResult(2, None)] * 3
@@ -97,14 +97,14 @@ def test_registering_and_closing_raise_no_revision() -> None:
     assert machine.sessions == 0
 
 
-def test_a_client_is_registered_once_at_a_time_and_never_as_0() -> None:
+def test_duplicate_registration_and_client_0_are_invalid() -> None:
     machine = registered()
     assert reason(one(machine, register(CLIENT))) == common_pb2.INVALID
     assert reason(one(machine, register(0))) == common_pb2.INVALID
     assert reason(one(machine, close(0))) == common_pb2.INVALID
 
 
-def test_who_is_not_registered_or_closed_is_refused_and_registered_by_nothing_else() -> None:
+def test_write_without_an_open_session_is_rejected_and_does_not_register_one() -> None:
     machine = registered()
     write = numbered(put(b"a"), OTHER, 1)
     assert [reason(one(machine, write)) for _ in range(2)] == [common_pb2.EXPIRED] * 2
@@ -114,7 +114,7 @@ def test_who_is_not_registered_or_closed_is_refused_and_registered_by_nothing_el
     assert machine.get(b"a") is None and machine.revision == 2
 
 
-def test_what_the_client_has_answers_to_is_forgotten_and_refused() -> None:
+def test_acknowledged_results_are_discarded_and_their_retries_are_rejected() -> None:
     machine = registered()
     for sequence in (1, 2, 3):
         one(machine, numbered(put(b"%d" % sequence), CLIENT, sequence))
@@ -125,7 +125,7 @@ def test_what_the_client_has_answers_to_is_forgotten_and_refused() -> None:
     assert machine.revision == 5
 
 
-def test_what_was_given_up_is_not_executed_when_it_comes_late() -> None:
+def test_abandoned_write_is_not_executed_when_it_arrives_late() -> None:
     machine = registered()
     one(machine, numbered(put(b"later"), CLIENT, 2, answered_below=2))
     assert reason(one(machine, numbered(put(b"given up"), CLIENT, 1))) == common_pb2.EXPIRED
@@ -133,7 +133,7 @@ def test_what_was_given_up_is_not_executed_when_it_comes_late() -> None:
 
 
 @pytest.mark.parametrize("answered_below", [0, 1, 2, 5])
-def test_answered_below_never_falls(answered_below: int) -> None:
+def test_answered_below_never_decreases(answered_below: int) -> None:
     machine = registered()
     one(machine, numbered(put(b"a"), CLIENT, 9, answered_below=5))
     one(machine, numbered(put(b"a"), CLIENT, 8, answered_below=answered_below))
@@ -141,7 +141,7 @@ def test_answered_below_never_falls(answered_below: int) -> None:
     assert one(machine, numbered(put(b"a"), CLIENT, 5)) == PutResult(4, None)
 
 
-def test_a_sequence_too_far_ahead_is_refused_and_may_come_again() -> None:
+def test_sequence_too_far_ahead_is_rejected_and_can_be_retried() -> None:
     machine = registered()
     far = numbered(put(b"a"), CLIENT, 1 + sessions.SESSION_WINDOW)
     assert reason(one(machine, far)) == common_pb2.INVALID
@@ -159,27 +159,25 @@ def test_answered_below_may_skip_far_at_no_cost() -> None:
 
 
 @pytest.mark.parametrize("restart", [False, True], ids=["", "restarted"])
-def test_of_an_answer_with_large_rows_only_is_kept_that_there_was_one(
-    restart: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_result_with_large_rows_is_saved_only_as_a_marker(restart: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "SESSION_ANSWER_BYTES_MAX", 210)
     base = DictBase()
     machine = Machine(base, base.state)
     apply(machine, entry(register(CLIENT), put(b"k", b"12345"), put(b"l", b"12345")))
     small, large = numbered(put(b"k", prev_kv=True), CLIENT, 1), numbered(delete(b"l", prev_kv=True), CLIENT, 2)
     plain = numbered(put(b"m"), CLIENT, 3)
-    answers = [one(machine, write) for write in (small, large, plain)]
-    assert isinstance(answers[1], DeleteResult) and answers[1].prev
+    results = [one(machine, write) for write in (small, large, plain)]
+    assert isinstance(results[1], DeleteResult) and results[1].prev
     if restart:
         machine = restarted(machine, base)
-    assert [one(machine, write) for write in (small, large, plain)] == [answers[0], AnswerLost(), answers[2]]
-    # the room is there again once the answers before are not wanted any more
+    assert [one(machine, write) for write in (small, large, plain)] == [results[0], AnswerLost(), results[2]]
+    # The capacity is freed once the client has acknowledged the earlier results.
     again = numbered(put(b"k", b"", prev_kv=True), CLIENT, 4, answered_below=4)
     assert one(machine, again) == one(machine, again) != AnswerLost()
 
 
-def test_rows_without_values_count_for_what_they_take() -> None:
-    """A million bytes of short keys alone would be many times as much in memory."""
+def test_rows_without_values_count_with_their_overhead() -> None:
+    """A million bytes of short keys would take many times that amount of memory."""
     machine = registered()
     count = sessions.SESSION_ANSWER_BYTES_MAX // 200
     apply(machine, entry(*(put(b"%06d" % number) for number in range(count))))
@@ -189,7 +187,7 @@ def test_rows_without_values_count_for_what_they_take() -> None:
     assert one(machine, write) == AnswerLost()
 
 
-def test_what_a_transaction_did_counts_where_no_rows_are_in_its_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_operations_of_a_transaction_count_even_if_its_result_has_no_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "SESSION_ANSWER_BYTES_MAX", 500)
     machine = registered()
     nested = txn(then=[put(b"c"), put(b"d"), put(b"e"), put(b"f")])
@@ -201,15 +199,15 @@ def test_what_a_transaction_did_counts_where_no_rows_are_in_its_answer(monkeypat
     assert [one(machine, write) for write in (few, many)] == [done[0], AnswerLost()]
 
 
-class TestForgetting:
-    """Who was silent the longest goes first, also after restarts."""
+class TestEviction:
+    """The least recently used session is evicted first, including after a restart."""
 
     @pytest.fixture(autouse=True)
     def _few(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(sessions, "SESSIONS_MAX", 3)
 
     @pytest.mark.parametrize("restart", [False, True], ids=["", "restarted"])
-    def test_for_another_client(self, restart: bool) -> None:
+    def test_new_client_evicts_the_least_recently_used_session(self, restart: bool) -> None:
         base = DictBase()
         machine = Machine(base, base.state)
         apply(machine, entry(*map(register, (1, 2, 3))))
@@ -223,7 +221,7 @@ class TestForgetting:
         assert one(machine, numbered(put(b"a"), 1, 1)) == PutResult(2, None)
         assert one(machine, numbered(put(b"a"), 3, 1)) == PutResult(3, None)
 
-    def test_for_the_answers_of_others(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_results_of_other_clients_evict_a_session(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(sessions, "SESSIONS_BYTES_MAX", 3 * sessions.RESULT_BYTES)
         machine = registered(1, 2)
         for sequence in (1, 2, 3):
@@ -232,12 +230,12 @@ class TestForgetting:
         assert reason(one(machine, numbered(put(b"a"), 1, 4))) == common_pb2.EXPIRED
         assert one(machine, numbered(put(b"b"), 2, 1)) == PutResult(5, None)
 
-    def test_for_its_own_answers_nobody_is_forgotten(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_session_is_not_evicted_for_its_own_results(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(sessions, "SESSIONS_BYTES_MAX", 0)
         machine = registered()
         assert [one(machine, numbered(put(b"a"), CLIENT, 1)) for _ in range(2)] == [PutResult(2, None)] * 2
 
-    def test_leaves_no_record(self) -> None:
+    def test_eviction_leaves_no_record(self) -> None:
         base = DictBase()
         machine = Machine(base, base.state)
         apply(machine, entry(*map(register, (1, 2, 3))))
@@ -248,7 +246,7 @@ class TestForgetting:
         assert one(machine, numbered(put(b"a"), 4, 1)) == PutResult(2, None)
 
 
-def test_a_flush_rewrites_the_sessions_that_were_used_since_and_no_others() -> None:
+def test_flush_rewrites_only_the_sessions_that_were_used() -> None:
     base = DictBase()
     machine = Machine(base, base.state)
     apply(machine, entry(*map(register, (1, 2, 3))))
@@ -259,28 +257,28 @@ def test_a_flush_rewrites_the_sessions_that_were_used_since_and_no_others() -> N
     assert [name for name in delta.records if name.startswith(sessions.PREFIX)] == [b"session/" + (2).to_bytes(8)]
 
 
-def test_the_digest_tells_what_was_executed_from_what_was_answered_again() -> None:
-    """A delete of nothing leaves no other trace."""
+def test_digest_distinguishes_an_execution_from_a_retry() -> None:
+    """A delete without a match leaves no other trace."""
     write, other = numbered(delete(b"none"), CLIENT, 1), numbered(delete(b"none"), CLIENT, 2)
-    ends = []
+    digests = []
     for commands in ((write, write), (write, other), (write,), (other,)):
         machine = registered()
         apply(machine, entry(*commands))
-        ends.append(machine.digest)
-    assert len(set(ends)) == len(ends)
+        digests.append(machine.digest)
+    assert len(set(digests)) == len(digests)
 
 
-def test_the_digest_tells_who_is_registered() -> None:
-    ends = []
+def test_digest_covers_the_registered_sessions() -> None:
+    digests = []
     for commands in ((), (register(1),), (register(2),), (register(1), close(1))):
         machine = empty()
         apply(machine, entry(*commands))
-        ends.append(machine.digest)
-    assert len(set(ends)) == len(ends)
+        digests.append(machine.digest)
+    assert len(set(digests)) == len(digests)
 
 
 def test_restarts_change_no_digest() -> None:
-    """Not even where it is decided who is forgotten for whom."""
+    """This holds even where the order of the sessions decides which one is evicted."""
     digests = []
     for every in (1, 3, 1000):
         base = DictBase()

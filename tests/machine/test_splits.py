@@ -1,4 +1,4 @@
-"""A shard is split: what each side keeps, what it lets go of, and that restarts make no difference."""
+"""Splitting a shard: what each side keeps and drops, and that restarts make no difference."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ CLIENT = 7
 
 
 class Shards:
-    """A shard that has applied these commands, and what comes of it by a split at `AT`."""
+    """A shard that has applied these commands, and the child that a split at `AT` creates."""
 
     def __init__(self, *commands, time_ms=1_000):
         self.base = DictBase()
@@ -34,29 +34,29 @@ class Shards:
         apply(self.parent, entry(*commands, level=Level.SHARDS, wall_ms=1_800_000_000_000, group_ms=time_ms))
 
     def split(self):
-        """The parent stands behind the split, and the child begins with its own copy of that state."""
+        """Apply the split to the parent, and start the child from its own copy of that state."""
         apply(self.parent, split_entry(CHILD, AT))
         flush(self.parent, self.base)
         self.own = deepcopy(self.base)
         self.child = Machine(self.own, self.own.state, group=CHILD)
         return self
 
-    def go_on(self):
-        """Both apply the entry behind the split: the barrier of a new leader, which is empty."""
+    def split_and_resume(self):
+        """Split, and apply the next entry to both shards, which is the empty barrier of a new leader."""
         self.split()
         apply(self.parent, b"")
         apply(self.child, b"")
         return self
 
     def apply(self, *commands, time_ms=0):
-        """On both."""
+        """Apply the commands to both shards."""
         for machine in (self.parent, self.child):
             apply(machine, entry(*commands, group_ms=time_ms))
         return self
 
 
 def one(machine, command, time_ms=0):
-    """What comes of a command."""
+    """Apply a command, and return its result."""
     (result,) = apply(machine, entry(command, group_ms=time_ms))
     return result
 
@@ -98,8 +98,8 @@ def leases_of(machine):
 # Keys
 
 
-def test_each_side_takes_writes_of_its_own_keys_only():
-    shards = Shards(put(b"a"), put(b"z")).go_on()
+def test_each_side_accepts_writes_only_to_its_own_keys():
+    shards = Shards(put(b"a"), put(b"z")).split_and_resume()
     for machine, own, others in ((shards.parent, b"a", b"z"), (shards.child, b"z", b"a")):
         before = machine.revision
         assert isinstance(one(machine, put(own)), PutResult)
@@ -108,8 +108,8 @@ def test_each_side_takes_writes_of_its_own_keys_only():
         assert machine.revision == before + 1
 
 
-def test_the_first_key_of_the_new_shard_is_the_one_at_which_it_was_split():
-    shards = Shards().go_on()
+def test_split_key_is_the_first_key_of_the_child():
+    shards = Shards().split_and_resume()
     assert reason(one(shards.parent, put(AT))) == common_pb2.WRONG_SHARD
     assert isinstance(one(shards.child, put(AT)), PutResult)
     assert isinstance(one(shards.parent, put(b"l\xff")), PutResult)
@@ -126,16 +126,16 @@ def test_the_first_key_of_the_new_shard_is_the_one_at_which_it_was_split():
     ],
     ids=str,
 )
-def test_what_is_half_outside_has_no_effect_on_either_side(command):
+def test_write_that_spans_both_sides_has_no_effect_on_either(command):
     is_transactional = command.HasField("txn") or command.HasField("delete")
-    shards = Shards(put(b"a", b"0"), put(b"z", b"0")).go_on()
+    shards = Shards(put(b"a", b"0"), put(b"z", b"0")).split_and_resume()
     for machine, own in ((shards.parent, b"a"), (shards.child, b"z")):
         before = machine.revision, machine.get(own)
         assert reason(one(machine, command)) == (common_pb2.WRONG_SHARD if is_transactional else common_pb2.INVALID)
         assert (machine.revision, machine.get(own)) == before
 
 
-def test_what_is_in_the_entry_of_a_split_comes_before_it():
+def test_commands_in_the_entry_of_a_split_are_applied_before_it():
     shards = Shards()
     both = Entry.FromString(entry(put(b"z", b"last"), level=Level.SHARDS))
     both.split.CopyFrom(Split(group=CHILD, at=AT))
@@ -153,8 +153,8 @@ def test_a_shard_below_the_level_of_splits_is_not_split():
     assert machine.key_range.has_all_keys and not machine.key_range.children
 
 
-def test_a_split_that_comes_again_or_lies_outside_leaves_state_and_digest_as_an_empty_entry_does():
-    shards = Shards(put(b"a")).go_on()
+def test_repeated_or_out_of_range_split_equals_an_empty_entry():
+    shards = Shards(put(b"a")).split_and_resume()
     other = deepcopy(shards.parent)
     for group, at in ((CHILD, AT), (CHILD, b"c"), (9, AT), (9, b"z"), (9, b"")):
         apply(shards.parent, split_entry(group, at))
@@ -167,10 +167,10 @@ def test_a_split_that_comes_again_or_lies_outside_leaves_state_and_digest_as_an_
 # History
 
 
-def test_both_sides_have_the_history_that_was_one():
+def test_both_sides_inherit_the_history():
     shards = Shards(put(b"a", b"1"), put(b"z", b"1"), put(b"a", b"2"), put(b"z", b"2"))
     revision = shards.parent.revision
-    shards.go_on()
+    shards.split_and_resume()
     for machine, own in ((shards.parent, b"a"), (shards.child, b"z")):
         assert machine.revision == machine.revision_at(1_800_000_000_000) == revision
         assert one(machine, put(own, b"3")).revision == revision + 1
@@ -178,8 +178,8 @@ def test_both_sides_have_the_history_that_was_one():
         assert [row.value for row in rows.values()] == [b"1", b"2", b"3"]
 
 
-def test_history_is_given_up_by_each_side_for_itself():
-    shards = Shards(put(b"a", b"1"), put(b"z", b"1"), put(b"a", b"2"), put(b"z", b"2"), compact(2)).go_on()
+def test_each_side_compacts_independently():
+    shards = Shards(put(b"a", b"1"), put(b"z", b"1"), put(b"a", b"2"), put(b"z", b"2"), compact(2)).split_and_resume()
     assert shards.child.compact_revision == 2
     one(shards.parent, compact(5))
     assert isinstance(shards.parent.rows_at(3), Rejected)
@@ -189,37 +189,37 @@ def test_history_is_given_up_by_each_side_for_itself():
 # Sessions
 
 
-def test_a_write_from_before_the_split_that_comes_again_is_answered_by_either_side():
+def test_either_side_returns_the_saved_result_of_a_write_from_before_the_split():
     write = numbered(put(b"z", b"1"), CLIENT, 1)
-    shards = Shards(register(CLIENT), write).go_on()
+    shards = Shards(register(CLIENT), write).split_and_resume()
     for machine in (shards.parent, shards.child):
         before = machine.revision
         assert one(machine, write) == PutResult(2, None)
         assert machine.revision == before and machine.repeats == 1
 
 
-def test_a_write_that_came_to_the_wrong_shard_takes_effect_in_the_other_one_and_once():
-    shards = Shards(register(CLIENT)).go_on()
+def test_misrouted_write_takes_effect_once_in_the_right_shard():
+    shards = Shards(register(CLIENT)).split_and_resume()
     write = numbered(put(b"z", b"1"), CLIENT, 1)
     for _ in range(2):
         assert reason(one(shards.parent, write)) == common_pb2.WRONG_SHARD
     results = [one(shards.child, write) for _ in range(2)]
     assert results == [PutResult(2, None)] * 2
-    assert isinstance(one(shards.parent, numbered(put(b"a"), CLIENT, 1)), PutResult), "the number is free there"
+    assert isinstance(one(shards.parent, numbered(put(b"a"), CLIENT, 1)), PutResult), "the number is unused there"
 
 
 # Leases
 
 
-def test_a_lease_with_keys_on_both_sides_goes_on_in_both_and_tells_of_the_other():
-    shards = Shards(grant(5), leased(b"a", 5), leased(b"z", 5)).go_on()
+def test_lease_with_keys_on_both_sides_continues_in_both_and_names_the_other():
+    shards = Shards(grant(5), leased(b"a", 5), leased(b"z", 5)).split_and_resume()
     assert (leases_of(shards.parent), leases_of(shards.child)) == ({5: ({b"a"}, b"")}, {5: ({b"z"}, b"")})
     assert one(shards.parent, renew(5)) == NumbersResult(3, (1000, CHILD))
     assert one(shards.child, renew(5)) == NumbersResult(3, (1000, PARENT))
 
 
-def test_a_lease_that_runs_out_takes_its_keys_on_each_side():
-    shards = Shards(grant(5), leased(b"a", 5), leased(b"z", 5), put(b"b"), put(b"y")).go_on()
+def test_expired_lease_deletes_its_keys_on_each_side():
+    shards = Shards(grant(5), leased(b"a", 5), leased(b"z", 5), put(b"b"), put(b"y")).split_and_resume()
     one(shards.child, renew(5), time_ms=1_900)
     shards.apply(time_ms=2_000)
     assert [shards.parent.get(key) is not None for key in (b"a", b"b")] == [False, True]
@@ -228,8 +228,8 @@ def test_a_lease_that_runs_out_takes_its_keys_on_each_side():
     assert [shards.child.get(key) is not None for key in (b"z", b"y")] == [False, True]
 
 
-def test_a_lease_that_runs_out_right_behind_the_split_ends_no_keys_of_the_other_side():
-    """Its deadline comes in the very entry with which both let go."""
+def test_lease_that_expires_right_after_the_split_deletes_no_keys_of_the_other_side():
+    """It expires in the same entry in which both shards drop the other side's state."""
     shards = Shards(grant(5), leased(b"a", 5), leased(b"z", 5)).split()
     revision = shards.parent.revision
     shards.apply(time_ms=9_000)
@@ -240,31 +240,31 @@ def test_a_lease_that_runs_out_right_behind_the_split_ends_no_keys_of_the_other_
 
 
 def test_a_lease_without_keys_stays_with_both():
-    shards = Shards(grant(5)).go_on()
+    shards = Shards(grant(5)).split_and_resume()
     for machine, own, other in ((shards.parent, b"a", CHILD), (shards.child, b"z", PARENT)):
         assert one(machine, renew(5)).numbers == (1000, other)
         assert isinstance(one(machine, leased(own, 5)), PutResult)
 
 
-def test_a_lease_that_was_granted_for_itself_goes_on_where_it_has_no_key():
-    shards = Shards(grant(5), leased(b"z", 5)).go_on()
+def test_granted_lease_continues_on_the_side_without_its_keys():
+    shards = Shards(grant(5), leased(b"z", 5)).split_and_resume()
     assert leases_of(shards.parent) == {5: (set(), b"")}
     assert one(shards.parent, renew(5)).numbers == (1000, CHILD)
     assert one(shards.child, renew(5)).numbers == (1000, PARENT)
 
 
-def test_a_lease_that_came_with_a_key_goes_with_it():
-    shards = Shards(leased(b"a", 5, ttl_ms=1000), leased(b"z", 6, ttl_ms=1000)).go_on()
+def test_lease_that_was_created_by_a_put_moves_with_its_key():
+    shards = Shards(leased(b"a", 5, ttl_ms=1000), leased(b"z", 6, ttl_ms=1000)).split_and_resume()
     assert (leases_of(shards.parent), leases_of(shards.child)) == ({5: ({b"a"}, b"")}, {6: ({b"z"}, b"")})
 
 
 # Locks
 
 
-def test_a_lock_goes_with_its_name_and_keeps_holder_token_and_queue():
+def test_lock_moves_with_its_name_and_keeps_holder_token_and_queue():
     shards = Shards(acquire(b"door", 5), acquire(b"wall", 6), acquire(b"wall", 7))
     tokens = {name: shards.parent.lessor.locks.token(name) for name in (b"door", b"wall")}
-    shards.go_on()
+    shards.split_and_resume()
     for machine, own, others in ((shards.parent, b"door", b"wall"), (shards.child, b"wall", b"door")):
         locks = machine.lessor.locks
         assert (locks.token(own), locks.token(others), locks.get(others)) == (tokens[own], 0, None)
@@ -276,10 +276,10 @@ def test_a_lock_goes_with_its_name_and_keeps_holder_token_and_queue():
     assert leases_of(shards.child) == {6: (set(), b"wall")}
 
 
-def test_a_fence_from_before_the_split_holds_until_the_lock_passes_on_and_tokens_rise():
+def test_fence_from_before_the_split_holds_until_the_lock_changes_hands():
     shards = Shards(acquire(b"wall", 6), acquire(b"wall", 7))
     token = shards.parent.lessor.locks.token(b"wall")
-    child = shards.go_on().child
+    child = shards.split_and_resume().child
     assert isinstance(one(child, fenced(b"z", b"wall", token)), PutResult)
     one(child, release(b"wall", 6))
     assert child.lessor.locks.token(b"wall") > token
@@ -287,8 +287,8 @@ def test_a_fence_from_before_the_split_holds_until_the_lock_passes_on_and_tokens
     assert reason(one(shards.parent, fenced(b"a", b"wall", token))) == common_pb2.WRONG_SHARD
 
 
-def test_a_holder_whose_keys_are_on_the_other_side_keeps_them_as_long_as_it_renews_there():
-    shards = Shards(acquire(b"wall", 6), leased(b"a", 6), leased(b"z", 6)).go_on()
+def test_lease_of_a_holder_continues_on_the_other_side_with_its_keys():
+    shards = Shards(acquire(b"wall", 6), leased(b"a", 6), leased(b"z", 6)).split_and_resume()
     assert leases_of(shards.parent) == {6: ({b"a"}, b"")}
     assert leases_of(shards.child) == {6: ({b"z"}, b"wall")}
     assert one(shards.parent, renew(6)).numbers == (1000, CHILD)
@@ -299,8 +299,8 @@ def test_a_holder_whose_keys_are_on_the_other_side_keeps_them_as_long_as_it_rene
     assert shards.child.lessor.locks.token(b"wall") == 0
 
 
-def test_a_lock_that_is_free_is_remembered_by_its_own_side_alone():
-    shards = Shards(acquire(b"wall", 6), release(b"wall", 6)).go_on()
+def test_history_of_a_free_lock_stays_only_on_its_own_side():
+    shards = Shards(acquire(b"wall", 6), release(b"wall", 6)).split_and_resume()
     assert shards.parent.lessor.locks.get(b"wall") is None
     (past,) = shards.child.lessor.locks.get(b"wall").past
     assert past.owner == 6
@@ -322,30 +322,32 @@ OWN = [
     entry(release(b"wall", 9), numbered(put(b"n"), CLIENT, 1), group_ms=4_000),
     entry(acquire(b"wall", 11), group_ms=99_000),
 ]
-"""The new shard's log, behind the split."""
-BORN = 3
+"""The child's log after the split."""
+SPLIT_SLOT = 3
 
 
 def replayed(log, flushed_at, base, group):
-    """The machine that has applied a log, of which the last flush and a restart came where it says."""
+    """Apply a log, with a flush and a restart after each position in `flushed_at`, and return the machine."""
     machine = Machine(base, base.state, group=group)
     began = machine.applied_slot
-    for place, payload in enumerate(log, 1):
-        machine.apply(began + place, payload)
-        if place in flushed_at:
+    for position, payload in enumerate(log, 1):
+        machine.apply(began + position, payload)
+        if position in flushed_at:
             flush(machine, base)
             machine = Machine(base, base.state, group=group)
     return machine
 
 
-def born():
-    """The state that the new shard begins with, as the parent's store holds it."""
+def state_at_split():
+    """Return the parent's store at the split, which is the child's initial state."""
     base = DictBase()
-    replayed(LOG[:BORN], {BORN}, base, PARENT)
+    replayed(LOG[:SPLIT_SLOT], {SPLIT_SLOT}, base, PARENT)
     return base
 
 
-@pytest.mark.parametrize("flushed_at", [{place} for place in range(1, len(LOG) + 1)] + [set(range(1, len(LOG) + 1))])
+@pytest.mark.parametrize(
+    "flushed_at", [{position} for position in range(1, len(LOG) + 1)] + [set(range(1, len(LOG) + 1))]
+)
 def test_a_restart_before_between_and_after_splits_makes_no_difference_to_the_shard(flushed_at):
     expected, restarted = (replayed(LOG, at, DictBase(), PARENT) for at in (set(), flushed_at))
     assert restarted.digest == expected.digest
@@ -354,20 +356,22 @@ def test_a_restart_before_between_and_after_splits_makes_no_difference_to_the_sh
     assert audit.of_machine(restarted) == []
 
 
-@pytest.mark.parametrize("flushed_at", [{place} for place in range(1, len(OWN) + 1)] + [set(range(1, len(OWN) + 1))])
+@pytest.mark.parametrize(
+    "flushed_at", [{position} for position in range(1, len(OWN) + 1)] + [set(range(1, len(OWN) + 1))]
+)
 def test_a_restart_makes_no_difference_to_the_new_shard(flushed_at):
-    expected, restarted = (replayed(OWN, at, born(), CHILD) for at in (set(), flushed_at))
+    expected, restarted = (replayed(OWN, at, state_at_split(), CHILD) for at in (set(), flushed_at))
     assert restarted.digest == expected.digest
     assert restarted.key_range.range == expected.key_range.range == (AT, b"t")
-    assert (restarted.key_range.parent, restarted.key_range.began) == (PARENT, BORN)
+    assert (restarted.key_range.parent, restarted.key_range.began) == (PARENT, SPLIT_SLOT)
     assert leases_of(restarted) == leases_of(expected)
     assert audit.of_machine(restarted) == []
 
 
 @pytest.mark.parametrize("copied_after", range(len(OWN) + 1))
-def test_the_new_shard_goes_on_over_its_own_copy_as_over_its_parents_store(copied_after):
-    expected = replayed(OWN, set(), born(), CHILD)
-    store = born()
+def test_child_behaves_the_same_on_its_own_copy_as_on_the_parents_store(copied_after):
+    expected = replayed(OWN, set(), state_at_split(), CHILD)
+    store = state_at_split()
     machine = Machine(store, store.state, group=CHILD)
     for payload in OWN[:copied_after]:
         apply(machine, payload)
@@ -383,8 +387,8 @@ def test_the_new_shard_goes_on_over_its_own_copy_as_over_its_parents_store(copie
     assert Machine(own, own.state, group=CHILD).key_range.range == (AT, b"t")
 
 
-def test_what_the_store_is_to_hold_of_other_shards_changes_with_the_flush_of_the_split():
-    """Until then a restart goes back to before it, and needs all of the rows."""
+def test_flushed_range_shrinks_only_when_the_split_is_flushed():
+    """Until then, a restart reverts to a state before the split and needs all rows."""
     shards = Shards(put(b"a"), put(b"z"))
     flush(shards.parent, shards.base)
     apply(shards.parent, split_entry(CHILD, AT))

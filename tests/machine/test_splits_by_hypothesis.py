@@ -1,4 +1,4 @@
-"""However often a shard is split, its parts are together what it would be: held to a machine that is never split."""
+"""After any number of splits, the shards together match a machine that is never split."""
 
 from __future__ import annotations
 
@@ -27,17 +27,17 @@ ttls = st.sampled_from([100, 300])
 
 
 class Split(RuleBasedStateMachine):
-    """Keys are also names of locks."""
+    """Applies each command to the shards and to an unsplit machine. The keys also serve as lock names."""
 
     @initialize()
     def begin(self):
         self.time_ms, self.sequence, self.tokens = 1_000, 0, {}
         self.writes = []
         first = entry(register(CLIENT), level=Level.SHARDS, group_ms=self.time_ms, wall_ms=1_800_000_000_000)
-        self.whole = Machine(DictBase(), DictBase().state, group=1)
+        self.unsplit = Machine(DictBase(), DictBase().state, group=1)
         base = DictBase()
         self.shards = [(Machine(base, base.state, group=1), base)]
-        for machine in (self.whole, self.shards[0][0]):
+        for machine in (self.unsplit, self.shards[0][0]):
             apply(machine, first)
 
     def owner(self, key):
@@ -45,9 +45,9 @@ class Split(RuleBasedStateMachine):
         return machine
 
     def perform(self, machines, command):
-        """By the whole and by these shards, which have to say the same."""
+        """Apply a command to the unsplit machine and to these shards, and compare the results."""
         payload = entry(command, group_ms=self.time_ms)
-        (expected,) = apply(self.whole, payload)
+        (expected,) = apply(self.unsplit, payload)
         for machine in machines:
             (result,) = apply(machine, payload)
             assert type(result) is type(expected), (result, expected)
@@ -67,7 +67,7 @@ class Split(RuleBasedStateMachine):
 
     @rule(back=st.integers(0, 5))
     def put_again(self, back):
-        """Whoever has the key by now knows that it was done."""
+        """Retry an earlier put. The key's current owner must recognize it as a repeat."""
         for key, command in self.writes[-1 - back :][:1]:
             owner = self.owner(key)
             repeats = owner.repeats
@@ -97,28 +97,28 @@ class Split(RuleBasedStateMachine):
 
     @rule(name=keys, number=st.integers(0, 2), ttl_ms=ttls)
     def acquire(self, name, number, ttl_ms):
-        command = AcquireRequest(name=name, owner=self.claim(name, number), ttl_ms=ttl_ms)
+        command = AcquireRequest(name=name, owner=self.owner_id(name, number), ttl_ms=ttl_ms)
         self.perform([self.owner(name)], Command(acquire=command))
 
     @rule(name=keys, number=st.integers(0, 2))
     def release(self, name, number):
-        self.perform([self.owner(name)], Command(release=ReleaseRequest(name=name, owner=self.claim(name, number))))
+        self.perform([self.owner(name)], Command(release=ReleaseRequest(name=name, owner=self.owner_id(name, number))))
 
-    def claim(self, name, number):
-        """An owner of this lock only."""
+    def owner_id(self, name, number):
+        """Return an owner id that is used only for this lock."""
         return 100 * (1 + KEYS.index(name)) + OWNERS[number]
 
     @rule(pause_ms=st.sampled_from([50, 150, 400]))
     def wait(self, pause_ms):
         self.time_ms += pause_ms
-        for machine in (self.whole, *(machine for machine, _ in self.shards)):
+        for machine in (self.unsplit, *(machine for machine, _ in self.shards)):
             apply(machine, entry(group_ms=self.time_ms))
 
     @rule(at=keys)
     def split(self, at):
-        """At its first key nothing comes of it."""
-        place = next(place for place, (machine, _) in enumerate(self.shards) if machine.key_range.has(at))
-        machine, base = self.shards[place]
+        """Split the shard that owns `at`. This has no effect if `at` is its first key."""
+        index = next(index for index, (machine, _) in enumerate(self.shards) if machine.key_range.has(at))
+        machine, base = self.shards[index]
         number = 1 + max(each.key_range.group for each, _ in self.shards)
         apply(machine, split_entry(number, at))
         if machine.key_range.was_split_at(machine.applied_slot):
@@ -126,30 +126,30 @@ class Split(RuleBasedStateMachine):
             own = deepcopy(base)
             self.shards.append((Machine(own, own.state, group=number), own))
 
-    @rule(place=st.integers(0, 5), restarts=st.booleans())
-    def flush(self, place, restarts):
-        machine, base = self.shards[place % len(self.shards)]
+    @rule(index=st.integers(0, 5), restarts=st.booleans())
+    def flush(self, index, restarts):
+        machine, base = self.shards[index % len(self.shards)]
         if machine.unflushed_entries:
             flush(machine, base)
         if restarts:
-            anew = Machine(base, base.state, group=machine.key_range.group)
-            self.shards[place % len(self.shards)] = anew, base
+            restarted = Machine(base, base.state, group=machine.key_range.group)
+            self.shards[index % len(self.shards)] = restarted, base
 
     @invariant()
-    def each_key_is_as_in_the_whole(self):
+    def keys_match_the_unsplit_machine(self):
         for key in KEYS:
             owner = self.owner(key)
-            row, expected = owner.get(key), self.whole.get(key)
+            row, expected = owner.get(key), self.unsplit.get(key)
             assert (row and (row.value, row.version)) == (expected and (expected.value, expected.version)), key
-            assert owner.lessor.leases.attached.get(key) == self.whole.lessor.leases.attached.get(key)
+            assert owner.lessor.leases.attached.get(key) == self.unsplit.lessor.leases.attached.get(key)
 
     @invariant()
-    def each_lock_is_as_in_the_whole_and_its_tokens_rise(self):
+    def locks_match_the_unsplit_machine_and_tokens_increase(self):
         for name in KEYS:
-            locks, expected = self.owner(name).lessor.locks, self.whole.lessor.locks
-            lock, like = locks.get(name), expected.get(name)
+            locks, expected = self.owner(name).lessor.locks, self.unsplit.lessor.locks
+            lock, expected_lock = locks.get(name), expected.get(name)
             assert (lock and (lock.holder and lock.holder.owner, list(lock.queue))) == (
-                like and (like.holder and like.holder.owner, list(like.queue))
+                expected_lock and (expected_lock.holder and expected_lock.holder.owner, list(expected_lock.queue))
             )
             if lock and lock.holder:
                 before, owner = self.tokens.get(name, (0, 0))
@@ -158,8 +158,8 @@ class Split(RuleBasedStateMachine):
                 self.tokens[name] = token, lock.holder.owner
 
     @invariant()
-    def no_shard_has_anything_of_another(self):
-        """From the entry behind the split on."""
+    def no_shard_keeps_state_of_another(self):
+        """This holds from the first entry after the split."""
         for machine, _ in self.shards:
             if machine.applied_slot > machine.key_range.split_slot:
                 assert all(map(machine.key_range.has, machine.lessor.leases.attached))

@@ -1,4 +1,4 @@
-"""Equal where state is equal, different as soon as something took another effect."""
+"""The digest is equal for equal states, and differs as soon as an entry has had a different effect."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def after(*entries: list[Command | bytes]) -> bytes:
         ([[puts((b"a", b"1"), (b"b", b"2"))]], [[puts((b"b", b"2"), (b"a", b"1"))]]),
     ],
 )
-def test_other_effects_give_another_digest(
+def test_different_effects_give_different_digests(
     left: list[list[Command | bytes]], right: list[list[Command | bytes]]
 ) -> None:
     assert after(*left) != after(*right)
@@ -76,7 +76,7 @@ def acquire(owner: int) -> Command:
         ([register(1), numbered(put(b"a"), 1, 1)], [register(1), numbered(put(b"a"), 1, 2)]),
     ],
 )
-def test_other_leases_locks_and_sessions_give_another_digest(left: list[Command], right: list[Command]) -> None:
+def test_different_leases_locks_and_sessions_give_different_digests(left: list[Command], right: list[Command]) -> None:
     machines = [empty(), empty()]
     for machine, commands in zip(machines, (left, right), strict=True):
         apply(machine, entry(level=Level.LEASES))
@@ -84,7 +84,7 @@ def test_other_leases_locks_and_sessions_give_another_digest(left: list[Command]
     assert machines[0].digest != machines[1].digest
 
 
-def test_who_evicts_a_session_has_another_digest(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_session_eviction_changes_the_digest(monkeypatch: pytest.MonkeyPatch) -> None:
     def digest(sessions_max: int) -> bytes:
         monkeypatch.setattr(sessions, "SESSIONS_MAX", sessions_max)
         return after([register(1)], [register(2)])
@@ -94,8 +94,8 @@ def test_who_evicts_a_session_has_another_digest(monkeypatch: pytest.MonkeyPatch
 
 @pytest.mark.parametrize("command", [put(b"a", b"new"), puts((b"a", b"new")), delete(b"a"), delete(b"a", b"b")])
 @pytest.mark.parametrize("damage", ["row lost", "older row"])
-def test_the_same_entry_on_a_store_that_differs_gives_another_digest(command: Command, damage: str) -> None:
-    """Effects are hashed, not only what was asked for."""
+def test_same_entry_on_different_stores_gives_different_digests(command: Command, damage: str) -> None:
+    """The digest covers the effects, not only the requests."""
     digests = []
     for damaged in (False, True):
         base = DictBase()

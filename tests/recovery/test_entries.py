@@ -1,4 +1,4 @@
-"""The entries that a recovery forces, and what consensus and the state machine make of them."""
+"""The entries that a recovery forces, and their effect on consensus and the state machine."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Leases and locks in the machine: held to a model, from one flush and restart to the next."""
+"""The state machine's leases and locks match a model, across flushes and restarts."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ COMMANDS = st.one_of(
 
 
 class Modelled(RuleBasedStateMachine):
-    """Every answer, and afterwards every lease, lock, queue and key."""
+    """Compares every result with the model, and then every lease, lock, queue and key."""
 
     @initialize()
     def begin(self) -> None:
@@ -80,12 +80,12 @@ class Modelled(RuleBasedStateMachine):
         self.machine = Machine(self.base, self.base.state)
         apply(self.machine, self.log[0])
         self.tokens: dict[tuple[bytes, int], int] = {}
-        """Of each lock and number of its grants."""
+        """The token of each grant, by the lock's name and the number of the grant."""
         self.time_ms = START_MS
 
     @rule(pause_ms=st.sampled_from([0, 1, 100, 300]), commands=st.lists(COMMANDS, max_size=4), together=st.booleans())
     def perform(self, pause_ms: int, commands: list[Command], together: bool) -> None:
-        """An entry with these commands, by themselves or in a batch."""
+        """Apply an entry with these commands, either individually or in a batch."""
         self.time_ms += pause_ms
         self.model.advance_time(self.time_ms)
         expected = [self.model.perform(self._with_known_fence(command)) for command in commands]
@@ -97,15 +97,15 @@ class Modelled(RuleBasedStateMachine):
             (result,) = results
             results = result.results
         self._learn_tokens()
-        assert [_told(result) for result in results] == expected
+        assert [_comparable(result) for result in results] == expected
 
     def _with_known_fence(self, command: Command) -> Command:
-        """Nobody can name the token of a grant that is yet to come: that fence never holds."""
+        """Replace a fence for a future grant with one that never holds, because no client can know its token."""
         is_known = all((fence.name, fence.token) in self.tokens for fence in command.fenced.fences)
         return command if is_known else fenced(command.fenced.put.key, b"none", 1)
 
     def _with_token(self, command: Command) -> Command:
-        """The token itself, in place of the number of the grant."""
+        """Replace the number of the grant in a fence with the actual token."""
         if command.WhichOneof("request") != "fenced":
             return command
         (fence,) = command.fenced.fences
@@ -120,7 +120,7 @@ class Modelled(RuleBasedStateMachine):
 
     @rule()
     def restart(self) -> None:
-        """From the last flush; what followed is applied once more."""
+        """Restart from the last flush, and replay the later entries."""
         digest = self.machine.digest
         self.machine = Machine(self.base, self.base.state)
         for slot in range(self.machine.applied_slot + 1, len(self.log) + 1):
@@ -136,7 +136,7 @@ class Modelled(RuleBasedStateMachine):
         assert audit.of_machine(self.machine) == []
 
     @invariant()
-    def all_is_as_in_the_model(self) -> None:
+    def state_matches_the_model(self) -> None:
         lessor = self.machine.lessor
         assert {lease.id: (lease.deadline_ms, lease.lock) for lease in lessor.leases.after(0)} == {
             name: (lease.deadline_ms, lease.lock) for name, lease in self.model.leases.items()
@@ -151,8 +151,8 @@ class Modelled(RuleBasedStateMachine):
             assert held == ({lock.holder} if lock.holder else set())
 
 
-def _told(result: Result) -> Any:
-    """As the model says it."""
+def _comparable(result: Result) -> Any:
+    """Return a result in the form that the model uses."""
     if isinstance(result, Rejected):
         return result.reason
     if isinstance(result, NumbersResult):
@@ -174,12 +174,12 @@ def at_level(level: int, *commands: Command) -> Machine:
     return machine
 
 
-def test_each_command_of_a_batch_stands_for_itself_and_all_are_answered_again() -> None:
+def test_batch_members_succeed_independently_and_a_retry_gets_all_results() -> None:
     machine = at_level(Level.LEASES, register(7))
     several = numbered(batch(put(b"k"), leased(b"l", 9), delete(b"k"), acquire(b"door", 3), acquire(b"door", 4)), 7, 1)
     (result,) = apply(machine, entry(several))
     assert isinstance(result, BatchResult) and machine.revision == 4
-    assert [_told(each) for each in result.results] == [
+    assert [_comparable(each) for each in result.results] == [
         "put",
         common_pb2.NO_SUCH_LEASE,
         "deleted",
@@ -207,33 +207,33 @@ def test_each_command_of_a_batch_stands_for_itself_and_all_are_answered_again() 
     ],
     ids=str,
 )
-def test_what_may_take_or_answer_much_is_not_for_a_batch_and_costs_all(command: Command) -> None:
+def test_potentially_large_command_invalidates_its_whole_batch(command: Command) -> None:
     machine = at_level(Level.LEASES)
-    (refused,) = apply(machine, entry(batch(put(b"k"), command)))
-    assert isinstance(refused, Rejected) and refused.reason == common_pb2.INVALID
-    assert "send it separately" in refused.message
+    (rejected,) = apply(machine, entry(batch(put(b"k"), command)))
+    assert isinstance(rejected, Rejected) and rejected.reason == common_pb2.INVALID
+    assert "send it separately" in rejected.message
     assert machine.revision == 1
 
 
 @pytest.mark.parametrize("command", [batch(put(b"k")), acquire(b"door", 1), leased(b"k", 1, 100)], ids=str)
-def test_below_their_level_they_are_as_unknown_as_to_an_older_release(command: Command) -> None:
+def test_lease_commands_are_unknown_below_their_feature_level(command: Command) -> None:
     machine = at_level(Level.FIRST)
-    (refused,) = apply(machine, entry(command, level=Level.FIRST))
-    assert isinstance(refused, Rejected) and refused.message == "the command carries no write that is known here"
+    (rejected,) = apply(machine, entry(command, level=Level.FIRST))
+    assert isinstance(rejected, Rejected) and rejected.message == "the command carries no write that is known here"
     assert machine.revision == 1
 
 
-def test_a_transaction_with_leases_is_as_unknown_below_their_level() -> None:
+def test_transaction_with_leases_is_unknown_below_their_feature_level() -> None:
     command = Command(txn=TxnRequest(then=[Operation(leased_put=leased(b"k", 1, 100).leased_put)]))
-    (refused,) = apply(at_level(Level.FIRST), entry(command, level=Level.FIRST))
-    assert isinstance(refused, Rejected) and refused.message == "the command carries no write that is known here"
+    (rejected,) = apply(at_level(Level.FIRST), entry(command, level=Level.FIRST))
+    assert isinstance(rejected, Rejected) and rejected.message == "the command carries no write that is known here"
 
 
-def test_leases_that_run_out_together_end_a_few_an_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leases_that_expire_together_end_over_several_entries(monkeypatch: pytest.MonkeyPatch) -> None:
     machine = at_level(Level.LEASES, *(leased(b"%d" % lease, lease, 100) for lease in range(1, 6)))
-    of_one = next(machine.lessor.leases.after(0)).size
-    assert of_one > 0
-    monkeypatch.setattr(lessor, "DELETE_BYTES_MAX", 2 * of_one)
+    lease_bytes = next(machine.lessor.leases.after(0)).size
+    assert lease_bytes > 0
+    monkeypatch.setattr(lessor, "DELETE_BYTES_MAX", 2 * lease_bytes)
     left = []
     for _ in range(4):
         apply(machine, entry(group_ms=1_000, level=Level.LEASES))
@@ -241,11 +241,11 @@ def test_leases_that_run_out_together_end_a_few_an_entry(monkeypatch: pytest.Mon
     assert left == [3, 1, 0, 0]
 
 
-def test_a_lease_takes_as_many_keys_as_are_deleted_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lease_is_limited_to_the_keys_that_one_delete_can_remove(monkeypatch: pytest.MonkeyPatch) -> None:
     machine = at_level(Level.LEASES, leased(b"1", 1, 100))
     monkeypatch.setattr(lessor, "DELETE_BYTES_MAX", 2 * next(machine.lessor.leases.after(0)).size)
     results = [apply(machine, entry(leased(key, 1)))[0] for key in (b"2", b"3")]
-    assert [_told(result) for result in results] == ["put", common_pb2.TOO_LARGE]
+    assert [_comparable(result) for result in results] == ["put", common_pb2.TOO_LARGE]
 
 
 HISTORY = (
@@ -267,7 +267,7 @@ HISTORY = (
 
 
 @pytest.mark.parametrize("length", range(1, len(HISTORY) + 1))
-def test_after_each_command_memory_is_as_a_restart_would_have_it(length: int) -> None:
+def test_memory_matches_a_restarted_machine_after_each_command(length: int) -> None:
     machine = at_level(Level.LEASES)
     for command in HISTORY[:length]:
         (result,) = apply(machine, entry(command))
@@ -275,7 +275,7 @@ def test_after_each_command_memory_is_as_a_restart_would_have_it(length: int) ->
     assert audit.of_machine(machine) == []
 
 
-def test_locks_are_listed_in_order_with_who_held_them_last() -> None:
+def test_locks_are_listed_in_order_with_their_past_holders() -> None:
     machine = at_level(Level.LEASES, *(acquire(name, owner, 100) for owner, name in enumerate((b"b", b"a2", b"a1"), 1)))
     apply(machine, entry(release(b"a1", 3)))
     apply(machine, entry(group_ms=1_000, level=Level.LEASES))
@@ -302,7 +302,7 @@ def test_holders_and_waiters_are_counted() -> None:
     assert counts == [(1, 0), (1, 1), (2, 1), (2, 0), (2, 0)]
 
 
-def test_only_the_holder_shows_another_value() -> None:
+def test_only_the_holder_can_proclaim_a_value() -> None:
     machine = at_level(Level.LEASES, acquire(b"door", 3))
     token = machine.lessor.locks.token(b"door")
 
@@ -322,21 +322,21 @@ def transaction(*puts: Command) -> Command:
     return Command(txn=TxnRequest(then=[Operation(leased_put=each.leased_put) for each in puts]))
 
 
-def test_puts_of_a_transaction_go_with_their_leases_or_none_takes_effect(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leased_puts_of_a_transaction_are_atomic(monkeypatch: pytest.MonkeyPatch) -> None:
     machine = at_level(Level.LEASES, *(leased(b"%d" % lease, lease, 100) for lease in (1, 2)))
     leases, revision = machine.lessor.leases, machine.revision
-    (refused,) = apply(machine, entry(transaction(leased(b"k", 1), leased(b"l", 9))))
-    assert isinstance(refused, Rejected) and refused.reason == common_pb2.NO_SUCH_LEASE
+    (rejected,) = apply(machine, entry(transaction(leased(b"k", 1), leased(b"l", 9))))
+    assert isinstance(rejected, Rejected) and rejected.reason == common_pb2.NO_SUCH_LEASE
     assert machine.revision == revision and b"k" not in leases.attached
     (done,) = apply(machine, entry(transaction(leased(b"k", 1), leased(b"l", 2))))
     assert isinstance(done, TxnResult) and done.succeeded
     assert leases.attached == {b"1": 1, b"2": 2, b"k": 1, b"l": 2}
     monkeypatch.setattr(lessor, "DELETE_BYTES_MAX", 2 * next(iter(leases.after(0))).size - 1)
-    (refused,) = apply(machine, entry(transaction(leased(b"m", 1), leased(b"n", 1))))
-    assert isinstance(refused, Rejected) and refused.reason == common_pb2.TOO_LARGE, "each would fit by itself"
+    (rejected,) = apply(machine, entry(transaction(leased(b"m", 1), leased(b"n", 1))))
+    assert isinstance(rejected, Rejected) and rejected.reason == common_pb2.TOO_LARGE, "each put would fit alone"
 
 
-def test_the_last_holders_of_a_lock_are_remembered_the_latest_first() -> None:
+def test_past_holders_of_a_lock_are_kept_newest_first() -> None:
     machine = at_level(Level.LEASES)
     for owner in range(1, PAST_MAX + 3):
         apply(machine, entry(acquire(b"door", owner), release(b"door", owner)))

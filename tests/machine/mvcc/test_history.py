@@ -1,4 +1,4 @@
-"""The past: compared with copies of everything, at every revision, wherever its rows lie."""
+"""Historical reads match a full copy of every revision, in whichever layer the rows are stored."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def at(machine: Machine, revision: int) -> Rows:
     return rows
 
 
-def whole(rows: Rows) -> dict[bytes, Row]:
+def all_rows(rows: Rows) -> dict[bytes, Row]:
     with rows.scan(b"\0", None, values=True) as found:
         ascending = list(found)
     with rows.scan(b"\0", None, values=True, descending=True) as found:
@@ -39,9 +39,12 @@ def whole(rows: Rows) -> dict[bytes, Row]:
     return {row.key: row for row in ascending}
 
 
-class WholeCopies(RuleBasedStateMachine):
-    """After each write all rows are copied, from the machine's own present, which other tests hold to etcd's. What the
-    past shows must be the copy, whatever was flushed, committed, compacted and reclaimed since."""
+class FullCopies(RuleBasedStateMachine):
+    """Checks every historical read against a copy of all rows that was taken after the write.
+
+    The copies come from the machine's current state, which other tests compare with etcd's semantics. They must match
+    regardless of later flushes, commits, compactions and reclamation.
+    """
 
     @initialize(cache=st.sampled_from([0, 1 << 20]))
     def begin(self, cache: int) -> None:
@@ -66,7 +69,7 @@ class WholeCopies(RuleBasedStateMachine):
     def write(self, commands: list[Command]) -> None:
         for command in commands:
             self._apply(command)
-            self.copies[self.machine.revision] = whole(self.machine.rows)
+            self.copies[self.machine.revision] = all_rows(self.machine.rows)
 
     @precondition(lambda self: self.delta is None)
     @rule()
@@ -77,7 +80,7 @@ class WholeCopies(RuleBasedStateMachine):
     @precondition(lambda self: self.delta is not None)
     @rule()
     def commit(self) -> None:
-        """Twice, where hypothesis says so: whoever does not know whether a write was completed repeats it."""
+        """Write the delta. This rule may run twice, because a write with an unknown outcome is repeated."""
         assert self.delta is not None
         self.base.write(self.delta)
         self.committed = True
@@ -90,7 +93,7 @@ class WholeCopies(RuleBasedStateMachine):
 
     @rule()
     def restart(self) -> None:
-        """From what is committed; what followed is applied once more, and meanwhile the past is as right as ever."""
+        """Restart from the checkpoint and replay the later entries, checking the history during the replay."""
         self.machine = Machine(self.base, self.base.state, cache=Cache(self.cache))
         self.delta = None
         for slot in range(self.machine.applied_slot + 1, len(self.log) + 1):
@@ -99,7 +102,7 @@ class WholeCopies(RuleBasedStateMachine):
 
     def _check(self, revision: int) -> None:
         if revision <= self.machine.revision:
-            assert whole(at(self.machine, revision)) == self.copies[revision]
+            assert all_rows(at(self.machine, revision)) == self.copies[revision]
 
     @rule(revision=st.integers(0, 30))
     def compact(self, revision: int) -> None:
@@ -116,11 +119,11 @@ class WholeCopies(RuleBasedStateMachine):
         self.base.reclaim(self.machine.reclaimable_revision, 1000)
 
     @invariant()
-    def every_revision_shows_what_it_was(self) -> None:
+    def every_revision_matches_its_copy(self) -> None:
         oldest = self.machine.compact_revision
         for revision, copy in ((each, copy) for each, copy in self.copies.items() if each >= oldest):
             rows = at(self.machine, revision)
-            assert whole(rows) == copy
+            assert all_rows(rows) == copy
             assert {key: row for key in (b"a", b"b", b"b\0", b"zz") if (row := rows.get(key))} == {
                 key: row for key, row in copy.items() if key in (b"a", b"b", b"b\0")
             }
@@ -129,17 +132,17 @@ class WholeCopies(RuleBasedStateMachine):
                 assert list(found) == [row._replace(value=b"") for key, row in copy.items() if b"b" <= key < b"d"]
 
     @invariant()
-    def all_else_is_refused(self) -> None:
+    def other_revisions_are_rejected(self) -> None:
         for revision in (self.machine.compact_revision - 1, self.machine.revision + 1):
             if revision > 0:
                 assert isinstance(self.machine.rows_at(revision), Rejected)
 
 
-TestHistory = WholeCopies.TestCase
+TestHistory = FullCopies.TestCase
 TestHistory.settings = settings(max_examples=100, stateful_step_count=30, deadline=None)
 
 
-def test_the_present_is_what_revision_0_means() -> None:
+def test_revision_0_means_the_current_state() -> None:
     machine = empty()
     apply(machine, entry(put(b"a", b"1"), put(b"a", b"2")))
     for revision in (0, machine.revision):
@@ -152,32 +155,33 @@ def test_the_compacted_revision_itself_can_be_read(compacted: int) -> None:
     machine = empty()
     apply(machine, entry(*(put(b"a", b"%d" % number) for number in range(2, 6))))
     apply(machine, entry(compact(compacted)))
-    refused = machine.rows_at(compacted - 1)
-    assert isinstance(refused, Rejected)
-    assert (refused.reason, refused.compact_revision) == (common_pb2.COMPACTED, compacted)
+    rejected = machine.rows_at(compacted - 1)
+    assert isinstance(rejected, Rejected)
+    assert (rejected.reason, rejected.compact_revision) == (common_pb2.COMPACTED, compacted)
     row = at(machine, compacted).get(b"a")
     assert row is not None and row.value == b"%d" % compacted
 
 
-def test_what_was_given_up_already_is_told_without_a_contradiction() -> None:
+def test_repeated_compaction_error_names_the_oldest_readable_revision() -> None:
     machine = empty()
     apply(machine, entry(put(b"a"), compact(2)))
-    (refused,) = apply(machine, entry(compact(2)))
-    assert isinstance(refused, Rejected)
-    assert (refused.reason, refused.compact_revision) == (common_pb2.COMPACTED, 2)
+    (rejected,) = apply(machine, entry(compact(2)))
+    assert isinstance(rejected, Rejected)
+    assert (rejected.reason, rejected.compact_revision) == (common_pb2.COMPACTED, 2)
     assert (
-        refused.message == "the history before revision 2 has already been compacted: the oldest readable revision is 2"
+        rejected.message
+        == "the history before revision 2 has already been compacted: the oldest readable revision is 2"
     )
 
 
-def test_a_revision_to_come_is_refused_as_such() -> None:
+def test_future_revision_is_rejected() -> None:
     machine = empty()
     apply(machine, entry(put(b"a")))
-    refused = machine.rows_at(3)
-    assert isinstance(refused, Rejected) and refused.reason == common_pb2.FUTURE_REVISION
+    rejected = machine.rows_at(3)
+    assert isinstance(rejected, Rejected) and rejected.reason == common_pb2.FUTURE_REVISION
 
 
-def test_what_compaction_has_made_garbage_is_not_written() -> None:
+def test_compacted_versions_are_not_flushed() -> None:
     machine = empty()
     apply(machine, entry(*(put(b"a", b"%d" % number) for number in range(2, 8))))
     apply(machine, entry(compact(5)))
@@ -186,7 +190,7 @@ def test_what_compaction_has_made_garbage_is_not_written() -> None:
     assert [past[1] for past in delta.past] == [b"5", b"6"]
 
 
-def test_rows_that_ended_come_by_ascending_end() -> None:
+def test_old_versions_are_ordered_by_their_end_revision() -> None:
     machine = empty()
     apply(machine, entry(put(b"b"), put(b"a"), put(b"b"), delete(b"a", b"c"), put(b"a"), put(b"a")))
     delta = machine.begin_flush()
@@ -194,8 +198,8 @@ def test_rows_that_ended_come_by_ascending_end() -> None:
     assert [(past[0], past[END]) for past in delta.past] == [(b"b", 4), (b"a", 5), (b"b", 5), (b"a", 7)]
 
 
-def test_a_page_of_the_past_is_right_in_the_middle_of_later_writes() -> None:
-    """A scan goes on page by page while others write."""
+def test_historical_page_is_unaffected_by_later_writes() -> None:
+    """A scan continues page by page while other clients write."""
     base = DictBase()
     machine = Machine(base, base.state)
     apply(machine, entry(*(put(b"%04d" % number) for number in range(1000))))
@@ -207,7 +211,7 @@ def test_a_page_of_the_past_is_right_in_the_middle_of_later_writes() -> None:
     assert (found.rows[0].key, found.more, found.count) == (b"0500", True, 500)
 
 
-def test_compaction_outlives_a_restart() -> None:
+def test_compaction_survives_a_restart() -> None:
     base = DictBase()
     machine = Machine(base, base.state)
     apply(machine, entry(put(b"a"), put(b"a"), compact(2)))
@@ -217,8 +221,8 @@ def test_compaction_outlives_a_restart() -> None:
     assert again.begin_flush() is None
 
 
-def test_what_a_restart_could_still_be_asked_for_is_not_reclaimed() -> None:
-    """The compaction is applied, and not in the checkpoint yet: who starts from there has not heard of it."""
+def test_history_that_is_readable_after_a_restart_is_not_reclaimed() -> None:
+    """The compaction is applied but not yet in the checkpoint, so a restarted machine would not know of it."""
     base = DictBase()
     machine = Machine(base, base.state)
     apply(machine, entry(put(b"a", b"old"), put(b"a", b"new")))

@@ -1,4 +1,4 @@
-"""Memory holds what is not checkpointed, and a bounded cache."""
+"""The machine keeps its unflushed changes and a bounded cache in memory."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.machine.bases import DictBase, apply, empty, flush, ranged
 from tests.machine.commands import delete, entry, put
 
 
-def test_nothing_to_flush_is_none() -> None:
+def test_begin_flush_returns_none_without_new_entries() -> None:
     machine = empty()
     assert machine.begin_flush() is None
     apply(machine, b"")
@@ -25,7 +25,7 @@ def test_nothing_to_flush_is_none() -> None:
     assert machine.begin_flush() is None
 
 
-def test_a_delta_carries_all_that_changed_and_nobody_changes_it_later() -> None:
+def test_delta_has_all_changes_and_is_unaffected_by_later_writes() -> None:
     machine = empty()
     apply(machine, entry(put(b"a", b"1"), put(b"b", b"1"), delete(b"b"), put(b"c")))
     delta = machine.begin_flush()
@@ -44,7 +44,7 @@ def test_only_one_flush_at_a_time() -> None:
         machine.begin_flush()
 
 
-def test_what_waits_for_a_flush_is_counted_until_it_ended() -> None:
+def test_unflushed_changes_are_counted_until_the_flush_ends() -> None:
     base = DictBase()
     machine = Machine(base, base.state)
     apply(machine, entry(put(b"a", bytes(1000))))
@@ -62,7 +62,7 @@ def test_what_waits_for_a_flush_is_counted_until_it_ended() -> None:
 
 
 @pytest.mark.parametrize("keys", [5000, 50])
-def test_unflushed_bytes_is_about_what_the_memory_is(keys: int) -> None:
+def test_unflushed_bytes_approximates_the_memory_in_use(keys: int) -> None:
     payloads = [entry(*(put(b"key %d" % ((at * 100 + n) % keys), bytes(128)) for n in range(100))) for at in range(50)]
     machine = empty()
     tracemalloc.start()
@@ -70,7 +70,7 @@ def test_unflushed_bytes_is_about_what_the_memory_is(keys: int) -> None:
         before = tracemalloc.get_traced_memory()[0]
         for payload in payloads:
             apply(machine, payload)
-        ranged(machine, limit=1)  # makes the overlay sort its keys
+        ranged(machine, limit=1)  # This makes the overlay sort its keys.
         used = tracemalloc.get_traced_memory()[0] - before
     finally:
         tracemalloc.stop()
@@ -110,7 +110,7 @@ def test_the_cache_stays_within_its_bytes() -> None:
     assert 5 <= hits <= 20
 
 
-def test_a_layer_too_big_for_the_cache_leaves_no_old_row_in_it() -> None:
+def test_layer_too_big_for_the_cache_leaves_no_stale_row_in_it() -> None:
     base = DictBase()
     machine = Machine(base, base.state, cache=Cache(4 * ROW_OVERHEAD_BYTES))
     apply(machine, entry(put(b"a", b"old")))
@@ -121,7 +121,7 @@ def test_a_layer_too_big_for_the_cache_leaves_no_old_row_in_it() -> None:
     assert row is not None and row.value == bytes(5000)
 
 
-def test_the_cache_keeps_what_is_asked_for() -> None:
+def test_cache_keeps_recently_read_keys() -> None:
     cache = Cache(bytes_max=8 * (ROW_OVERHEAD_BYTES + 1))
     cache.put(b"0", None)
     for number in range(1, 100):

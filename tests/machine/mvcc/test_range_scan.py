@@ -1,4 +1,4 @@
-"""Which rows a RangeRequest gets, in which order: compared with sorting everything and cutting it."""
+"""The rows and order of a RangeRequest's result, compared with a model that sorts all rows and truncates them."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ REQUESTS = st.builds(
 
 
 class ListOfRows:
-    """The simplest `Rows`."""
+    """The simplest implementation of `Rows`."""
 
     def __init__(self, rows: Sequence[Row]) -> None:
         self._rows = rows
@@ -96,8 +96,8 @@ def in_range(rows: Sequence[Row], request: RangeRequest) -> list[Row]:
     ]
 
 
-def whole(rows: Sequence[Row], request: RangeRequest) -> list[Row]:
-    """All that the request would get, were there no limit and no bound in bytes."""
+def all_matching(rows: Sequence[Row], request: RangeRequest) -> list[Row]:
+    """Return all rows that the request would get without a row limit or a byte limit."""
     found = [
         row
         for row in in_range(rows, request)
@@ -113,8 +113,8 @@ def whole(rows: Sequence[Row], request: RangeRequest) -> list[Row]:
 
 
 @given(ROWS, REQUESTS)
-def test_a_page_is_the_begin_of_all_sorted(rows: list[Row], request: RangeRequest) -> None:
-    everything = whole(rows, request)
+def test_page_is_a_prefix_of_all_sorted_rows(rows: list[Row], request: RangeRequest) -> None:
+    everything = all_matching(rows, request)
     found = read(ListOfRows(rows), request, 1 << 20)
     assert found.rows == everything[: request.limit or None]
     assert found.more == (len(found.rows) < len(everything))
@@ -126,7 +126,7 @@ def test_a_page_ends_before_the_row_that_would_not_fit_it(
     rows: list[Row], request: RangeRequest, bytes_max: int
 ) -> None:
     request.keys_only = False
-    everything = whole(rows, request)
+    everything = all_matching(rows, request)
     found = read(ListOfRows(rows), request, bytes_max)
     fits = [n for n in range(len(everything) + 1) if sum(map(response_bytes, everything[:n])) <= bytes_max]
     expected = min(max(1, fits[-1]), request.limit or len(everything), len(everything))
@@ -157,26 +157,26 @@ def test_a_descending_order_is_the_ascending_one_reversed(target: SortTarget.Val
     assert read(rows, request, 1 << 20).rows == ascending[::-1]
 
 
-def every(**options: Any) -> RangeRequest:
-    """Of all keys."""
+def all_keys(**options: Any) -> RangeRequest:
+    """Return a request for all keys."""
     return RangeRequest(key=b"\0", range_end=b"\0", **options)
 
 
-def bitten(rows: Rows, request: RangeRequest, bytes_max: int, bite_rows: int) -> tuple[RangeResult, int]:
-    """What is answered in the end, and after how many bites."""
-    scan, bites = RangeScan(request, bytes_max), 0
+def scan_in_steps(rows: Rows, request: RangeRequest, bytes_max: int, step_rows: int) -> tuple[RangeResult, int]:
+    """Scan in steps of `step_rows` rows, and return the result and the number of steps."""
+    scan, steps = RangeScan(request, bytes_max), 0
     while True:
-        bites += 1
-        found = scan.advance(rows, ScanBudget(bite_rows))
+        steps += 1
+        found = scan.advance(rows, ScanBudget(step_rows))
         if found is not None:
-            return found, bites
+            return found, steps
 
 
 @given(ROWS, REQUESTS, st.integers(0, 400), st.integers(0, 3))
-def test_bites_of_any_size_give_what_one_gives(
-    rows: list[Row], request: RangeRequest, bytes_max: int, bite_rows: int
+def test_result_does_not_depend_on_the_step_size(
+    rows: list[Row], request: RangeRequest, bytes_max: int, step_rows: int
 ) -> None:
-    found, _ = bitten(ListOfRows(rows), request, bytes_max, bite_rows)
+    found, _ = scan_in_steps(ListOfRows(rows), request, bytes_max, step_rows)
     once = read(ListOfRows(rows), request, bytes_max)
     assert (list(found.rows), found.more) == (list(once.rows), once.more)
     assert found.count == (0 if request.without_count else once.count)
@@ -184,11 +184,11 @@ def test_bites_of_any_size_give_what_one_gives(
 
 @pytest.mark.parametrize("order", [SortOrder.ASCENDING, DESCENDING])
 @pytest.mark.parametrize("target", SortTarget.values())
-def test_a_bite_looks_at_so_many_rows_whatever_the_order(
+def test_step_examines_a_bounded_number_of_rows_in_any_order(
     target: SortTarget.ValueType, order: SortOrder.ValueType
 ) -> None:
     rows = ListOfRows([Row(b"%03d" % n, b"", n, n, 1) for n in range(1, 101)])
-    request = every(sort_target=target, sort_order=order, min_mod_revision=1000, without_count=True)
+    request = all_keys(sort_target=target, sort_order=order, min_mod_revision=1000, without_count=True)
     scan, most = RangeScan(request, 1 << 20), 0
     while scan.advance(rows, ScanBudget(10)) is None:
         most = max(most, rows.rows_read)
@@ -196,38 +196,38 @@ def test_a_bite_looks_at_so_many_rows_whatever_the_order(
     assert 10 <= most <= 12
 
 
-def test_long_values_make_bites_short() -> None:
+def test_large_values_shorten_the_steps() -> None:
     rows = ListOfRows([Row(b"%d" % n, bytes(1 << 16), n, n, 1) for n in range(1, 9)])
-    request = every(sort_target=BY_VALUE, limit=1)
-    assert bitten(rows, request, 1 << 30, 100)[1] > 1
-    keys = every(sort_target=BY_MOD_REVISION, keys_only=True)
-    assert bitten(rows, keys, 1 << 30, 100)[1] == 1
+    request = all_keys(sort_target=BY_VALUE, limit=1)
+    assert scan_in_steps(rows, request, 1 << 30, 100)[1] > 1
+    keys = all_keys(sort_target=BY_MOD_REVISION, keys_only=True)
+    assert scan_in_steps(rows, keys, 1 << 30, 100)[1] == 1
 
 
-def test_a_walk_holds_no_more_rows_than_it_will_return() -> None:
+def test_scan_holds_no_more_rows_than_it_will_return() -> None:
     rows = ListOfRows([Row(b"%03d" % n, bytes(100), n, n, 1) for n in range(1, 101)])
-    scan = RangeScan(every(sort_target=BY_MOD_REVISION, sort_order=DESCENDING), 1000)
+    scan = RangeScan(all_keys(sort_target=BY_MOD_REVISION, sort_order=DESCENDING), 1000)
     assert scan.advance(rows, ScanBudget(50)) is None
     assert 0 < len(list(scan._page)) <= 1000 // 100
 
 
-def test_counting_is_divided_and_exact_whatever_of_it_is_flushed() -> None:
+def test_counting_is_incremental_and_exact_across_flushed_and_unflushed_rows() -> None:
     machine, base = empty(), DictBase()
     machine = type(machine)(base, base.state)
     apply(machine, entry(*(put(b"%04d" % n) for n in range(0, 2000, 2))))
     flush(machine, base)
     apply(machine, entry(*(put(b"%04d" % n) for n in range(1, 1000, 2)), delete(b"1500", b"1600"), put(b"0002")))
-    request = every(count_only=True)
+    request = all_keys(count_only=True)
     for revision, count in ((0, 1450), (1001, 1000), (1501, 1500)):
         rows = machine.rows_at(revision)
         assert not isinstance(rows, tuple)
-        found, bites = bitten(rows, request, 1, 1)
+        found, steps = scan_in_steps(rows, request, 1, 1)
         assert found.count == count
-        assert bites > 10
+        assert steps > 10
 
 
-def test_the_rest_of_a_page_is_counted_in_bites_too() -> None:
+def test_rows_after_the_page_are_also_counted_in_steps() -> None:
     rows = ListOfRows([Row(b"%04d" % n, b"", n, n, 1) for n in range(1, 1001)])
-    found, bites = bitten(rows, every(limit=3), 1 << 20, 1)
+    found, steps = scan_in_steps(rows, all_keys(limit=3), 1 << 20, 1)
     assert (len(found.rows), found.more, found.count) == (3, True, 1000)
-    assert bites > 10
+    assert steps > 10

@@ -1,4 +1,4 @@
-"""From times to revisions: never what was made later, and nothing missing that was made a second before."""
+"""A time maps to a revision that includes no later write, and every write that is at least one second older."""
 
 from __future__ import annotations
 
@@ -18,29 +18,29 @@ STAMPS = st.lists(st.integers(0, 5_000), min_size=1, max_size=30)
 
 
 @given(STAMPS, st.integers(0, 6_000))
-def test_a_time_leads_to_what_was_made_by_then(stamps: list[int], unix_ms: int) -> None:
-    revision_times, made = RevisionTimes(), {}
+def test_time_maps_to_a_revision_that_was_written_by_then(stamps: list[int], unix_ms: int) -> None:
+    revision_times, written_at = RevisionTimes(), {}
     for revision, stamp in enumerate(stamps, 2):
-        made[revision] = revision_times.note(stamp, revision)
+        written_at[revision] = revision_times.note(stamp, revision)
     found = revision_times.revision_at(unix_ms)
-    assert found == 1 or made[found] <= unix_ms
-    assert all(revision <= found for revision, at in made.items() if at <= unix_ms - 1000)
+    assert found == 1 or written_at[found] <= unix_ms
+    assert all(revision <= found for revision, at in written_at.items() if at <= unix_ms - 1000)
 
 
 @given(STAMPS)
-def test_later_than_all_is_the_present(stamps: list[int]) -> None:
+def test_time_after_all_writes_maps_to_the_current_revision(stamps: list[int]) -> None:
     revision_times = RevisionTimes()
     times = [revision_times.note(stamp, revision) for revision, stamp in enumerate(stamps, 2)]
     assert revision_times.revision_at(times[-1]) == revision_times.revision_at(1 << 60) == len(stamps) + 1
 
 
-def test_a_clock_that_went_back_counts_as_standing_still() -> None:
+def test_clock_that_goes_backwards_is_treated_as_stopped() -> None:
     revision_times = RevisionTimes()
     assert [revision_times.note(stamp, stamp) for stamp in (9_000, 4_000, 9_500)] == [9_000, 9_000, 9_500]
 
 
 @given(STAMPS, st.integers(1, 40))
-def test_what_compaction_forgets_cannot_be_read_anyway(stamps: list[int], compact_revision: int) -> None:
+def test_pruning_affects_only_compacted_revisions(stamps: list[int], compact_revision: int) -> None:
     whole, pruned = RevisionTimes(), RevisionTimes()
     for revision, stamp in enumerate(stamps, 2):
         whole.note(stamp, revision)
@@ -68,7 +68,7 @@ def test_the_older_half_is_thinned_when_there_are_too_many() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 3_000_000), st.integers(0, 40), st.booleans()), max_size=30))
-def test_what_changed_makes_the_same_map_again(steps: list[tuple[int, int, bool]]) -> None:
+def test_changed_records_restore_the_same_mapping(steps: list[tuple[int, int, bool]]) -> None:
     revision_times, stored, oldest = RevisionTimes(), dict[bytes, bytes](), 0
     for revision, (stamp, compact_revision, saved) in enumerate(steps, 2):
         revision_times.note(stamp, revision)
@@ -102,7 +102,7 @@ def test_a_flush_rewrites_little() -> None:
     assert data is not None and len(data) < 4000
 
 
-def test_an_entrys_stamp_says_when_its_revisions_were_made() -> None:
+def test_entry_timestamp_is_the_time_of_its_revisions() -> None:
     base = DictBase()
     machine = Machine(base, base.state)
     apply(machine, entry(put(b"a"), put(b"a"), wall_ms=10_000))
@@ -115,7 +115,7 @@ def test_an_entrys_stamp_says_when_its_revisions_were_made() -> None:
         machine = Machine(base, base.state)
 
 
-def test_before_the_first_moment_that_is_left_all_is_compacted() -> None:
+def test_time_before_the_oldest_retained_one_is_compacted() -> None:
     machine = empty()
     for second in range(1, 6):
         apply(machine, entry(put(b"a"), wall_ms=1000 * second))
@@ -129,7 +129,7 @@ def test_before_the_first_moment_that_is_left_all_is_compacted() -> None:
             assert rows.reason == common_pb2.COMPACTED
 
 
-def test_the_stamp_is_in_the_digest() -> None:
+def test_digest_covers_the_timestamp() -> None:
     digests = set()
     for wall_ms in (1, 2):
         machine = empty()

@@ -1,4 +1,4 @@
-"""Parts of transactions over several shards, as a shard applies them: rules X2 to X8 of coordination/txn/DESIGN.md."""
+"""How a shard applies its parts of cross-shard transactions: rules X2 to X8 of coordination/txn/DESIGN.md."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Shard:
         self.does(*commands)
 
     def does(self, *commands, round=1, time_ms=0):
-        """What comes of an entry with these commands, proposed under a ballot of this round."""
+        """Apply an entry with these commands, proposed in a ballot of this round, and return the results."""
         data = [command.SerializeToString() for command in commands]
         return apply(
             self.machine,
@@ -53,7 +53,7 @@ class Shard:
         self.machine = Machine(self.base, self.base.state, group=GROUP)
 
     def splits(self, at):
-        """The new shard."""
+        """Split the shard at `at`, and return the child."""
         apply(self.machine, split_entry(CHILD, at))
         flush(self.machine, self.base)
         child = Shard()
@@ -92,7 +92,7 @@ def leased(key, lease, value=b"", ttl_ms=0):
     return Command(leased_put=LeasedPutRequest(put=PutRequest(key=key, value=value), lease=lease, ttl_ms=ttl_ms))
 
 
-def test_what_is_staged_shows_once_it_is_resolved_as_committed():
+def test_staged_write_becomes_visible_when_it_is_resolved_as_committed():
     shard = Shard(put(b"k", b"before"))
     (staged,) = shard.does(stage(put(b"k", b"after")))
     assert isinstance(staged, StagedResult)
@@ -106,7 +106,7 @@ def test_what_is_staged_shows_once_it_is_resolved_as_committed():
 
 
 @pytest.mark.parametrize("named", [[], [StagedResult(0, GROUP, 99, (), ())]], ids=["not committed", "another copy"])
-def test_what_the_commit_does_not_name_is_dropped(named):
+def test_stage_that_the_commit_does_not_name_is_dropped(named):
     shard = Shard()
     shard.does(stage(put(b"k")))
     shard.does(resolve(*named))
@@ -114,7 +114,7 @@ def test_what_the_commit_does_not_name_is_dropped(named):
     assert not shard.machine.staging.stages
 
 
-def test_resolves_end_what_is_of_their_attempt_and_may_come_again():
+def test_resolve_affects_only_its_attempt_and_is_idempotent():
     shard = Shard()
     (mine,) = shard.does(stage(put(b"a", b"1")))
     shard.does(stage(put(b"b", b"1"), of=attempt(2)))
@@ -124,7 +124,7 @@ def test_resolves_end_what_is_of_their_attempt_and_may_come_again():
     assert len(shard.machine.staging.stages) == 1
 
 
-def test_two_copies_in_one_entry_are_one():
+def test_duplicate_stages_in_one_entry_are_merged():
     shard = Shard()
     first, second = shard.does(stage(put(b"a", b"1")), stage(put(b"a", b"1")))
     assert first.slot == second.slot
@@ -133,7 +133,7 @@ def test_two_copies_in_one_entry_are_one():
     assert not shard.machine.staging.claims
 
 
-IN_THE_WAY = {
+CONFLICTING = {
     "put": put(b"b"),
     "delete of a range": delete(b"a", b"c"),
     "another's stage": stage(put(b"b"), of=attempt(2)),
@@ -142,28 +142,28 @@ IN_THE_WAY = {
 }
 
 
-@pytest.mark.parametrize("command", IN_THE_WAY.values(), ids=IN_THE_WAY)
-def test_nobody_passes_a_claim_until_it_goes(command):
+@pytest.mark.parametrize("command", CONFLICTING.values(), ids=CONFLICTING)
+def test_claim_blocks_conflicting_commands_until_it_is_resolved(command):
     shard = Shard(put(b"b", b"before"), register(7))
     shard.does(stage(put(b"b", b"after")))
-    (refused,) = shard.does(command)
-    assert isinstance(refused, Rejected)
-    assert refused.reason == common_pb2.CLAIMED
+    (rejected,) = shard.does(command)
+    assert isinstance(rejected, Rejected)
+    assert rejected.reason == common_pb2.CLAIMED
     shard.does(resolve())
     (done,) = shard.does(command)
     assert not isinstance(done, Rejected)
 
 
-def test_what_is_only_read_may_be_read_by_others_and_not_written():
+def test_read_claim_allows_reads_and_blocks_writes():
     shard = Shard(put(b"b"), put(b"c"))
     shard.does(stage(compares=[Compare(key=b"b", range_end=b"d", version=1)]))
     (read,) = shard.does(stage(of=attempt(2), compares=[Compare(key=b"c", version=1)]))
     assert read.slot
-    (refused,) = shard.does(put(b"ba"))
-    assert refused.reason == common_pb2.CLAIMED, "a key that would be new in the range"
+    (rejected,) = shard.does(put(b"ba"))
+    assert rejected.reason == common_pb2.CLAIMED, "the claim also covers new keys in the range"
 
 
-def test_a_write_that_met_a_claim_keeps_its_number():
+def test_write_blocked_by_a_claim_can_be_retried_with_its_sequence_number():
     shard = Shard(register(7))
     shard.does(stage(put(b"b")))
     write = numbered(put(b"b", b"mine"), 7, 1)
@@ -173,7 +173,7 @@ def test_a_write_that_met_a_claim_keeps_its_number():
     assert shard.value(b"b") == b"mine"
 
 
-def test_a_commit_counts_only_under_the_ballot_of_its_attempt():
+def test_commit_is_valid_only_in_the_ballot_of_its_attempt():
     shard = Shard()
     (late,) = shard.does(commit(put(b"a")), round=2)
     assert late.reason == common_pb2.NOT_LEADER
@@ -184,30 +184,30 @@ def test_a_commit_counts_only_under_the_ballot_of_its_attempt():
     assert isinstance(done, CommitResult)
 
 
-def test_a_number_is_answered_once_whichever_attempt_comes():
+def test_sequence_number_is_committed_once_across_attempts():
     shard = Shard(register(7))
-    refused = numbered(commit(delete(b"a"), of=attempt(1, round=9)), 7, 1)
-    shard.does(refused)
+    rejected = numbered(commit(delete(b"a"), of=attempt(1, round=9)), 7, 1)
+    shard.does(rejected)
     (first,) = shard.does(numbered(commit(put(b"a", b"1"), of=attempt(2)), 7, 1))
     (again,) = shard.does(numbered(commit(put(b"a", b"2"), of=attempt(3)), 7, 1))
     assert again.attempt == first.attempt == attempt(2)
     assert shard.value(b"a") == b"1"
 
 
-def test_the_anchor_knows_what_it_has_committed_until_all_is_resolved():
+def test_anchor_keeps_the_outcome_until_the_forget_command():
     shard, parts = Shard(), [Staged(group=9, slot=4, start=b"x", end=b"y")]
     shard.does(commit(put(b"a"), staged=parts))
     shard.restarts()
-    ask = Command(outcome=OutcomeRequest(attempt=attempt()))
-    (known,) = shard.does(ask)
+    query = Command(outcome=OutcomeRequest(attempt=attempt()))
+    (known,) = shard.does(query)
     assert isinstance(known, OutcomeResult)
     assert list(known.staged) == parts
     shard.does(Command(forget=ForgetRequest(attempts=[attempt()])))
-    (gone,) = shard.does(ask)
+    (gone,) = shard.does(query)
     assert not gone.staged
 
 
-def test_a_split_divides_what_is_staged_and_the_commits():
+def test_split_divides_the_stages_and_the_commits():
     shard = Shard()
     (staged,) = shard.does(stage(put(b"b", b"1"), delete(b"c", b"w"), put(b"x", b"1")))
     shard.does(commit(put(b"a"), of=attempt(2), staged=[Staged(group=9, slot=4)]))
@@ -215,14 +215,14 @@ def test_a_split_divides_what_is_staged_and_the_commits():
     for each, own, other in ((shard, b"b", b"x"), (child, b"x", b"b")):
         each.does()
         assert bool(each.machine.staging.commits) == (each is shard)
-        (refused,) = each.does(put(own))
-        assert refused.reason == common_pb2.CLAIMED
+        (rejected,) = each.does(put(own))
+        assert rejected.reason == common_pb2.CLAIMED
         each.does(resolve(staged, key=own))
         assert (each.value(own), each.value(other)) == (b"1", None)
         assert not each.machine.staging.claims
 
 
-def test_leases_and_locks_last_as_long_as_a_transaction_counts_on_them():
+def test_leases_and_locks_persist_while_a_transaction_depends_on_them():
     shard = Shard(
         Command(grant=GrantRequest(lease=5, ttl_ms=1000)),
         Command(acquire=AcquireRequest(name=b"l", owner=6, ttl_ms=1000)),
@@ -230,8 +230,8 @@ def test_leases_and_locks_last_as_long_as_a_transaction_counts_on_them():
     token = shard.machine.lessor.locks.token(b"l")
     (staged,) = shard.does(stage(leased(b"b", 5), compares=[Compare(key=b"l", held=token)]))
     shard.does(time_ms=5000)
-    (refused,) = shard.does(Command(release=ReleaseRequest(name=b"l", owner=6)))
-    assert refused.reason == common_pb2.CLAIMED
+    (rejected,) = shard.does(Command(release=ReleaseRequest(name=b"l", owner=6)))
+    assert rejected.reason == common_pb2.CLAIMED
     assert shard.machine.lessor.locks.token(b"l") == token
     shard.does(resolve(staged))
     assert shard.value(b"b") == b""
@@ -240,7 +240,7 @@ def test_leases_and_locks_last_as_long_as_a_transaction_counts_on_them():
     assert shard.machine.lessor.locks.token(b"l") == 0
 
 
-def test_keys_may_swap_the_leases_that_came_with_them():
+def test_keys_can_swap_the_leases_that_their_puts_created():
     shard = Shard(leased(b"x", 1, ttl_ms=1000), leased(b"y", 2, ttl_ms=9000))
     swap = [Operation(leased_put=leased(key, lease).leased_put) for key, lease in ((b"x", 2), (b"y", 1))]
     shard.does(Command(txn=TxnRequest(then=swap)))
@@ -250,7 +250,7 @@ def test_keys_may_swap_the_leases_that_came_with_them():
     assert audit.of_machine(shard.machine) == []
 
 
-def test_a_lease_outlives_its_last_key_for_a_put_that_is_staged():
+def test_lease_outlives_its_last_key_while_a_put_to_it_is_staged():
     shard = Shard(leased(b"y", 1, ttl_ms=9000), put(b"z", b"old"))
     (staged,) = shard.does(stage(leased(b"z", 1, b"new")))
     shard.does(delete(b"y"))
@@ -261,12 +261,12 @@ def test_a_lease_outlives_its_last_key_for_a_put_that_is_staged():
 
 
 @pytest.mark.parametrize(
-    "has_it",
+    "lease_user",
     [leased(b"b", 1, ttl_ms=9000), Command(acquire=AcquireRequest(name=b"b", owner=1, ttl_ms=9000))],
     ids=["a key", "a lock"],
 )
-def test_a_lease_goes_along_with_a_staged_put_that_is_split_off_from_all_else_of_it(has_it):
-    shard = Shard(has_it)
+def test_lease_follows_a_staged_put_into_a_shard_that_has_nothing_else_of_it(lease_user):
+    shard = Shard(lease_user)
     (staged,) = shard.does(stage(leased(b"z", 1, b"new")))
     child = shard.splits(b"m")
     shard.does(resolve(staged, key=b"b"))
@@ -276,7 +276,7 @@ def test_a_lease_goes_along_with_a_staged_put_that_is_split_off_from_all_else_of
     assert audit.of_machine(child.machine) == []
 
 
-def test_a_lease_ends_that_staged_puts_have_filled_beyond_its_limit():
+def test_lease_that_staged_puts_have_filled_beyond_its_limit_still_expires():
     shard, large = Shard(leased(b"a", 1, ttl_ms=1000), leased(b"b", 2, ttl_ms=2000)), bytes(9 << 20)
     attempts = attempt(1), attempt(2)
     staged = shard.does(*(stage(leased(b"k%d" % each.number, 1, large), of=each) for each in attempts))
@@ -286,7 +286,7 @@ def test_a_lease_ends_that_staged_puts_have_filled_beyond_its_limit():
     assert len(shard.machine.lessor.leases) == 0
 
 
-def test_a_part_without_claims_fares_alike_in_a_split_whether_or_not_the_replica_has_restarted():
+def test_split_treats_a_part_without_claims_the_same_after_a_restart():
     digests = set()
     for restarts in (False, True):
         shard = Shard(put(b"b"))
@@ -300,18 +300,18 @@ def test_a_part_without_claims_fares_alike_in_a_split_whether_or_not_the_replica
     assert len(digests) == 1
 
 
-def test_a_lease_that_is_overdue_keeps_claims_off_all_its_keys_until_it_ends():
+def test_overdue_lease_blocks_claims_on_all_its_keys_until_it_ends():
     shard = Shard(leased(b"a", 1, ttl_ms=1000))
     shard.does(stage(compares=[Compare(key=b"a", version=1)]))
 
-    def is_kept_off(key):
+    def is_blocked(key):
         return shard.machine.lessor.overdue.conflict_with([of_key(key, writes=False)])
 
-    assert not is_kept_off(b"a")
+    assert not is_blocked(b"a")
     shard.does(time_ms=1000)
-    assert is_kept_off(b"a") and not is_kept_off(b"b")
+    assert is_blocked(b"a") and not is_blocked(b"b")
     shard.does(leased(b"b", 1), time_ms=1100)
-    assert is_kept_off(b"b")
+    assert is_blocked(b"b")
     shard.does(resolve())
     shard.does(time_ms=1200)
-    assert not is_kept_off(b"a")
+    assert not is_blocked(b"a")

@@ -1,4 +1,4 @@
-"""etcd's transactions: which list is done, what its operations see, and under which revision."""
+"""Transactions with etcd's semantics: which branch runs, what its operations see, and which revision they get."""
 
 from __future__ import annotations
 
@@ -19,22 +19,22 @@ from tests.machine.commands import delete, entry, get, put, scan, txn
 
 EQUAL, NOT_EQUAL, GREATER, LESS = Compare.EQUAL, Compare.NOT_EQUAL, Compare.GREATER, Compare.LESS
 MARK = put(b"mark")
-"""Its result tells which list was done."""
+"""A write whose effect shows which branch was executed."""
 
 
 @pytest.fixture
 def machine() -> Machine:
     """a=1 (created 2, modified 4, version 2), b=2 (3, 3, 1) at revision 4."""
-    made = empty()
-    apply(made, entry(put(b"a", b"0"), put(b"b", b"2"), put(b"a", b"1")))
-    return made
+    populated = empty()
+    apply(populated, entry(put(b"a", b"0"), put(b"b", b"2"), put(b"a", b"1")))
+    return populated
 
 
 def compare(key: bytes, operator: Compare.Operator.ValueType, range_end: bytes = b"", **target: Any) -> Compare:
     return Compare(key=key, range_end=range_end, operator=operator, **target)
 
 
-def done(machine: Machine, command: Command) -> TxnResult:
+def execute(machine: Machine, command: Command) -> TxnResult:
     (result,) = apply(machine, entry(command))
     assert isinstance(result, TxnResult)
     return result
@@ -44,12 +44,12 @@ def done(machine: Machine, command: Command) -> TxnResult:
     ("compares", "holds"),
     [
         ([], True),
-        # Each target, by each operator: what is there stands on the left
+        # Each target with each operator. The stored value is the left operand.
         ([compare(b"a", EQUAL, value=b"1")], True),
         ([compare(b"a", NOT_EQUAL, value=b"1")], False),
         ([compare(b"a", GREATER, value=b"0")], True),
         ([compare(b"a", GREATER, value=b"1")], False),
-        ([compare(b"a", LESS, value=b"10")], True),  # as bytes
+        ([compare(b"a", LESS, value=b"10")], True),  # Values are compared as bytes.
         ([compare(b"a", EQUAL, version=2)], True),
         ([compare(b"a", GREATER, version=2)], False),
         ([compare(b"a", EQUAL, create_revision=2)], True),
@@ -58,10 +58,10 @@ def done(machine: Machine, command: Command) -> TxnResult:
         ([compare(b"a", NOT_EQUAL, mod_revision=4)], False),
         ([compare(b"a", EQUAL, lease=0)], True),
         ([compare(b"a", GREATER, lease=0)], False),
-        # All of them have to hold
+        # All compares must hold.
         ([compare(b"a", EQUAL, version=2), compare(b"b", EQUAL, version=1)], True),
         ([compare(b"a", EQUAL, version=2), compare(b"b", EQUAL, version=2)], False),
-        # A key that is absent has zeros for numbers, and no value at all
+        # An absent key has 0 for each number, and no value.
         ([compare(b"none", EQUAL, version=0)], True),
         ([compare(b"none", EQUAL, create_revision=0)], True),
         ([compare(b"none", LESS, mod_revision=1)], True),
@@ -70,7 +70,7 @@ def done(machine: Machine, command: Command) -> TxnResult:
         ([compare(b"none", EQUAL, value=b"")], False),
         ([compare(b"none", NOT_EQUAL, value=b"1")], False),
         ([compare(b"none", LESS, value=b"1")], False),
-        # Of a range, for every key; an empty range is like a key that is absent
+        # A compare of a range must hold for every key. An empty range is treated like an absent key.
         ([compare(b"a", GREATER, b"c", version=0)], True),
         ([compare(b"a", EQUAL, b"c", version=1)], False),
         ([compare(b"a", LESS, b"\0", value=b"3")], True),
@@ -81,14 +81,14 @@ def done(machine: Machine, command: Command) -> TxnResult:
         ([compare(b"a", EQUAL, b"a", version=0)], True),
     ],
 )
-def test_the_compares_choose_the_list(machine: Machine, compares: list[Compare], holds: bool) -> None:
-    result = done(machine, txn(*compares, then=[put(b"then")], otherwise=[put(b"otherwise")]))
+def test_compares_choose_the_branch(machine: Machine, compares: list[Compare], holds: bool) -> None:
+    result = execute(machine, txn(*compares, then=[put(b"then")], otherwise=[put(b"otherwise")]))
     assert result == TxnResult(5, holds, [PutResult(5, None)])
     assert (machine.get(b"then") is not None, machine.get(b"otherwise") is not None) == (holds, not holds)
 
 
-def test_all_that_a_transaction_writes_has_one_revision(machine: Machine) -> None:
-    result = done(machine, txn(then=[put(b"a", b"3", prev_kv=True), delete(b"b", prev_kv=True), put(b"c")]))
+def test_all_writes_of_a_transaction_share_one_revision(machine: Machine) -> None:
+    result = execute(machine, txn(then=[put(b"a", b"3", prev_kv=True), delete(b"b", prev_kv=True), put(b"c")]))
     before = [Row(b"a", b"1", 2, 4, 2), Row(b"b", b"2", 3, 3, 1)]
     assert result.revision == 5
     assert result.results == [PutResult(5, before[0]), DeleteResult(5, 1, (before[1],)), PutResult(5, None)]
@@ -99,15 +99,15 @@ def test_all_that_a_transaction_writes_has_one_revision(machine: Machine) -> Non
 @pytest.mark.parametrize(
     "command", [txn(), txn(then=[get(b"a"), scan(b"a", b"\0")]), txn(then=[delete(b"none"), delete(b"x", b"z")])]
 )
-def test_what_writes_nothing_leaves_the_revision(machine: Machine, command: Command) -> None:
-    result = done(machine, command)
+def test_transaction_without_changes_keeps_the_revision(machine: Machine, command: Command) -> None:
+    result = execute(machine, command)
     assert result.revision == machine.revision == 4
     assert {each.revision for each in result.results} <= {4}
 
 
 def test_reads_see_the_writes_before_them_and_no_others(machine: Machine) -> None:
     operations = [get(b"a"), put(b"a", b"3"), get(b"a"), delete(b"b"), get(b"b"), put(b"c"), scan(b"a", b"\0")]
-    first, _, second, _, third, _, last = done(machine, txn(then=operations)).results
+    first, _, second, _, third, _, last = execute(machine, txn(then=operations)).results
     new = [Row(b"a", b"3", 2, 5, 3), Row(b"c", b"", 5, 5, 1)]
     assert first == ReadResult(4, 4, Row(b"a", b"1", 2, 4, 2))
     assert second == ReadResult(5, 5, new[0])
@@ -115,8 +115,8 @@ def test_reads_see_the_writes_before_them_and_no_others(machine: Machine) -> Non
     assert last == ReadResult(5, 5, RangeResult(new, False, 2))
 
 
-def test_a_delete_finds_what_another_has_left(machine: Machine) -> None:
-    first, second, third = done(machine, txn(then=[delete(b"b"), delete(b"a", b"\0"), delete(b"a")])).results
+def test_delete_sees_earlier_deletes_of_its_transaction(machine: Machine) -> None:
+    first, second, third = execute(machine, txn(then=[delete(b"b"), delete(b"a", b"\0"), delete(b"a")])).results
     assert [each.deleted for each in (first, second, third) if isinstance(each, DeleteResult)] == [1, 1, 0]
     assert machine.revision == 5 and ranged(machine).rows == []
 
@@ -124,13 +124,13 @@ def test_a_delete_finds_what_another_has_left(machine: Machine) -> None:
 def test_counts_see_the_writes_before_them(machine: Machine) -> None:
     count = Command(range=RangeRequest(key=b"\0", range_end=b"\0", count_only=True))
     operations = [put(b"c"), count, delete(b"a", b"c"), put(b"d"), count]
-    counted = [each.found for each in done(machine, txn(then=operations)).results if isinstance(each, ReadResult)]
+    counted = [each.found for each in execute(machine, txn(then=operations)).results if isinstance(each, ReadResult)]
     assert [found.count for found in counted if isinstance(found, RangeResult)] == [3, 2]
 
 
 def test_a_nested_transaction_shares_the_revision_and_sees_the_writes_before_it(machine: Machine) -> None:
     nested = txn(compare(b"a", EQUAL, value=b"1"), then=[get(b"a"), put(b"b", b"nested")], otherwise=[MARK])
-    result = done(machine, txn(then=[put(b"a", b"3"), nested, get(b"b")]))
+    result = execute(machine, txn(then=[put(b"a", b"3"), nested, get(b"b")]))
     assert result.results == [
         PutResult(5, None),
         TxnResult(5, True, [ReadResult(5, 5, Row(b"a", b"3", 2, 5, 3)), PutResult(5, None)]),
@@ -138,27 +138,27 @@ def test_a_nested_transaction_shares_the_revision_and_sees_the_writes_before_it(
     ]
 
 
-def test_compares_of_nested_transactions_look_at_what_was_there_before(machine: Machine) -> None:
-    """As etcd does, and as a transaction over several shards will have to."""
+def test_nested_compares_see_the_state_before_the_transaction(machine: Machine) -> None:
+    """etcd behaves this way, and cross-shard transactions require it."""
     absent, there = compare(b"new", EQUAL, version=0), compare(b"b", EQUAL, version=1)
     deep = txn(there, then=[put(b"deep")])
-    result = done(machine, txn(then=[put(b"new"), delete(b"b"), txn(absent, then=[deep], otherwise=[MARK])]))
+    result = execute(machine, txn(then=[put(b"new"), delete(b"b"), txn(absent, then=[deep], otherwise=[MARK])]))
     assert result.results[2] == TxnResult(5, True, [TxnResult(5, True, [PutResult(5, None)])])
 
 
-def test_compares_of_lists_that_are_not_done_do_not_count(machine: Machine) -> None:
-    """Each outcome goes to its own transaction, whatever stands beside it."""
+def test_compares_in_branches_that_are_not_taken_are_ignored(machine: Machine) -> None:
+    """Each outcome must be matched to its own nested transaction, regardless of its siblings."""
     holds, fails = compare(b"a", EQUAL, version=2), compare(b"a", EQUAL, version=9)
     no = [put(b"no"), put(b"never")]
     choice = [txn(fails, then=no[:1], otherwise=[put(b"1")]), txn(holds, then=[put(b"2")], otherwise=no[1:])]
     unused = [txn(holds, then=[txn(fails)])] * 2
-    result = done(machine, txn(fails, then=unused, otherwise=choice))
+    result = execute(machine, txn(fails, then=unused, otherwise=choice))
     nested = [TxnResult(5, False, [PutResult(5, None)]), TxnResult(5, True, [PutResult(5, None)])]
     assert result == TxnResult(5, False, nested)
     assert [row.key for row in ranged(machine).rows] == [b"1", b"2", b"a", b"b"]
 
 
-def test_an_answer_that_is_too_large_changes_nothing(machine: Machine) -> None:
+def test_transaction_with_an_oversized_response_changes_nothing(machine: Machine) -> None:
     value = bytes(TXN_RESPONSE_BYTES_MAX // 3)
     apply(machine, entry(*(put(b"large%d" % number, value) for number in range(3))))
     before, digest = machine.revision, machine.digest
@@ -169,17 +169,19 @@ def test_an_answer_that_is_too_large_changes_nothing(machine: Machine) -> None:
         [delete(b"large", b"larger", prev_kv=True)],
         [put(b"large%d" % number, prev_kv=True) for number in range(3)],
     ):
-        (refused,) = apply(machine, entry(txn(then=[MARK, *reads])))
-        assert isinstance(refused, Rejected) and refused.reason == common_pb2.TOO_LARGE
-        assert str(TXN_RESPONSE_BYTES_MAX) in refused.message
+        (rejected,) = apply(machine, entry(txn(then=[MARK, *reads])))
+        assert isinstance(rejected, Rejected) and rejected.reason == common_pb2.TOO_LARGE
+        assert str(TXN_RESPONSE_BYTES_MAX) in rejected.message
     assert (machine.revision, machine.get(b"mark")) == (before, None)
-    assert machine.digest != digest, "a refusal is an effect as well"
+    assert machine.digest != digest, "the digest also covers rejections"
     limited = Command(range=RangeRequest(key=b"large", range_end=b"\0", limit=2))
-    assert isinstance(done(machine, txn(then=[MARK, limited])).results[1], ReadResult)
+    assert isinstance(execute(machine, txn(then=[MARK, limited])).results[1], ReadResult)
 
 
 @pytest.mark.parametrize("flushed", [False, True])
-def test_what_would_look_at_too_many_rows_changes_nothing(monkeypatch: pytest.MonkeyPatch, *, flushed: bool) -> None:
+def test_transaction_that_would_examine_too_many_rows_changes_nothing(
+    monkeypatch: pytest.MonkeyPatch, *, flushed: bool
+) -> None:
     monkeypatch.setattr(transaction, "TXN_ROWS_MAX", 100)
     base = DictBase()
     machine = Machine(base, base.state)
@@ -191,59 +193,59 @@ def test_what_would_look_at_too_many_rows_changes_nothing(monkeypatch: pytest.Mo
     limited = Command(range=RangeRequest(key=b"k", range_end=b"l", limit=10, without_count=True))
     counted = Command(range=RangeRequest(key=b"k0001", range_end=b"l", count_only=True))
     compare = Compare(key=first, range_end=last, operator=GREATER, version=0)
-    for refused_one in (
+    for command in (
         txn(then=[MARK, scan(b"k", b"l")]),
         txn(then=[MARK, *2 * [scan(first, last)]]),
         txn(then=[MARK, Command(range=RangeRequest(key=b"k", range_end=b"l", count_only=True)), counted]),
         txn(Compare(key=b"k", range_end=b"l", operator=GREATER, version=0), then=[MARK]),
         txn(compare, then=[MARK, txn(compare)]),
     ):
-        (refused,) = apply(machine, entry(refused_one))
-        assert isinstance(refused, Rejected) and refused.reason == common_pb2.TOO_LARGE
-        assert "TXN_ROWS_MAX" in refused.message
+        (rejected,) = apply(machine, entry(command))
+        assert isinstance(rejected, Rejected) and rejected.reason == common_pb2.TOO_LARGE
+        assert "TXN_ROWS_MAX" in rejected.message
     assert (machine.revision, machine.get(b"mark")) == (before, None)
-    assert len(done(machine, txn(compare, then=[MARK, limited])).results) == 2
-    assert len(done(machine, txn(then=[MARK, counted])).results) == 2
+    assert len(execute(machine, txn(compare, then=[MARK, limited])).results) == 2
+    assert len(execute(machine, txn(then=[MARK, counted])).results) == 2
 
 
-def test_a_revision_of_the_future_refuses_the_whole_transaction(machine: Machine) -> None:
-    """Also the one that it is about to make itself."""
-    (refused,) = apply(machine, entry(txn(then=[MARK, Command(get=GetRequest(key=b"a", revision=5))])))
-    assert isinstance(refused, Rejected) and refused.reason == common_pb2.FUTURE_REVISION
+def test_future_revision_rejects_the_whole_transaction(machine: Machine) -> None:
+    """This includes the revision that the transaction itself would create."""
+    (rejected,) = apply(machine, entry(txn(then=[MARK, Command(get=GetRequest(key=b"a", revision=5))])))
+    assert isinstance(rejected, Rejected) and rejected.reason == common_pb2.FUTURE_REVISION
     assert (machine.revision, machine.get(b"mark")) == (4, None)
 
 
 def test_the_revision_before_the_transaction_can_be_read_within_it(machine: Machine) -> None:
-    result = done(machine, txn(then=[put(b"a", b"3"), Command(get=GetRequest(key=b"a", revision=4))]))
+    result = execute(machine, txn(then=[put(b"a", b"3"), Command(get=GetRequest(key=b"a", revision=4))]))
     assert result.results[1] == ReadResult(5, 4, Row(b"a", b"1", 2, 4, 2))
 
 
 def test_an_older_revision_can_be_read_unless_it_is_compacted(machine: Machine) -> None:
     old = [Command(get=GetRequest(key=b"a", revision=3)), Command(range=RangeRequest(key=b"a", revision=3))]
     row = Row(b"a", b"0", 2, 2, 1)
-    first, second = done(machine, txn(then=[*old, delete(b"a")])).results[:2]
+    first, second = execute(machine, txn(then=[*old, delete(b"a")])).results[:2]
     assert first == ReadResult(4, 3, row)
     assert second == ReadResult(4, 3, RangeResult([row], False, 1))
     apply(machine, entry(Command(compact=CompactRequest(revision=4))))
-    (refused,) = apply(machine, entry(txn(then=[MARK, old[1]])))
-    assert isinstance(refused, Rejected) and refused.reason == common_pb2.COMPACTED
-    assert refused.compact_revision == 4
+    (rejected,) = apply(machine, entry(txn(then=[MARK, old[1]])))
+    assert isinstance(rejected, Rejected) and rejected.reason == common_pb2.COMPACTED
+    assert rejected.compact_revision == 4
     assert (machine.revision, machine.get(b"mark")) == (5, None)
 
 
-def test_what_a_transaction_replaces_is_history(machine: Machine) -> None:
-    done(machine, txn(then=[put(b"a", b"3"), delete(b"b"), put(b"c")]))
+def test_rows_that_a_transaction_replaces_stay_in_the_history(machine: Machine) -> None:
+    execute(machine, txn(then=[put(b"a", b"3"), delete(b"b"), put(b"c")]))
     before = machine.rows_at(4)
     assert not isinstance(before, Rejected)
     assert [before.get(key) for key in (b"a", b"b", b"c")] == [Row(b"a", b"1", 2, 4, 2), Row(b"b", b"2", 3, 3, 1), None]
 
 
-def test_a_list_that_is_not_done_may_ask_what_cannot_be_answered(machine: Machine) -> None:
+def test_branch_that_is_not_taken_may_read_an_invalid_revision(machine: Machine) -> None:
     future = Command(get=GetRequest(key=b"a", revision=99))
-    assert done(machine, txn(then=[MARK], otherwise=[future])).revision == 5
+    assert execute(machine, txn(then=[MARK], otherwise=[future])).revision == 5
 
 
-def test_the_digest_tells_what_was_done_and_which_list(machine: Machine) -> None:
+def test_digest_covers_the_effects_and_the_branch(machine: Machine) -> None:
     digests = set()
     for command in (
         put(b"c"),
@@ -259,7 +261,7 @@ def test_the_digest_tells_what_was_done_and_which_list(machine: Machine) -> None
     assert len(digests) == 5
 
 
-def test_a_transaction_that_only_reads_is_answered_from_the_state(machine: Machine) -> None:
+def test_read_only_transaction_is_served_from_the_current_state(machine: Machine) -> None:
     command = txn(compare(b"a", EQUAL, version=2), then=[get(b"b")])
     result = machine.read_transaction(command.txn)
     assert result == TxnResult(4, True, [ReadResult(4, 4, Row(b"b", b"2", 3, 3, 1))])

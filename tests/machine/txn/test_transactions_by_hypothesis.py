@@ -1,5 +1,7 @@
-"""Any transaction against one that is carried out as plainly as can be, in a dict; and the rule that no key changes
-twice against all ways that a transaction can go."""
+"""Random transactions, compared with a naive implementation on a dict.
+
+The rule that no key changes twice is checked against every execution path of a transaction.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,7 @@ VALUES = [b"", b"1", b"2"]
 OPERATORS = [eq, ne, gt, lt]
 Rows = dict[bytes, Row]
 
-# What is in the shard before: one put at a time, so that versions and revisions differ
+# The shard's earlier writes. Each is a separate put, so that versions and revisions differ.
 histories = st.lists(st.tuples(st.sampled_from(KEYS), st.sampled_from(VALUES)), max_size=6)
 
 
@@ -68,8 +70,8 @@ def _or_nested(transactions: st.SearchStrategy[TxnRequest]) -> st.SearchStrategy
 transactions = _transactions(_or_nested(_transactions(_or_nested(_transactions(_LEAVES)))))
 
 
-class Plain:
-    """Carries out one transaction, on rows of its own."""
+class Model:
+    """A naive model that executes one transaction on its own copy of the rows."""
 
     def __init__(self, rows: Rows, revision: int) -> None:
         self._before = dict(rows)
@@ -115,11 +117,11 @@ class Plain:
         return self.revision, prev if request.prev_kv else None
 
     def _delete(self, request: DeleteRequest) -> tuple[int, int, Sequence[Row]]:
-        doomed = _within(self.rows, request)
-        for row in doomed:
+        deleted = _within(self.rows, request)
+        for row in deleted:
             del self.rows[row.key]
-        self._wrote |= bool(doomed)
-        return self.revision, len(doomed), tuple(doomed) if request.prev_kv else ()
+        self._wrote |= bool(deleted)
+        return self.revision, len(deleted), tuple(deleted) if request.prev_kv else ()
 
 
 def _within(rows: Rows, request: Any) -> list[Row]:
@@ -132,20 +134,20 @@ def _covers(request: Any, key: bytes) -> bool:
     return bool(key >= request.key and (request.range_end == b"\0" or key < request.range_end))
 
 
-def _ways(operations: Sequence[Operation]) -> Iterator[list[Operation]]:
-    """The writes of every way that a list can go, whatever the compares say."""
-    for way in product(*map(_ways_of, operations)):
-        yield list(chain.from_iterable(way))
+def _paths(operations: Sequence[Operation]) -> Iterator[list[Operation]]:
+    """Yield the writes of every execution path through a list of operations, regardless of the compares."""
+    for path in product(*map(_paths_of, operations)):
+        yield list(chain.from_iterable(path))
 
 
-def _ways_of(operation: Operation) -> list[list[Operation]]:
+def _paths_of(operation: Operation) -> list[list[Operation]]:
     if operation.HasField("txn"):
-        return [*_ways(operation.txn.then), *_ways(operation.txn.otherwise)]
+        return [*_paths(operation.txn.then), *_paths(operation.txn.otherwise)]
     return [[operation] if operation.HasField("put") or operation.HasField("delete") else []]
 
 
 def _changes_a_key_twice(request: TxnRequest) -> bool:
-    for writes in chain(_ways(request.then), _ways(request.otherwise)):
+    for writes in chain(_paths(request.then), _paths(request.otherwise)):
         puts = [write.put.key for write in writes if write.HasField("put")]
         deletes = [write.delete for write in writes if write.HasField("delete")]
         if len(set(puts)) < len(puts) or any(_covers(delete, key) for delete in deletes for key in puts):
@@ -154,20 +156,20 @@ def _changes_a_key_twice(request: TxnRequest) -> bool:
 
 
 @given(transactions)
-def test_a_key_that_some_way_changes_twice_is_told(request: TxnRequest) -> None:
+def test_key_that_changes_twice_on_any_path_is_detected(request: TxnRequest) -> None:
     assert (written_twice(request) is not None) == _changes_a_key_twice(request)
 
 
 @given(histories, transactions)
-def test_it_does_what_is_plainly_done(history: list[tuple[bytes, bytes]], request: TxnRequest) -> None:
+def test_transaction_matches_the_naive_model(history: list[tuple[bytes, bytes]], request: TxnRequest) -> None:
     machine = empty()
     apply(machine, entry(*(put(*each) for each in history)))
-    plain = Plain({row.key: row for row in ranged(machine).rows}, machine.revision)
+    model = Model({row.key: row for row in ranged(machine).rows}, machine.revision)
     (result,) = apply(machine, entry(Command(txn=request)))
     if written_twice(request) is not None:
-        event("refused")
+        event("rejected")
         assert isinstance(result, Rejected)
         return
-    assert result == plain.run(request)
-    assert machine.revision == plain.revision
-    assert {row.key: row for row in ranged(machine).rows} == plain.rows
+    assert result == model.run(request)
+    assert machine.revision == model.revision
+    assert {row.key: row for row in ranged(machine).rows} == model.rows
