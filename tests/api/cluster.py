@@ -1,4 +1,4 @@
-"""The groups of a cluster in memory, without driver, log and network: turned by hand, on a clock set by hand."""
+"""An in-memory cluster without a driver, log or network. Tests step its groups and advance its clock manually."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.shard.script import StoppedWall
 
 CLUSTER = 0xC1
 SHARDS = {0: 0, 1: 1}
-"""Groups and their shards."""
+"""Maps each group to its shard."""
 
 CONFIG = PaxosConfig(heartbeat_s=0.1, election_timeout_s=1.0)
 
@@ -41,13 +41,13 @@ class _Timer:
 
 
 class ManualClock:
-    """An `ostraka.clock.Clock` that stands still until it is told to go on."""
+    """An `ostraka.clock.Clock` that advances only when the test calls `advance`."""
 
     def __init__(self) -> None:
         self._now = 100.0
         self._timers: list[_Timer] = []
         self.armed = asyncio.Event()
-        """Set whenever somebody begins to wait."""
+        """Set whenever a timer is scheduled."""
 
     def now(self) -> float:
         return self._now
@@ -59,10 +59,10 @@ class ManualClock:
         return timer
 
     async def sleep(self, seconds: float) -> None:
-        raise AssertionError("nothing here sleeps")
+        raise AssertionError("these tests do not sleep")
 
     def advance(self, seconds: float) -> None:
-        """Let time pass, and call what is due."""
+        """Advance the time, and run the callbacks that are due."""
         self._now += seconds
         due = [timer for timer in self._timers if timer.pending and timer.when <= self._now]
         self._timers = [timer for timer in self._timers if timer.when > self._now]
@@ -71,11 +71,11 @@ class ManualClock:
 
 
 class Wire:
-    """An `ostraka.transport.Transport`: unary calls are written down and answered by `answer`, streams refused."""
+    """An `ostraka.transport.Transport` that records unary calls, responds with `answer`, and rejects streams."""
 
     def __init__(self) -> None:
         self.calls: list[tuple[str, str, bytes]] = []
-        """Address, method, request."""
+        """The address, method and request of each call."""
         self.answer: bytes | Error = b""
         self.shards = b""
         """The response to Shards, which is not recorded."""
@@ -96,7 +96,7 @@ class Wire:
 
 
 class _Host:
-    """A `GroupHost` of a node."""
+    """A node's `GroupHost`."""
 
     def __init__(self, cluster: Cluster, node: str) -> None:
         self._cluster = cluster
@@ -107,29 +107,30 @@ class _Host:
         self._cluster.wake()
 
     def send(self, to: int, message: ReadIndexMessage) -> None:
-        raise AssertionError("nobody here asks another replica for a read point")
+        raise AssertionError("these tests request no read index from another replica")
 
     def reroute(self, call: Call) -> None:
         self._cluster.gateways[self._node].reroute(self.group.id, call)
 
     def on_store_lost(self) -> None:
-        raise AssertionError("nothing here is damaged")
+        raise AssertionError("these tests damage no store")
 
     def on_split(self) -> None:
-        raise AssertionError("nobody here splits a shard")
+        raise AssertionError("these tests split no shard")
 
 
 class Cluster:
-    """Nodes n1, n2, ...; each has a replica of every group. What a node in `cut_off` sends or is sent is lost.
+    """The nodes n1, n2, ..., each with a replica of every group.
 
-    `unflushed_max`, by node: entries that are applied at most, since nothing is flushed here.
+    Messages from or to a node in `cut_off` are dropped. `unflushed_max` limits how many entries each node applies,
+    because nothing is flushed here.
     """
 
     def __init__(self, nodes: int = 3, unflushed_max: Mapping[str, int] | None = None) -> None:
         self._unflushed_max = unflushed_max or {}
         self.clock = ManualClock()
         self.gateways: dict[str, Gateway] = {}
-        """Those that are open."""
+        """The open gateways, by node."""
         self._is_settling = False
         self.cut_off: set[str] = set()
         self.nodes = {f"n{number}": self._groups(number, nodes) for number in range(1, nodes + 1)}
@@ -148,7 +149,7 @@ class Cluster:
             now=self.clock.now(),
         )
         host = _Host(self, f"n{node}")
-        made = host.group = Group(
+        created = host.group = Group(
             group=group,
             shard=SHARDS[group],
             replica=replica,
@@ -162,33 +163,33 @@ class Cluster:
             step_rows=500,
             unflushed_max=self._unflushed_max.get(f"n{node}", 1000),
         )
-        return made
+        return created
 
     def gateway(self, node: str) -> Gateway:
-        """A node's gateway, not open yet."""
+        """Return a new gateway for a node, without opening it."""
         return Gateway(node=node, limits=Limits(), clock=self.clock)
 
     def open_gateway(self, node: str) -> Gateway:
-        """A node's gateway; what it is given is done at once, as far as it can be."""
+        """Open a gateway for a node. It executes calls immediately, as far as they can proceed."""
         gateway = self.gateway(node)
         self.gateways[node] = gateway
         connect(gateway, hosting(self.nodes[node]), self.clock)
         return gateway
 
     def settle(self) -> None:
-        """Turn every group, and deliver what it sends, until none has anything to do."""
+        """Step every group and deliver its messages until all groups are idle."""
         self._is_settling = True
         while any(self.turn(node, group) for node, groups in self.nodes.items() for group in groups.values()):
             pass
         self._is_settling = False
 
     def wake(self) -> None:
-        """A group has something to do: it is done at once where a gateway is open."""
+        """Run the pending work of the groups immediately if a gateway is open."""
         if self.gateways and not self._is_settling:
             self.settle()
 
     def turn(self, node: str, group: Group) -> bool:
-        """Turn a node's group once; whether it had anything to do."""
+        """Step a node's group once, and return whether it had any work."""
         ready = group.step(self.clock.now())
         for send in (*ready.before_sync, *ready.after_sync):
             to = group.names[send.to]
@@ -198,13 +199,13 @@ class Cluster:
         return group.step_scans() or bool(ready)
 
     def elapse(self, seconds: float) -> None:
-        """Let time pass in steps of a heartbeat."""
+        """Advance the time in steps of one heartbeat interval."""
         for _ in range(round(seconds / CONFIG.heartbeat_s)):
             self.clock.advance(CONFIG.heartbeat_s)
             self.settle()
 
     def elect(self, node: str) -> None:
-        """Have `node` lead every group."""
+        """Make `node` the leader of every group."""
         for group in self.nodes[node].values():
             while group.leader_node is None:
                 self.elapse(CONFIG.heartbeat_s)

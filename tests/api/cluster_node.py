@@ -46,11 +46,11 @@ class FakeSplitter:
     """A `Splitter` that records its requests and returns `result`."""
 
     def __init__(self) -> None:
-        self.asked: list[tuple[int, bytes | None, float]] = []
+        self.requests: list[tuple[int, bytes | None, float]] = []
         self.result: Reply | bytes = b"m"
 
     async def split(self, group: int, at: bytes | None, deadline: float) -> Reply | bytes:
-        self.asked.append((group, at, deadline))
+        self.requests.append((group, at, deadline))
         return self.result
 
 

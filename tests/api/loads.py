@@ -1,4 +1,4 @@
-"""How busy a node is, as a test says."""
+"""A fake source of load reports."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from ostraka.v1.load_pb2 import LoadReport
 
 
 class SteadyLoad:
-    """An `ostraka_server.api.grpc.orca.Load`; a test may change `utilization`, and has to count `number` then."""
+    """An `ostraka_server.api.grpc.orca.Load`. A test that changes `utilization` must also increment `number`."""
 
     def __init__(self, utilization: float = 0.5) -> None:
         self.number = 1

@@ -1,4 +1,4 @@
-"""A real grpc.aio server on a free port, for as long as a test needs it."""
+"""Runs a real grpc.aio server on a free port for the duration of a test."""
 
 from __future__ import annotations
 

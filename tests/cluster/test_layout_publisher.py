@@ -1,4 +1,4 @@
-"""The first layout is published by whoever leads the system group, there and nowhere else."""
+"""The leader of the system group publishes the first layout, and never forwards that write to another node."""
 
 from __future__ import annotations
 
@@ -55,13 +55,13 @@ async def test_a_follower_publishes_nothing(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_a_layout_that_was_not_proposed_reaches_no_other_node_as_a_clients_put(clock: VirtualClock) -> None:
+async def test_unproposed_layout_is_not_forwarded_as_a_client_put(clock: VirtualClock) -> None:
     entrance = Entrance(clock)
     system = Script(entrance.system)
     system.host.on_reroute = partial(entrance.gateway.reroute, system.group.id)
     task = await publish(system.group, clock)
     await lead(system)
-    assert system.group.queued_writes, "queued, but the next turn"
+    assert system.group.queued_writes, "the write is queued until the next iteration"
     system.deposed()
     system.led_by_2(b"")
     await clock.sleep(10.0)
@@ -71,7 +71,7 @@ async def test_a_layout_that_was_not_proposed_reaches_no_other_node_as_a_clients
 
 
 @virtual_time
-async def test_a_layout_that_lost_its_slot_reaches_no_other_node_either(clock: VirtualClock) -> None:
+async def test_layout_that_lost_its_slot_is_not_forwarded(clock: VirtualClock) -> None:
     entrance = Entrance(clock)
     system = Script(entrance.system)
     system.host.on_reroute = partial(entrance.gateway.reroute, system.group.id)

@@ -1,4 +1,4 @@
-"""`Cluster.Split`: any node takes it, and whoever leads the shard carries it out."""
+"""`Cluster.Split`: any node accepts the request, and the shard's leader executes it."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Aborted(Exception):
 
 
 class Context:
-    """Of a call, as far as the service uses it."""
+    """The part of a gRPC context that the service uses."""
 
     def __init__(self, timeout_s: float | None) -> None:
         self._timeout_s = timeout_s
@@ -42,8 +42,8 @@ class Context:
         raise Aborted(*error)
 
 
-class Asked(ClusterNode):
-    """A node of a cluster that n1 leads, and what becomes of the splits that it is asked for."""
+class SplitNode(ClusterNode):
+    """A node of a cluster that n1 leads. Calling it sends a split request."""
 
     def __init__(self, name: str) -> None:
         cluster = Cluster()
@@ -54,64 +54,64 @@ class Asked(ClusterNode):
     def __call__(self, timeout_s: float | None = None, **request: Any) -> SplitResponse:
         return asyncio.run(self.service.Split(SplitRequest(**request), Context(timeout_s)))
 
-    def refused(self, **request: Any) -> tuple[Reason.ValueType, str]:
+    def rejected(self, **request: Any) -> tuple[Reason.ValueType, str]:
         with pytest.raises(Aborted) as aborted:
             self(**request)
         return aborted.value.reason, str(aborted.value)
 
     def has_split(self, at: bytes) -> None:
-        """Shard 2 begins there, and has not come to this node."""
+        """Record that shard 2 starts at `at`, without creating its replica on this node."""
         split_shard(self.groups[1].machine, 2, at)
         self.local.refresh()
 
 
-def test_the_leader_splits_at_the_key_or_in_the_middle_in_the_time_there_is() -> None:
-    ask = Asked("n1")
-    response = ask(key=b"m")
-    assert (response.shard, response.key, response.header.node) == (1, b"", "n1"), "nothing was split in earnest"
-    ask(3.0, shard=1)
-    assert ask.splitter.asked == [
-        (1, b"m", pytest.approx(ask.now + TIMEOUT_FRACTION * SPLIT_TIMEOUT_S)),
-        (1, None, pytest.approx(ask.now + TIMEOUT_FRACTION * 3.0)),
+def test_leader_splits_at_the_key_or_in_the_middle_within_the_deadline() -> None:
+    node = SplitNode("n1")
+    response = node(key=b"m")
+    assert (response.shard, response.key, response.header.node) == (1, b"", "n1"), "the splitter is a fake"
+    node(3.0, shard=1)
+    assert node.splitter.requests == [
+        (1, b"m", pytest.approx(node.now + TIMEOUT_FRACTION * SPLIT_TIMEOUT_S)),
+        (1, None, pytest.approx(node.now + TIMEOUT_FRACTION * 3.0)),
     ]
 
 
-def test_another_node_passes_it_on_to_the_leader_once() -> None:
-    ask = Asked("n2")
-    ask.wire.answer = SplitResponse(shard=2, key=b"m").SerializeToString()
-    assert ask(key=b"m").shard == 2
-    ((address, method, request),) = ask.wire.calls
+def test_follower_forwards_the_request_to_the_leader_once() -> None:
+    node = SplitNode("n2")
+    node.wire.answer = SplitResponse(shard=2, key=b"m").SerializeToString()
+    assert node(key=b"m").shard == 2
+    ((address, method, request),) = node.wire.calls
     assert (address, method) == ("n1:7401", SPLIT.path)
     assert SplitRequest.FromString(request) == SplitRequest(key=b"m", forwarded=True)
-    reason, _ = ask.refused(key=b"m", forwarded=True)
+    reason, _ = node.rejected(key=b"m", forwarded=True)
     assert reason == Reason.NOT_LEADER
-    assert not ask.splitter.asked
+    assert not node.splitter.requests
 
 
-def test_where_a_shard_begins_already_nobody_is_asked_whoever_leads_it() -> None:
-    ask = Asked("n2")
-    ask.has_split(b"m")
-    ask.groups[2] = new_group(number=2)
-    assert (ask(key=b"m").shard, ask(key=b"m").key) == (2, b"m")
-    assert not ask.splitter.asked and not ask.wire.calls
+def test_split_at_an_existing_boundary_succeeds_without_contacting_the_leader() -> None:
+    node = SplitNode("n2")
+    node.has_split(b"m")
+    node.groups[2] = new_group(number=2)
+    assert (node(key=b"m").shard, node(key=b"m").key) == (2, b"m")
+    assert not node.splitter.requests and not node.wire.calls
 
 
-def test_what_cannot_be_split_is_refused_by_name() -> None:
-    ask = Asked("n1")
-    assert ask.refused() == (
+def test_invalid_split_is_rejected_with_its_cause() -> None:
+    node = SplitNode("n1")
+    assert node.rejected() == (
         Reason.INVALID,
         "key and shard are both unset: pass the first key of the new shard, or the shard to split",
     )
-    assert ask.refused(shard=7) == (
+    assert node.rejected(shard=7) == (
         Reason.NO_SUCH_SHARD,
         "there is no shard 7: see `ostraka shards` for the shard numbers",
     )
-    ask.splitter.result = errors.invalid("too few keys")
-    assert ask.refused(shard=1) == (Reason.INVALID, "too few keys")
+    node.splitter.result = errors.invalid("too few keys")
+    assert node.rejected(shard=1) == (Reason.INVALID, "too few keys")
 
 
-def test_a_shard_that_has_not_come_to_this_node_yet_is_to_be_asked_for_again() -> None:
-    ask = Asked("n1")
-    ask.has_split(b"m")
-    assert ask.refused(key=b"t")[0] == Reason.NO_LEADER
-    assert ask.refused(shard=2)[0] == Reason.NO_LEADER
+def test_split_of_a_shard_that_is_not_open_here_yet_can_be_retried() -> None:
+    node = SplitNode("n1")
+    node.has_split(b"m")
+    assert node.rejected(key=b"t")[0] == Reason.NO_LEADER
+    assert node.rejected(shard=2)[0] == Reason.NO_LEADER

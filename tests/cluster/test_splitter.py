@@ -1,4 +1,4 @@
-"""Which shards are split, where, and what is said where that cannot be."""
+"""The splitter: which shards it splits, at which keys, and its errors when a split is impossible."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.metered_node import CONFIG
 
 @dataclass
 class Hosted:
-    """What the splitter sees of a `HostedGroup`."""
+    """The part of a `HostedGroup` that the splitter uses."""
 
     node: LoneNode
     group: Group
@@ -47,10 +47,10 @@ class Hosted:
 
 
 class Splitting:
-    """A splitter at work on a node, by the settings of `config`."""
+    """A splitter that runs on a single node with the settings in `config`."""
 
     def __init__(self, clock: VirtualClock, *keys: bytes, level: int = Level.SHARDS, **config: Any) -> None:
-        """`keys` are there."""
+        """Create the node, and put `keys`."""
         self.clock = clock
         self.node = LoneNode(clock, level=level)
         for key in keys:
@@ -60,7 +60,7 @@ class Splitting:
             self.host(group)
         self.node.on_split = self.host
         self.has_numbers = True
-        """Whether one is allotted for the next shard."""
+        """Whether a number is allotted for the next shard."""
         hosted = cast("dict[int, HostedGroup]", self.hosted)
         self.splitter = Splitter(
             replace(CONFIG, **config), hosted, self.node.local.table, lambda group: self._next_number, clock
@@ -76,14 +76,14 @@ class Splitting:
 
     @property
     def starts(self) -> list[bytes]:
-        """Where shards begin."""
+        """The first key of each shard."""
         return [shard.start for shard in self.node.local.table.layout.shards]
 
     async def split(self, group: int, at: bytes | None = None, within_s: float = 1.0) -> Reply | bytes:
         await turns()
         return await self.splitter.split(group, at, self.clock.now() + within_s)
 
-    async def refused(self, group: int, at: bytes | None = None) -> tuple[Reason.ValueType, str]:
+    async def rejected(self, group: int, at: bytes | None = None) -> tuple[Reason.ValueType, str]:
         reply = await self.split(group, at)
         assert isinstance(reply, Reply)
         assert reply.error.detail.surely_not_done
@@ -91,7 +91,7 @@ class Splitting:
 
 
 @virtual_time
-async def test_a_shard_is_split_where_it_is_told(clock: VirtualClock) -> None:
+async def test_shard_is_split_at_the_requested_key(clock: VirtualClock) -> None:
     splitting = Splitting(clock)
     assert await splitting.split(1, b"m") == b"m"
     assert await splitting.split(2, b"t") == b"t"
@@ -109,12 +109,12 @@ async def test_a_split_that_is_proposed_behind_a_pin_is_rejected(clock: VirtualC
         return split(number, at)
 
     with patch.object(proposer, "split", pin_and_split):
-        reason, message = await splitting.refused(1, b"m")
+        reason, message = await splitting.rejected(1, b"m")
     assert (reason, splitting.starts) == (Reason.INVALID, [b""]) and "pinned" in message
 
 
 @virtual_time
-async def test_where_a_shard_begins_already_nothing_is_done(clock: VirtualClock) -> None:
+async def test_split_at_an_existing_boundary_is_a_no_op(clock: VirtualClock) -> None:
     splitting = Splitting(clock)
     await splitting.split(1, b"m")
     assert await splitting.split(2, b"m") == b"m"
@@ -122,18 +122,18 @@ async def test_where_a_shard_begins_already_nothing_is_done(clock: VirtualClock)
 
 
 @virtual_time
-async def test_a_key_that_is_another_shards_by_now_is_to_be_asked_for_there(clock: VirtualClock) -> None:
+async def test_key_that_has_moved_to_another_shard_is_rejected_as_wrong_shard(clock: VirtualClock) -> None:
     splitting = Splitting(clock)
     await splitting.split(1, b"m")
-    assert await splitting.refused(1, b"t") == (
+    assert await splitting.rejected(1, b"t") == (
         Reason.WRONG_SHARD,
         "shard 1 no longer contains the key b't': try again",
     )
-    assert (await splitting.refused(2, b"a"))[0] == Reason.WRONG_SHARD
+    assert (await splitting.rejected(2, b"a"))[0] == Reason.WRONG_SHARD
 
 
 @pytest.mark.parametrize("count", [2, 3, 10, 11, 19, 20, 21, 30, 31, 99, 100])
-def test_by_itself_it_takes_a_key_in_the_middle(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_split_without_a_key_chooses_one_near_the_middle(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ostraka_server.cluster.splitter.STRIDE", 10)
 
     @virtual_time
@@ -149,12 +149,12 @@ def test_by_itself_it_takes_a_key_in_the_middle(count: int, monkeypatch: pytest.
 
 
 @virtual_time
-async def test_a_shard_without_two_keys_has_no_middle(clock: VirtualClock) -> None:
+async def test_shard_with_fewer_than_two_keys_has_no_middle(clock: VirtualClock) -> None:
     splitting = Splitting(clock, b"a", b"b", b"z")
     await splitting.split(1, b"b")
     splitting.node.ask(delete(b"z"))
     for shard in (1, 2):
-        reason, message = await splitting.refused(shard)
+        reason, message = await splitting.rejected(shard)
         assert (reason, message) == (Reason.INVALID, f"shard {shard} has too few keys to be split in the middle")
     splitting.node.ask(put(b"c"))
     assert await splitting.split(2) == b"c"
@@ -175,20 +175,20 @@ async def test_splits_of_one_shard_wait_for_each_other(clock: VirtualClock) -> N
 
 
 @virtual_time
-async def test_a_split_that_gets_no_number_in_time_was_surely_not_done(clock: VirtualClock) -> None:
+async def test_split_without_a_shard_number_in_time_is_definitely_not_applied(clock: VirtualClock) -> None:
     splitting = Splitting(clock)
     splitting.has_numbers = False
-    assert (await splitting.refused(1, b"m"))[0] == Reason.DEADLINE
+    assert (await splitting.rejected(1, b"m"))[0] == Reason.DEADLINE
     splitting.has_numbers = True
     await clock.sleep(5.0)
-    assert splitting.starts == [b""], "nor is it done later"
+    assert splitting.starts == [b""], "the split must not happen later either"
     assert await splitting.split(1, b"m") == b"m"
 
 
 @virtual_time
-async def test_before_every_node_knows_of_shards_none_is_split(clock: VirtualClock) -> None:
+async def test_no_shard_is_split_below_the_feature_level_for_shards(clock: VirtualClock) -> None:
     splitting = Splitting(clock, b"a", b"z", level=Level.FIRST, split_at=(b"m",))
-    reason, message = await splitting.refused(1, b"m")
+    reason, message = await splitting.rejected(1, b"m")
     assert reason == Reason.NOT_UPGRADED
     assert "a split" in message
     await clock.sleep(5 * CHECK_INTERVAL_S)
@@ -200,34 +200,34 @@ async def test_before_every_node_knows_of_shards_none_is_split(clock: VirtualClo
 
 
 @virtual_time
-async def test_there_are_no_more_shards_than_a_log_takes(clock: VirtualClock) -> None:
+async def test_shard_count_is_limited_to_the_capacity_of_the_log(clock: VirtualClock) -> None:
     """The limit includes the shards of which this node has no replica."""
     splitting = Splitting(clock)
     others = (Shard(number, number, b"z%03d" % number, b"") for number in range(2, SHARDS_MAX + 1))
     splitting.node.local.table.update(*map(ShardDescriptor, others))
-    reason, message = await splitting.refused(1, b"m")
+    reason, message = await splitting.rejected(1, b"m")
     assert reason == Reason.TOO_LARGE
     assert f"already has {SHARDS_MAX} shards" in message
 
 
 @virtual_time
-async def test_a_shard_whose_copy_finds_no_room_on_the_disk_stays_whole(clock: VirtualClock) -> None:
+async def test_shard_is_not_split_without_disk_space_for_the_copy(clock: VirtualClock) -> None:
     splitting = Splitting(clock, b"a", b"z")
     splitting.hosted[1].store_bytes, splitting.hosted[1].has_room_to_split = 5000, False
-    reason, message = await splitting.refused(1, b"m")
+    reason, message = await splitting.rejected(1, b"m")
     assert reason == Reason.TOO_LARGE
     assert "the store of shard 1 (5000 bytes), and the disk does not have enough space" in message
     assert splitting.starts == [b""]
 
 
 @virtual_time
-async def test_shards_begin_at_the_keys_that_the_configuration_names(clock: VirtualClock) -> None:
+async def test_shards_are_split_at_the_configured_keys(clock: VirtualClock) -> None:
     wanted = (b"b", b"d", b"m", b"t")
     splitting = Splitting(clock, split_at=wanted)
     await turns(20)
     await clock.sleep(0.1)
     assert splitting.starts == [b"", *wanted]
-    assert len(splitting.hosted) == 2 + len(wanted), "each was made once"
+    assert len(splitting.hosted) == 2 + len(wanted), "each shard was created once"
 
 
 @pytest.mark.parametrize("why", ["size", "writes", "reads"])
@@ -240,7 +240,7 @@ def test_a_shard_that_has_grown_is_split_in_the_middle(why: str) -> None:
         first.present_bytes, first.load.writes_per_s, first.load.reads_per_s = 1000, 50, 50
         splitting.hosted[0].present_bytes = 5000
         await clock.sleep(5 * CHECK_INTERVAL_S)
-        assert splitting.starts == [b""], "none is above its limit but the system group, which is no shard"
+        assert splitting.starts == [b""], "only the system group exceeds a limit, and it is not a shard"
         splitting.node.on_split = lambda group: (splitting.host(group), splitting.host(first.group))
         match why:
             case "size":
@@ -256,8 +256,8 @@ def test_a_shard_that_has_grown_is_split_in_the_middle(why: str) -> None:
 
 
 @virtual_time
-async def test_size_counts_only_once_the_rows_of_the_last_split_are_gone(clock: VirtualClock) -> None:
-    """Until then the store has the other shard's, too, and both would be split again and again."""
+async def test_size_is_ignored_until_the_rows_of_the_last_split_are_reclaimed(clock: VirtualClock) -> None:
+    """Until then the store also holds the other shard's rows, so both shards would be split repeatedly."""
     splitting = Splitting(clock, b"a", b"b", b"c", split=Split(above_bytes=1000))
     splitting.hosted[1].present_bytes, splitting.hosted[1].reclaimer.is_done = 5000, False
     await clock.sleep(5 * CHECK_INTERVAL_S)

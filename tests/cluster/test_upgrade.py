@@ -1,4 +1,4 @@
-"""When a leader raises its group's feature level, and what is said while it does not."""
+"""When a leader raises its group's feature level, and what it reports while it waits."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ NEW = Hello(feature_level=HIGHEST)
 
 
 class Connections:
-    """What an `Upgrade` asks of `Peers`."""
+    """The part of `Peers` that an `Upgrade` uses."""
 
     def __init__(self) -> None:
         self.heard = {"n2", "n3"}
@@ -40,7 +40,7 @@ class Connections:
 
 
 class Node:
-    """n1 of three, with a group that it leads; the others are played by the test."""
+    """Node n1 of three, with one group. The test plays the other two nodes."""
 
     def __init__(self, clock: VirtualClock, *others: Hello, finish_after_s: float = DAY_S) -> None:
         names = ("n1", "n2", "n3")
@@ -75,7 +75,7 @@ class Node:
         self.task = asyncio.create_task(self.upgrade.run())
 
     async def level(self, after_s: float = 2 * CHECK_INTERVAL_S) -> int:
-        """The group's, after a while in which what was proposed is decided."""
+        """Wait, decide the proposed entries, and return the group's feature level."""
         await self.clock.sleep(after_s)
         self.script.accept()
         return self.group.machine.level
@@ -86,12 +86,12 @@ class Node:
 
 
 @virtual_time
-async def test_a_new_clusters_groups_begin_with_what_all_its_nodes_know(clock: VirtualClock) -> None:
+async def test_new_cluster_starts_at_the_level_that_all_its_nodes_support(clock: VirtualClock) -> None:
     node = Node(clock, NEW, NEW)
     node.levels.form()
     await turns()
     node.script.lead()
-    assert [entry.slot for entry in node.script.proposed()] == [1], "the barrier"
+    assert [entry.slot for entry in node.script.proposed()] == [1], "only the barrier is proposed"
     node.script.accept()
     assert node.group.machine.level == HIGHEST
     await node.stop()
@@ -99,7 +99,7 @@ async def test_a_new_clusters_groups_begin_with_what_all_its_nodes_know(clock: V
 
 @pytest.mark.long
 @virtual_time
-async def test_a_leader_waits_for_its_time_once_all_know_a_level(clock: VirtualClock) -> None:
+async def test_leader_waits_for_the_delay_after_all_nodes_support_a_level(clock: VirtualClock) -> None:
     node = Node(clock, NEW, OLD)
     node.script.lead()
     assert await node.level(2 * DAY_S) == 4
@@ -110,7 +110,7 @@ async def test_a_leader_waits_for_its_time_once_all_know_a_level(clock: VirtualC
 
 
 @virtual_time
-async def test_a_day_of_0_never_comes(clock: VirtualClock) -> None:
+async def test_delay_of_0_disables_the_automatic_upgrade(clock: VirtualClock) -> None:
     node = Node(clock, NEW, NEW, finish_after_s=0)
     node.script.lead()
     assert await node.level(1000 * CHECK_INTERVAL_S) == 4
@@ -119,8 +119,8 @@ async def test_a_day_of_0_never_comes(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_nobody_is_left_behind_who_is_not_connected(clock: VirtualClock) -> None:
-    """It may be coming back with the old release at this moment."""
+async def test_level_is_not_raised_while_a_node_is_disconnected(clock: VirtualClock) -> None:
+    """The node may be restarting with the old release right now."""
     node = Node(clock, NEW, NEW, finish_after_s=1)
     node.connections.heard.remove("n3")
     node.script.lead()
@@ -131,7 +131,7 @@ async def test_nobody_is_left_behind_who_is_not_connected(clock: VirtualClock) -
 
 
 @virtual_time
-async def test_a_node_that_was_never_heard_counts_as_one_that_knows_nothing(clock: VirtualClock) -> None:
+async def test_node_that_never_sent_a_hello_blocks_the_upgrade(clock: VirtualClock) -> None:
     node = Node(clock, NEW, finish_after_s=1)
     node.script.lead()
     assert await node.level(100.0) == 4
@@ -139,7 +139,7 @@ async def test_a_node_that_was_never_heard_counts_as_one_that_knows_nothing(cloc
 
 
 @virtual_time
-async def test_who_is_asked_tells_the_leaders_and_waits_for_them(clock: VirtualClock) -> None:
+async def test_finish_notifies_the_leaders_and_waits_for_them(clock: VirtualClock) -> None:
     node = Node(clock, NEW, NEW)
     node.script.lead()
     finishing = asyncio.create_task(node.upgrade.finish(clock.now() + 10.0))
@@ -150,7 +150,7 @@ async def test_who_is_asked_tells_the_leaders_and_waits_for_them(clock: VirtualC
 
 
 @virtual_time
-async def test_a_leader_hears_from_others_that_somebody_asked(clock: VirtualClock) -> None:
+async def test_leader_learns_of_a_finish_request_from_another_node(clock: VirtualClock) -> None:
     node = Node(clock, NEW, NEW)
     node.script.lead()
     node.levels.hear("n2", Hello(feature_level=HIGHEST, asked_level=HIGHEST))
@@ -159,7 +159,7 @@ async def test_a_leader_hears_from_others_that_somebody_asked(clock: VirtualCloc
 
 
 @virtual_time
-async def test_without_a_leader_it_is_not_done_by_the_deadline(clock: VirtualClock) -> None:
+async def test_finish_times_out_without_a_leader(clock: VirtualClock) -> None:
     node = Node(clock, NEW, NEW)
     await turns()
     assert not await node.upgrade.finish(clock.now() + 3.0)
@@ -168,7 +168,7 @@ async def test_without_a_leader_it_is_not_done_by_the_deadline(clock: VirtualClo
 
 
 @pytest.mark.parametrize("connected", [True, False])
-def test_what_a_group_waits_for_is_said_by_name(connected: bool) -> None:
+def test_group_reports_the_nodes_that_it_waits_for(connected: bool) -> None:
     @virtual_time
     async def test(clock: VirtualClock) -> None:
         node = Node(clock, NEW, OLD)

@@ -1,4 +1,4 @@
-"""A node that is a cluster alone, behind its gateway: what it is asked is done at once, and its shards can be split."""
+"""A single-node cluster with its gateway. It executes calls immediately, and its shards can be split."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from tests.machine.bases import DictBase
 from tests.shard.script import RecordingHost, Script, ScriptClock, StoppedWall
 
 ELECTED_S = 10.0
-"""By the groups' clock, when that of the test begins: by then a replica that is alone has stood for election."""
+"""The groups' time when the test's clock starts. By then, a sole replica has started its election."""
 
 
 class _Host(RecordingHost):
-    """A group's part of the node."""
+    """The `GroupHost` of one of the node's groups."""
 
     def __init__(self, node: LoneNode) -> None:
         super().__init__()
@@ -38,10 +38,10 @@ class _Host(RecordingHost):
 
 
 class LoneNode:
-    """Leads the system group and every shard; at first one shard has all keys."""
+    """A node that leads the system group and every shard. Initially, one shard has all keys."""
 
     def __init__(self, clock: Clock, limits: Limits | None = None, *, level: int = HIGHEST) -> None:
-        """`level`: the feature level of its groups."""
+        """Create the groups at the feature level `level`."""
         self.groups: dict[int, Group] = {}
         self.on_split: Callable[[Group], object] = lambda group: None
         """Called with the new shard's group, once it leads."""
@@ -57,13 +57,13 @@ class LoneNode:
         connect(self.gateway, self.local, clock)
 
     def ask(self, command: Command, timeout_ms: int = 0, *, forwarded: bool = False) -> list[Reply]:
-        """The replies, as they come."""
+        """Submit a command, and return the list that receives its reply."""
         replies: list[Reply] = []
         self.gateway.submit(command.SerializeToString(), timeout_ms, replies.append, forwarded=forwarded)
         return replies
 
     def split(self, *keys: bytes) -> None:
-        """Have shards begin with these keys, numbered on."""
+        """Split off a shard at each of these keys. The new shards get consecutive numbers."""
         for key in keys:
             parent = self.groups[self.local.table.layout.shard_of(key).group]
             assert parent.proposer.split(max(self.groups) + 1, key)
@@ -72,14 +72,14 @@ class LoneNode:
         return self._clock.now() + ELECTED_S
 
     def flush(self, number: int) -> None:
-        """Have a group's store hold all that was applied."""
+        """Write all applied changes of a group to its store."""
         delta = self.groups[number].machine.begin_flush()
         if delta is not None:
             self._bases[number].write(delta)
             self.groups[number].machine.end_flush()
 
     def settle(self) -> None:
-        """Turn the groups until none has anything to do; shards that were split off begin."""
+        """Step the groups until all are idle, and start the shards that were split off."""
         self._is_awake = True
         if self._is_settling:
             return
@@ -91,18 +91,18 @@ class LoneNode:
         self._is_settling = False
 
     def _turn(self, number: int) -> bool:
-        """Whether the group had anything to do."""
+        """Step a group once, and return whether it had any work."""
         group = self.groups[number]
         script = self._scripts[number]
-        due = group.proposer.writes.due  # what may wait for others is done at once
+        due = group.proposer.writes.due  # Skip the batching delay.
         script.now = self._now() if due == inf else max(self._now(), due)
-        did = bool(script.turn()) or group.step_scans()
+        had_work = bool(script.turn()) or group.step_scans()
         if group.applier.is_paused_at_split:
             self._begin(group)
-        return did
+        return had_work
 
     def _begin(self, parent: Group) -> None:
-        """The shard that was just split off, with the state that it begins with."""
+        """Start the shard that was just split off, with its initial state."""
         self.flush(parent.id)
         number = parent.machine.key_range.children[-1].group
         child = self._add(number, deepcopy(self._bases[parent.id]), parent.machine.level)
@@ -111,7 +111,7 @@ class LoneNode:
         self.on_split(child)
 
     def _add(self, number: int, base: DictBase, level: int) -> Group:
-        """A group that leads."""
+        """Create a group, and make its replica the leader."""
         host, slot, shard = _Host(self), base.state.applied_slot, SHARDS.get(number, number)
         replica = Replica(
             replica=1,
@@ -141,7 +141,7 @@ class LoneNode:
         host.group = self.groups[number] = group
         self._bases[number] = base
         script = self._scripts[number] = Script(group)
-        due = group.proposer.writes.due  # what may wait for others is done at once
+        due = group.proposer.writes.due  # Skip the batching delay.
         script.now = self._now() if due == inf else max(self._now(), due)
         while not replica.serving:
             script.turn()

@@ -1,4 +1,4 @@
-"""Which calls are taken: so many, of so many bytes, and none that would wait too long for long."""
+"""Admission control limits the number and size of calls in flight, and rejects calls while the queue stays long."""
 
 from __future__ import annotations
 
@@ -22,21 +22,21 @@ STEP_S = 0.01
 
 
 class Node:
-    """Answers so many calls a second, in order, as long as there are any; takes what its admission takes."""
+    """A model of a node that serves `rate` calls per second in order, behind admission control."""
 
     def __init__(self, rate: int, size: int = 100) -> None:
         self.now = 100.0
         self.rate = rate
         self.size = size
         self.admission = Admission(LIMITS, self.now)
-        self.refusals: Counter[str] = Counter()
+        self.rejections: Counter[str] = Counter()
         self.waited: list[float] = []
-        """Seconds that each answered call took."""
+        """The latency of each completed call, in seconds."""
         self._began: deque[float] = deque()
         self._credit = 0.0
 
     def offer(self, rate: float, seconds: float) -> None:
-        """So many calls a second for so long."""
+        """Offer `rate` calls per second for `seconds`."""
         calls = 0.0
         for _ in range(round(seconds / STEP_S)):
             calls += rate * STEP_S
@@ -46,9 +46,9 @@ class Node:
             self._work()
 
     @property
-    def refused(self) -> int:
-        """Calls, so far."""
-        return self.refusals.total()
+    def rejected(self) -> int:
+        """The number of calls that were rejected so far."""
+        return self.rejections.total()
 
     def _arrive(self) -> None:
         full = self.admission.check_node(self.size, self.now)
@@ -56,7 +56,7 @@ class Node:
             self.admission.admit(1, self.size)
             self._began.append(self.now)
         else:
-            self.refusals[full] += 1
+            self.rejections[full] += 1
 
     def _work(self) -> None:
         self.now += STEP_S
@@ -100,29 +100,29 @@ def test_a_burst_is_bounded_in_number_and_bytes() -> None:
 
 
 @pytest.mark.parametrize("share", [0.5, 0.9])
-def test_what_the_node_can_do_is_taken(share: float) -> None:
+def test_load_below_capacity_is_admitted(share: float) -> None:
     node = Node(1000)
     node.offer(share * node.rate, 10)
-    assert node.refused == 0
+    assert node.rejected == 0
 
 
-def test_a_burst_is_taken_as_long_as_it_is_short() -> None:
+def test_short_burst_is_admitted() -> None:
     node = Node(1000)
     node.offer(100, 1)
     node.offer(4000, 0.1)
     node.offer(100, 2)
-    assert node.refused == 0
+    assert node.rejected == 0
 
 
 @pytest.mark.parametrize("times", [2, 20])
-def test_under_overload_calls_that_are_taken_wait_briefly(times: float) -> None:
+def test_admitted_calls_wait_briefly_under_overload(times: float) -> None:
     node = Node(4000)
     node.offer(0.9 * node.rate, 2)
     node.offer(times * node.rate, 5)
     settled = node.waited[-node.rate * 3 :]
     assert max(settled) <= 1.5 * LIMITS.wait_ms_max / 1000
-    assert len(node.waited) > 0.99 * node.rate * 6.5, "and the node is never idle"
-    assert node.refusals["wait_ms_max (200)"] > 0.9 * (times - 1) * node.rate * 4
+    assert len(node.waited) > 0.99 * node.rate * 6.5, "the node is never idle"
+    assert node.rejections["wait_ms_max (200)"] > 0.9 * (times - 1) * node.rate * 4
 
 
 def test_large_calls_wait_briefly_too() -> None:
@@ -132,36 +132,36 @@ def test_large_calls_wait_briefly_too() -> None:
     assert len(node.waited) > 0.95 * node.rate * 10
 
 
-def test_a_slow_node_takes_enough_to_fill_its_turns() -> None:
+def test_slow_node_admits_enough_calls_to_fill_its_iterations() -> None:
     node = Node(100)
     node.offer(2000, 10)
     assert MIN_CALLS <= node.admission.in_flight + 1 <= 2 * MIN_CALLS
 
 
-def test_after_an_overload_the_next_calls_are_taken() -> None:
+def test_calls_are_admitted_again_after_an_overload() -> None:
     node = Node(1000)
     node.offer(20 * node.rate, 5)
     node.offer(0, 0.1)
-    refused = node.refused
+    rejected = node.rejected
     node.offer(0.8 * node.rate, 5)
-    assert node.refused == refused
+    assert node.rejected == rejected
 
 
-def test_a_node_that_answers_nothing_takes_some_and_recovers() -> None:
+def test_stalled_node_admits_some_calls_and_recovers() -> None:
     node = Node(0)
     node.offer(1000, 2)
     assert MIN_CALLS <= node.admission.in_flight <= 1000 * (WINDOW_S + 0.02) + MIN_CALLS
     node.rate = 1000
     node.offer(500, 2)
-    refused = node.refused
+    rejected = node.rejected
     node.offer(500, 5)
-    assert node.refused == refused
+    assert node.rejected == rejected
 
 
-def test_under_overload_two_calls_of_any_size_are_taken() -> None:
+def test_two_calls_of_any_size_are_admitted_under_overload() -> None:
     node = Node(rate=2, size=2 * MIN_BYTES)
     node.offer(20, 10.0)
-    assert node.refused
+    assert node.rejected
     assert node.admission.in_flight == MIN_CALLS_OF_ANY_SIZE, "one is received while the other is synced"
 
 

@@ -27,7 +27,7 @@ async def settle() -> None:
     await turns(3 * QUIET_ITERATIONS)
 
 
-async def carry_out(entrance: Entrance) -> None:
+async def commit(entrance: Entrance) -> None:
     entrance.data.turn()
     entrance.data.accept()
     await settle()
@@ -39,7 +39,7 @@ async def test_puts_of_one_iteration_share_a_command_and_get_consecutive_revisio
     puts = putting(kv, b"a", b"b", b"a")
     await settle()
     assert entrance.gateway.in_flight == 3 and entrance.data.group.queued_writes == 1
-    await carry_out(entrance)
+    await commit(entrance)
     assert [put.result().header.revision for put in puts] == [2, 3, 4]
     assert puts[0].result().header.node == "n1"
 
@@ -49,7 +49,7 @@ async def test_gets_of_one_iteration_share_a_read(clock: VirtualClock) -> None:
     entrance, kv = leading(clock)
     puts = putting(kv, b"a")
     await settle()
-    await carry_out(entrance)
+    await commit(entrance)
     assert puts[0].done()
     gets = [asyncio.create_task(kv.Get(GetRequest(key=key), Context())) for key in (b"a", b"none", b"a")]
     await settle()
@@ -69,7 +69,7 @@ async def test_an_invalid_request_fails_without_affecting_its_batch(clock: Virtu
     await settle()
     with pytest.raises(Aborted):
         await wrong
-    await carry_out(entrance)
+    await commit(entrance)
     assert fine.result().header.revision == 2
 
 
@@ -83,19 +83,19 @@ async def test_requests_accumulate_until_a_reply_arrives_or_the_batch_in_flight_
     second += putting(kv, b"c")
     await settle()
     assert entrance.gateway.in_flight == 1, "the others wait"
-    await carry_out(entrance)
+    await commit(entrance)
     assert first.done() and entrance.gateway.in_flight == 2
     third = putting(kv, b"d")
     await settle()
     assert entrance.gateway.in_flight == 2
     await clock.sleep(STALLED_S)
     assert entrance.gateway.in_flight == 3
-    await carry_out(entrance)
+    await commit(entrance)
     assert all(put.done() for put in (*second, *third))
 
 
 @virtual_time
-async def test_a_command_is_withdrawn_once_nobody_waits_for_it(clock: VirtualClock) -> None:
+async def test_command_is_withdrawn_once_all_its_callers_have_cancelled(clock: VirtualClock) -> None:
     entrance, kv = leading(clock)
     puts = putting(kv, b"a", b"b")
     await settle()
@@ -125,7 +125,7 @@ async def test_a_request_with_a_short_timeout_waits_only_briefly_for_a_stalled_b
     puts += putting(kv, b"b", remaining_s=0.1)
     await clock.sleep(1.1 * DEADLINE_SHARE * 0.1)
     assert entrance.gateway.in_flight == 2
-    await carry_out(entrance)
+    await commit(entrance)
     assert all(put.done() for put in puts)
 
 
@@ -139,7 +139,7 @@ async def test_requests_that_arrive_a_few_iterations_apart_share_a_batch_without
     assert entrance.gateway.in_flight == 0
     await turns(2 * QUIET_ITERATIONS)
     assert (entrance.gateway.in_flight, clock.now()) == (len(puts), began)
-    await carry_out(entrance)
+    await commit(entrance)
     assert all(put.done() for put in puts)
 
 
@@ -149,7 +149,7 @@ async def test_a_single_request_is_sent_in_the_next_iteration(clock):
     (put,) = putting(kv, b"a")
     await turns(2)
     assert entrance.gateway.in_flight == 1
-    await carry_out(entrance)
+    await commit(entrance)
     assert put.done()
 
 
@@ -161,8 +161,8 @@ async def test_a_full_batch_does_not_wait(clock):
     puts += putting(kv, *[b"b"] * (BATCH_REQUESTS_MAX + 1))
     await settle()
     assert entrance.gateway.in_flight == 1 + BATCH_REQUESTS_MAX
-    await carry_out(entrance)
-    await carry_out(entrance)
+    await commit(entrance)
+    await commit(entrance)
     assert all(put.done() for put in puts)
 
 
@@ -187,8 +187,8 @@ async def test_a_put_that_is_cancelled_in_the_queue_is_not_sent(clock):
     puts += putting(kv, b"gone", b"b")
     await settle()
     puts[1].cancel()
-    await carry_out(entrance)
-    await carry_out(entrance)
+    await commit(entrance)
+    await commit(entrance)
     assert puts[2].done() and entrance.data.group.machine.get(b"gone") is None
 
 
@@ -214,7 +214,7 @@ async def test_a_put_is_not_applied_after_its_deadline_and_does_not_shorten_anot
     (patient,), (hasty,) = putting(kv, b"a", remaining_s=30.0), putting(kv, b"b", remaining_s=0.1)
     await clock.sleep(0.2)
     entrance.data.expire(clock.now())
-    await carry_out(entrance)
+    await commit(entrance)
     assert patient.result().header.revision == 2 and isinstance(hasty.exception(), Aborted)
 
 
@@ -236,12 +236,12 @@ def test_a_claim_on_one_key_does_not_delay_requests_for_other_keys(method, kind)
     async def check(clock):
         node = LoneNode(clock)
         node.groups[1].machine.staging.claims.add(b"somebody", [of_key(b"claimed", writes=True)])
-        ask = getattr(KvService(node.gateway, clock), method)
-        claimed, free = (asyncio.create_task(ask(kind(key=key), Context())) for key in (b"claimed", b"free"))
+        call = getattr(KvService(node.gateway, clock), method)
+        claimed, free = (asyncio.create_task(call(kind(key=key), Context())) for key in (b"claimed", b"free"))
         await settle()
         assert free.done() and not free.exception() and not claimed.done()
         for _ in range(10):
-            await ask(kind(key=b"free"), Context())
+            await call(kind(key=b"free"), Context())
         assert clock.now() == 0, "later requests do not wait either"
         claimed.cancel()
         await settle()

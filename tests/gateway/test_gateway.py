@@ -1,4 +1,4 @@
-"""Where every call enters: what is refused, where the rest goes, what waits, and that everything is answered."""
+"""The gateway: which calls it rejects, routes or parks, and that every call gets a reply."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ WAIT_S = LIMITS.read_point_wait_ms / 1000
 
 
 class Entrance:
-    """A gateway on n1 before the data shard's replica, whose peers the test plays."""
+    """A gateway on n1 in front of the data shard's replica. The test plays the replica's peers."""
 
     def __init__(self, clock: VirtualClock, *, opened: bool = True) -> None:
         self.clock = clock
@@ -39,7 +39,7 @@ class Entrance:
         self.gateway = Gateway(node="n1", limits=LIMITS, clock=clock)
         self.system, self.data = new_group(number=0), Script(new_group(number=1))
         self.shortage: Shortage | None = None
-        """To writes."""
+        """The shortage that applies to writes, if any."""
         self.data.host.on_reroute = partial(self.gateway.reroute, 1)
         self.local = LocalReplicas(RoutingTable(), {0: self.system, 1: self.data.group}, lambda group: self.shortage)
         if opened:
@@ -48,7 +48,7 @@ class Entrance:
     wakes = property(lambda self: self.data.host.wakes)
 
     def submit(self, command: Command | bytes, timeout_ms: int = 0, *, forwarded: bool = False) -> list[Reply]:
-        """The replies, as they come."""
+        """Submit a command, and return the list that receives its reply."""
         return self.submit_call(command, timeout_ms, forwarded=forwarded)[1]
 
     def submit_call(
@@ -59,13 +59,13 @@ class Entrance:
         return self.gateway.submit(data, timeout_ms, replies.append, forwarded=forwarded), replies
 
     def led_by_2(self) -> None:
-        """n2 is heard as leader."""
+        """Deliver a heartbeat that makes n2 the leader."""
         self.data.hear(2, Heartbeat(Ballot(1, self.data.ballot.round + 1, 2), 1, 0))
         self.data.turn()
 
 
 def assert_goes_elsewhere(replies: list[Reply]) -> None:
-    """Its caller may try again, and should at another node."""
+    """Assert that the caller may retry, and should use another node."""
     assert reason(replies) == Reason.NO_LEADER
     error = replies[0].error
     assert (error.code, error.detail.surely_not_done) == (Status.UNAVAILABLE, True)
@@ -78,7 +78,7 @@ def reason(replies: list[Reply]) -> Reason.ValueType:
 
 
 @virtual_time
-async def test_nothing_is_taken_before_the_groups_are_there(clock: VirtualClock) -> None:
+async def test_calls_are_rejected_before_the_groups_are_open(clock: VirtualClock) -> None:
     entrance = Entrance(clock, opened=False)
     entrance.gateway.waits_for(["n2", "n3"])
     (reply,) = entrance.submit(put())
@@ -88,7 +88,7 @@ async def test_nothing_is_taken_before_the_groups_are_there(clock: VirtualClock)
 
 
 @virtual_time
-async def test_what_is_no_command_is_refused(clock: VirtualClock) -> None:
+async def test_malformed_command_is_rejected(clock: VirtualClock) -> None:
     entrance = Entrance(clock)
     for junk in (b"\xff\xff", b"", Command(), put(b""), put(b"k" * (LIMITS.key_bytes_max + 1))):
         call, replies = entrance.submit_call(junk)
@@ -98,7 +98,7 @@ async def test_what_is_no_command_is_refused(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_a_leader_takes_the_call_and_has_the_group_turned(clock: VirtualClock) -> None:
+async def test_leader_accepts_the_call_and_wakes_the_group(clock: VirtualClock) -> None:
     entrance = Entrance(clock)
     entrance.data.lead()
     replies = entrance.submit(put())
@@ -138,7 +138,7 @@ async def test_a_write_that_could_go_elsewhere_waits_out_a_leader_transfer(clock
 
 
 @virtual_time
-async def test_a_follower_passes_the_call_on_to_the_leader(clock: VirtualClock) -> None:
+async def test_follower_forwards_the_call_to_the_leader(clock: VirtualClock) -> None:
     entrance = Entrance(clock)
     entrance.led_by_2()
     replies = entrance.submit(put())
@@ -149,7 +149,7 @@ async def test_a_follower_passes_the_call_on_to_the_leader(clock: VirtualClock) 
 
 
 @virtual_time
-async def test_what_was_passed_on_once_is_not_passed_on_again(clock: VirtualClock) -> None:
+async def test_forwarded_call_is_not_forwarded_again(clock: VirtualClock) -> None:
     entrance = Entrance(clock)
     entrance.led_by_2()
     (reply,) = entrance.submit(put(), forwarded=True)
@@ -160,36 +160,36 @@ async def test_what_was_passed_on_once_is_not_passed_on_again(clock: VirtualCloc
 
 
 @virtual_time
-async def test_what_was_passed_on_does_not_wait_for_a_leader(clock: VirtualClock) -> None:
+async def test_forwarded_call_does_not_wait_for_a_leader(clock: VirtualClock) -> None:
     entrance = Entrance(clock)
     assert reason(entrance.submit(put(), forwarded=True)) == Reason.NO_LEADER
 
 
 @virtual_time
-async def test_a_local_read_is_answered_without_a_leader(clock: VirtualClock) -> None:
+async def test_local_read_is_served_without_a_leader(clock: VirtualClock) -> None:
     entrance = Entrance(clock)
     (reply,) = entrance.submit(local_get())
     assert reply.HasField("get")
 
 
 @virtual_time
-async def test_a_bounded_read_is_answered_here_once_the_leader_named_a_read_point(clock: VirtualClock) -> None:
+async def test_bounded_read_is_served_locally_once_the_leader_returns_a_read_index(clock: VirtualClock) -> None:
     entrance = Entrance(clock)
     entrance.led_by_2()
     replies = entrance.submit(bounded_get(100))
-    assert entrance.wakes == 0, "the leader is asked without a turn"
-    entrance.data.tell_read_point(0)
+    assert entrance.wakes == 0, "the read index is requested without waking the group"
+    entrance.data.return_read_index(0)
     assert replies[0].HasField("get")
     assert not entrance.forwarder.forwarded
-    assert entrance.submit(bounded_get(100))[0].HasField("get"), "it is fresh enough now"
+    assert entrance.submit(bounded_get(100))[0].HasField("get"), "the replica is fresh enough now"
     assert entrance.wakes == 0
 
 
 @virtual_time
-async def test_a_bounded_read_that_gets_no_read_point_had_better_go_to_another_node(clock: VirtualClock) -> None:
+async def test_bounded_read_without_a_read_index_is_sent_to_another_node(clock: VirtualClock) -> None:
     for forwarded in (False, True):
         entrance = Entrance(clock)
-        entrance.led_by_2()  # whom nobody hears here
+        entrance.led_by_2()  # The leader never responds in this test.
         replies = entrance.submit(bounded_get(100), 2000, forwarded=forwarded)
         await clock.sleep(WAIT_S - 0.01)
         entrance.data.expire(clock.now())
@@ -200,18 +200,18 @@ async def test_a_bounded_read_that_gets_no_read_point_had_better_go_to_another_n
 
 
 @virtual_time
-async def test_a_bounded_read_waits_for_a_leader_no_longer_than_for_a_read_point(clock: VirtualClock) -> None:
+async def test_bounded_read_waits_no_longer_for_a_leader_than_for_a_read_index(clock: VirtualClock) -> None:
     entrance = Entrance(clock)
     replies, write, strict = (entrance.submit(command, 2000) for command in (bounded_get(100), put(), get()))
     await clock.sleep(WAIT_S - 0.01)
     assert not replies
     await clock.sleep(0.01 + PARKED_RETRY_S)
     assert_goes_elsewhere(replies)
-    assert not write and not strict, "other nodes would have to find the leader, too"
+    assert not write and not strict, "other nodes would also have to wait for a leader"
 
 
 @virtual_time
-async def test_a_bounded_read_is_told_of_a_deadline_that_comes_first(clock: VirtualClock) -> None:
+async def test_bounded_read_times_out_if_its_deadline_comes_first(clock: VirtualClock) -> None:
     entrance = Entrance(clock)
     replies = entrance.submit(bounded_get(100), 300)
     await clock.sleep(0.29)
@@ -230,7 +230,7 @@ async def test_a_bounded_read_of_a_lost_store_goes_to_the_leader(clock: VirtualC
 
 
 @virtual_time
-async def test_a_call_waits_for_a_leader_and_goes_there_at_once(clock: VirtualClock) -> None:
+async def test_parked_call_is_forwarded_as_soon_as_a_leader_is_known(clock: VirtualClock) -> None:
     entrance = Entrance(clock)
     replies = entrance.submit(put())
     await clock.sleep(1.0)
@@ -242,7 +242,7 @@ async def test_a_call_waits_for_a_leader_and_goes_there_at_once(clock: VirtualCl
 
 
 @virtual_time
-async def test_a_call_without_a_leader_is_answered_at_its_deadline(clock: VirtualClock) -> None:
+async def test_call_without_a_leader_times_out_at_its_deadline(clock: VirtualClock) -> None:
     entrance = Entrance(clock)
     replies = entrance.submit(put(), 1000)
     await clock.sleep(0.99)
@@ -254,7 +254,7 @@ async def test_a_call_without_a_leader_is_answered_at_its_deadline(clock: Virtua
 
 
 @virtual_time
-async def test_a_call_that_came_back_is_tried_again_but_not_without_a_pause(clock: VirtualClock) -> None:
+async def test_returned_call_is_retried_after_a_delay(clock: VirtualClock) -> None:
     entrance = Entrance(clock)
     entrance.led_by_2()
     replies = entrance.submit(put())
@@ -267,7 +267,7 @@ async def test_a_call_that_came_back_is_tried_again_but_not_without_a_pause(cloc
 
 
 @virtual_time
-async def test_a_call_that_came_back_to_the_new_leader_is_carried_out_here(clock: VirtualClock) -> None:
+async def test_returned_call_is_executed_locally_if_this_node_is_now_the_leader(clock: VirtualClock) -> None:
     entrance = Entrance(clock)
     entrance.led_by_2()
     entrance.submit(put())
@@ -279,14 +279,14 @@ async def test_a_call_that_came_back_to_the_new_leader_is_carried_out_here(clock
 
 
 @virtual_time
-async def test_a_withdrawn_call_that_waits_goes_nowhere(clock: VirtualClock) -> None:
+async def test_cancelled_parked_call_is_not_forwarded(clock: VirtualClock) -> None:
     entrance = Entrance(clock)
     call, replies = entrance.submit_call(put())
     assert call is not None
     entrance.gateway.cancel(call)
     assert entrance.gateway.in_flight == 0
     assert entrance.gateway.tally.operations["put", Status.CANCELLED] == 1
-    assert not entrance.gateway.tally.errors[Reason.DEADLINE], "nobody's time was up"
+    assert not entrance.gateway.tally.errors[Reason.DEADLINE], "a cancellation is not a timeout"
     entrance.led_by_2()
     await clock.sleep(5.0)
     assert not entrance.forwarder.forwarded
@@ -301,12 +301,12 @@ async def test_a_withdrawn_write_is_not_proposed(clock: VirtualClock) -> None:
     assert call is not None
     entrance.gateway.cancel(call)
     entrance.data.turn()
-    assert len(entrance.data.proposed()) == 1, "the barrier"
-    assert not replies[0].error.detail.surely_not_done, "the gateway did not look"
+    assert len(entrance.data.proposed()) == 1, "only the barrier is proposed"
+    assert not replies[0].error.detail.surely_not_done, "the gateway does not check whether the write was proposed"
 
 
 @virtual_time
-async def test_withdrawn_deposed_and_expired_a_call_is_answered_once(clock: VirtualClock) -> None:
+async def test_call_gets_one_reply_despite_leader_change_cancellation_and_timeout(clock: VirtualClock) -> None:
     entrance = Entrance(clock)
     entrance.data.lead()
     call, replies = entrance.submit_call(put(), 1000)
@@ -323,7 +323,7 @@ async def test_withdrawn_deposed_and_expired_a_call_is_answered_once(clock: Virt
 
 
 @virtual_time
-async def test_many_in_one_request_count_as_many(clock: VirtualClock) -> None:
+async def test_multi_key_request_counts_as_one_call_per_key(clock: VirtualClock) -> None:
     entrance = Entrance(clock)
     entrance.submit(puts((b"a", b""), (b"b", b""), (b"c", b"")))
     assert entrance.gateway.in_flight == 3
@@ -335,7 +335,7 @@ async def test_many_in_one_request_count_as_many(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_what_a_batch_holds_is_counted_by_its_kind(clock: VirtualClock) -> None:
+async def test_batch_members_are_counted_by_kind(clock: VirtualClock) -> None:
     entrance = Entrance(clock)
     assert reason(entrance.submit(batch(put(b"a"), delete(b"b"), put(b"", b"")))) == Reason.INVALID
     operations = entrance.gateway.tally.operations
@@ -355,12 +355,12 @@ async def test_calls_in_flight_are_bounded(clock: VirtualClock) -> None:
     assert entrance.submit(get()) == []
 
 
-@pytest.mark.parametrize(("asked_ms", "given_s"), [(0, 2.0), (500, 0.5), (3_600_000, 4.0)])
-def test_every_call_has_a_deadline(asked_ms: int, given_s: float) -> None:
+@pytest.mark.parametrize(("requested_ms", "given_s"), [(0, 2.0), (500, 0.5), (3_600_000, 4.0)])
+def test_every_call_has_a_deadline(requested_ms: int, given_s: float) -> None:
     @virtual_time
     async def check(clock: VirtualClock) -> None:
         entrance = Entrance(clock)
-        call, _ = entrance.submit_call(put(), asked_ms)
+        call, _ = entrance.submit_call(put(), requested_ms)
         assert call is not None
         assert call.deadline == clock.now() + given_s
 
@@ -368,7 +368,7 @@ def test_every_call_has_a_deadline(asked_ms: int, given_s: float) -> None:
 
 
 @virtual_time
-async def test_a_closing_gateway_takes_nothing_and_waits_for_what_is_under_way(clock: VirtualClock) -> None:
+async def test_closing_gateway_rejects_new_calls_and_waits_for_those_in_flight(clock: VirtualClock) -> None:
     entrance = Entrance(clock)
     waiting = entrance.submit(put(), 1000)
     await entrance.gateway.close()
@@ -380,13 +380,13 @@ async def test_a_closing_gateway_takes_nothing_and_waits_for_what_is_under_way(c
 
 
 @virtual_time
-async def test_an_idle_gateway_closes_at_once(clock: VirtualClock) -> None:
+async def test_idle_gateway_closes_immediately(clock: VirtualClock) -> None:
     await Entrance(clock).gateway.close()
     assert clock.now() == 0.0
 
 
 @virtual_time
-async def test_what_names_a_shard_goes_to_its_group(clock: VirtualClock) -> None:
+async def test_request_with_a_shard_number_goes_to_that_group(clock: VirtualClock) -> None:
     entrance = Entrance(clock)
     entrance.data.lead()
     for shard in (0, 1):
@@ -396,14 +396,14 @@ async def test_what_names_a_shard_goes_to_its_group(clock: VirtualClock) -> None
         assert replies[0].compact.header.shard == 1
     assert entrance.data.group.machine.compact_revision == 2
     replies = entrance.submit(Command(compact=CompactRequest(shard=7, revision=1)))
-    await clock.sleep(LAYOUT_LAG_S + 0.1)  # it may be about to come
+    await clock.sleep(LAYOUT_LAG_S + 0.1)  # The gateway waits because the shard may be about to appear.
     (reply,) = replies
     assert reply.error.detail.reason == Reason.NO_SUCH_SHARD
     assert entrance.gateway.in_flight == 0
 
 
 @virtual_time
-async def test_where_there_are_several_shards_one_has_to_be_named(clock: VirtualClock) -> None:
+async def test_shard_number_is_required_if_there_are_several_shards(clock: VirtualClock) -> None:
     entrance = Entrance(clock)
     split_shard(entrance.data.group.machine, 2, b"m")
     entrance.local.refresh()

@@ -1,4 +1,4 @@
-"""A client that uses a number of its session for another request gets the first answer or a refusal: no node ends."""
+"""A request that reuses a sequence number gets the first response or an error, and never crashes a node."""
 
 from __future__ import annotations
 
@@ -16,11 +16,23 @@ ACQUIRE = Command(acquire={"name": b"a", "owner": 1 << 61, "ttl_ms": 5000})
 RELEASE = Command(release={"name": b"a", "owner": 1 << 61})
 RENEW = Command(renew={"key": b"a", "leases": [1 << 62]})
 PUT = put(b"a")
-SPREAD = txn(then=[put(b"a"), put(b"z")])
-ALL = [GRANT, REVOKE, ACQUIRE, RELEASE, RENEW, PUT, SPREAD, batch(PUT), batch(GRANT), batch(RENEW), batch(PUT, ACQUIRE)]
+CROSS_SHARD = txn(then=[put(b"a"), put(b"z")])
+ALL = [
+    GRANT,
+    REVOKE,
+    ACQUIRE,
+    RELEASE,
+    RENEW,
+    PUT,
+    CROSS_SHARD,
+    batch(PUT),
+    batch(GRANT),
+    batch(RENEW),
+    batch(PUT, ACQUIRE),
+]
 
 
-async def answer_to_the_second(clock, first, second):
+async def second_reply(clock, first, second):
     node = LoneNode(clock)
     node.ask(register(7))
     node.split(b"m")
@@ -33,12 +45,18 @@ async def answer_to_the_second(clock, first, second):
 
 @pytest.mark.parametrize(
     ("first", "second"),
-    [(GRANT, PUT), (batch(PUT, PUT), PUT), (batch(PUT), batch(PUT, PUT)), (batch(GRANT), batch(PUT)), (SPREAD, PUT)],
+    [
+        (GRANT, PUT),
+        (batch(PUT, PUT), PUT),
+        (batch(PUT), batch(PUT, PUT)),
+        (batch(GRANT), batch(PUT)),
+        (CROSS_SHARD, PUT),
+    ],
 )
-def test_an_answer_that_cannot_be_one_to_it_is_not_given(first, second):
+def test_saved_response_of_a_different_request_is_not_returned(first, second):
     @virtual_time
     async def check(clock):
-        error = (await answer_to_the_second(clock, first, second)).error
+        error = (await second_reply(clock, first, second)).error
         assert error.detail.reason == INVALID
         assert "a different request" in error.message
 
@@ -46,7 +64,7 @@ def test_an_answer_that_cannot_be_one_to_it_is_not_given(first, second):
 
 
 @virtual_time
-async def test_every_pair_is_answered(clock):
+async def test_every_pair_of_requests_gets_a_reply(clock):
     for first in ALL:
         for second in ALL:
-            assert (await answer_to_the_second(clock, first, second)).WhichOneof("result")
+            assert (await second_reply(clock, first, second)).WhichOneof("result")

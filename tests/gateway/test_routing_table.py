@@ -1,4 +1,4 @@
-"""Which shard serves a key, and who follows a new layout when."""
+"""The routing table: which shard serves a key, and how the table follows changes of the layout."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.shard.script import Script, new_group
 
 
 def layout_of(cuts: list[bytes], number: int = 1) -> Layout:
-    """Shards 1, 2, ... in groups 1, 2, ..., cut at these keys."""
+    """Return a layout of the shards 1, 2, ... in the groups 1, 2, ..., with boundaries at `cuts`."""
     bounds = [b"", *cuts, b""]
     shards = (Shard(i, i, bounds[i - 1], bounds[i]) for i in range(1, len(bounds)))
     return Layout(number, tuple(shards))
@@ -43,7 +43,7 @@ def test_every_key_is_in_exactly_one_shard(at: list[bytes], key: bytes) -> None:
 
 
 @given(cuts, st.integers(0, 2**63))
-def test_a_layout_is_read_back_as_it_was_stored(at: list[bytes], number: int) -> None:
+def test_layout_survives_encoding_and_decoding(at: list[bytes], number: int) -> None:
     layout = layout_of(at, number)
     assert Layout.decode(layout.encode()) == layout
 
@@ -58,7 +58,7 @@ def test_a_layout_is_read_back_as_it_was_stored(at: list[bytes], number: int) ->
         (),
     ],
 )
-def test_a_layout_without_a_place_for_some_key_cannot_be(shards: tuple[Shard, ...]) -> None:
+def test_layout_must_cover_every_key(shards: tuple[Shard, ...]) -> None:
     with pytest.raises(AssertionError):
         Layout(1, shards)
 
@@ -93,11 +93,11 @@ def test_the_layout_is_the_union_of_the_boundaries_in_any_order() -> None:
         assert (table.shard(3), table.shard(7)) == (last, None)
 
 
-def test_the_layout_follows_from_what_each_shard_has_split_off() -> None:
+def test_layout_is_derived_from_the_splits_of_each_shard() -> None:
     groups = {number: new_group(number=number) for number in (0, 1, 2, 3)}
     split_shard(groups[1].machine, 2, b"m")
     split_shard(groups[1].machine, 4, b"c")
-    split_shard(groups[2].machine, 3, b"t")  # as it would have been after it got its state
+    split_shard(groups[2].machine, 3, b"t")  # The child can split only after it has received its state.
     table = hosting(groups).table
     assert [(shard.start, shard.shard, shard.end) for shard in table.layout.shards] == [
         (b"", 1, b"c"), (b"c", 4, b"m"), (b"m", 2, b"t"), (b"t", 3, b""),
@@ -105,17 +105,17 @@ def test_the_layout_follows_from_what_each_shard_has_split_off() -> None:
     assert table.descriptor(4).replicas == (), "its replica is not open yet"
 
 
-def test_each_shards_next_number_is_set_aside_and_none_is_used_twice() -> None:
+def test_each_shard_is_allotted_a_unique_next_number() -> None:
     first = allot(FIRST_LAYOUT, FIRST_LAYOUT)
     assert [shard.next for shard in first.shards] == [2]
     assert allot(FIRST_LAYOUT, first) == first
     split = layout_of([b"m"], 2)
     second = allot(split, first)
     assert [(shard.shard, shard.next) for shard in second.shards] == [(1, 3), (2, 4)]
-    assert allot(FIRST_LAYOUT, second) == second, "whoever leads now has not seen the split yet"
+    assert allot(FIRST_LAYOUT, second) == second, "the current leader has not seen the split yet"
 
 
-def test_no_more_numbers_are_set_aside_than_a_log_takes_groups() -> None:
+def test_allotted_numbers_stay_within_the_group_limit_of_the_log() -> None:
     published = FIRST_LAYOUT
     for count in range(1, 2 * SHARDS_MAX):
         published = allot(published, published)
@@ -139,6 +139,6 @@ def test_no_more_numbers_are_set_aside_than_a_log_takes_groups() -> None:
                              StoredLayout.Shard(start=b"c")]).SerializeToString(),
     ],
 )  # fmt: skip
-def test_what_is_stored_and_no_layout_is_refused_by_name(stored: bytes) -> None:
+def test_malformed_stored_layout_is_rejected(stored: bytes) -> None:
     with pytest.raises(MalformedLayout):
         Layout.decode(stored)

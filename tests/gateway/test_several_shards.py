@@ -23,7 +23,7 @@ from tests.shard.asking import whole_range
 
 
 def two_shards(clock: VirtualClock) -> LoneNode:
-    """Shard 1 has what is before m, shard 2 the rest."""
+    """Return a node whose shard 1 has the keys before `m`, and whose shard 2 has the rest."""
     node = LoneNode(clock)
     node.split(b"m")
     return node
@@ -50,7 +50,7 @@ def test_a_single_shard_command_that_spans_two_shards_is_rejected(command: Comma
         (reply,) = replies
         assert reply.error.detail.reason == Reason.INVALID
         assert f"the {command.WhichOneof('request')} request spans shards 1 and 2" in reply.error.message
-        assert {group.machine.revision for group in node.groups.values()} == {1}, "nothing was done"
+        assert {group.machine.revision for group in node.groups.values()} == {1}, "nothing was applied"
 
     check()
 
@@ -67,7 +67,7 @@ async def test_a_command_within_one_shard_is_executed_there(clock: VirtualClock)
 
 @virtual_time
 async def test_a_session_request_without_a_shard_goes_to_every_shard(clock: VirtualClock) -> None:
-    """Clients of the first releases know of no shards."""
+    """Clients of the first releases are not aware of shards."""
     node = two_shards(clock)
     for command, status in ((register(7), 0), (close(7), Status.FAILED_PRECONDITION)):
         replies = node.ask(command)
@@ -102,7 +102,7 @@ async def test_a_call_routed_by_an_old_layout_reaches_the_shard_of_its_key(clock
     table = node.local.table
     current, table.layout = table.layout, FIRST_LAYOUT
     write, read = node.ask(put(b"z")), node.ask(get(b"z"))
-    assert not write and not read, "shard 1 does not have it"
+    assert not write and not read, "shard 1 does not own the key"
     table.layout = current
     await clock.sleep(PARKED_RETRY_S)
     assert write[0].HasField("put") and read[0].HasField("get")
@@ -118,7 +118,7 @@ async def test_a_forwarded_read_that_now_spans_shards_returns_to_its_sender(cloc
 
 
 @virtual_time
-async def test_a_range_waits_for_a_shard_that_is_not_here_yet_and_no_longer_than_its_deadline(
+async def test_range_waits_for_a_missing_shard_until_its_deadline(
     clock: VirtualClock,
 ) -> None:
     node = two_shards(clock)
@@ -175,7 +175,7 @@ async def test_a_write_retried_after_a_split_gets_its_saved_reply(clock: Virtual
 
 
 @virtual_time
-async def test_a_call_for_a_shard_that_a_client_knows_earlier_waits_for_it(clock: VirtualClock) -> None:
+async def test_call_for_a_shard_that_only_the_client_knows_yet_waits_for_it(clock: VirtualClock) -> None:
     node = LoneNode(clock)
     replies = node.ask(register(5, shard=2))
     assert not replies

@@ -122,7 +122,7 @@ async def test_calls_to_a_frozen_leader_end_soon_after_another_is_elected(clock:
     for leader in ("n2", None):
         node.learn(leader)
         await clock.sleep(10.0)
-        assert not write and len(node.sent) == 2, "a slow leader or an election is no reason to give up"
+        assert not write and len(node.sent) == 2, "a slow leader or an election must not abandon the calls"
     node.learn("n3")
     await clock.sleep(1.1)
     assert outcome(write) == (Reason.NO_LEADER, False)

@@ -1,4 +1,4 @@
-"""The number of the next shard is published before anybody asks for it, and none is used twice."""
+"""The number of the next shard is published before a split needs it, and no number is used twice."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def test_each_shard_has_a_number_for_its_next_split(clock: VirtualClock) -
     publisher.publish()
     assert publisher.next_number(1) == 2
     assert node.groups[1].proposer.split(2, b"m")
-    assert publisher.next_number(1) == publisher.next_number(2) == 0, "those of before are used"
+    assert publisher.next_number(1) == publisher.next_number(2) == 0, "the earlier number has been used"
     publisher.publish()
     assert (publisher.next_number(1), publisher.next_number(2)) == (3, 4)
     assert [shard.start for shard in published(node).shards] == [b"", b"m"]
@@ -45,7 +45,7 @@ async def test_a_layout_is_published_once(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_before_every_node_knows_of_shards_no_number_is_set_aside(clock: VirtualClock) -> None:
+async def test_no_number_is_allotted_below_the_feature_level_for_shards(clock: VirtualClock) -> None:
     node, publisher = publishing(clock, level=Level.FIRST)
     publisher.publish()
     assert [shard.next for shard in published(node).shards] == [0]

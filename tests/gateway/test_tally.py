@@ -1,4 +1,4 @@
-"""How calls ended, in words of the API only."""
+"""The tally counts the outcomes of calls, using only the labels that the API defines."""
 
 from __future__ import annotations
 
@@ -13,11 +13,12 @@ from tests.machine.commands import batch, delete, put
 
 
 def error(code: int, reason: int) -> Reply:
-    detail = ErrorDetail.FromString(b"\x08" + bytes([reason]))  # field 1, as a node of any version may send it
+    # Field 1, which a node of another version may set to any value.
+    detail = ErrorDetail.FromString(b"\x08" + bytes([reason]))
     return Reply(error=Error(code=code, detail=detail))
 
 
-def test_answers_are_counted_by_operation_and_code() -> None:
+def test_replies_are_counted_by_operation_and_code() -> None:
     tally = Tally()
     tally.count("get", Reply(get=GetResponse()))
     tally.count("get", Reply(get=GetResponse()))
@@ -27,7 +28,7 @@ def test_answers_are_counted_by_operation_and_code() -> None:
     assert tally.errors == Counter({Reason.NO_LEADER: 2})
 
 
-def test_the_commands_of_a_batch_are_counted_by_their_kinds_and_answers() -> None:
+def test_batch_members_are_counted_by_kind_and_result() -> None:
     tally, command = Tally(), batch(put(b"a"), put(b"b"), delete(b"a"))
     call = Call(command.SerializeToString(), command, 0.0, lambda reply: None)
     replies = [Reply(put=PutResponse()), error(9, Reason.FENCED), Reply(delete=DeleteResponse())]
@@ -39,7 +40,7 @@ def test_the_commands_of_a_batch_are_counted_by_their_kinds_and_answers() -> Non
     assert sum(tally.seconds["put"].counts) == 2 and sum(tally.seconds["delete"].counts) == 1
 
 
-def test_what_is_known_beforehand_counts_from_0() -> None:
+def test_known_counters_start_at_0() -> None:
     tally = Tally()
     operations = {"get", "range", "put", "delete", "txn", "compact", "register", "close", "leased_put", "fenced"}
     operations |= {"grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "wait"}
@@ -51,7 +52,7 @@ def test_what_is_known_beforehand_counts_from_0() -> None:
     assert not any(tally.operations.values()) and not any(tally.errors.values())
 
 
-def test_a_reason_that_is_not_known_here_counts_as_none() -> None:
+def test_unknown_reason_is_counted_as_unspecified() -> None:
     tally = Tally()
     tally.count("get", error(14, 99))
     assert tally.errors == Counter({Reason.REASON_UNSPECIFIED: 1})

@@ -1,4 +1,4 @@
-"""Calls that wait at a shard while it is split: those about the new one's keys go there."""
+"""Calls that wait at a shard during a split are rerouted if their keys now belong to the child shard."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ NEW, AT = 5, b"m"
 
 
 def leading(*commands):
-    """A shard of the level that knows splits, with these commands applied."""
+    """Return a leader at the feature level for splits, with these commands applied."""
     script = Script()
     script.lead()
     script.group.proposer.raise_level(Level.SHARDS)
@@ -43,17 +43,17 @@ def submitted(script, command):
     return call
 
 
-def test_reads_that_wait_for_their_read_point_go_to_whom_the_key_belongs_then():
+def test_reads_that_wait_for_a_read_index_go_to_the_new_owner_of_their_key():
     script = leading(put(b"a"), put(b"z"))
     own, theirs, both = (submitted(script, command) for command in (get(b"a"), get(b"z"), whole_range()))
     split(script)
     script.acknowledge()
     script.acknowledge()
     assert own.reply.HasField("get")
-    assert script.rerouted == [theirs, both], "the gateway has several shards answer that together"
+    assert script.rerouted == [theirs, both], "the gateway must scatter the range over both shards"
 
 
-def test_a_read_of_any_age_is_not_answered_by_the_shard_that_had_the_key():
+def test_serializable_read_is_not_served_by_the_former_owner_of_the_key():
     script = leading(put(b"z"))
     split(script)
     call = Asked(local_get(b"z"))
@@ -61,7 +61,7 @@ def test_a_read_of_any_age_is_not_answered_by_the_shard_that_had_the_key():
     assert (script.rerouted, call.replies) == ([call], [])
 
 
-def test_who_waits_for_a_lock_goes_with_it():
+def test_lock_waiters_move_with_their_lock():
     script = leading(acquire(b"door", 1), acquire(b"door", 2), acquire(b"wall", 3), acquire(b"wall", 4))
     own, theirs = (
         submitted(script, Command(wait=WaitRequest(name=name, owner=owner)))
@@ -74,8 +74,8 @@ def test_who_waits_for_a_lock_goes_with_it():
     assert not own.replies and own.queue is not None
 
 
-def test_the_others_hear_of_a_split_in_the_next_turn():
-    """They have to apply it before the new shard can have a leader."""
+def test_followers_learn_of_a_split_in_the_next_iteration():
+    """They must apply it before the child shard can elect a leader."""
     script = leading()
     assert script.group.proposer.split(NEW, AT)
     script.turn()
@@ -86,7 +86,7 @@ def test_the_others_hear_of_a_split_in_the_next_turn():
     assert through in {message.decided_through for message in script.sent if isinstance(message, Heartbeat)}
 
 
-def test_a_long_read_that_was_not_done_is_asked_anew():
+def test_unfinished_scan_is_rerouted():
     script = leading(put(b"a"), put(b"z"))
     assert script.group.proposer.split(NEW, AT)
     script.turn()

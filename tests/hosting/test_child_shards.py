@@ -1,4 +1,4 @@
-"""A new shard on this node: served at once over its parent's store, then over its own, whatever comes in between."""
+"""A child shard serves immediately from its parent's store and later from its own, despite restarts and failures."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ async def value_of(node, key):
 
 
 async def has_split(clock, *, copied=True):
-    """A node with the keys a and z, each in its shard, and whether the new one has its store."""
+    """Return a node with the keys `a` and `z` in different shards. If `copied`, the child has its own store."""
     node = await OneNode.started(clock)
     for key in (b"a", b"z"):
         await node.call(put(key, b"1"))
@@ -34,7 +34,7 @@ async def has_split(clock, *, copied=True):
 
 
 async def ends_with_a_split(node):
-    """No entry follows it in the parent's log; the new shard has its store."""
+    """Make a split the last entry in the parent's log, and wait until the child has its own store."""
     node.parent.group.proposer.propose_empty = Mock()
     node.parent.group.proposer._propose(node.clock.now(), split=Split(group=NEW, at=b"m"))
     node.parent.wake()
@@ -42,15 +42,15 @@ async def ends_with_a_split(node):
 
 
 def applied(hosted):
-    """Through which slot its store has what was applied."""
+    """Return the last slot that has been flushed to a group's store."""
     return hosted.store.state().applied_slot
 
 
-# In order
+# Without failures
 
 
 @virtual_time
-async def test_a_new_shard_takes_calls_before_it_has_a_store(clock):
+async def test_child_serves_calls_before_it_has_its_own_store(clock):
     node = await has_split(clock, copied=False)
     assert await value_of(node, b"z") == b"1"
     await node.call(put(b"z", b"2"))
@@ -61,21 +61,21 @@ async def test_a_new_shard_takes_calls_before_it_has_a_store(clock):
 
 
 @virtual_time
-async def test_the_parents_store_stays_as_it_was_at_the_split_until_it_is_copied(clock):
+async def test_parent_store_is_frozen_at_the_split_until_it_is_copied(clock):
     node = await has_split(clock, copied=False)
-    (birth,) = node.parent.group.machine.key_range.children
+    (child_shard,) = node.parent.group.machine.key_range.children
     await node.call(put(b"a", b"2"))
     await clock.sleep(5.0)
-    assert applied(node.parent) == birth.slot
-    assert node.parent.group.machine.applied_slot > birth.slot
+    assert applied(node.parent) == child_shard.slot
+    assert node.parent.group.machine.applied_slot > child_shard.slot
     node.copying.gate.set()
     await node.until(lambda: applied(node.parent) == node.parent.group.machine.applied_slot)
-    assert node.child.has_own_store and node.child.store.installed_slot() == birth.slot
+    assert node.child.has_own_store and node.child.store.installed_slot() == child_shard.slot
     await node.kill()
 
 
 @virtual_time
-async def test_what_was_written_meanwhile_goes_to_the_new_shards_own_store(clock):
+async def test_writes_during_the_copy_reach_the_store_of_the_child(clock):
     node = await has_split(clock, copied=False)
     await node.call(put(b"z", b"2"))
     node.copying.gate.set()
@@ -90,7 +90,7 @@ async def test_what_was_written_meanwhile_goes_to_the_new_shards_own_store(clock
 
 
 @virtual_time
-async def test_a_restart_before_the_copy_begins_the_shard_again_with_all_that_it_took(clock):
+async def test_restart_before_the_copy_recreates_the_child_with_all_its_writes(clock):
     node = await has_split(clock, copied=False)
     await node.call(put(b"z", b"2"))
     await node.call(put(b"a", b"2"))
@@ -126,12 +126,12 @@ async def test_a_restart_after_the_copy_opens_both_stores(clock):
     await node.kill()
 
 
-# Births that come again
+# Splits that are applied again
 
 
 @virtual_time
-async def test_a_birth_that_comes_again_leaves_the_shard_as_it_is(clock):
-    """The split is applied once more after a restart that went back to before it."""
+async def test_repeated_split_leaves_the_child_unchanged(clock):
+    """This happens when a restart reverts the parent to a state before the split."""
     node = await has_split(clock)
     await node.call(put(b"z", b"2"))
     machine, store = node.child.group.machine, node.child.store
@@ -142,24 +142,24 @@ async def test_a_birth_that_comes_again_leaves_the_shard_as_it_is(clock):
 
 
 @virtual_time
-async def test_a_shard_whose_log_begins_later_is_not_begun_with_an_older_state(clock):
-    """Its store is lost, and what followed on the split is truncated: it needs a snapshot."""
+async def test_child_is_not_started_from_a_state_older_than_its_log(clock):
+    """Its store is lost and the entries after the split are truncated, so it needs a snapshot."""
     node = await OneNode.started(clock)
     await ends_with_a_split(node)
-    (birth,) = node.parent.group.machine.key_range.children
+    (child_shard,) = node.parent.group.machine.key_range.children
     applier = node.child.group.applier
     applier.lose()
-    applier.base = birth.slot + 1
+    applier.base = child_shard.slot + 1
     await node.replicas._children.start(node.parent)
     assert node.child.group.lost
-    applier.base = birth.slot
+    applier.base = child_shard.slot
     await node.replicas._children.start(node.parent)
     assert not node.child.group.lost
     await node.kill()
 
 
 @virtual_time
-async def test_a_shard_is_not_begun_from_a_store_that_is_not_at_the_split(clock):
+async def test_child_is_not_started_from_a_store_that_has_passed_the_split(clock):
     node = await has_split(clock)
     node.child.group.applier.lose()
     await node.replicas._children.start(node.parent)
@@ -168,19 +168,19 @@ async def test_a_shard_is_not_begun_from_a_store_that_is_not_at_the_split(clock)
 
 
 @virtual_time
-async def test_a_store_keeps_the_new_shards_rows_for_as_long_as_that_may_be_begun_from_it_again(clock):
+async def test_parent_keeps_the_rows_of_the_child_while_it_may_have_to_recreate_it(clock):
     node = await OneNode.started(clock)
     await node.call(put(b"z", b"1"))
     await ends_with_a_split(node)
     await clock.sleep(5.0)
     assert node.parent.store.get(b"z") is not None
-    del node.parent.group.proposer.propose_empty  # its leader sees to an entry, though nobody writes
+    del node.parent.group.proposer.propose_empty  # The leader proposes an empty entry, although no client writes.
     await node.until(lambda: node.parent.store.get(b"z") is None)
     await node.kill()
 
 
 @virtual_time
-async def test_damage_that_is_met_as_a_shard_begins_does_not_end_the_node(clock):
+async def test_damage_found_while_starting_a_child_does_not_stop_the_node(clock):
     node = await OneNode.started(clock)
     node.parent.store.records = Mock(side_effect=DamagedStore("group 1", "a record is not what it was"))
     node.parent.group.proposer.split(NEW, b"m")
@@ -191,14 +191,14 @@ async def test_damage_that_is_met_as_a_shard_begins_does_not_end_the_node(clock)
 
 
 @virtual_time
-async def test_a_flusher_that_may_not_flush_lets_others_run(clock):
-    """So it is where a failure in a split is about to end the node."""
+async def test_frozen_flusher_does_not_block_the_event_loop(clock):
+    """The flusher is in this state when a failed split is about to stop the node."""
     node = await OneNode.started(clock)
     flusher, flushes = node.parent.flusher, count()
     node.parent.group.applier.is_store_frozen, flusher._urgent_entries, flush = True, 1, flusher.flush
 
     async def counted():
-        assert next(flushes) < 1000, "it spins"
+        assert next(flushes) < 1000, "the flusher is in a busy loop"
         await flush()
 
     flusher.flush = counted
@@ -209,7 +209,7 @@ async def test_a_flusher_that_may_not_flush_lets_others_run(clock):
 
 
 @virtual_time
-async def test_a_shard_is_not_begun_by_a_parent_that_has_lost_its_state(clock):
+async def test_child_is_not_started_by_a_parent_that_has_lost_its_state(clock):
     node = await OneNode.started(clock)
     await ends_with_a_split(node)
     node.child.group.applier.lose()
@@ -219,11 +219,11 @@ async def test_a_shard_is_not_begun_by_a_parent_that_has_lost_its_state(clock):
     await node.kill()
 
 
-# A disk that fails
+# Disk failures
 
 
 @virtual_time
-async def test_a_store_that_was_closed_is_not_asked_for_its_size(clock):
+async def test_size_of_a_closed_store_is_not_queried(clock):
     node = await has_split(clock)
     await node.kill()
     await node.replicas.close()
@@ -231,7 +231,7 @@ async def test_a_store_that_was_closed_is_not_asked_for_its_size(clock):
 
 
 @virtual_time
-async def test_a_copy_that_fails_is_made_again_and_the_shard_served_meanwhile(clock):
+async def test_failed_copy_is_retried_while_the_child_keeps_serving(clock):
     node = await has_split(clock, copied=False)
     node.copying.failures = [OSError(EIO, "input/output error")] * 3
     began = clock.now()
@@ -244,7 +244,7 @@ async def test_a_copy_that_fails_is_made_again_and_the_shard_served_meanwhile(cl
 
 
 @virtual_time
-async def test_damage_to_the_parents_store_costs_both_their_state_and_not_the_node(clock):
+async def test_damaged_parent_store_loses_both_states_but_does_not_stop_the_node(clock):
     node = await has_split(clock, copied=False)
     node.copying.failures = [DamagedStore("group 1", "a page is not what it was")]
     node.copying.gate.set()
@@ -254,21 +254,21 @@ async def test_damage_to_the_parents_store_costs_both_their_state_and_not_the_no
     await node.kill()
 
 
-# Who waits, and who leads
+# Elections, and waiting for stores
 
 
 class FakeChild:
-    """Has a leader, or a store, once the test says so."""
+    """A child shard whose leader and store the test controls."""
 
     def __init__(self):
         self.group = self.replica = self.applier = self
         self.is_closed, self.base = False, 0
         self.leader = None
         self.has_own_store = False
-        self.asked = 0
+        self.campaigns = 0
 
     def campaign(self):
-        self.asked += 1
+        self.campaigns += 1
 
 
 class FakeParent:
@@ -277,46 +277,46 @@ class FakeParent:
         self.leads = leads
 
 
-BIRTH = ChildShard(5, NEW, b"m", b"", 9)
+CHILD = ChildShard(5, NEW, b"m", b"", 9)
 
 
-def births(clock, children):
-    async def host(birth):
-        return children[birth.group]
+def child_shards(clock, children):
+    async def host(child_shard):
+        return children[child_shard.group]
 
     return ChildShards(host, clock)
 
 
 @virtual_time
-async def test_the_parents_leader_asks_for_votes_until_somebody_leads(clock):
+async def test_leader_of_the_parent_campaigns_until_the_child_has_a_leader(clock):
     child = FakeChild()
-    standing = asyncio.create_task(births(clock, {NEW: child}).elect(FakeParent(leads=True), BIRTH))
+    electing = asyncio.create_task(child_shards(clock, {NEW: child}).elect(FakeParent(leads=True), CHILD))
     await clock.sleep(2.5 * CAMPAIGN_INTERVAL_S)
-    assert child.asked == 3 and not standing.done()
+    assert child.campaigns == 3 and not electing.done()
     child.leader = 2
-    await standing
-    assert child.asked == 3
+    await electing
+    assert child.campaigns == 3
 
 
 @virtual_time
-async def test_who_asks_in_vain_leaves_it_to_the_election_timeout(clock):
+async def test_campaigns_stop_at_the_limit_and_leave_it_to_the_election_timeout(clock):
     child = FakeChild()
-    await births(clock, {NEW: child}).elect(FakeParent(leads=True), BIRTH)
-    assert child.asked == CAMPAIGNS_MAX
+    await child_shards(clock, {NEW: child}).elect(FakeParent(leads=True), CHILD)
+    assert child.campaigns == CAMPAIGNS_MAX
 
 
 @virtual_time
-async def test_who_does_not_lead_the_parent_does_not_ask(clock):
+async def test_follower_of_the_parent_does_not_campaign(clock):
     child = FakeChild()
-    await births(clock, {NEW: child}).elect(FakeParent(leads=False), BIRTH)
-    assert child.asked == 0
+    await child_shards(clock, {NEW: child}).elect(FakeParent(leads=False), CHILD)
+    assert child.campaigns == 0
 
 
 @virtual_time
-async def test_who_waits_for_stores_waits_for_the_last_of_them(clock):
+async def test_waiting_for_stores_ends_when_the_last_child_has_one(clock):
     children = {NEW: FakeChild(), NEW + 1: FakeChild()}
-    both = [BIRTH, BIRTH._replace(group=NEW + 1)]
-    waiting = asyncio.create_task(births(clock, children).await_stores(both))
+    both = [CHILD, CHILD._replace(group=NEW + 1)]
+    waiting = asyncio.create_task(child_shards(clock, children).await_stores(both))
     await clock.sleep(10.0)
     children[NEW].has_own_store = True
     await clock.sleep(10.0)

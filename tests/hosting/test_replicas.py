@@ -1,4 +1,4 @@
-"""How the replicas of a node are opened. What they do then is seen in the simulated cluster."""
+"""How a node opens its replicas. The simulated cluster tests their behavior afterwards."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ from tests.rosters import roster_of
 from tests.shard.script import StoppedWall
 
 
-class Nobody:
-    """A transport to no other node."""
+class NullTransport:
+    """A transport that discards every message."""
 
     def send(self, node: str, messages: Sequence[bytes]) -> None: ...
 
@@ -46,12 +46,12 @@ def new_gateway() -> Gateway:
 
 
 def replicas_of(storage: Storage, gateway: Gateway | None = None, clock: Clock | None = None) -> Replicas:
-    """Of a node that forms a cluster alone."""
+    """Return the replicas of the only node of a cluster."""
     return Replicas(
         CONFIG,
         FORMED,
         gateway or new_gateway(),
-        Nobody(),
+        NullTransport(),
         roster=roster_of(CONFIG, FORMED),
         board=NoticeBoard(clock or ManualClock()),
         storage=storage,
@@ -61,8 +61,8 @@ def replicas_of(storage: Storage, gateway: Gateway | None = None, clock: Clock |
     )
 
 
-def test_stores_are_read_whole_beside_the_loop_and_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A million rows take seconds, in which health and metrics are asked for and calls are to be refused."""
+def test_stores_are_verified_once_and_off_the_event_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Verifying a million rows takes seconds, during which the node must serve health and metrics and reject calls."""
     readers: list[threading.Thread] = []
 
     def watched(connection: sqlite3.Connection, name: str) -> int:
@@ -74,7 +74,7 @@ def test_stores_are_read_whole_beside_the_loop_and_once(tmp_path: Path, monkeypa
     async def start() -> None:
         storage = FileStorage(tmp_path)
         open_log(CONFIG, cluster_id(FORMED.members), storage, must_exist=False).close()
-        for _ in range(2):  # first there are none
+        for _ in range(2):  # The first start finds no stores to verify.
             replicas = replicas_of(storage)
             await replicas.open()
             assert replicas.groups.keys() == SHARDS.keys()
@@ -85,7 +85,7 @@ def test_stores_are_read_whole_beside_the_loop_and_once(tmp_path: Path, monkeypa
     assert threading.main_thread() not in readers
 
 
-def test_who_calls_meanwhile_is_told_so(tmp_path: Path) -> None:
+def test_node_reports_that_it_is_loading_its_data(tmp_path: Path) -> None:
     async def start() -> None:
         storage, gateway = FileStorage(tmp_path), new_gateway()
         open_log(CONFIG, cluster_id(FORMED.members), storage, must_exist=False).close()
@@ -100,8 +100,8 @@ def test_who_calls_meanwhile_is_told_so(tmp_path: Path) -> None:
     asyncio.run(start())
 
 
-def test_a_log_that_a_crash_kept_from_letting_go_of_what_a_snapshot_covers_does_so_at_the_start(tmp_path: Path) -> None:
-    """Of entries below the slot that a snapshot is the state after, the log cannot tell which were chosen."""
+def test_log_truncation_that_a_crash_interrupted_is_completed_at_startup(tmp_path: Path) -> None:
+    """The log cannot determine which of the entries that a snapshot covers were chosen."""
 
     async def start() -> None:
         storage, cluster = FileStorage(tmp_path), cluster_id(FORMED.members)
@@ -130,7 +130,7 @@ def test_a_log_that_a_crash_kept_from_letting_go_of_what_a_snapshot_covers_does_
     asyncio.run(start())
 
 
-def test_a_log_with_an_entry_of_an_unknown_feature_level_ends_the_node_by_name(tmp_path: Path) -> None:
+def test_entry_of_an_unknown_feature_level_stops_the_node_with_an_explanation(tmp_path: Path) -> None:
     async def start() -> None:
         storage = FileStorage(tmp_path)
         log = open_log(CONFIG, cluster_id(FORMED.members), storage, must_exist=False)
@@ -147,8 +147,8 @@ def test_a_log_with_an_entry_of_an_unknown_feature_level_ends_the_node_by_name(t
     asyncio.run(start())
 
 
-def test_what_the_log_calls_decided_and_never_had_is_fetched_from_others(tmp_path: Path) -> None:
-    """The first versions left such a log where the power failed as a segment had just been begun."""
+def test_decided_slots_that_the_log_lacks_are_fetched_from_other_replicas(tmp_path: Path) -> None:
+    """The first releases left such a log if the power failed just after a new segment was started."""
 
     async def start() -> None:
         storage = FileStorage(tmp_path)

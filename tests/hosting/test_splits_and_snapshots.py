@@ -1,4 +1,4 @@
-"""Snapshots of shards that were split: what is installed, and what has to wait for it."""
+"""Snapshots of shards that were split: which are installed immediately, and which must wait."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.shard.one_node import OneNode
 
 
 def received(hosted):
-    """The last checkpoint of a shard, as another node would have sent it, and its slot."""
+    """Return the image and slot of a shard's last checkpoint, as if another node had sent it."""
     slot, digest, copied = take(hosted._factory)
     image = hosted._factory.receive()
     image.write(0, copied.read(0, copied.size))
@@ -20,7 +20,7 @@ def received(hosted):
 
 
 async def lose(node, hosted):
-    """The replica has no state any more, and no leader."""
+    """Discard the replica's state, and wait until it is no longer the leader."""
     hosted.group.applier.lose()
     await node.until(lambda: not hosted.group.leads)
 
@@ -39,7 +39,7 @@ async def has_split(clock):
 
 
 @virtual_time
-async def test_a_new_shards_own_snapshot_is_installed(clock):
+async def test_child_installs_its_own_snapshot(clock):
     node = await has_split(clock)
     image, slot = received(node.child)
     await lose(node, node.child)
@@ -50,23 +50,23 @@ async def test_a_new_shards_own_snapshot_is_installed(clock):
 
 
 @virtual_time
-async def test_a_parents_snapshot_from_behind_the_split_waits_for_the_new_shards_store(clock):
-    """It would replace what the new shard may still have to be made of."""
+async def test_parent_snapshot_from_after_the_split_waits_for_the_store_of_the_child(clock):
+    """Installing it would replace the state from which the child may still have to be created."""
     node = await has_split(clock)
-    parents, childs = received(node.parent), received(node.child)
+    parent_snapshot, child_snapshot = received(node.parent), received(node.child)
     await lose(node, node.parent)
     await lose(node, node.child)
-    installing = asyncio.create_task(node.parent._install(*parents))
+    installing = asyncio.create_task(node.parent._install(*parent_snapshot))
     await clock.sleep(5.0)
     assert not installing.done() and node.parent.group.lost
-    assert await node.child._install(*childs)
+    assert await node.child._install(*child_snapshot)
     assert await installing
     assert (await node.call(get(b"a"))).get.kv.value == b"1"
     await node.kill()
 
 
 @virtual_time
-async def test_a_snapshot_from_before_the_split_waits_for_nobody(clock):
+async def test_snapshot_from_before_the_split_is_installed_without_waiting(clock):
     node = await OneNode.started(clock)
     await node.call(put(b"z", b"1"))
     await node.until(lambda: is_flushed(node.parent))
@@ -80,7 +80,7 @@ async def test_a_snapshot_from_before_the_split_waits_for_nobody(clock):
 
 
 @virtual_time
-async def test_a_new_shard_whose_copy_met_damage_has_a_store_once_it_has_taken_a_snapshot(clock):
+async def test_child_whose_copy_found_damage_gets_a_store_from_a_snapshot(clock):
     other = await OneNode.started(clock)
     await other.split()
     await other.until(lambda: other.child.has_own_store)
@@ -93,5 +93,5 @@ async def test_a_new_shard_whose_copy_met_damage_has_a_store_once_it_has_taken_a
     node.copying.gate.set()
     await node.until(lambda: node.child.group.lost and not node.child.group.leads)
     assert await node.child._install(image, slot)
-    assert node.child.has_own_store, "or no snapshot of its parent would ever be installed"
+    assert node.child.has_own_store, "otherwise no snapshot of its parent could ever be installed"
     await node.kill()

@@ -1,4 +1,4 @@
-"""Splits where something else goes on, or is in the way."""
+"""Splits that coincide with snapshots, shutdowns, damage or a lack of disk space."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.shard.one_node import CONFIG, FORMED, NEW, Disk, GatedRunner, OneNode
 
 
 class Threadlike(GatedRunner):
-    """Who waits for a piece of work hears of its end a moment later, as of a thread's."""
+    """A runner that delivers each result one iteration later, as a thread does."""
 
     async def run(self, work):
         result = await super().run(work)
@@ -36,7 +36,7 @@ class Threadlike(GatedRunner):
 
 
 class Files(Disk):
-    """Stores are files, whose images have a name each."""
+    """A disk whose stores are real files, so that each image has a file name."""
 
     def __init__(self, directory):
         super().__init__()
@@ -56,27 +56,30 @@ async def started_on_files(clock, directory):
     return await OneNode.started(clock, disk)
 
 
-def test_a_snapshot_that_is_on_its_way_does_not_spoil_the_copy(tmp_path):
+def test_incoming_snapshot_does_not_corrupt_the_copy(tmp_path):
     @virtual_time
     async def check(clock):
         node = await started_on_files(clock, tmp_path)
         for number in range(200):
             await node.call(put(b"z%03d" % number, bytes(200)))
         storing, copying = node.disk.runners["store"].gate, node.copying.gate
-        storing.clear()  # the flush of the split takes its time, and the new shard is open without state:
+        storing.clear()  # Delay the flush of the split, so that the child is open without a state.
         node.parent.group.proposer.split(NEW, b"m")
         await node.until(lambda: NEW in node.replicas.hosted)
         child = node.child
         me, ballot = child.group.replica.id, child.group.replica.ballot
-        (birth,) = node.parent.group.machine.key_range.children
-        child.sink.receive(me, OfferSnapshot(ballot, birth.slot, 1 << 20, bytes(32)))  # as it has asked for
+        (child_shard,) = node.parent.group.machine.key_range.children
+        # The child has requested this snapshot.
+        child.sink.receive(me, OfferSnapshot(ballot, child_shard.slot, 1 << 20, bytes(32)))
         await turns()
         child.sink.receive(me, Chunk(ballot, bytes(32), 0, b"\xee" * 8192))
         await turns()
         copying.clear()
         storing.set()
-        await node.until(lambda: not child.group.lost)  # it begins from its parent's store, which is being copied
-        child.sink.receive(me, Chunk(ballot, bytes(32), 8192, b"\xee" * 8192))  # without this one all is well
+        # The child starts from its parent's store, which is being copied.
+        await node.until(lambda: not child.group.lost)
+        # This is the chunk that could corrupt the copy.
+        child.sink.receive(me, Chunk(ballot, bytes(32), 8192, b"\xee" * 8192))
         await turns()
         copying.set()
         await clock.sleep(3.0)
@@ -86,7 +89,7 @@ def test_a_snapshot_that_is_on_its_way_does_not_spoil_the_copy(tmp_path):
     check()
 
 
-def test_a_node_that_is_stopped_before_the_copy_is_done_has_all_keys_when_it_comes_back(tmp_path):
+def test_node_stopped_during_the_copy_has_all_keys_after_a_restart(tmp_path):
     @virtual_time
     async def check(clock):
         node = await started_on_files(clock, tmp_path)
@@ -104,7 +107,7 @@ def test_a_node_that_is_stopped_before_the_copy_is_done_has_all_keys_when_it_com
 
 
 @virtual_time
-async def test_a_snapshot_that_came_first_is_not_undone_by_the_state_after_the_split(clock):
+async def test_earlier_snapshot_is_not_overwritten_by_the_state_at_the_split(clock):
     node = await OneNode.started(clock)
     storing = node.disk.runners["store"].gate
     storing.clear()
@@ -113,20 +116,21 @@ async def test_a_snapshot_that_came_first_is_not_undone_by_the_state_after_the_s
     async with node.child.flusher.idle():
         storing.set()
         await clock.sleep(1.0)
-        (birth,) = node.parent.group.machine.key_range.children
-        later = EMPTY_STATE._replace(applied_slot=birth.slot + 5)
+        (child_shard,) = node.parent.group.machine.key_range.children
+        later = EMPTY_STATE._replace(applied_slot=child_shard.slot + 5)
         node.child.group.install(Machine(DictBase(), later, group=NEW), clock.now())
     await clock.sleep(1.0)
-    assert node.child.group.machine.applied_slot >= birth.slot + 5
+    assert node.child.group.machine.applied_slot >= child_shard.slot + 5
     await node.kill()
 
 
 @virtual_time
-async def test_a_new_shards_snapshot_from_before_its_first_flush_is_installed(clock):
+async def test_child_snapshot_from_before_its_first_flush_is_installed(clock):
     node = await OneNode.started(clock)
     await node.split()
     await node.until(lambda: node.child.has_own_store)
-    image, slot = received(node.child)  # its records are still its parent's, by which it waits for itself
+    # The image still has the parent's records, which could make the child wait for its own store.
+    image, slot = received(node.child)
     await lose(node, node.child)
     installing = asyncio.create_task(node.child._install(image, slot))
     await node.until(installing.done)
@@ -134,13 +138,13 @@ async def test_a_new_shards_snapshot_from_before_its_first_flush_is_installed(cl
 
 
 @pytest.mark.parametrize(("start", "end", "left"), [(b"c", b"m", [b"c", b"c\0", b"l\xff"]), (b"", b"", KEYS)])
-def test_rows_on_both_sides_of_a_shard_go_and_its_own_stay(start, end, left):
+def test_rows_outside_the_key_range_are_deleted_and_those_inside_are_kept(start, end, left):
     store = filled()
     delete_all_outside(store, start, end)
     assert keys_in(store) == left
 
 
-def test_where_the_disk_has_no_room_for_a_copy_a_split_is_refused_and_costs_no_writes(monkeypatch):
+def test_split_without_disk_space_for_the_copy_is_rejected_and_writes_continue(monkeypatch):
     needed = CONFIG.limits.disk_reserve_bytes + CONFIG.log.segment_bytes
     monkeypatch.setattr(Disk, "free_bytes", lambda self: needed + 1000)
 
@@ -148,8 +152,8 @@ def test_where_the_disk_has_no_room_for_a_copy_a_split_is_refused_and_costs_no_w
     async def check(clock):
         node = await OneNode.started(clock)
         splitter = Splitter(CONFIG, node.replicas.hosted, node.replicas.local.table, lambda group: NEW, clock)
-        refusal = await splitter.split(FIRST_GROUP, b"m", clock.now() + 5)
-        assert "free some space" in refusal.error.message
+        rejection = await splitter.split(FIRST_GROUP, b"m", clock.now() + 5)
+        assert "free some space" in rejection.error.message
         assert not (await node.call(put(b"z", b""))).HasField("error")
         assert list(node.replicas.hosted) == [SYSTEM_GROUP, FIRST_GROUP]
         await node.kill()
@@ -158,7 +162,7 @@ def test_where_the_disk_has_no_room_for_a_copy_a_split_is_refused_and_costs_no_w
 
 
 @virtual_time
-async def test_the_history_that_a_new_shard_begins_with_is_no_load(clock):
+async def test_inherited_history_does_not_count_as_load_of_the_child(clock):
     node = await OneNode.started(clock)
     await node.call(puts(*((b"%04d" % number, b"") for number in range(4000))))
     await clock.sleep(60.0)
@@ -167,7 +171,7 @@ async def test_the_history_that_a_new_shard_begins_with_is_no_load(clock):
     node.parent.group.proposer.split(NEW, b"2000")
     await node.until(lambda: NEW in node.replicas.hosted)
     await clock.sleep(0.05)
-    node.child.measure()  # as `Splitter.run` does
+    node.child.measure()  # `Splitter.run` does this periodically.
     storing.set()
     await node.until(lambda: node.child.has_own_store)
     await clock.sleep(2.0)
@@ -177,7 +181,7 @@ async def test_the_history_that_a_new_shard_begins_with_is_no_load(clock):
 
 
 @virtual_time
-async def test_leaders_at_rest_take_no_turn(clock):
+async def test_idle_leaders_are_not_stepped(clock):
     rest = AtRest(clock)
     await rest.lead()
     for _ in range(40):
@@ -188,7 +192,7 @@ async def test_leaders_at_rest_take_no_turn(clock):
     await rest.turner.stop()
 
 
-def test_damage_on_the_way_to_the_middle_costs_the_store_and_not_the_node(tmp_path):
+def test_damage_found_while_searching_for_the_middle_loses_only_the_store(tmp_path):
     @virtual_time
     async def check(clock):
         node = await started_on_files(clock, tmp_path)
@@ -202,8 +206,8 @@ def test_damage_on_the_way_to_the_middle_costs_the_store_and_not_the_node(tmp_pa
             file.write(b"\xee" * PAGE_BYTES)
         node.parent.store._reader.execute("PRAGMA shrink_memory")
         splitter = Splitter(CONFIG, node.replicas.hosted, node.replicas.local.table, lambda group: NEW, clock)
-        refusal = await splitter.split(FIRST_GROUP, None, clock.now() + 5)
-        assert refusal.error.detail.surely_not_done
+        rejection = await splitter.split(FIRST_GROUP, None, clock.now() + 5)
+        assert rejection.error.detail.surely_not_done
         assert node.parent.group.lost
         await node.kill()
 

@@ -1,4 +1,4 @@
-"""Calls as a client makes them, which keep every answer that they get."""
+"""Commands as a client sends them, and a call that records its replies."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from ostraka_server.calls.call import Call
 
 
 class Asked(Call):
-    """A call whose answers are all kept, to see that there is one."""
+    """A call that records all its replies, so that a test can check that there is exactly one."""
 
     __slots__ = ("replies",)
 
@@ -19,13 +19,13 @@ class Asked(Call):
 
     @property
     def reply(self) -> Reply:
-        """The one answer."""
+        """The only reply."""
         (reply,) = self.replies
         return reply
 
     @property
     def error(self) -> Error:
-        """The one answer, which is an error."""
+        """The error in the only reply."""
         assert self.reply.HasField("error"), self.reply
         return self.reply.error
 

@@ -1,4 +1,4 @@
-"""A cluster of one node that splits its shards, on virtual time, with a disk that outlives it."""
+"""A single-node cluster in virtual time that can split its shards. Its disk survives restarts."""
 
 from __future__ import annotations
 
@@ -29,20 +29,20 @@ CONFIG = replace(
     limits=replace(DEFAULTS.limits, request_bytes_max=32 << 10, value_bytes_max=16 << 10, key_bytes_max=1 << 10),
     store=replace(DEFAULTS.store, flush_interval_ms=200),
 )
-"""A small log is soon made and read."""
+"""The log is small, so that it is fast to create and to read."""
 
 NEW = 5
 """The number of the shard that is split off."""
 
 
-class Nobody:
-    """A transport to no other node."""
+class NullTransport:
+    """A transport that discards every message."""
 
     def send(self, node, messages): ...
 
 
 class GatedRunner:
-    """Work is done at once, or when its gate opens; the next pieces fail as the test says."""
+    """Runs work inline once its gate is open. The next jobs raise the exceptions in `failures`."""
 
     def __init__(self):
         self.gate = asyncio.Event()
@@ -59,7 +59,7 @@ class GatedRunner:
 
 
 class Disk:
-    """A `storage.Storage`: what is written is there for the next process."""
+    """A `storage.Storage` in memory, whose contents remain available to the next process."""
 
     path = CONFIG.data_dir
 
@@ -99,7 +99,7 @@ async def run_all(*runs):
 
 
 class OneNode:
-    """Make it by `started`."""
+    """A node that is the only member of its cluster. Create it with `started`."""
 
     def __init__(self, clock, disk):
         self.clock, self.disk = clock, disk
@@ -108,7 +108,7 @@ class OneNode:
             CONFIG,
             FORMED,
             gateway,
-            Nobody(),
+            NullTransport(),
             roster=roster_of(CONFIG, FORMED),
             board=NoticeBoard(clock),
             storage=disk,
@@ -120,7 +120,7 @@ class OneNode:
 
     @classmethod
     async def started(cls, clock, disk=None):
-        """It leads, and knows splits."""
+        """Return a node that leads all its groups, at the feature level for splits."""
         if disk is None:
             disk = Disk()
             open_log(CONFIG, cluster_id(FORMED.members), disk, must_exist=False).close()
@@ -144,35 +144,35 @@ class OneNode:
 
     @property
     def copying(self):
-        """What copies stores."""
+        """The runner that copies stores."""
         return self.disk.runners["snapshot"]
 
-    async def until(self, is_so):
-        """Let time pass until it is so."""
+    async def until(self, condition):
+        """Advance the time until `condition` holds."""
         for _ in range(1000):
-            if is_so():
+            if condition():
                 return
             assert not self.running.done(), self.running.exception()
             await self.clock.sleep(0.01)
-        raise AssertionError("it does not come to that")
+        raise AssertionError("the condition was not met in time")
 
     async def split(self, at=b"m"):
-        """Once the new shard has a leader."""
+        """Split the first shard, and wait until the child has a leader."""
         assert self.parent.group.proposer.split(NEW, at)
         await self.until(lambda: NEW in self.replicas.hosted and self.child.group.replica.serving)
 
     async def call(self, command):
-        """The answer, wherever the command is carried out."""
-        answered = asyncio.get_running_loop().create_future()
-        self.gateway.submit(command.SerializeToString(), 5000, answered.set_result)
-        return await answered
+        """Submit a command through the gateway, and return its reply."""
+        reply = asyncio.get_running_loop().create_future()
+        self.gateway.submit(command.SerializeToString(), 5000, reply.set_result)
+        return await reply
 
     async def kill(self):
-        """What was written stays."""
+        """Stop the node abruptly. Its disk keeps the data that was written."""
         self.running.cancel()
         await asyncio.gather(self.running, return_exceptions=True)
 
     async def restarted(self):
-        """The next process, on the same disk."""
+        """Kill the node, and start a new process on the same disk."""
         await self.kill()
         return await OneNode.started(self.clock, self.disk)

@@ -1,4 +1,4 @@
-"""A replica that takes in a snapshot from whatever the test sends it."""
+"""Delivers a test's messages to a replica's snapshot sink."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ T = TypeVar("T")
 
 
 class InlineRunner:
-    """Work is done at once."""
+    """A runner that executes work inline."""
 
     async def run(self, work: Callable[[], T]) -> T:
         return work()
@@ -31,7 +31,7 @@ class InlineRunner:
 
 
 class FailingRunner(InlineRunner):
-    """The disk refuses one piece of work, counted from 1."""
+    """A runner whose `nth` job, counted from 1, fails with an I/O error."""
 
     def __init__(self, nth: int) -> None:
         self._left = nth
@@ -47,8 +47,8 @@ async def _install(image: Image, slot: int) -> bool:
     raise AssertionError("there is nothing to install")
 
 
-def with_room(clock, size):
-    """A disk that has so many bytes to spare."""
+def reserve_with_spare(clock, size):
+    """Return a disk reserve with `size` spare bytes."""
     space = DiskReserve(Path("/data"), 0, InlineRunner(), clock, lambda: size)
     space.free_bytes = size
     return space
@@ -60,14 +60,14 @@ async def answers(
     runner: Runner | None = None,
     space: DiskReserve | None = None,
 ) -> list[SnapshotMessage]:
-    """What the sink of replica 1 says when replica 2 sends it these. Raises what the sink ends with."""
-    said: list[SnapshotMessage] = []
-    space = space or with_room(clock, 1 << 62)
+    """Send messages from replica 2 to the sink of replica 1, and return its responses or raise its exception."""
+    sent: list[SnapshotMessage] = []
+    space = space or reserve_with_spare(clock, 1 << 62)
     with TemporaryDirectory() as directory:
         store, owner = FileFactory(Path(directory) / "group-1.db"), Owner("c", "n1", 1)
 
         def send(to: ReplicaId, message: SnapshotMessage) -> None:
-            said.append(message)
+            sent.append(message)
 
         sink = SnapshotSink(new_group(), store, owner, runner or InlineRunner(), clock, send, _install, space)
         running = asyncio.create_task(sink.run())
@@ -79,4 +79,4 @@ async def answers(
             await asyncio.wait((running,))
         else:
             await running
-    return said
+    return sent

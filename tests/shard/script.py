@@ -1,4 +1,4 @@
-"""A replica's group on node n1 whose other members, on n2 and n3, are played by the test."""
+"""One replica of a group, on node n1. The test plays the other members, on n2 and n3."""
 
 from __future__ import annotations
 
@@ -37,10 +37,10 @@ ANSWERS = ReplyBuilder(cluster=77, shard=1, node="n1", range_bytes_max=1000)
 
 
 class RecordingHost:
-    """A `GroupHost` that writes down what the group asks for. The test may have it do more."""
+    """A `GroupHost` that records the group's requests. A test can add behavior through the `on_*` callbacks."""
 
     def __init__(self) -> None:
-        self.told: list[tuple[ReplicaId, ReadIndexMessage]] = []
+        self.read_index_sent: list[tuple[ReplicaId, ReadIndexMessage]] = []
         self.rerouted: list[Call] = []
         self.wakes = 0
         self.losses = self.splits = 0
@@ -53,7 +53,7 @@ class RecordingHost:
         self.on_wake()
 
     def send(self, to: ReplicaId, message: ReadIndexMessage) -> None:
-        self.told.append((to, message))
+        self.read_index_sent.append((to, message))
         self.on_send(to, message)
 
     def reroute(self, call: Call) -> None:
@@ -68,7 +68,7 @@ class RecordingHost:
 
 
 class StoppedWall:
-    """An `ostraka.clock.WallClock` that always shows the same."""
+    """An `ostraka.clock.WallClock` that always returns the same time."""
 
     def unix_ms(self) -> int:
         return 1_700_000_000_000
@@ -121,7 +121,7 @@ def new_group(
     apply_budget: ApplyBudget | None = None,
     host: GroupHost | None = None,
 ) -> Group:
-    """Replica 1 of 1 to `members`, at time 0."""
+    """Return replica 1 of a group with the replicas 1 to `members`, at time 0."""
     nodes = {replica: f"n{replica}" for replica in range(1, members + 1)}
     replica = Replica(
         replica=1,
@@ -150,25 +150,25 @@ def new_group(
 
 
 class Script:
-    """Turns the group as its driver would, with a disk that takes no time, and plays replicas 2 and 3."""
+    """Steps a group as its driver would, with a disk that has no latency, and plays the replicas 2 and 3."""
 
     def __init__(self, group: Group | None = None) -> None:
         self.group = group or new_group(now=lambda: self.now)
         self.host = cast(RecordingHost, self.group._host)
         self.now = 0.0
         self.sent: list[Message] = []
-        """Everything of consensus that left for others."""
-        self.told = self.host.told
-        """What else did."""
+        """The consensus messages that were sent to other replicas."""
+        self.read_index_sent = self.host.read_index_sent
+        """The read index messages that were sent, with their receivers."""
         self.rerouted = self.host.rerouted
 
     @property
     def ballot(self) -> Ballot:
-        """What the replica has promised."""
+        """The ballot that the replica has promised."""
         return self.group.replica.ballot
 
     def turn(self) -> Ready:
-        """One turn; votes for itself are taken in the next."""
+        """Run one iteration. The replica receives its own votes in the next one."""
         ready = self.group.step(self.now)
         for send in (*ready.before_sync, *ready.after_sync):
             if send.to == 1:
@@ -184,17 +184,17 @@ class Script:
         cast(ScriptClock, self.group._clock).run_timers(now)
 
     def hear(self, sender: int, message: Message) -> None:
-        """A message from replica 2 or 3, for the next turn."""
+        """Queue a message from another replica for the next iteration."""
         self.group.receive(sender, message)
 
     def elect(self, *accepted: Entry) -> None:
-        """Have the others promise, having accepted this much, before the replica's own promise is counted."""
+        """Elect the replica. The others promise, reporting the `accepted` entries, before its own promise counts."""
         self.now = max(self.now, self.group.replica.deadline)
         replica = self.group.replica
         self.turn()
-        asked = Ballot(1, self.ballot.round + 1, 1)
+        requested = Ballot(1, self.ballot.round + 1, 1)
         for other in replica.others:
-            self.hear(other, PrePromise(asked, True, self.ballot, replica.decided_through))
+            self.hear(other, PrePromise(requested, True, self.ballot, replica.decided_through))
         self.turn()
         for other in replica.others:
             self.hear(other, Promise(self.ballot, accepted, replica.decided_through))
@@ -202,13 +202,16 @@ class Script:
         assert replica.leads
 
     def lead(self, *, followers: Sequence[int] = (2,)) -> None:
-        """Be elected and get the barrier decided."""
+        """Elect the replica, and decide its barrier."""
         self.elect()
         self.accept(followers)
         assert self.group.replica.serving
 
     def accept(self, followers: Sequence[int] = (2,)) -> None:
-        """They accept all that is proposed; two turns, since the replica's own vote comes back in the second."""
+        """Make `followers` accept all proposals.
+
+        This takes two iterations, because the replica's own vote arrives in the second.
+        """
         self.turn()
         pending = range(self.group.replica.decided_through + 1, self.group.replica.decided_through + 100)
         for follower in followers:
@@ -216,29 +219,29 @@ class Script:
         self.turn()
 
     def acknowledge(self, followers: Sequence[int] = (2,)) -> None:
-        """They answer the latest heartbeat."""
+        """Make `followers` acknowledge the latest heartbeat."""
         nonce = max(m.nonce for m in self.sent if isinstance(m, Heartbeat))
         for follower in followers:
             self.hear(follower, HeartbeatAck(self.ballot, nonce, self.group.replica.decided_through))
         self.turn()
 
     def deposed(self) -> Ballot:
-        """2 asks for promises under a higher ballot, which is given."""
+        """Make the replica promise a higher ballot to replica 2, and return that ballot."""
         ballot = Ballot(1, self.ballot.round + 1, 2)
         self.hear(2, Prepare(ballot, self.group.replica.decided_through + 1))
         self.turn()
         assert not self.group.leads
         return ballot
 
-    def tell_read_point(self, slot: int) -> None:
-        """2 answers the latest request for a read point."""
-        to, message = self.told[-1]
+    def return_read_index(self, slot: int) -> None:
+        """Make replica 2 respond to the latest request for a read index."""
+        to, message = self.read_index_sent[-1]
         assert to == 2
         assert isinstance(message, ReadIndexRequest)
         self.group.receive_read_index(2, ReadIndexResponse(message.ballot, message.nonce, slot))
 
     def led_by_2(self, *payloads: bytes) -> None:
-        """2 leads and has these payloads decided, from the first slot not decided here on."""
+        """Make replica 2 the leader, and decide these payloads in the next undecided slots."""
         ballot = Ballot(1, self.ballot.round + 1, 2)
         first = self.group.replica.decided_through + 1
         entries = tuple(Entry(slot, ballot, payload) for slot, payload in enumerate(payloads, first))
@@ -248,6 +251,6 @@ class Script:
         self.turn()
 
     def proposed(self) -> list[Entry]:
-        """Every entry that was proposed, once."""
+        """Return every proposed entry, without duplicates."""
         entries = [entry for m in self.sent if isinstance(m, Accept) for entry in m.entries]
         return sorted(dict.fromkeys(entries))

@@ -1,4 +1,4 @@
-"""What waits to be applied: in order, bounded, and read from the log where it is not in memory."""
+"""The backlog of entries to apply is ordered and bounded. Entries that are not in memory are read from the log."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ def test_entries_leave_in_slot_order_once_and_without_gaps() -> None:
     assert taken == [4, 5, 6]
 
 
-def test_what_is_not_here_is_to_be_read_once_all_before_it_left() -> None:
+def test_missing_entries_are_read_only_after_the_earlier_ones_are_taken() -> None:
     backlog = Backlog(applied=3)
     assert backlog.unread(3) is None
     assert backlog.unread(9) == (4, 9)
     backlog.extend(entries(4))
-    assert backlog.unread(9) is None, "first things first"
+    assert backlog.unread(9) is None, "the entry in memory must be taken first"
     backlog.take()
     assert backlog.unread(9) == (5, 9)
 
@@ -54,7 +54,7 @@ def test_an_entry_larger_than_the_bound_is_taken_alone() -> None:
     assert not backlog
 
 
-def test_how_long_locks_were_waited_for_and_held_is_counted_in_seconds() -> None:
+def test_lock_wait_and_hold_times_are_counted_in_seconds() -> None:
     machine, stats = empty(), LockStats()
     door = [AcquireRequest(name=b"door", owner=owner, ttl_ms=2_000) for owner in (3, 4)]
     release = Command(release=ReleaseRequest(name=b"door", owner=3))

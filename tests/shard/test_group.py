@@ -1,4 +1,4 @@
-"""One replica with its machine: which calls it carries out, which it gives back, and when it answers."""
+"""A replica with its state machine: which calls it executes, which it reroutes, and when it replies."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def leading() -> Script:
 
 
 def submitted(script: Script, call: Asked) -> Asked:
-    """The call, taken in by a turn: a write is proposed by it."""
+    """Submit a call, and run one iteration, which proposes it if it is a write."""
     script.group.submit(call)
     script.turn()
     return call
@@ -35,18 +35,18 @@ def submitted(script: Script, call: Asked) -> Asked:
 # Writes
 
 
-def test_a_write_is_answered_once_it_is_decided_and_applied() -> None:
+def test_write_gets_its_reply_once_it_is_decided_and_applied() -> None:
     script = leading()
     call = submitted(script, Asked(put()))
     script.turn()
-    assert not call.replies, "the leader's own vote is no quorum"
+    assert not call.replies, "the leader's own vote is not a quorum"
     script.accept()
     assert call.reply.put.header.revision == 2
     assert call.reply.put.header.node == "n1"
     assert script.group.machine.get(b"k") is not None
 
 
-def test_writes_of_one_turn_share_an_entry_and_get_their_own_answers() -> None:
+def test_writes_of_one_iteration_share_an_entry_and_get_their_own_replies() -> None:
     script = leading()
     calls = [Asked(put(b"a")), Asked(delete(b"a")), Asked(delete(b"a"))]
     for call in calls[:-1]:
@@ -68,7 +68,7 @@ def test_nothing_is_proposed_before_the_barrier_is_decided() -> None:
     assert call.reply.HasField("put")
 
 
-def test_a_follower_gives_writes_and_reads_back() -> None:
+def test_follower_reroutes_writes_and_reads() -> None:
     script = Script()
     write, read = Asked(put()), Asked(get())
     script.group.submit(write)
@@ -78,7 +78,7 @@ def test_a_follower_gives_writes_and_reads_back() -> None:
     assert not write.replies
 
 
-def test_a_deposed_leader_gives_back_what_it_did_not_propose() -> None:
+def test_deposed_leader_reroutes_unproposed_writes() -> None:
     script = leading()
     call = Asked(put())
     script.group.submit(call)
@@ -97,7 +97,7 @@ def test_a_proposed_write_of_a_deposed_leader_waits_for_its_slot() -> None:
     assert not call.error.detail.surely_not_done
 
 
-def test_a_proposed_write_that_the_next_leader_has_decided_is_done() -> None:
+def test_proposed_write_succeeds_if_the_next_leader_decides_it() -> None:
     script = leading()
     call = submitted(script, Asked(put()))
     (_, entry) = script.proposed()
@@ -117,16 +117,16 @@ def test_a_proposed_write_that_lost_its_slot_may_be_sent_elsewhere() -> None:
     assert script.group.stats.proposal_failures == 1
 
 
-def test_a_write_that_expired_while_it_lost_its_slot_is_answered_once() -> None:
+def test_write_that_times_out_and_then_loses_its_slot_gets_one_reply() -> None:
     script = leading()
     call = submitted(script, Asked(put(), deadline=5.0))
     script.expire(5.0)
     script.deposed()
     script.led_by_2(b"")
-    assert not call.error.detail.surely_not_done, "what was said cannot be taken back"
+    assert not call.error.detail.surely_not_done, "the unknown outcome has already been reported"
 
 
-def test_a_write_that_expired_is_still_carried_out() -> None:
+def test_proposed_write_is_still_applied_after_its_timeout() -> None:
     script = leading()
     call = submitted(script, Asked(put(), deadline=5.0))
     script.expire(5.0)
@@ -136,8 +136,11 @@ def test_a_write_that_expired_is_still_carried_out() -> None:
 
 
 def twice_proposed(script: Script) -> tuple[Asked, Asked, list[Entry]]:
-    """A leader proposes in slots 2 and 3, is deposed, leads again by promises of those who saw neither, and proposes
-    in slot 3 anew. The two calls and entries of slot 3."""
+    """Make a leader propose two different entries for slot 3, and return the two calls and entries.
+
+    It proposes in the slots 2 and 3, is deposed, is elected again by replicas that saw neither entry, and then proposes
+    in slot 3 again.
+    """
     submitted(script, Asked(put(b"a")))
     first = submitted(script, Asked(put(b"b")))
     script.deposed()
@@ -175,7 +178,7 @@ def test_both_writes_for_a_slot_expire() -> None:
 # Reads
 
 
-def test_a_read_is_answered_once_a_quorum_confirmed_its_point() -> None:
+def test_read_is_served_once_a_quorum_confirms_its_read_index() -> None:
     script = leading()
     call = submitted(script, Asked(get()))
     assert not call.replies
@@ -183,13 +186,13 @@ def test_a_read_is_answered_once_a_quorum_confirmed_its_point() -> None:
     assert call.reply.HasField("get")
 
 
-def test_a_transaction_that_only_reads_costs_no_slot() -> None:
+def test_read_only_transaction_uses_no_slot() -> None:
     script = leading()
     put_first = submitted(script, Asked(put()))
     script.accept()
     proposals = script.group.stats.proposals
     call = submitted(script, Asked(txn(then=[get()], otherwise=[get()])))
-    assert put_first.replies and not call.replies, "as any read it waits for a quorum"
+    assert put_first.replies and not call.replies, "like any read, it waits for a quorum"
     script.acknowledge()
     assert call.reply.txn.responses[0].get.kv.value == b"v"
     assert script.group.stats.proposals == proposals
@@ -237,7 +240,7 @@ def lagging(base: DictBase, unflushed_max: int) -> Script:
 
 def test_a_leader_whose_store_lags_proposes_nothing_until_it_caught_up() -> None:
     base = DictBase()
-    script = lagging(base, 3)  # the barrier is one
+    script = lagging(base, 3)  # The barrier counts as one entry.
     first = [submitted(script, Asked(put(b"%d" % i))) for i in range(3)]
     script.accept()
     assert [len(call.replies) for call in first] == [1, 1, 0]
@@ -255,7 +258,7 @@ def test_a_leader_whose_store_lags_proposes_nothing_until_it_caught_up() -> None
     assert len(script.proposed()) == 5
 
 
-def test_what_the_store_lacks_is_bounded_in_bytes_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unflushed_data_is_also_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(budgets, "UNFLUSHED_BYTES_MAX", 8000)
     base = DictBase()
     script = lagging(base, 1000)
@@ -314,10 +317,10 @@ def test_small_messages_fill_the_inbox_but_own_votes_always_fit() -> None:
     assert group.replica.ignored[INBOX_FULL] == 1
 
 
-# Start and news
+# Startup and notifications
 
 
-def test_what_is_known_decided_is_applied_at_the_start() -> None:
+def test_entries_known_to_be_decided_are_applied_at_startup() -> None:
     ballot = Ballot(1, 1, 2)
     payload = entry_of(put().SerializeToString())
     group = new_group(durable=Durable(ballot, 2))
@@ -329,7 +332,7 @@ def test_what_is_known_decided_is_applied_at_the_start() -> None:
     assert group.machine.digest != EMPTY_STATE.digest
 
 
-def test_listeners_hear_of_a_leader_and_of_its_barrier() -> None:
+def test_listeners_are_notified_of_a_leader_and_of_its_barrier() -> None:
     script = Script()
     heard: list[tuple[str | None, bool]] = []
     group = script.group
@@ -340,7 +343,7 @@ def test_listeners_hear_of_a_leader_and_of_its_barrier() -> None:
     assert heard == [("n1", False), ("n1", True), (None, False), ("n2", False)]
 
 
-def test_a_step_down_without_a_word_to_anyone_is_news() -> None:
+def test_step_down_without_any_message_counts_as_a_change() -> None:
     script = leading()
     group = script.group
     script.now += 10 * group.replica.config.election_timeout_s
@@ -350,14 +353,14 @@ def test_a_step_down_without_a_word_to_anyone_is_news() -> None:
     assert group.has_changed
 
 
-def test_a_refused_leader_steps_down() -> None:
+def test_leader_steps_down_after_a_nack() -> None:
     script = leading()
     script.hear(3, Nack(script.ballot, Ballot(1, script.ballot.round + 5, 3)))
     call = submitted(script, Asked(put()))
     assert script.rerouted == [call]
 
 
-def test_a_command_that_apply_refuses_is_answered_so() -> None:
+def test_rejection_at_apply_reaches_the_caller() -> None:
     script = leading()
     call = submitted(script, Asked(put(b"")))
     script.accept()
@@ -365,9 +368,9 @@ def test_a_command_that_apply_refuses_is_answered_so() -> None:
     assert call.error.detail.surely_not_done
 
 
-def test_a_leader_raises_the_feature_level_once_a_ballot() -> None:
+def test_leader_raises_the_feature_level_once_per_ballot() -> None:
     script = Script()
-    assert not script.group.proposer.raise_level(9), "it does not lead"
+    assert not script.group.proposer.raise_level(9), "the replica is not the leader"
     script.lead()
     assert [script.group.proposer.raise_level(9) for _ in range(2)] == [True, False]
     script.turn()
@@ -379,7 +382,7 @@ def test_a_leader_raises_the_feature_level_once_a_ballot() -> None:
     assert script.group.machine.level == 9
 
 
-def test_what_a_leader_proposes_has_the_level_that_its_group_has_by_then() -> None:
+def test_proposal_has_the_level_that_the_group_has_applied_so_far() -> None:
     script = Script()
     script.lead()
     script.group.proposer.raise_level(9)

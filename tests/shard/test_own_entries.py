@@ -1,4 +1,4 @@
-"""What a leader proposes of its own accord: a higher feature level, and splits."""
+"""The entries that a leader proposes without a client's write: feature level changes and splits."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.shard.script import Script
 
 
 def leading(level=Level.SHARDS):
-    """At this level."""
+    """Return a leader whose group is at this feature level."""
     script = Script()
     script.lead()
     assert script.group.proposer.raise_level(level)
@@ -26,20 +26,20 @@ def entries(script):
     return [Entry.FromString(each.payload) for each in script.proposed()]
 
 
-def test_a_split_is_followed_by_an_entry_with_which_both_sides_let_go():
+def test_split_is_followed_by_an_empty_entry_for_the_cleanup_of_both_shards():
     script = leading()
     assert script.group.proposer.split(5, b"m")
     script.turn()
-    split, behind = entries(script)
+    split, following = entries(script)
     assert (split.split.group, split.split.at, len(split.commands)) == (5, b"m", 0)
-    assert not behind.HasField("split") and not behind.commands
+    assert not following.HasField("split") and not following.commands
     script.accept()
-    (birth,) = script.group.machine.key_range.children
-    assert (birth.group, birth.start, birth.end) == (5, b"m", b"")
+    (child,) = script.group.machine.key_range.children
+    assert (child.group, child.start, child.end) == (5, b"m", b"")
     assert script.host.splits == 1
 
 
-def test_who_does_not_lead_splits_nothing():
+def test_only_the_leader_proposes_a_split():
     script = Script()
     assert not script.group.proposer.split(5, b"m")
     script = leading()
@@ -54,7 +54,7 @@ def test_below_its_feature_level_nothing_is_split():
     assert script.proposed() == []
 
 
-def test_a_level_is_proposed_once_a_ballot():
+def test_level_is_proposed_once_per_ballot():
     script = leading()
     assert not script.group.proposer.raise_level(Level.SHARDS)
     script.deposed()
@@ -63,7 +63,7 @@ def test_a_level_is_proposed_once_a_ballot():
 
 
 @pytest.mark.parametrize("command", [put(b"z"), puts((b"z", b""), (b"y", b""))], ids=str)
-def test_a_write_that_was_proposed_behind_a_split_goes_to_the_new_shard(command):
+def test_write_proposed_after_a_split_is_rerouted_to_the_child(command):
     script = leading()
     script.group.proposer.split(5, b"m")
     theirs, own = Asked(command), Asked(put(b"a"))
@@ -78,7 +78,7 @@ def test_a_write_that_was_proposed_behind_a_split_goes_to_the_new_shard(command)
     assert (script.rerouted, theirs.replies) == ([theirs], [])
 
 
-def test_a_leader_raises_the_level_again_once_all_know_a_higher_one():
+def test_leader_can_raise_the_level_again_to_a_higher_one():
     script = leading(Level.SHARDS)
     assert not script.group.proposer.raise_level(Level.SHARDS)
     assert script.group.proposer.raise_level(Level.TOKEN_BASE)

@@ -1,4 +1,4 @@
-"""The fates of writes: queued, proposed, settled, expired; and what is said of each."""
+"""The states of a write (queued, proposed, settled and expired), and the reply that it gets in each."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def no_value(call: Call) -> Iterator[int]:
 
 
 def replacing(size: int) -> Callable[[Call], list[int]]:
-    """The key `large` has a value of this size."""
+    """Return a function for the sizes of replaced values, in which only the key `large` has a value of `size` bytes."""
     return lambda call: [size if key == b"large" else 0 for key in call.spec.written_keys(call.request)]
 
 
@@ -74,7 +74,7 @@ def test_no_two_entries_are_equal() -> None:
     assert first != second
 
 
-def test_an_entry_ends_at_its_bound_in_bytes_and_a_larger_command_goes_alone() -> None:
+def test_entry_is_limited_in_bytes_and_a_larger_command_gets_its_own() -> None:
     proposals = pending(no_value, entry_bytes_max=1000)
     small, large = put(value=bytes(300)), put(value=bytes(2000))
     for command in (small, small, small, small, large, small):
@@ -84,8 +84,8 @@ def test_an_entry_ends_at_its_bound_in_bytes_and_a_larger_command_goes_alone() -
     assert not proposals.next_batch()
 
 
-def test_what_deletes_ranges_goes_alone() -> None:
-    """Each may take as much memory as a machine may hold."""
+def test_range_delete_gets_its_own_entry() -> None:
+    """Each range delete may use all the memory that a machine is allowed to hold."""
     proposals = pending()
     one, many = Command(delete=DeleteRequest(key=b"k")), Command(delete=DeleteRequest(key=b"k", range_end=b"l"))
     nested = Command(txn=TxnRequest(then=[Operation(txn=TxnRequest(otherwise=[Operation(delete=many.delete)]))]))
@@ -96,8 +96,8 @@ def test_what_deletes_ranges_goes_alone() -> None:
     assert not proposals.next_batch()
 
 
-def test_what_ends_large_values_goes_in_several_entries() -> None:
-    """They are held until the store has them, however small the commands that end them are."""
+def test_commands_that_replace_large_values_are_divided_among_entries() -> None:
+    """Replaced values stay in memory until they are flushed, however small the commands that replace them are."""
     large = Command(delete=DeleteRequest(key=b"large"))
     both = Command(txn=TxnRequest(then=[Operation(delete=large.delete)], otherwise=[Operation(put=put(b"large").put)]))
     proposals = pending(replacing(REPLACED_BYTES_MAX // 4))
@@ -107,7 +107,7 @@ def test_what_ends_large_values_goes_in_several_entries() -> None:
     assert not proposals.next_batch()
 
 
-def test_many_puts_that_end_too_much_together_are_refused_and_others_go_on() -> None:
+def test_multi_put_that_replaces_too_much_is_rejected_without_affecting_others() -> None:
     proposals = pending(replacing(REPLACED_BYTES_MAX // 2))
     large = (b"large", b"")
     within, beyond, after = Asked(puts(large, large)), Asked(puts(large, large, large)), Asked(puts(large, (b"k", b"")))
@@ -122,14 +122,14 @@ def test_many_tiny_commands_do_not_make_an_entry_longer_than_its_bound() -> None
     assert 500 < len(payloads_for([put(b"k", b"")] * 500, window_bytes=1000)[0]) <= 1050
 
 
-def test_an_entry_ends_at_its_bound_in_commands() -> None:
+def test_entry_is_limited_in_its_number_of_commands() -> None:
     proposals = pending()
     for _ in range(ENTRY_COMMANDS_MAX + 1):
         proposals.add(Asked(put(b"k", b"")))
     assert [len(proposals.next_batch()) for _ in range(2)] == [ENTRY_COMMANDS_MAX, 1]
 
 
-def test_what_is_answered_before_it_is_proposed_is_dropped() -> None:
+def test_write_that_gets_a_reply_before_it_is_proposed_is_dropped() -> None:
     proposals = pending()
     first, withdrawn, last = (Asked(put(value=bytes([i]) * 600)) for i in range(3))
     for call in (first, withdrawn, last):
@@ -138,23 +138,23 @@ def test_what_is_answered_before_it_is_proposed_is_dropped() -> None:
     assert proposals.next_batch() == [first, last]
 
 
-def test_the_slot_decided_with_our_bytes_carries_the_writes() -> None:
+def test_slot_decided_with_our_payload_returns_its_writes_as_applied() -> None:
     proposals = pending()
     call = Asked(put())
     payload = proposed(proposals, 5, call)
     assert proposals.settle(decided(5, payload)) == ([call], [])
     assert proposals.settle(decided(5, payload)) == ((), [])
-    assert not call.replies, "the group answers, with the machine's result"
+    assert not call.replies, "the group sends the reply, with the machine's result"
 
 
-def test_the_slot_decided_with_other_bytes_has_lost_them() -> None:
+def test_slot_decided_with_another_payload_returns_the_writes_as_lost() -> None:
     proposals = pending()
     call = Asked(put())
     proposed(proposals, 5, call)
     assert proposals.settle(decided(5, b"another's")) == ((), [call])
 
 
-def test_other_slots_do_not_concern_them() -> None:
+def test_other_slots_do_not_settle_the_writes() -> None:
     proposals = pending()
     call = Asked(put())
     payload = proposed(proposals, 5, call)
@@ -170,7 +170,7 @@ def test_of_two_entries_for_a_slot_either_may_be_decided() -> None:
         assert proposals.settle(decided(5, batches[winner])) == ([calls[winner]], [calls[1 - winner]])
 
 
-def test_a_queued_write_expires_as_surely_not_done() -> None:
+def test_queued_write_times_out_as_definitely_not_applied() -> None:
     proposals = pending(clock=(clock := ScriptClock()))
     call = Asked(put(), deadline=10.0)
     proposals.add(call)
@@ -191,7 +191,7 @@ def test_a_proposed_write_expires_with_its_outcome_unknown() -> None:
         assert not call.error.detail.surely_not_done
 
 
-def test_answered_calls_do_not_gather_behind_one_that_waits() -> None:
+def test_finished_calls_do_not_accumulate_behind_a_waiting_one() -> None:
     proposals = pending(clock=(clock := ScriptClock()))
     proposals.add(Asked(put(), deadline=1000.0))
     for _ in range(100):
@@ -200,16 +200,16 @@ def test_answered_calls_do_not_gather_behind_one_that_waits() -> None:
     assert proposals.queued == 1
 
 
-def test_a_follower_gives_up_what_is_queued_but_not_what_is_proposed() -> None:
+def test_follower_returns_queued_writes_but_keeps_proposed_ones() -> None:
     proposals = pending(clock=(clock := ScriptClock()))
-    under_way, queued, expired = Asked(put()), Asked(put()), Asked(put(), deadline=1.0)
-    proposed(proposals, 5, under_way)
+    in_flight, queued, expired = Asked(put()), Asked(put()), Asked(put(), deadline=1.0)
+    proposed(proposals, 5, in_flight)
     proposals.add(expired)
     clock.run_timers(2.0)
     proposals.add(queued)
     assert proposals.take_queued() == [queued]
     assert not proposals.queued
-    assert proposals.forget(5) == [under_way]
+    assert proposals.forget(5) == [in_flight]
 
 
 def test_a_write_that_lost_its_slot_no_longer_times_out_here() -> None:

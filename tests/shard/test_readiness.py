@@ -1,4 +1,4 @@
-"""What a node says of itself: whether calls would have to wait."""
+"""A replica's readiness, which indicates whether calls would have to wait."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from tests.shard.asking import put
 from tests.shard.script import Script, new_group
 
 
-def test_without_a_leader_it_is_not_ready() -> None:
+def test_replica_without_a_leader_is_not_ready() -> None:
     script = Script()
     assert not reaches_quorum(script.group)
     assert why_not_ready(script.group) == "no leader is known here"
 
 
-def test_a_leader_is_ready_with_its_barrier() -> None:
+def test_leader_is_ready_once_its_barrier_is_decided() -> None:
     script = Script()
     script.elect()
     assert reaches_quorum(script.group)
@@ -32,7 +32,7 @@ def test_a_follower_is_ready_when_it_hears_a_leader() -> None:
     assert why_not_ready(script.group) is None
 
 
-def test_a_replica_far_behind_with_applying_is_not_ready() -> None:
+def test_replica_with_a_large_apply_backlog_is_not_ready() -> None:
     script = Script(new_group(unflushed_max=1))
     count = script.group.replica.config.window_entries + 2
     script.led_by_2(*[entry(put())] * count)

@@ -1,4 +1,4 @@
-"""Rates of writes and reads, on average over some seconds."""
+"""The rates of writes and reads, averaged over several seconds."""
 
 from __future__ import annotations
 
@@ -8,31 +8,31 @@ from ostraka_server.shard.status import RATE_DECAY_S, RequestRate
 
 
 def measured(*counts, every_s=2.0, began=100.0):
-    """The load after these totals of writes and reads, one every so many seconds."""
+    """Return the rate after measuring these totals of writes and reads, one pair every `every_s` seconds."""
     load = RequestRate(began)
-    for place, (writes, reads) in enumerate(counts, 1):
-        load.measure(writes, reads, began + place * every_s)
+    for index, (writes, reads) in enumerate(counts, 1):
+        load.measure(writes, reads, began + index * every_s)
     return load
 
 
-def test_what_was_before_the_first_look_is_no_load():
-    """A shard of a million keys is opened."""
+def test_operations_before_the_first_measurement_are_not_load():
+    """This happens when a shard with a million keys is opened."""
     assert measured((1_000_000, 0)).writes_per_s == 0
 
 
-def test_a_steady_load_is_told_as_it_is():
+def test_steady_load_is_reported_exactly():
     load = measured(*((1_000_000 + 600 * at, 200 * at) for at in range(60)))
     assert load.writes_per_s == pytest.approx(300, rel=0.01)
     assert load.reads_per_s == pytest.approx(100, rel=0.01)
 
 
-def test_how_often_one_looks_makes_no_difference():
+def test_rate_does_not_depend_on_the_measurement_interval():
     seldom = measured((1, 0), (1001, 500), every_s=10.0)
     often = measured((1, 0), *((1 + 100 * at, 50 * at) for at in range(1, 11)), every_s=1.0)
     assert often.writes_per_s == pytest.approx(seldom.writes_per_s)
 
 
-def test_a_load_that_ends_is_forgotten_by_and_by():
+def test_rate_decays_exponentially_after_the_load_ends():
     load = measured(*((1 + 1000 * at, 0) for at in range(60)))
     before = load.writes_per_s
     load.measure(59_001, 0, 100.0 + 120.0 + RATE_DECAY_S)
@@ -41,13 +41,13 @@ def test_a_load_that_ends_is_forgotten_by_and_by():
     assert load.writes_per_s < 1e-4
 
 
-def test_counts_that_fall_are_no_load():
-    """A machine takes the place of another one, which had applied more."""
+def test_decreasing_counts_are_not_load():
+    """This happens when a machine replaces one that had applied more operations."""
     load = measured((5000, 10), (4000, 10), (4010, 10))
     assert 0 < load.writes_per_s < 5
 
 
-def test_two_looks_at_the_same_moment_are_one():
+def test_measurement_without_elapsed_time_is_ignored():
     load = measured((1, 0), (201, 0))
     before = load.writes_per_s
     load.measure(9999, 9999, 104.0)

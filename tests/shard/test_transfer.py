@@ -1,4 +1,4 @@
-"""Handing leadership on: done, refused, or given up in time."""
+"""Leader transfers succeed, are rejected, or time out."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def leading() -> Script:
 
 
 @virtual_time
-async def test_it_is_over_when_the_target_is_heard_as_leader(clock: VirtualClock) -> None:
+async def test_transfer_completes_when_the_target_is_seen_as_the_leader(clock: VirtualClock) -> None:
     script = leading()
     await clock.sleep(script.now)
     moving = asyncio.create_task(transfer(script.group, 2, clock, 10.0))
@@ -39,7 +39,7 @@ async def test_it_is_over_when_the_target_is_heard_as_leader(clock: VirtualClock
 
 
 @virtual_time
-async def test_who_leads_already_needs_nothing(clock: VirtualClock) -> None:
+async def test_transfer_to_the_current_leader_is_a_no_op(clock: VirtualClock) -> None:
     script = Script()
     script.hear(2, Heartbeat(Ballot(1, 1, 2), 1, 0))
     script.turn()
@@ -47,7 +47,7 @@ async def test_who_leads_already_needs_nothing(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_a_leader_that_does_not_serve_says_so(clock: VirtualClock) -> None:
+async def test_leader_that_does_not_serve_yet_reports_busy(clock: VirtualClock) -> None:
     script = Script()
     script.elect()
     assert await transfer(script.group, 2, clock, 10.0) is TransferFailure.BUSY
@@ -55,10 +55,10 @@ async def test_a_leader_that_does_not_serve_says_so(clock: VirtualClock) -> None
 
 
 @virtual_time
-async def test_a_target_that_does_not_answer_is_given_up_at_the_deadline(clock: VirtualClock) -> None:
+async def test_transfer_to_a_silent_target_times_out_at_the_deadline(clock: VirtualClock) -> None:
     script = leading()
     failure = await transfer(script.group, 3, clock, 2.0)
-    assert failure is TransferFailure.UNCONFIRMED, "the replica has taken no turn, so its attempt is still in progress"
+    assert failure is TransferFailure.UNCONFIRMED, "the replica was not stepped, so its attempt is still in progress"
     assert clock.now() == 2.0
     assert script.group.leads
 
@@ -87,7 +87,7 @@ async def test_handing_over_tries_the_others_in_turn(clock: VirtualClock) -> Non
 
 
 @virtual_time
-async def test_who_does_not_lead_or_is_alone_has_nothing_to_hand_over(clock: VirtualClock) -> None:
+async def test_hand_over_is_a_no_op_for_a_follower_or_a_sole_replica(clock: VirtualClock) -> None:
     await hand_over(Script().group, clock)
     alone = Script(new_group(members=1))
     alone.now = alone.group.deadline
@@ -99,7 +99,7 @@ async def test_who_does_not_lead_or_is_alone_has_nothing_to_hand_over(clock: Vir
 
 
 @virtual_time
-async def test_work_in_time_is_done_and_its_error_is_raised(clock: VirtualClock) -> None:
+async def test_within_completes_timely_work_and_raises_its_error(clock: VirtualClock) -> None:
     async def fail() -> None:
         raise KeyError("why")
 
@@ -123,7 +123,7 @@ async def test_work_that_takes_too_long_is_cancelled(clock: VirtualClock) -> Non
 
 
 @virtual_time
-async def test_who_is_cancelled_while_waiting_takes_the_work_along(clock: VirtualClock) -> None:
+async def test_cancelling_within_also_cancels_the_work(clock: VirtualClock) -> None:
     ended: list[float] = []
 
     async def work() -> None:

@@ -1,4 +1,4 @@
-"""A driver of one group, running over fakes that write down what it does."""
+"""A running driver of one group, over fakes that record its actions."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from tests.shard.script import new_group, peer
 T = TypeVar("T")
 
 LEADER = Ballot(1, 5, 2)
-"""Of replica 2, on n2."""
+"""The ballot of replica 2, on n2."""
 
 
 class RecordingLog:
-    """Notes every call; `flush` fails on demand."""
+    """A log that records every call. `flush` fails on demand."""
 
     def __init__(self, done: list[str]) -> None:
         self._done = done
@@ -57,8 +57,8 @@ class RecordingLog:
         self._done.append(f"truncate {base}")
 
 
-class HostedHere:
-    """A group with a flusher; notes what the driver hands over of snapshots."""
+class RecordingHostedGroup:
+    """A hosted group with a flusher, which records the snapshot operations that the driver requests."""
 
     def __init__(self, group: Group, flusher: Flusher, done: list[str]) -> None:
         self.group = group
@@ -76,7 +76,7 @@ class HostedHere:
 
 
 class HeldRunner:
-    """Work ends when the test says so."""
+    """A runner whose work completes only while its gate is open."""
 
     def __init__(self, done: list[str]) -> None:
         self._done = done
@@ -94,7 +94,7 @@ class HeldRunner:
 
 
 class RecordingTransport:
-    """Notes what is sent, decoded."""
+    """A transport that decodes and records the messages that are sent."""
 
     def __init__(self, done: list[str]) -> None:
         self._done = done
@@ -110,7 +110,7 @@ class RecordingTransport:
 
 
 class Turner:
-    """A driver of one group on n1, running."""
+    """A running driver of one or more groups on n1."""
 
     def __init__(self, clock: VirtualClock, *groups: Group) -> None:
         self.clock = clock
@@ -126,7 +126,7 @@ class Turner:
             host.on_wake, host.on_reroute = partial(self.driver.wake, group), self.rerouted.append
             host.on_send = partial(self.driver.send, group)
             flusher = Flusher(group.applier, DictBase(), self.runner, clock, 1000.0, 1000)
-            self.driver.add(HostedHere(group, flusher, self.done))
+            self.driver.add(RecordingHostedGroup(group, flusher, self.done))
         self.task = asyncio.create_task(self.driver.run())
 
     @property
@@ -135,16 +135,16 @@ class Turner:
 
     @property
     def turns(self) -> int:
-        """How many have ended."""
+        """The number of completed iterations."""
         return sum(self.driver.iteration_seconds.counts)
 
     @property
     def ballot(self) -> Ballot:
-        """What the first group's replica has promised."""
+        """The ballot that the first group's replica has promised."""
         return self.group.replica.ballot
 
     async def accepted(self, sender: int, slot: int) -> None:
-        """A vote of 2 or 3 for what the replica proposed."""
+        """Deliver the vote of replica `sender` for the proposal in `slot`."""
         await self.hear(sender, m.Accepted(self.ballot, (slot,)))
 
     async def hear(self, sender: int, *messages: m.Message, group: int = 1) -> None:
@@ -152,13 +152,13 @@ class Turner:
         await turns()
 
     async def follow(self, *payloads: bytes) -> None:
-        """2 leads and proposes."""
+        """Make replica 2 propose these payloads as the leader."""
         first = self.group.replica.decided_through + 1
         entries = tuple(Entry(slot, LEADER, payload) for slot, payload in enumerate(payloads, first))
         await self.hear(2, m.Accept(LEADER, entries, 0))
 
     async def lead(self) -> None:
-        """Be elected and serve."""
+        """Elect the replica, and decide its barrier."""
         await self.clock.sleep(self.group.replica.config.election_timeout_s * 2)
         await self.hear(2, m.PrePromise(Ballot(1, 1, 1), True, self.ballot, 0))
         await self.hear(2, m.Promise(self.ballot, (), 0))

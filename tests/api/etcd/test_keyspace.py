@@ -1,4 +1,4 @@
-"""etcd's keys stay within their prefix, and only what was definitely not applied is retried."""
+"""etcd's keys stay within their prefix, and a write is retried only if it was definitely not applied."""
 
 from __future__ import annotations
 

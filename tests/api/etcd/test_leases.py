@@ -89,7 +89,7 @@ async def test_the_list_has_all_pages_but_no_leases_of_native_keys_and_locks(clo
 
 
 @virtual_time
-async def test_renewals_share_commands_and_are_answered_in_order_until_the_half_close(clock: VirtualClock) -> None:
+async def test_renewals_share_commands_and_get_responses_in_order_until_the_half_close(clock: VirtualClock) -> None:
     services = Services(clock)
     await services.grant(5, 1)
     await services.grant(9, -2)

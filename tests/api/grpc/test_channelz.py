@@ -1,4 +1,4 @@
-"""channelz over real gRPC: it shows the calls of the server beside it, and to nobody but this machine."""
+"""channelz over real gRPC: it reports the calls of the servers in its process, and only to local clients."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ CHANNELZ = "grpc.channelz.v1.Channelz"
 
 @asynccontextmanager
 async def channelz(*, reflection: bool = True) -> AsyncIterator[Address]:
-    """Served on a free port."""
+    """Serve channelz on a free port, and yield its address."""
     server, address = channelz_server(Limits(), Address(LOOPBACK, 0), reflection=reflection)
     await server.start()
     try:
@@ -36,13 +36,13 @@ async def channelz(*, reflection: bool = True) -> AsyncIterator[Address]:
 
 
 async def calls_started(address: Address) -> dict[int, int]:
-    """What channelz shows of each server of this process, by its id there."""
+    """Return the number of calls that each server of this process has started, by its channelz id."""
     async with grpc.aio.insecure_channel(str(address)) as channel:
-        answer = await ChannelzStub(channel).GetServers(GetServersRequest())
-    return {server.ref.server_id: server.data.calls_started for server in answer.server}
+        response = await ChannelzStub(channel).GetServers(GetServersRequest())
+    return {server.ref.server_id: server.data.calls_started for server in response.server}
 
 
-def test_it_shows_the_calls_of_a_server_beside_it() -> None:
+def test_channelz_reports_the_calls_of_another_server_in_the_process() -> None:
     async def main() -> None:
         async with channelz() as address:
             before = await calls_started(address)
@@ -56,7 +56,7 @@ def test_it_shows_the_calls_of_a_server_beside_it() -> None:
 
 
 @pytest.mark.long
-def test_grpcurl_needs_no_proto_files_for_it() -> None:
+def test_grpcurl_needs_no_proto_files_for_channelz() -> None:
     async def main() -> None:
         async with channelz() as address:
             assert CHANNELZ in (await grpcurl(str(address), "list")).split()
@@ -66,7 +66,7 @@ def test_grpcurl_needs_no_proto_files_for_it() -> None:
     asyncio.run(main())
 
 
-def test_a_server_that_is_not_there_is_not_found() -> None:
+def test_unknown_server_id_returns_not_found() -> None:
     async def main() -> None:
         async with channelz(reflection=False) as address, grpc.aio.insecure_channel(str(address)) as channel:
             with pytest.raises(grpc.aio.AioRpcError) as caught:
@@ -76,7 +76,7 @@ def test_a_server_that_is_not_there_is_not_found() -> None:
     asyncio.run(main())
 
 
-def test_no_other_address_of_this_machine_leads_to_it() -> None:
+def test_channelz_is_unreachable_on_other_local_addresses() -> None:
     async def main() -> None:
         async with channelz() as address:
             with pytest.raises(ConnectionRefusedError):
@@ -85,7 +85,7 @@ def test_no_other_address_of_this_machine_leads_to_it() -> None:
     asyncio.run(main())
 
 
-def test_the_port_of_clients_does_not_serve_it() -> None:
+def test_client_port_does_not_serve_channelz() -> None:
     async def main() -> None:
         async with serving(add_all) as node, grpc.aio.insecure_channel(node) as channel:
             with pytest.raises(grpc.aio.AioRpcError) as caught:
@@ -95,7 +95,7 @@ def test_the_port_of_clients_does_not_serve_it() -> None:
     asyncio.run(main())
 
 
-def test_a_port_in_use_is_named_with_the_setting() -> None:
+def test_port_in_use_error_names_the_setting() -> None:
     async def main() -> None:
         async with channelz() as address:
             with pytest.raises(PortTaken, match="set listen_channelz"):

@@ -1,4 +1,4 @@
-"""Streams that grow old: asked to retire, served meanwhile, cut where they stay."""
+"""An old stream is asked to retire, is served during the grace period, and is terminated if it stays open."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from tests.client.virtual_time import VirtualClock, virtual_time
 from tests.shard.asking import local_get, put
 
 AGING = Limits(connection_age_ms=10_000, connection_age_grace_ms=5_000, default_timeout_ms=60_000)
-ASKED_BY_S, CUT_BY_S = 12.0, 17.0
+ASKED_BY_S, TERMINATED_BY_S = 12.0, 17.0
 
 
 @virtual_time
-async def test_an_old_stream_is_asked_once_to_retire_and_serves_on(clock: VirtualClock) -> None:
+async def test_old_stream_is_asked_once_to_retire_and_keeps_serving(clock: VirtualClock) -> None:
     entrance = leading(clock)
     stream = Stream(entrance, exchange_service(entrance, AGING))
     await clock.sleep(10.0)
@@ -33,24 +33,24 @@ async def test_an_old_stream_is_asked_once_to_retire_and_serves_on(clock: Virtua
 
 
 @virtual_time
-async def test_a_client_that_does_not_leave_is_cut_after_the_grace(clock: VirtualClock) -> None:
+async def test_stream_is_terminated_after_the_grace_period(clock: VirtualClock) -> None:
     entrance = leading(clock)
     service = exchange_service(entrance, AGING)
     stream = Stream(entrance, service)
     await clock.sleep(ASKED_BY_S)
     await stream.send(put())
     assert not stream.task.done()
-    await clock.sleep(CUT_BY_S - ASKED_BY_S)
+    await clock.sleep(TERMINATED_BY_S - ASKED_BY_S)
     assert stream.status is not None
     assert stream.status[0] is grpc.StatusCode.DEADLINE_EXCEEDED
     assert "connection_age_grace_ms (5000 ms)" in stream.status[1]
-    assert not stream.detail.surely_not_done, "nobody knows what becomes of the put"
+    assert not stream.detail.surely_not_done, "the outcome of the put is unknown"
     assert (service.streams, service.streams_cut, entrance.gateway.in_flight) == (0, 1, 0)
     await asyncio.gather(stream.task, return_exceptions=True)
 
 
 @virtual_time
-async def test_streams_retire_at_various_ages(clock: VirtualClock) -> None:
+async def test_retirement_age_of_streams_has_jitter(clock: VirtualClock) -> None:
     entrance = leading(clock)
     service = exchange_service(entrance, AGING)
     streams = [Stream(entrance, service) for _ in range(100)]

@@ -1,4 +1,4 @@
-"""Status codes under the names that Go's servers give them."""
+"""Status codes have the names that Go's gRPC servers use."""
 
 from __future__ import annotations
 
@@ -16,5 +16,5 @@ def test_codes_have_names(code: int, name: str) -> None:
     assert code_name(code) == name
 
 
-def test_every_code_has_a_name_of_its_own() -> None:
+def test_every_code_has_a_unique_name() -> None:
     assert len({code_name(code.value[0]) for code in grpc.StatusCode}) == len(grpc.StatusCode)

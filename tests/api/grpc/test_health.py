@@ -1,4 +1,4 @@
-"""Health: what is told of nodes, services and shards, and to whom it is told when it changes."""
+"""The health service: the status of nodes, services and shards, and the notification of watchers."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ def statuses(health: Health) -> dict[str, int]:
     return {name: health.status(name) for name in (NODE, KV, "shard-0", "shard-1")}
 
 
-def test_before_the_node_serves_it_has_no_shards_and_is_not_serving() -> None:
+def test_starting_node_has_no_shards_and_is_not_serving() -> None:
     health = Health([KV])
     assert statuses(health) == {NODE: NOT_SERVING, KV: NOT_SERVING, "shard-0": UNKNOWN, "shard-1": UNKNOWN}
 
 
 @pytest.mark.parametrize("node", ["n1", "n2"], ids=["leader", "follower"])
-def test_whoever_reaches_a_quorum_serves(node: str) -> None:
+def test_node_that_reaches_a_quorum_is_serving(node: str) -> None:
     cluster, health = Cluster(), Health([KV])
     health.serve(hosting(cluster.nodes[node]).table)
     assert set(statuses(health).values()) == {NOT_SERVING}
@@ -39,7 +39,7 @@ def test_whoever_reaches_a_quorum_serves(node: str) -> None:
 
 
 @pytest.mark.parametrize("node", ["n1", "n2"], ids=["leader", "follower"])
-def test_whoever_is_cut_off_stops_serving_within_two_election_timeouts(node: str) -> None:
+def test_partitioned_node_stops_serving_within_two_election_timeouts(node: str) -> None:
     cluster, health = Cluster(), Health([KV])
     health.serve(hosting(cluster.nodes[node]).table)
     cluster.elect("n1")
@@ -48,10 +48,10 @@ def test_whoever_is_cut_off_stops_serving_within_two_election_timeouts(node: str
     assert set(statuses(health).values()) == {NOT_SERVING}
 
 
-def test_a_shard_without_quorum_does_not_take_the_node_with_it() -> None:
+def test_shard_without_a_quorum_does_not_make_the_node_unhealthy() -> None:
     cluster, health = Cluster(), Health([KV])
     cluster.elect("n1")
-    alone = Cluster().nodes["n1"][1]  # has elected nobody
+    alone = Cluster().nodes["n1"][1]  # This replica has no leader.
     health.serve(hosting({0: cluster.nodes["n1"][0], 1: alone}).table)
     assert statuses(health) == {NODE: SERVING, KV: SERVING, "shard-0": SERVING, "shard-1": NOT_SERVING}
 
@@ -66,7 +66,7 @@ def test_a_node_with_a_broken_link_is_not_serving_although_its_shards_are() -> N
     assert set(statuses(health).values()) == {SERVING}
 
 
-def test_a_node_that_retires_serves_nothing() -> None:
+def test_retiring_node_is_not_serving() -> None:
     cluster, health = Cluster(), Health([KV])
     cluster.elect("n1")
     health.serve(hosting(cluster.nodes["n1"]).table)
@@ -83,7 +83,7 @@ async def client(health: Health) -> AsyncIterator[HealthStub]:
         yield HealthStub(channel)
 
 
-def test_check_answers_the_status_and_names_what_there_is_where_it_knows_no_such_name() -> None:
+def test_check_returns_the_status_or_lists_the_known_services() -> None:
     async def main() -> None:
         health = Health([KV])
         health.serve(hosting(Cluster().nodes["n1"]).table)
@@ -100,7 +100,7 @@ def test_check_answers_the_status_and_names_what_there_is_where_it_knows_no_such
     asyncio.run(main())
 
 
-def test_watch_tells_the_status_now_and_each_change() -> None:
+def test_watch_reports_the_current_status_and_each_change() -> None:
     async def main() -> None:
         cluster, health = Cluster(), Health([KV])
         health.serve(hosting(cluster.nodes["n1"]).table)
@@ -109,7 +109,7 @@ def test_watch_tells_the_status_now_and_each_change() -> None:
             assert (await watch.read()).status == NOT_SERVING
             cluster.elect("n1")
             assert (await watch.read()).status == SERVING
-            cluster.elect("n2")  # another leader, but no other status
+            cluster.elect("n2")  # The leader changes, but the status does not.
             health.retire()
             assert (await watch.read()).status == NOT_SERVING
             watch.cancel()
@@ -130,8 +130,8 @@ def test_a_shard_that_is_not_known_yet_can_be_watched() -> None:
     asyncio.run(main())
 
 
-def test_the_end_of_one_watch_leaves_the_others() -> None:
-    """With grpcio-health-checking's own servicer the second one would wait for ever."""
+def test_cancelling_one_watch_does_not_affect_others() -> None:
+    """With the servicer of grpcio-health-checking, the second watch would wait forever."""
 
     async def main() -> None:
         cluster, health = Cluster(), Health([KV])

@@ -1,4 +1,4 @@
-"""RPCs are counted by how they ended, whatever their shape; methods that do not exist leave no trace."""
+"""RPCs of every kind are counted by their final status. Calls of unknown methods are not counted."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ OK, CANCELLED, UNKNOWN, DEADLINE_EXCEEDED, NOT_FOUND = 0, 1, 2, 4, 5
 
 
 class Service:
-    """Each method takes what to do as its (first) request. `ended` is set when a handler is over."""
+    """A service whose methods perform the action named in their request. `ended` is set when a handler exits."""
 
     def __init__(self) -> None:
         self.clock = ManualClock()
@@ -42,7 +42,7 @@ class Service:
     async def writer(self, request: bytes, context: Context) -> None:
         await context.write(await self.unary(request, context))
 
-    async def gatherer(self, requests: AsyncIterator[bytes], context: Context) -> bytes:
+    async def collector(self, requests: AsyncIterator[bytes], context: Context) -> bytes:
         return b"".join([await self.unary(request, context) async for request in requests])
 
     async def reader(self, _: Any, context: Context) -> None:
@@ -54,7 +54,7 @@ class Service:
         if request == b"abort":
             await context.abort(grpc.StatusCode.NOT_FOUND, "no such thing")
         if request == b"raise":
-            raise ValueError("as told")
+            raise ValueError("injected failure")
         if request == b"wait":
             await asyncio.Event().wait()
 
@@ -63,7 +63,7 @@ class Service:
             "Unary": grpc.unary_unary_rpc_method_handler(self.unary),
             "Generator": grpc.unary_stream_rpc_method_handler(self.generator),
             "Writer": grpc.unary_stream_rpc_method_handler(self.writer),
-            "Gatherer": grpc.stream_unary_rpc_method_handler(self.gatherer),
+            "Gatherer": grpc.stream_unary_rpc_method_handler(self.collector),
             "Reader": grpc.stream_stream_rpc_method_handler(self.reader),
         }
         return grpc.method_handlers_generic_handler("test.Service", methods)
@@ -79,7 +79,7 @@ KINDS = {
 
 
 def begin(channel: grpc.aio.Channel, method: str, request: bytes, timeout: float | None = None) -> Any:
-    """Call it."""
+    """Start a call of `method`."""
     kind = KINDS[method]
     of_kind: dict[str, Any] = {
         "unary": channel.unary_unary,
@@ -92,7 +92,7 @@ def begin(channel: grpc.aio.Channel, method: str, request: bytes, timeout: float
 
 
 async def finish(call: Any) -> None:
-    """Until the client knows how it ended."""
+    """Wait until the client has the final status of the call."""
     with suppress(grpc.aio.AioRpcError, asyncio.CancelledError):
         if hasattr(call, "read"):
             while await call.read() is not grpc.aio.EOF:
@@ -102,7 +102,7 @@ async def finish(call: Any) -> None:
 
 
 def counted(test: Callable[[grpc.aio.Channel, Service], Awaitable[None]]) -> dict[str, MethodStats]:
-    """What is counted in the course of a test, by method, once the server has stopped."""
+    """Run a test, stop the server, and return the statistics by method."""
     service = Service()
 
     def add(server: grpc.aio.Server) -> None:
@@ -121,7 +121,7 @@ def counted(test: Callable[[grpc.aio.Channel, Service], Awaitable[None]]) -> dic
 
 @pytest.mark.parametrize("method", KINDS)
 @pytest.mark.parametrize(("request_", "code"), [(b"", OK), (b"abort", NOT_FOUND), (b"raise", UNKNOWN)])
-def test_an_rpc_is_counted_with_the_status_it_ended_with(method: str, request_: bytes, code: int) -> None:
+def test_rpc_is_counted_with_its_final_status(method: str, request_: bytes, code: int) -> None:
     async def test(channel: grpc.aio.Channel, service: Service) -> None:
         await finish(begin(channel, method, request_))
 
@@ -131,7 +131,7 @@ def test_an_rpc_is_counted_with_the_status_it_ended_with(method: str, request_: 
 
 
 @pytest.mark.parametrize("method", KINDS)
-def test_an_rpc_that_the_client_gives_up_is_cancelled(method: str) -> None:
+def test_rpc_that_the_client_cancels_is_counted_as_cancelled(method: str) -> None:
     async def test(channel: grpc.aio.Channel, service: Service) -> None:
         call = begin(channel, method, b"wait", timeout=60)
         await service.entered.wait()
@@ -141,8 +141,8 @@ def test_an_rpc_that_the_client_gives_up_is_cancelled(method: str) -> None:
     assert counted(test)[method].handled == {CANCELLED: 1}
 
 
-def test_a_stream_that_is_given_up_while_its_handler_reads_is_cancelled() -> None:
-    """What the handler reads then is the end, as of a client that has no more to say."""
+def test_stream_cancelled_during_a_read_is_counted_as_cancelled() -> None:
+    """The handler reads EOF in this case, as it does after a half-close."""
 
     async def test(channel: grpc.aio.Channel, service: Service) -> None:
         call = channel.stream_stream("/test.Service/Reader")()
@@ -154,7 +154,7 @@ def test_a_stream_that_is_given_up_while_its_handler_reads_is_cancelled() -> Non
 
 
 @pytest.mark.parametrize("method", ["Unary", "Reader"])
-def test_an_rpc_whose_deadline_passes_has_exceeded_it(method: str) -> None:
+def test_rpc_that_times_out_is_counted_as_deadline_exceeded(method: str) -> None:
     async def test(channel: grpc.aio.Channel, service: Service) -> None:
         await finish(begin(channel, method, b"wait", timeout=0.5))
         await service.ended.wait()
@@ -162,7 +162,7 @@ def test_an_rpc_whose_deadline_passes_has_exceeded_it(method: str) -> None:
     assert counted(test)[method].handled == {DEADLINE_EXCEEDED: 1}
 
 
-def test_an_rpc_under_way_is_started_and_not_handled() -> None:
+def test_rpc_in_flight_is_counted_as_started_but_not_handled() -> None:
     async def test(channel: grpc.aio.Channel, service: Service) -> None:
         call = begin(channel, "Unary", b"wait")
         await service.entered.wait()
@@ -173,7 +173,7 @@ def test_an_rpc_under_way_is_started_and_not_handled() -> None:
     assert counted(test)["Unary"].handled == {CANCELLED: 1}
 
 
-def test_methods_that_do_not_exist_leave_no_trace() -> None:
+def test_unknown_methods_are_not_counted() -> None:
     async def test(channel: grpc.aio.Channel, service: Service) -> None:
         for number in range(3):
             guessed: Any = channel.unary_unary(f"/test.Service/Guess{number}")

@@ -1,4 +1,4 @@
-"""What nodes report is what balancers of gRPC go by, in whichever way it reaches them."""
+"""gRPC's load balancers use the nodes' load reports, whether these arrive in trailers or out of band."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.api.serving import serving
 UTILIZATIONS = (0.9, 0.1, 0.3)
 METHOD = "/test.Service/Echo"
 SETTLED = 20
-"""Rounds of calls in a row: a channel learns the weights of its nodes one after the other."""
+"""The required number of consecutive weighted rounds, because a channel learns the nodes' weights one at a time."""
 
 
 async def _echo(request: bytes, context: object) -> bytes:
@@ -38,12 +38,12 @@ def adding(load: SteadyLoad) -> Callable[[grpc.aio.Server], None]:
 
 
 async def shares(config: dict[str, object], calls: int = 600) -> list[float]:
-    """Of three nodes, as busy as `UTILIZATIONS` say, when a channel picks by its own policy."""
-    counting = [RpcStats() for _ in UTILIZATIONS]
+    """Return the share of calls that gRPC's own policy sends to each of three nodes with the `UTILIZATIONS`."""
+    stats = [RpcStats() for _ in UTILIZATIONS]
     async with AsyncExitStack() as stack:
         addresses = [
             await stack.enter_async_context(serving(adding(SteadyLoad(utilization)), counter, SteadyLoad(utilization)))
-            for utilization, counter in zip(UTILIZATIONS, counting, strict=True)
+            for utilization, counter in zip(UTILIZATIONS, stats, strict=True)
         ]
         options = [("grpc.service_config", json.dumps({"loadBalancingConfig": [{"weighted_round_robin": config}]}))]
         channel = await stack.enter_async_context(
@@ -52,19 +52,19 @@ async def shares(config: dict[str, object], calls: int = 600) -> list[float]:
         echo = channel.unary_unary(METHOD)
 
         def found() -> list[int]:
-            return [each[METHOD].started if METHOD in each else 0 for each in counting]
+            return [each[METHOD].started if METHOD in each else 0 for each in stats]
 
         def settled(before: list[int]) -> bool:
-            """Whether the channel goes by weights: by turns each would get as much as the others."""
+            """Return whether the channel uses the weights. Round robin would give each node the same share."""
             counts = [now - then for now, then in zip(found(), before, strict=True)]
             return counts[1] > 2 * counts[0]
 
-        weighed = 0
+        weighted_rounds = 0
         for _ in range(2000):
             before = found()
             await asyncio.gather(*(echo(b"") for _ in range(30)))
-            weighed = weighed + 1 if settled(before) else 0
-            if weighed == SETTLED:
+            weighted_rounds = weighted_rounds + 1 if settled(before) else 0
+            if weighted_rounds == SETTLED:
                 break
         before = found()
         for _ in range(calls // 30):
@@ -83,7 +83,7 @@ def test_grpcs_own_policy_weighs_nodes_by_their_reports(config: dict[str, object
     assert found == pytest.approx([each / sum(expected) for each in expected], abs=0.03)
 
 
-def test_reports_are_streamed_as_often_as_is_wanted() -> None:
+def test_reports_are_streamed_at_the_requested_interval() -> None:
     async def scenario() -> None:
         load, request = SteadyLoad(0.25), LoadReportRequest()
         request.report_interval.FromMilliseconds(100)
@@ -100,7 +100,7 @@ def test_each_report_is_in_the_trailers_of_a_bounded_number_of_calls():
     load = SteadyLoad()
     trailers = Trailers(load)
     for load.number, load.utilization in ((1, 0.25), (2, 0.5)):
-        told = []
+        sent = []
         for _ in range(2 * TRAILERS_MAX):
-            trailers.add_to(SimpleNamespace(set_trailing_metadata=told.extend))
-        assert told == [(TRAILER, load.report())] * TRAILERS_MAX
+            trailers.add_to(SimpleNamespace(set_trailing_metadata=sent.extend))
+        assert sent == [(TRAILER, load.report())] * TRAILERS_MAX

@@ -1,4 +1,4 @@
-"""Bytes that are no request are refused by name, and leave no traceback."""
+"""A malformed request is rejected with the name of the expected message, and logs no traceback."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.api.serving import serving
 GARBAGE = b"\xff\xff\xff"
 
 
-def test_malformed_requests_are_refused_by_name(caplog: pytest.LogCaptureFixture) -> None:
+def test_malformed_requests_are_rejected_with_the_expected_message_type(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         clock = BootClock()
         gateway = Gateway(node="n1", limits=Limits(), clock=clock)
@@ -41,10 +41,10 @@ def test_malformed_requests_are_refused_by_name(caplog: pytest.LogCaptureFixture
                 ("/ostraka.v1.Exchange/Exchange", "ostraka.v1.ExchangeRequest"),
             ):
                 call: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(method)
-                with pytest.raises(grpc.aio.AioRpcError) as refused:
+                with pytest.raises(grpc.aio.AioRpcError) as rejected:
                     await call(GARBAGE)
-                assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT, method
-                assert expected in (refused.value.details() or "")
+                assert rejected.value.code() is grpc.StatusCode.INVALID_ARGUMENT, method
+                assert expected in (rejected.value.details() or "")
 
     with caplog.at_level(logging.DEBUG):
         asyncio.run(main())

@@ -1,4 +1,4 @@
-"""Reflection, v1alpha by the real grpcurl, v1 by a client that knows nothing but what the server tells."""
+"""Reflection: v1alpha is tested with the real grpcurl, and v1 with a client that uses only the server's descriptors."""
 
 from __future__ import annotations
 
@@ -78,26 +78,26 @@ def test_grpcurl_lists_describes_and_calls_without_proto_files() -> None:
 
 
 class V1Client:
-    """Speaks v1 with messages made from the descriptors that the server gives of v1 itself."""
+    """A v1 client whose messages are built from the descriptors that the server returns for v1 itself."""
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self._channel = channel
 
-    async def ask(self, request: Any, response: type[Any] = v1alpha.ServerReflectionResponse) -> Any:
+    async def call(self, request: Any, response: type[Any] = v1alpha.ServerReflectionResponse) -> Any:
         rpc: grpc.aio.StreamStreamMultiCallable[Any, Any] = self._channel.stream_stream(
             f"/{V1}/ServerReflectionInfo",
             request_serializer=lambda message: message if isinstance(message, bytes) else message.SerializeToString(),
             response_deserializer=response.FromString,
         )
-        (answer,) = [each async for each in rpc(iter([request]))]
-        return answer
+        (result,) = [each async for each in rpc(iter([request]))]
+        return result
 
     async def files_of(self, symbol: str) -> list[FileDescriptorProto]:
-        answer = await self.ask(v1alpha.ServerReflectionRequest(file_containing_symbol=symbol))
-        return [FileDescriptorProto.FromString(file) for file in answer.file_descriptor_response.file_descriptor_proto]
+        result = await self.call(v1alpha.ServerReflectionRequest(file_containing_symbol=symbol))
+        return [FileDescriptorProto.FromString(file) for file in result.file_descriptor_response.file_descriptor_proto]
 
     async def messages(self) -> tuple[type[Any], type[Any]]:
-        """Request and response of the v1 service, as it describes itself."""
+        """Return the request and response classes of the v1 service, built from its own descriptors."""
         pool = DescriptorPool()
         for file in await self.files_of(V1):
             pool.Add(file)
@@ -111,22 +111,22 @@ def test_v1_describes_itself_and_lists_the_services() -> None:
             client = V1Client(channel)
             request, response = await client.messages()
             assert request.DESCRIPTOR.full_name == "grpc.reflection.v1.ServerReflectionRequest"
-            answer = await client.ask(request(list_services=""), response)
-            assert {service.name for service in answer.list_services_response.service} == LISTED
+            result = await client.call(request(list_services=""), response)
+            assert {service.name for service in result.list_services_response.service} == LISTED
 
     asyncio.run(main())
 
 
-def test_a_request_that_is_none_is_answered_with_an_error() -> None:
+def test_malformed_request_gets_an_error_response() -> None:
     async def main() -> None:
         async with serving(add_all) as address, grpc.aio.insecure_channel(address) as channel:
-            answer = await V1Client(channel).ask(b"\xff\xff")
-            assert answer.error_response.error_code == grpc.StatusCode.INVALID_ARGUMENT.value[0]
+            result = await V1Client(channel).call(b"\xff\xff")
+            assert result.error_response.error_code == grpc.StatusCode.INVALID_ARGUMENT.value[0]
 
     asyncio.run(main())
 
 
-def test_a_file_comes_with_all_that_it_imports() -> None:
+def test_file_is_returned_with_all_its_imports() -> None:
     async def main() -> None:
         async with serving(add_all) as address, grpc.aio.insecure_channel(address) as channel:
             files = {file.name: file for file in await V1Client(channel).files_of("ostraka.v1.KV")}
@@ -137,12 +137,12 @@ def test_a_file_comes_with_all_that_it_imports() -> None:
 
 
 @pytest.mark.parametrize("symbol", ["ostraka_server.wire.Entry", "google.protobuf.FileDescriptorProto", "nothing"])
-def test_what_is_not_served_is_not_shown(symbol: str) -> None:
+def test_symbols_of_unserved_apis_are_not_exposed(symbol: str) -> None:
     async def main() -> None:
         async with serving(add_all) as address, grpc.aio.insecure_channel(address) as channel:
             request = v1alpha.ServerReflectionRequest(file_containing_symbol=symbol)
-            answer = await V1Client(channel).ask(request)
-            assert answer.error_response.error_code == grpc.StatusCode.NOT_FOUND.value[0]
+            result = await V1Client(channel).call(request)
+            assert result.error_response.error_code == grpc.StatusCode.NOT_FOUND.value[0]
 
     asyncio.run(main())
 
@@ -154,7 +154,7 @@ def test_reflection_can_be_switched_off() -> None:
             grpc.aio.insecure_channel(address) as channel,
         ):
             with pytest.raises(grpc.aio.AioRpcError) as caught:
-                await V1Client(channel).ask(v1alpha.ServerReflectionRequest(list_services=""))
+                await V1Client(channel).call(v1alpha.ServerReflectionRequest(list_services=""))
             assert caught.value.code() is grpc.StatusCode.UNIMPLEMENTED
 
     asyncio.run(main())

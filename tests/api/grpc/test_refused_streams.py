@@ -1,4 +1,4 @@
-"""What becomes of a stream while its node is full."""
+"""The behavior of a stream while its node is overloaded."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from tests.shard.asking import get, put
 
 
 @virtual_time
-async def test_a_stream_that_was_refused_is_read_again_a_little_later(clock: VirtualClock) -> None:
+async def test_reading_of_a_stream_resumes_shortly_after_an_overload_rejection(clock: VirtualClock) -> None:
     stream = Stream(leading(clock))
-    await stream.send(put(), put(), put())  # as many as the node takes
+    await stream.send(put(), put(), put())  # These calls reach the node's limit.
     await stream.send(get(), first_id=4)
     await stream.send(get(), first_id=5)
     assert list(stream.replies) == [4]

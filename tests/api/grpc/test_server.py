@@ -1,4 +1,4 @@
-"""What a client can do to the port that clients connect to: each bound of the server, shown by reaching it."""
+"""The limits of the client port. Each test reaches one limit."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 SETTINGS, PING, GOAWAY = 4, 6, 7
 MAX_CONCURRENT_STREAMS = 3
 ENHANCE_YOUR_CALM = 11
-"""RFC 9113's numbers."""
+"""These values are defined in RFC 9113."""
 
 
 class Echo:
-    """Answers with the request; "hold" only once `free` is set."""
+    """Responds with the request. The response to "hold" is delayed until `free` is set."""
 
     def __init__(self) -> None:
         self.free = asyncio.Event()
         self.begun = asyncio.Semaphore(0)
         self.clients: list[str] = []
-        """The address that each call came from, which tells its connection."""
+        """The peer address of each call, which identifies its connection."""
 
     async def echo(self, request: bytes, context: Any) -> bytes:
         self.clients.append(context.peer())
@@ -48,7 +48,7 @@ class Echo:
 
 @asynccontextmanager
 async def serving(limits: Limits) -> AsyncIterator[tuple[Address, Echo]]:
-    """A server with these limits."""
+    """Run an echo server with these limits."""
     echo = Echo()
     server = new_server(limits, echo.add_to)
     address = listen(server, Address("127.0.0.1", 0))
@@ -61,7 +61,7 @@ async def serving(limits: Limits) -> AsyncIterator[tuple[Address, Echo]]:
 
 
 def connection(address: Address) -> grpc.aio.Channel:
-    """One of its own."""
+    """Return a channel that shares its connection with no other channel."""
     return grpc.aio.insecure_channel(str(address), options=(("grpc.use_local_subchannel_pool", 1),))
 
 
@@ -73,17 +73,17 @@ def calling(
 
 
 def run(test: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], None]:
-    """As a test of its own."""
+    """Turn an async function into a test that runs on its own event loop."""
 
     @functools.wraps(test)
-    def whole() -> None:
+    def wrapper() -> None:
         asyncio.run(test())
 
-    return whole
+    return wrapper
 
 
 @run
-async def test_a_request_over_the_limit_is_refused() -> None:
+async def test_request_over_the_limit_is_rejected() -> None:
     limits = Limits()
     async with serving(limits) as (address, _), connection(address) as channel:
         assert len(await calling(channel, bytes(limits.request_bytes_max))) == limits.request_bytes_max
@@ -93,7 +93,7 @@ async def test_a_request_over_the_limit_is_refused() -> None:
 
 
 @run
-async def test_metadata_over_the_limit_is_refused() -> None:
+async def test_metadata_over_the_limit_is_rejected() -> None:
     async with serving(Limits()) as (address, _), connection(address) as channel:
         assert await calling(channel, metadata=[("k", "v" * (METADATA_BYTES_MAX - 1024))]) == b""
         call = calling(channel, metadata=[("k", "v" * METADATA_BYTES_MAX)])
@@ -102,19 +102,19 @@ async def test_metadata_over_the_limit_is_refused() -> None:
 
 
 @run
-async def test_rpcs_over_the_limit_are_refused() -> None:
+async def test_rpcs_over_the_limit_are_rejected() -> None:
     async with serving(Limits(rpcs_max=3, streams_max=1)) as (address, echo), connection(address) as channel:
         held = [calling(channel, b"hold") for _ in range(3)]
         for _ in held:
             await echo.begun.acquire()
-        for _ in range(5):  # each is refused, however many were
-            refused = calling(channel)
-            assert await refused.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
-            assert "rpcs_max (3)" in await refused.details()
+        for _ in range(5):  # Earlier rejections do not free any capacity.
+            rejected = calling(channel)
+            assert await rejected.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+            assert "rpcs_max (3)" in await rejected.details()
         echo.free.set()
         assert [await call for call in held] == [b"hold"] * 3
         while await calling(channel).code() is not grpc.StatusCode.OK:
-            pass  # the server learns of their ends a little later
+            pass  # The server notices slightly later that the RPCs have ended.
 
 
 @run
@@ -126,11 +126,11 @@ async def test_connections_over_the_limit_are_closed() -> None:
             assert (await read_frame(reader))[0] == SETTINGS
             async with connection(address) as third:
                 assert await calling(third).code() is grpc.StatusCode.UNAVAILABLE
-        assert await calling(channel) == b"", "those that were there are not disturbed"
+        assert await calling(channel) == b"", "existing connections are not affected"
 
 
 @run
-async def test_a_client_is_told_how_many_streams_a_connection_may_have() -> None:
+async def test_server_announces_the_stream_limit_of_a_connection() -> None:
     limits = Limits(streams_per_connection_max=77)
     async with serving(limits) as (address, _), raw_connection(address) as (reader, writer):
         writer.write(PREFACE + frame(SETTINGS))
@@ -139,18 +139,18 @@ async def test_a_client_is_told_how_many_streams_a_connection_may_have() -> None
         assert dict(struct.iter_unpack(">HI", payload))[MAX_CONCURRENT_STREAMS] == 77
 
 
-def test_a_connection_that_says_nothing_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_silent_connection_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     @run
     async def check() -> None:
         async with serving(Limits()) as (address, _), raw_connection(address) as (reader, _):
-            await reader.read()  # its end
+            await reader.read()  # This returns when the server closes the connection.
 
     monkeypatch.setattr(module, "HANDSHAKE_TIMEOUT_MS", 100)
     check()
 
 
 @run
-async def test_an_idle_connection_is_closed_and_made_again_when_needed() -> None:
+async def test_idle_connection_is_closed_and_reopened_on_demand() -> None:
     async with serving(Limits(connection_idle_ms=100)) as (address, _), connection(address) as channel:
         assert await calling(channel) == b""
         state = channel.get_state()
@@ -161,7 +161,7 @@ async def test_an_idle_connection_is_closed_and_made_again_when_needed() -> None
 
 
 @run
-async def test_an_old_connection_takes_no_more_rpcs_and_ends_those_that_it_has() -> None:
+async def test_old_connection_accepts_no_new_rpcs_and_completes_those_in_flight() -> None:
     async with serving(Limits(connection_age_ms=100)) as (address, echo), connection(address) as channel:
         held = calling(channel, b"hold")
         await echo.begun.acquire()
@@ -172,7 +172,7 @@ async def test_an_old_connection_takes_no_more_rpcs_and_ends_those_that_it_has()
 
 
 @run
-async def test_a_client_that_keeps_pinging_is_cut_off() -> None:
+async def test_client_that_keeps_pinging_is_disconnected() -> None:
     async with serving(Limits()) as (address, _), raw_connection(address) as (reader, writer):
         writer.write(PREFACE + frame(SETTINGS) + (PING_STRIKES_MAX + 2) * frame(PING, bytes(8)))
         kind = SETTINGS
@@ -183,7 +183,7 @@ async def test_a_client_that_keeps_pinging_is_cut_off() -> None:
 
 
 @run
-async def test_a_port_in_use_is_named_with_the_remedy() -> None:
+async def test_port_in_use_error_names_the_address_and_the_remedy() -> None:
     async with serving(Limits()) as (address, _):
         server = new_server(Limits(), Echo().add_to)
         with pytest.raises(PortTaken, match=rf"{address}.*set listen_client"):
@@ -193,7 +193,7 @@ async def test_a_port_in_use_is_named_with_the_remedy() -> None:
 
 @pytest.fixture
 def two_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The name `both` stands for two addresses of this machine, as `localhost` does where there is IPv6."""
+    """Make the name `both` resolve to two local addresses, as `localhost` does on a host with IPv6."""
     found = socket.getaddrinfo
 
     def both(host: str | None, *arguments: Any, **options: Any) -> Any:
@@ -203,7 +203,7 @@ def two_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "getaddrinfo", both)
 
 
-def test_a_server_listens_on_all_that_a_name_stands_for(two_addresses: None) -> None:
+def test_server_listens_on_all_addresses_of_a_name(two_addresses: None) -> None:
     async def test() -> None:
         server = new_server(Limits(), Echo().add_to)
         address = listen(server, Address("both", 0))
@@ -216,7 +216,7 @@ def test_a_server_listens_on_all_that_a_name_stands_for(two_addresses: None) -> 
     asyncio.run(test())
 
 
-def test_a_name_is_refused_where_one_of_its_addresses_is_taken(two_addresses: None) -> None:
+def test_listening_fails_if_one_address_of_the_name_is_in_use(two_addresses: None) -> None:
     async def test() -> None:
         with socket.create_server(("127.0.0.2", 0)) as other:
             server = new_server(Limits(), Echo().add_to)
@@ -228,7 +228,7 @@ def test_a_name_is_refused_where_one_of_its_addresses_is_taken(two_addresses: No
     asyncio.run(test())
 
 
-def test_an_address_that_is_not_this_machines_is_named() -> None:
+def test_listening_on_a_nonlocal_address_fails_with_that_address() -> None:
     async def test() -> None:
         server = new_server(Limits(), Echo().add_to)
         with pytest.raises(PortTaken, match=r"cannot listen on 192\.0\.2\.1"):
@@ -240,7 +240,7 @@ def test_an_address_that_is_not_this_machines_is_named() -> None:
 
 @asynccontextmanager
 async def raw_connection(address: Address) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
-    """For what a gRPC client would not do."""
+    """Open a TCP connection, for traffic that a gRPC client would not send."""
     reader, writer = await asyncio.open_connection(address.host, address.port)
     try:
         yield reader, writer
@@ -249,11 +249,11 @@ async def raw_connection(address: Address) -> AsyncIterator[tuple[asyncio.Stream
 
 
 def frame(kind: int, payload: bytes = b"") -> bytes:
-    """An HTTP/2 frame of the connection itself."""
+    """Return an HTTP/2 frame for stream 0, which is the connection itself."""
     return len(payload).to_bytes(3, "big") + bytes((kind, 0)) + bytes(4) + payload
 
 
 async def read_frame(reader: asyncio.StreamReader) -> tuple[int, bytes]:
-    """The next frame's kind and payload."""
+    """Return the type and payload of the next frame."""
     header = await reader.readexactly(9)
     return header[3], await reader.readexactly(int.from_bytes(header[:3], "big"))

@@ -1,4 +1,4 @@
-"""What /metrics, /healthz and /readyz say."""
+"""The responses of /metrics, /healthz and /readyz."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ def page(gateway: Gateway, path: str) -> Page:
 
 
 def missing(gateway: Gateway) -> list[str]:
-    """What /readyz says is missing, its parts in agreement."""
-    answer = page(gateway, "/readyz")
-    document = json.loads(answer.body)
-    assert answer.content_type == "application/json"
-    assert document["ready"] == (answer.status is HTTPStatus.OK) == (not document["missing"])
+    """Return the problems that /readyz reports, after checking that its status and body agree."""
+    response = page(gateway, "/readyz")
+    document = json.loads(response.body)
+    assert response.content_type == "application/json"
+    assert document["ready"] == (response.status is HTTPStatus.OK) == (not document["missing"])
     lacking: list[str] = document["missing"]
     return lacking
 
@@ -62,14 +62,14 @@ def test_a_node_that_is_being_stopped_is_not_ready() -> None:
     assert missing(gateway) == ["node n1 is shutting down: send the request to another node"]
 
 
-def test_a_node_that_answers_is_alive_even_if_it_is_not_ready() -> None:
-    answer = page(Cluster().gateway("n1"), "/healthz")
-    assert (answer.status, json.loads(answer.body)) == (HTTPStatus.OK, {"alive": True})
+def test_responding_node_is_alive_even_if_it_is_not_ready() -> None:
+    response = page(Cluster().gateway("n1"), "/healthz")
+    assert (response.status, json.loads(response.body)) == (HTTPStatus.OK, {"alive": True})
 
 
-def test_metrics_say_which_format_they_are() -> None:
-    answer = page(Cluster().gateway("n1"), "/metrics")
-    assert answer == Page(HTTPStatus.OK, "text/plain; version=0.0.4; charset=utf-8", b"up 1\n")
+def test_metrics_declare_their_format() -> None:
+    response = page(Cluster().gateway("n1"), "/metrics")
+    assert response == Page(HTTPStatus.OK, "text/plain; version=0.0.4; charset=utf-8", b"up 1\n")
 
 
 @virtual_time
@@ -86,6 +86,6 @@ def test_a_node_with_a_broken_link_is_not_ready_and_says_why() -> None:
     cluster = Cluster()
     gateway = cluster.open_gateway("n2")
     cluster.elect("n1")
-    answer = pages(bytes, lambda: node_problems(gateway, lambda: ["n3 has no connection to this node"]))["/readyz"]()
-    assert answer.status is HTTPStatus.SERVICE_UNAVAILABLE
-    assert json.loads(answer.body) == {"ready": False, "missing": ["n3 has no connection to this node"]}
+    response = pages(bytes, lambda: node_problems(gateway, lambda: ["n3 has no connection to this node"]))["/readyz"]()
+    assert response.status is HTTPStatus.SERVICE_UNAVAILABLE
+    assert json.loads(response.body) == {"ready": False, "missing": ["n3 has no connection to this node"]}

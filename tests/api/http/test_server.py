@@ -1,4 +1,4 @@
-"""The HTTP port: pages, refusals, and clients that mean no good or nothing at all."""
+"""The HTTP port: pages, error responses, and misbehaving or silent clients."""
 
 from __future__ import annotations
 
@@ -28,15 +28,15 @@ def server(clock: ManualClock | None = None) -> HttpServer:
 
 
 def head(request: str) -> bytes:
-    """The first line of the answer, without the version."""
+    """Return the status line of the response, without the HTTP version."""
     line, _, _ = server().respond(request.encode()).partition(b"\r\n")
     assert line.startswith(b"HTTP/1.1 ")
     return line.removeprefix(b"HTTP/1.1 ")
 
 
-def test_a_page_is_served_whole() -> None:
-    answer = server().respond(b"GET /readyz HTTP/1.1\r\nHost: n1")
-    headers, _, body = answer.partition(b"\r\n\r\n")
+def test_page_is_served_with_its_headers_and_body() -> None:
+    response = server().respond(b"GET /readyz HTTP/1.1\r\nHost: n1")
+    headers, _, body = response.partition(b"\r\n\r\n")
     assert headers.split(b"\r\n") == [
         b"HTTP/1.1 503 Service Unavailable",
         b"Content-Type: application/json",
@@ -50,9 +50,9 @@ def test_a_page_is_served_whole() -> None:
 
 
 def test_head_is_the_page_without_its_body() -> None:
-    answer = server().respond(b"HEAD /readyz HTTP/1.1")
-    assert b"Content-Length: 17\r\n" in answer
-    assert answer.endswith(b"\r\n\r\n")
+    response = server().respond(b"HEAD /readyz HTTP/1.1")
+    assert b"Content-Length: 17\r\n" in response
+    assert response.endswith(b"\r\n\r\n")
 
 
 @pytest.mark.parametrize(
@@ -68,16 +68,16 @@ def test_head_is_the_page_without_its_body() -> None:
         ("", b"400 Bad Request"),
     ],
 )
-def test_other_requests_are_answered_by_what_is_wrong_with_them(request_line: str, status: bytes) -> None:
+def test_status_code_matches_the_request_line(request_line: str, status: bytes) -> None:
     assert head(request_line) == status
 
 
-def test_not_found_says_what_there_is() -> None:
+def test_not_found_response_lists_the_available_paths() -> None:
     assert server().respond(b"GET / HTTP/1.1").endswith(b"Not Found: the available paths are /readyz\n")
 
 
 @given(st.binary())
-def test_any_bytes_have_an_answer(request: bytes) -> None:
+def test_arbitrary_bytes_get_a_response(request: bytes) -> None:
     assert server().respond(request).startswith(b"HTTP/1.1 ")
 
 
@@ -102,8 +102,8 @@ async def listening(server: HttpServer) -> AsyncIterator[Connect]:
         server.close()
 
 
-async def got(reader: asyncio.StreamReader) -> bytes:
-    """Everything until the server closes the connection, in whichever way."""
+async def read_all(reader: asyncio.StreamReader) -> bytes:
+    """Read until the server closes or resets the connection."""
     try:
         return await reader.read()
     except ConnectionResetError:
@@ -116,21 +116,21 @@ def test_a_node_that_sends_a_hello_learns_immediately_that_this_is_an_http_port(
             reader, writer = await connect()
             writer.write(encode(Frame(hello=Hello(cluster_name="shop"))))
             writer.write_eof()
-            assert "this is an HTTP port" in other_protocol(await got(reader))
+            assert "this is an HTTP port" in other_protocol(await read_all(reader))
 
     asyncio.run(main())
 
 
-def test_a_request_that_comes_in_pieces_is_answered_once_and_the_connection_closed() -> None:
+def test_fragmented_request_gets_one_response_and_the_connection_is_closed() -> None:
     async def main() -> None:
         async with listening(server()) as connect:
             reader, writer = await connect()
             for piece in (b"GET /rea", b"dyz HTTP/1.1\r\nHost: n1\r\n\r", b"\nGET /readyz HTTP/1.1\r\n\r\n"):
                 writer.write(piece)
                 await writer.drain()
-            answer = await got(reader)
-            assert answer.count(b"HTTP/1.1 503") == 1
-            assert answer.endswith(PAGE.body)
+            response = await read_all(reader)
+            assert response.count(b"HTTP/1.1 503") == 1
+            assert response.endswith(PAGE.body)
 
     asyncio.run(main())
 
@@ -151,7 +151,7 @@ def test_an_asynchronous_handler_delays_or_breaks_only_its_own_connection(ending
             await started.wait()
             other_reader, other_writer = await connect()
             other_writer.write(b"GET /readyz HTTP/1.1\r\n\r\n")
-            expected = await got(other_reader)
+            expected = await read_all(other_reader)
             assert expected.endswith(PAGE.body)
             if ending == "result":
                 result.set_result(PAGE)
@@ -159,13 +159,13 @@ def test_an_asynchronous_handler_delays_or_breaks_only_its_own_connection(ending
                 result.set_exception(RuntimeError("a bug in the handler"))
             else:
                 clock.advance(CONNECTION_S)
-            assert await got(reader) == (expected if ending == "result" else b"")
+            assert await read_all(reader) == (expected if ending == "result" else b"")
             assert result.cancelled() == (ending == "deadline")
 
     asyncio.run(main())
 
 
-def test_a_head_without_end_is_refused() -> None:
+def test_oversized_request_head_is_rejected() -> None:
     async def main() -> None:
         async with listening(server()) as connect:
             reader, writer = await connect()
@@ -175,8 +175,8 @@ def test_a_head_without_end_is_refused() -> None:
     asyncio.run(main())
 
 
-def test_the_refusal_of_a_long_head_arrives_while_the_client_still_writes() -> None:
-    """A connection closed with bytes unread is reset, and takes the answer with it."""
+def test_rejection_of_a_long_head_arrives_while_the_client_still_writes() -> None:
+    """Closing a connection with unread data resets it, which would discard the response."""
 
     async def main() -> None:
         http = server()
@@ -185,47 +185,47 @@ def test_the_refusal_of_a_long_head_arrives_while_the_client_still_writes() -> N
                 reader, writer = await connect()
                 writer.write(b"GET /" + b"x" * (8 << 20))
                 await writer.drain()
-                assert (await got(reader)).startswith(b"HTTP/1.1 431 ")
+                assert (await read_all(reader)).startswith(b"HTTP/1.1 431 ")
                 writer.close()
                 await writer.wait_closed()
 
     asyncio.run(main())
 
 
-def test_a_client_that_says_nothing_is_dropped_in_time() -> None:
+def test_silent_client_is_disconnected_after_the_timeout() -> None:
     async def main() -> None:
         clock = ManualClock()
         http = server(clock)
         async with listening(http) as connect:
             (silent, _), (slow, writer) = await connect(), await connect()
-            writer.write(b"\x16\x03\x01")  # a TLS hello, as from a client that was told https
+            writer.write(b"\x16\x03\x01")  # A TLS hello, as sent by a client that uses https.
             reader, another = await connect()
             another.write(b"GET /readyz HTTP/1.1\r\n\r\n")
-            assert await got(reader)  # so that the two before it were taken as well
+            assert await read_all(reader)  # This proves that the two earlier connections were accepted too.
             clock.advance(CONNECTION_S)
-            assert await got(silent) == await got(slow) == b""
+            assert await read_all(silent) == await read_all(slow) == b""
             assert not http.open
 
     asyncio.run(main())
 
 
-def test_there_is_a_bound_to_connections_and_room_again_once_one_ends() -> None:
+def test_connections_are_limited_and_closing_one_frees_capacity() -> None:
     async def main() -> None:
         async with listening(server()) as connect:
             held = [await connect() for _ in range(CONNECTIONS_MAX)]
-            refused, _ = await connect()
-            assert await got(refused) == b""
+            rejected, _ = await connect()
+            assert await read_all(rejected) == b""
             reader, writer = held[0]
             writer.write(b"GET /readyz HTTP/1.1\r\n\r\n")
-            assert (await got(reader)).endswith(PAGE.body)
+            assert (await read_all(reader)).endswith(PAGE.body)
             reader, writer = await connect()
             writer.write(b"GET /readyz HTTP/1.1\r\n\r\n")
-            assert (await got(reader)).endswith(PAGE.body)
+            assert (await read_all(reader)).endswith(PAGE.body)
 
     asyncio.run(main())
 
 
-def test_a_port_in_use_is_named_with_the_remedy() -> None:
+def test_port_in_use_error_names_the_address_and_the_remedy() -> None:
     async def main() -> None:
         with socket.create_server(("127.0.0.1", 0)) as taken:
             address = Address(*taken.getsockname())

@@ -1,4 +1,4 @@
-"""Who gets the status page's data, and what the public paths reveal."""
+"""Access control for the status page's data, and the information that the public paths reveal."""
 
 from __future__ import annotations
 

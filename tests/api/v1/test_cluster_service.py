@@ -1,4 +1,4 @@
-"""The Cluster service: what a node tells, and transfers of leadership, to be carried out, passed on or refused."""
+"""The Cluster service: status reports, and the execution, forwarding and rejection of leader transfers."""
 
 from __future__ import annotations
 
@@ -51,8 +51,8 @@ def elected(leader: str = "n1") -> Cluster:
     return cluster
 
 
-async def refusal(call: Awaitable[object]) -> tuple[grpc.StatusCode, str, ErrorDetail]:
-    """Code, message and detail of the error that a call ends with."""
+async def error_of(call: Awaitable[object]) -> tuple[grpc.StatusCode, str, ErrorDetail]:
+    """Return the code, message and detail of the error with which a call fails."""
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await call
     error = caught.value
@@ -61,7 +61,7 @@ async def refusal(call: Awaitable[object]) -> tuple[grpc.StatusCode, str, ErrorD
     return error.code(), error.details() or "", ErrorDetail.FromString(detail)
 
 
-def test_status_tells_of_the_node_and_its_replicas() -> None:
+def test_status_reports_the_node_and_its_replicas() -> None:
     async def main() -> None:
         node = Node(elected("n1"), "n2")
         node.clock.advance(4.5)
@@ -79,7 +79,7 @@ def test_status_tells_of_the_node_and_its_replicas() -> None:
     asyncio.run(main())
 
 
-def test_status_tells_feature_levels() -> None:
+def test_status_reports_feature_levels() -> None:
     async def main() -> None:
         async with Node(elected("n1"), "n2").client() as stub:
             status = await stub.Status(pb.StatusRequest())
@@ -93,16 +93,16 @@ def test_status_tells_feature_levels() -> None:
     asyncio.run(main())
 
 
-def test_an_upgrade_is_finished_or_refused_with_what_is_missing() -> None:
+def test_upgrade_is_finished_or_rejected_with_the_missing_conditions() -> None:
     async def main() -> None:
         node = Node(elected("n1"), "n2")
         async with node.client() as stub:
             assert (await stub.FinishUpgrade(pb.FinishUpgradeRequest())).feature_level == 5
             node.upgrade.finishes = False
-            code, _, detail = await refusal(stub.FinishUpgrade(pb.FinishUpgradeRequest()))
+            code, _, detail = await error_of(stub.FinishUpgrade(pb.FinishUpgradeRequest()))
             assert (code, detail.surely_not_done) == (grpc.StatusCode.DEADLINE_EXCEEDED, False)
             node.upgrade.missing = ["n1 is old", "n3 is down"]
-            code, message, detail = await refusal(stub.FinishUpgrade(pb.FinishUpgradeRequest()))
+            code, message, detail = await error_of(stub.FinishUpgrade(pb.FinishUpgradeRequest()))
         assert (code, detail.reason) == (grpc.StatusCode.FAILED_PRECONDITION, Reason.NOT_UPGRADED)
         assert message == "the upgrade to the release of feature level 5 cannot be finished yet: n1 is old; n3 is down"
         assert node.upgrade.deadlines == [node.clock.now() + FINISH_TIMEOUT_S] * 2
@@ -141,14 +141,14 @@ def test_leadership_is_not_transferred_to_a_learner_or_a_leaving_node(target: st
         leaving = replace(node.roster.directory.nodes[2], state=State.LEAVING)
         node.roster.adopt(node.roster.directory.with_nodes(leaving, NodeRecord(21, 20, "learner")))
         async with node.client() as stub:
-            _, message, detail = await refusal(stub.TransferLeader(pb.TransferLeaderRequest(shard=1, node=target)))
+            _, message, detail = await error_of(stub.TransferLeader(pb.TransferLeaderRequest(shard=1, node=target)))
         assert (detail.reason, detail.surely_not_done) == (Reason.NO_SUCH_NODE, True)
         assert message.endswith("choose one of n1, n2")
 
     asyncio.run(main())
 
 
-def test_members_tells_addresses_replicas_and_who_can_be_reached() -> None:
+def test_members_reports_addresses_replicas_and_reachability() -> None:
     async def main() -> None:
         cluster = elected()
         cluster.cut_off = {"n3"}
@@ -161,7 +161,7 @@ def test_members_tells_addresses_replicas_and_who_can_be_reached() -> None:
     asyncio.run(main())
 
 
-def test_shards_tells_the_layout_and_who_leads() -> None:
+def test_shards_reports_the_layout_and_the_leaders() -> None:
     async def main() -> None:
         async with Node(elected("n3"), "n1").client() as stub:
             response = await stub.Shards(pb.ShardsRequest())
@@ -177,14 +177,14 @@ def test_before_the_cluster_is_formed_there_are_no_shards() -> None:
     async def main() -> None:
         cluster = Cluster()
         async with Node(cluster, "n1", is_formed=False).client() as stub:
-            code, _, detail = await refusal(stub.Shards(pb.ShardsRequest()))
+            code, _, detail = await error_of(stub.Shards(pb.ShardsRequest()))
         assert (code, detail.reason) == (grpc.StatusCode.UNAVAILABLE, Reason.NOT_READY)
 
     asyncio.run(main())
 
 
 @pytest.mark.parametrize("shard", [0, 1])
-def test_the_leader_hands_over_and_answers_once_the_other_leads(shard: int) -> None:
+def test_transfer_responds_once_the_target_is_the_leader(shard: int) -> None:
     async def main() -> None:
         cluster = elected("n1")
         node = Node(cluster, "n1")
@@ -198,7 +198,7 @@ def test_the_leader_hands_over_and_answers_once_the_other_leads(shard: int) -> N
     asyncio.run(main())
 
 
-def test_a_node_that_leads_already_needs_no_transfer_whomever_one_asks() -> None:
+def test_transfer_to_the_current_leader_is_a_no_op_on_every_node() -> None:
     async def main() -> None:
         cluster = elected("n1")
         for name in cluster.nodes:
@@ -210,16 +210,16 @@ def test_a_node_that_leads_already_needs_no_transfer_whomever_one_asks() -> None
     asyncio.run(main())
 
 
-def test_who_does_not_lead_passes_the_request_on_to_the_leader_once() -> None:
+def test_follower_forwards_the_request_to_the_leader_once() -> None:
     async def main() -> None:
         node = Node(elected("n1"), "n2")
         async with node.client() as stub:
             await stub.TransferLeader(pb.TransferLeaderRequest(shard=1, node="n3"))
             ((address, method, request),) = node.wire.calls
             assert (address, method) == ("n1:7401", TRANSFER_LEADER.path)
-            passed_on = pb.TransferLeaderRequest.FromString(request)
-            assert passed_on == pb.TransferLeaderRequest(shard=1, node="n3", forwarded=True)
-            code, message, detail = await refusal(stub.TransferLeader(passed_on))
+            forwarded = pb.TransferLeaderRequest.FromString(request)
+            assert forwarded == pb.TransferLeaderRequest(shard=1, node="n3", forwarded=True)
+            code, message, detail = await error_of(stub.TransferLeader(forwarded))
         assert (code, detail.reason) == (grpc.StatusCode.UNAVAILABLE, Reason.NOT_LEADER)
         assert (detail.leader_node, detail.leader_address) == ("n1", "n1:7401")
         assert "led by n1 at n1:7401" in message
@@ -228,12 +228,12 @@ def test_who_does_not_lead_passes_the_request_on_to_the_leader_once() -> None:
     asyncio.run(main())
 
 
-def test_a_request_is_not_passed_on_to_another_cluster() -> None:
+def test_request_is_not_forwarded_to_another_cluster() -> None:
     async def main() -> None:
         node = Node(elected("n1"), "n2")
         node.wire.shards = pb.ShardsResponse(header={"cluster": CLUSTER + 1}).SerializeToString()
         async with node.client() as stub:
-            _, message, detail = await refusal(stub.TransferLeader(pb.TransferLeaderRequest(shard=1, node="n3")))
+            _, message, detail = await error_of(stub.TransferLeader(pb.TransferLeaderRequest(shard=1, node="n3")))
         assert "another cluster" in message
         assert detail.surely_not_done
         assert node.wire.calls == []
@@ -241,13 +241,13 @@ def test_a_request_is_not_passed_on_to_another_cluster() -> None:
     asyncio.run(main())
 
 
-def test_what_the_leader_refuses_is_refused_to_the_caller_in_its_words() -> None:
+def test_leaders_error_reaches_the_caller_unchanged() -> None:
     async def main() -> None:
         node = Node(elected("n1"), "n2")
         node.wire.answer = Error(code=9, message="it would not", detail=ErrorDetail(surely_not_done=True))
         async with node.client() as stub:
-            answer = await refusal(stub.TransferLeader(pb.TransferLeaderRequest(shard=1, node="n3")))
-        assert answer == (grpc.StatusCode.FAILED_PRECONDITION, "it would not", ErrorDetail(surely_not_done=True))
+            error = await error_of(stub.TransferLeader(pb.TransferLeaderRequest(shard=1, node="n3")))
+        assert error == (grpc.StatusCode.FAILED_PRECONDITION, "it would not", ErrorDetail(surely_not_done=True))
 
     asyncio.run(main())
 
@@ -265,18 +265,18 @@ def test_a_forwarded_request_that_fails_without_a_reason_gets_one(code: Status, 
         node = Node(elected("n1"), "n2")
         node.wire.answer = Error(code=code, message="failed")
         async with node.client() as stub:
-            _, _, detail = await refusal(stub.TransferLeader(pb.TransferLeaderRequest(shard=1, node="n3")))
+            _, _, detail = await error_of(stub.TransferLeader(pb.TransferLeaderRequest(shard=1, node="n3")))
         assert (detail.reason, detail.surely_not_done) == (reason, False)
 
     asyncio.run(main())
 
 
-def test_an_answer_of_the_leader_that_is_none_is_a_fault_and_says_whose() -> None:
+def test_malformed_response_is_an_internal_error_that_names_the_leader() -> None:
     async def main() -> None:
         node = Node(elected("n1"), "n2")
         node.wire.answer = b"\xff\xff"
         async with node.client() as stub:
-            code, message, _ = await refusal(stub.TransferLeader(pb.TransferLeaderRequest(shard=1, node="n3")))
+            code, message, _ = await error_of(stub.TransferLeader(pb.TransferLeaderRequest(shard=1, node="n3")))
         assert code is grpc.StatusCode.INTERNAL
         assert message == "the response from n1 is not a valid TransferLeaderResponse"
 
@@ -290,34 +290,34 @@ def test_an_answer_of_the_leader_that_is_none_is_a_fault_and_says_whose() -> Non
         (1, "n9", grpc.StatusCode.NOT_FOUND, Reason.NO_SUCH_NODE, "'n9'"),
     ],
 )
-def test_an_unknown_shard_or_node_is_named(
+def test_error_names_the_unknown_shard_or_node(
     shard: int, node: str, code: grpc.StatusCode, reason: Reason.ValueType, named: str
 ) -> None:
     async def main() -> None:
         async with Node(elected(), "n1").client() as stub:
-            refused = await refusal(stub.TransferLeader(pb.TransferLeaderRequest(shard=shard, node=node)))
-        assert (refused[0], refused[2].reason) == (code, reason)
-        assert named in refused[1]
+            error = await error_of(stub.TransferLeader(pb.TransferLeaderRequest(shard=shard, node=node)))
+        assert (error[0], error[2].reason) == (code, reason)
+        assert named in error[1]
 
     asyncio.run(main())
 
 
-def test_without_a_leader_nobody_can_hand_over() -> None:
+def test_transfer_fails_without_a_leader() -> None:
     async def main() -> None:
         async with Node(Cluster(), "n1").client() as stub:
-            code, _, detail = await refusal(stub.TransferLeader(pb.TransferLeaderRequest(shard=1, node="n2")))
+            code, _, detail = await error_of(stub.TransferLeader(pb.TransferLeaderRequest(shard=1, node="n2")))
         assert (code, detail.reason) == (grpc.StatusCode.UNAVAILABLE, Reason.NO_LEADER)
 
     asyncio.run(main())
 
 
-def test_a_transfer_to_who_cannot_be_reached_fails_in_time_and_the_leader_stays() -> None:
+def test_transfer_to_an_unreachable_node_times_out_and_keeps_the_leader() -> None:
     async def main() -> None:
         cluster = elected("n1")
         cluster.cut_off = {"n2"}
         async with Node(cluster, "n1").client() as stub:
             cluster.clock.armed.clear()
-            call = asyncio.ensure_future(refusal(stub.TransferLeader(pb.TransferLeaderRequest(shard=1, node="n2"))))
+            call = asyncio.ensure_future(error_of(stub.TransferLeader(pb.TransferLeaderRequest(shard=1, node="n2"))))
             await cluster.clock.armed.wait()
             cluster.elapse(TRANSFER_TIMEOUT_S + 1)
             code, message, detail = await call

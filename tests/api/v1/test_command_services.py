@@ -1,4 +1,4 @@
-"""The unary calls: the same gateway, one call at a time, with gRPC's own deadlines and errors."""
+"""The unary RPCs, which submit single calls to the gateway and use gRPC's own deadlines and errors."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from tests.gateway.test_gateway import LIMITS, Entrance
 
 
 class Aborted(Exception):
-    """What `abort` raises."""
+    """Raised by `Context.abort`."""
 
 
 class Context:
-    """As much of a gRPC context as the service uses."""
+    """The part of a gRPC context that the service uses."""
 
     def __init__(self, remaining_s: float | None = None) -> None:
         self._remaining_s = remaining_s
@@ -46,8 +46,8 @@ def leading(clock: VirtualClock) -> tuple[Entrance, KvService]:
     return entrance, KvService(entrance.gateway, clock)
 
 
-async def carried_out(entrance: Entrance, call: Any) -> Any:
-    """The response of a write."""
+async def write(entrance: Entrance, call: Any) -> Any:
+    """Commit a write, and return its response."""
     task = asyncio.create_task(call)
     await turns()
     entrance.data.turn()
@@ -56,7 +56,7 @@ async def carried_out(entrance: Entrance, call: Any) -> Any:
 
 
 async def read(entrance: Entrance, call: Any) -> Any:
-    """The response of a linearizable read."""
+    """Complete a linearizable read, and return its response."""
     task = asyncio.create_task(call)
     await turns()
     entrance.data.turn()
@@ -65,27 +65,27 @@ async def read(entrance: Entrance, call: Any) -> Any:
 
 
 @virtual_time
-async def test_each_method_answers_with_its_response(clock: VirtualClock) -> None:
+async def test_each_method_returns_its_response(clock: VirtualClock) -> None:
     entrance, kv = leading(clock)
-    put = await carried_out(entrance, kv.Put(PutRequest(key=b"k", value=b"v"), Context()))
+    put = await write(entrance, kv.Put(PutRequest(key=b"k", value=b"v"), Context()))
     assert put.header.revision == 2
     get = await read(entrance, kv.Get(GetRequest(key=b"k"), Context()))
     assert get.kv.value == b"v"
     found = await read(entrance, kv.Range(RangeRequest(key=b"k", range_end=b"\0"), Context()))
     assert [each.key for each in found.kvs] == [b"k"]
-    delete = await carried_out(entrance, kv.Delete(DeleteRequest(key=b"k"), Context()))
+    delete = await write(entrance, kv.Delete(DeleteRequest(key=b"k"), Context()))
     assert delete.deleted == 1
 
 
 @virtual_time
-async def test_an_absent_key_is_no_error(clock: VirtualClock) -> None:
+async def test_absent_key_is_not_an_error(clock: VirtualClock) -> None:
     _, kv = leading(clock)
     response = await kv.Get(GetRequest(key=b"k", strength=SERIALIZABLE), Context())
     assert not response.HasField("kv")
 
 
 @virtual_time
-async def test_a_refusal_is_a_status_with_its_detail(clock: VirtualClock) -> None:
+async def test_rejection_becomes_a_status_with_its_detail(clock: VirtualClock) -> None:
     _, kv = leading(clock)
     context = Context()
     with pytest.raises(Aborted):
@@ -97,9 +97,9 @@ async def test_a_refusal_is_a_status_with_its_detail(clock: VirtualClock) -> Non
 
 
 @pytest.mark.parametrize(
-    ("remaining_s", "answered_s"), [(None, LIMITS.default_timeout_ms / 1000), (0.5, 0.5), (1e9, 4.0)]
+    ("remaining_s", "expected_s"), [(None, LIMITS.default_timeout_ms / 1000), (0.5, 0.5), (1e9, 4.0)]
 )
-def test_the_callers_deadline_is_the_calls(remaining_s: float | None, answered_s: float) -> None:
+def test_call_uses_the_deadline_of_the_rpc(remaining_s: float | None, expected_s: float) -> None:
     @virtual_time
     async def check(clock: VirtualClock) -> None:
         kv = KvService(Entrance(clock).gateway, clock)
@@ -107,13 +107,13 @@ def test_the_callers_deadline_is_the_calls(remaining_s: float | None, answered_s
         with pytest.raises(Aborted):
             await kv.Put(PutRequest(key=b"k"), context)
         assert context.status is grpc.StatusCode.DEADLINE_EXCEEDED
-        assert clock.now() == pytest.approx(answered_s, abs=0.1)
+        assert clock.now() == pytest.approx(expected_s, abs=0.1)
 
     check()
 
 
 @pytest.mark.parametrize("remaining_s", [-1.0, 0.0, 0])
-def test_a_deadline_that_has_passed_is_none_but_short(remaining_s: float) -> None:
+def test_expired_deadline_is_treated_as_short_rather_than_absent(remaining_s: float) -> None:
     @virtual_time
     async def check(clock: VirtualClock) -> None:
         kv = KvService(Entrance(clock).gateway, clock)
@@ -125,7 +125,7 @@ def test_a_deadline_that_has_passed_is_none_but_short(remaining_s: float) -> Non
 
 
 @virtual_time
-async def test_a_caller_that_goes_away_withdraws_its_call(clock: VirtualClock) -> None:
+async def test_cancelled_rpc_withdraws_its_call(clock: VirtualClock) -> None:
     entrance, kv = leading(clock)
     task = asyncio.create_task(kv.Put(PutRequest(key=b"k"), Context()))
     await turns()
@@ -135,11 +135,11 @@ async def test_a_caller_that_goes_away_withdraws_its_call(clock: VirtualClock) -
     assert task.cancelled()
     assert entrance.gateway.in_flight == 0
     entrance.data.turn()
-    assert len(entrance.data.proposed()) == 1, "only the barrier"
+    assert len(entrance.data.proposed()) == 1, "only the barrier is proposed"
 
 
 @virtual_time
-async def test_an_answer_that_crosses_the_callers_going_disturbs_nobody(clock: VirtualClock) -> None:
+async def test_reply_that_races_with_a_cancellation_is_harmless(clock: VirtualClock) -> None:
     entrance, kv = leading(clock)
     task = asyncio.create_task(kv.Put(PutRequest(key=b"k"), Context()))
     await turns()

@@ -1,4 +1,4 @@
-"""The Exchange service: frames in, frames out, in any order; what a client may do to its stream and to nobody else."""
+"""The Exchange service: framing, out-of-order replies, and the isolation of a misbehaving client's stream."""
 
 from __future__ import annotations
 
@@ -29,18 +29,18 @@ def exchange_service(entrance: Entrance, limits: Limits | None = None) -> Exchan
 
 
 class Aborted(Exception):
-    """What `abort` raises."""
+    """Raised by `Stream.abort`."""
 
 
 class Stream:
-    """The client's side of a stream, and the context that the service sees. Public messages in and out."""
+    """Both the client's side of a stream and the service's context. It sends and receives the public messages."""
 
     def __init__(self, entrance: Entrance, service: ExchangeService | None = None) -> None:
         self.entrance = entrance
         self.frames: list[list[Reply]] = []
         self._inbox: asyncio.Queue[Any] = asyncio.Queue()
         self.reads = asyncio.Event()
-        """Clear while the client does not read: its stream's flow control then keeps the service from writing."""
+        """Cleared while the client does not read, in which case flow control blocks the service's writes."""
         self.reads.set()
         self.asked_to_retire = 0
         self.status: tuple[grpc.StatusCode, str] | None = None
@@ -62,7 +62,7 @@ class Stream:
         self.frames.append(list(ExchangeResponse.FromString(response.SerializeToString()).replies))
 
     async def send(self, *commands: Command, first_id: int = 1, forwarded: bool = False, timeout_ms: int = 0) -> None:
-        """One frame."""
+        """Send the commands in one frame."""
         request = ExchangeRequest()
         for call_id, command in enumerate(commands, first_id):
             request.calls.add(id=call_id, command=command, forwarded=forwarded, timeout_ms=timeout_ms)
@@ -81,10 +81,10 @@ class Stream:
 
     @property
     def replies(self) -> dict[int, Reply]:
-        """By id; each came once."""
+        """The replies by call id. Each id must occur only once."""
         replies = [reply for frame in self.frames for reply in frame]
         by_id = {reply.id: reply for reply in replies}
-        assert len(by_id) == len(replies), "an id was answered twice"
+        assert len(by_id) == len(replies), "a call got two replies"
         return by_id
 
     async def stop(self) -> None:
@@ -99,7 +99,7 @@ def leading(clock: VirtualClock) -> Entrance:
 
 
 @virtual_time
-async def test_answers_of_one_turn_share_a_frame(clock: VirtualClock) -> None:
+async def test_replies_of_one_iteration_share_a_frame(clock: VirtualClock) -> None:
     stream = Stream(leading(clock))
     await stream.send(local_get(b"a"), local_get(b"b"), local_get(b"c"))
     assert [[reply.id for reply in frame] for frame in stream.frames] == [[1, 2, 3]]
@@ -107,7 +107,7 @@ async def test_answers_of_one_turn_share_a_frame(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_calls_are_answered_out_of_order_by_id(clock: VirtualClock) -> None:
+async def test_replies_arrive_out_of_order_with_their_ids(clock: VirtualClock) -> None:
     stream = Stream(leading(clock))
     await stream.send(put(), local_get())
     assert list(stream.replies) == [2]
@@ -120,9 +120,9 @@ async def test_calls_are_answered_out_of_order_by_id(clock: VirtualClock) -> Non
 
 
 @virtual_time
-async def test_the_clients_very_bytes_go_to_the_log(clock: VirtualClock) -> None:
+async def test_clients_bytes_reach_the_log_unchanged(clock: VirtualClock) -> None:
     stream = Stream(leading(clock))
-    unknown_field = b"\xa2\x06\x03new"  # field 100, of a client of another version
+    unknown_field = b"\xa2\x06\x03new"  # Field 100, as sent by a client of another version.
     command = put().SerializeToString() + unknown_field
     await stream.send_raw(frames.ExchangeRequest(calls=[frames.Call(id=1, command=command)]).SerializeToString())
     stream.entrance.data.turn()
@@ -130,19 +130,19 @@ async def test_the_clients_very_bytes_go_to_the_log(clock: VirtualClock) -> None
     await stream.stop()
 
 
-def test_the_public_messages_and_those_read_here_are_the_same_bytes() -> None:
+def test_public_and_internal_messages_have_the_same_encoding() -> None:
     public = ExchangeRequest(cancel=[7])
     public.calls.add(id=5, timeout_ms=9, command=put(), forwarded=True)
     read = frames.ExchangeRequest.FromString(public.SerializeToString())
     assert read.SerializeToString() == public.SerializeToString()
     assert (read.calls[0].id, read.calls[0].timeout_ms, read.calls[0].forwarded) == (5, 9, True)
     assert Command.FromString(read.calls[0].command) == put()
-    answer = frames.ExchangeResponse(replies=[Reply(id=5).SerializeToString()])
-    assert ExchangeResponse.FromString(answer.SerializeToString()).replies[0].id == 5
+    response = frames.ExchangeResponse(replies=[Reply(id=5).SerializeToString()])
+    assert ExchangeResponse.FromString(response.SerializeToString()).replies[0].id == 5
 
 
 @virtual_time
-async def test_each_bad_call_of_a_frame_is_refused_alone(clock: VirtualClock) -> None:
+async def test_each_invalid_call_of_a_frame_is_rejected_individually(clock: VirtualClock) -> None:
     stream = Stream(leading(clock))
     calls = [
         frames.Call(id=1, command=b"\xff\xff"),
@@ -156,7 +156,7 @@ async def test_each_bad_call_of_a_frame_is_refused_alone(clock: VirtualClock) ->
 
 
 @virtual_time
-async def test_an_id_in_use_is_refused(clock: VirtualClock) -> None:
+async def test_call_id_in_use_is_rejected(clock: VirtualClock) -> None:
     stream = Stream(leading(clock))
     await stream.send(put(), first_id=4)
     await stream.send(put(), first_id=4)
@@ -166,7 +166,7 @@ async def test_an_id_in_use_is_refused(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_a_forwarded_call_says_so(clock: VirtualClock) -> None:
+async def test_forwarded_flag_reaches_the_gateway(clock: VirtualClock) -> None:
     stream = Stream(Entrance(clock))
     await stream.send(put(), forwarded=True)
     assert stream.replies[1].error.detail.reason == Reason.NO_LEADER
@@ -180,7 +180,7 @@ async def test_a_cancelled_call_is_withdrawn(clock: VirtualClock) -> None:
     await stream.cancel(1, 99)
     assert stream.entrance.gateway.in_flight == 1
     stream.entrance.data.turn()
-    assert len(stream.entrance.data.proposed()) == 1, "only the barrier"
+    assert len(stream.entrance.data.proposed()) == 1, "only the barrier is proposed"
     await stream.stop()
 
 
@@ -196,7 +196,7 @@ async def test_each_call_has_its_own_deadline(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_after_a_half_close_what_is_under_way_is_still_answered(clock: VirtualClock) -> None:
+async def test_calls_in_flight_get_replies_after_a_half_close(clock: VirtualClock) -> None:
     stream = Stream(leading(clock))
     await stream.send(put())
     await stream.half_close()
@@ -227,7 +227,7 @@ async def test_a_broken_stream_withdraws_its_calls(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_large_replies_go_in_frames_that_a_client_takes(clock: VirtualClock) -> None:
+async def test_large_replies_are_divided_into_frames_within_the_limit(clock: VirtualClock) -> None:
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(module, "FRAME_BYTES_MAX", 100)
         stream = Stream(leading(clock))
@@ -265,7 +265,7 @@ def test_a_frame_of_too_many_calls_ends_its_stream(kind: str) -> None:
         assert stream.status is not None
         assert stream.status[0] is grpc.StatusCode.INVALID_ARGUMENT
         assert f"more than {module.FRAME_CALLS_MAX} calls" in stream.status[1]
-        assert not stream.detail.surely_not_done, "nobody knows what becomes of the put"
+        assert not stream.detail.surely_not_done, "the outcome of the put is unknown"
         assert not stream.frames
         await stream.stop()
 
@@ -292,8 +292,8 @@ async def test_streams_are_bounded(clock: VirtualClock) -> None:
     assert service.streams == 0
 
 
-ROOM = Limits(unsent_bytes_per_stream_max=4000, unsent_bytes_max=2500)
-"""For one reply of 1000 bytes in each stream, and for two in all of them."""
+SMALL_BUFFERS = Limits(unsent_bytes_per_stream_max=4000, unsent_bytes_max=2500)
+"""Limits that allow one reply of 1000 bytes per stream, and two across all streams."""
 
 
 async def with_a_large_value(entrance: Entrance) -> None:
@@ -305,22 +305,22 @@ async def with_a_large_value(entrance: Entrance) -> None:
 
 
 @virtual_time
-async def test_reads_come_back_later_when_the_client_does_not_read_their_replies(clock: VirtualClock) -> None:
+async def test_reads_are_rejected_as_overloaded_while_replies_are_unread(clock: VirtualClock) -> None:
     entrance = leading(clock)
     await with_a_large_value(entrance)
-    service = exchange_service(entrance, ROOM)
+    service = exchange_service(entrance, SMALL_BUFFERS)
     stream = Stream(entrance, service)
     stream.reads.clear()
     await stream.send(local_get(), local_get(), local_get())
-    assert service.unsent_bytes < ROOM.unsent_bytes_per_stream_max
+    assert service.unsent_bytes < SMALL_BUFFERS.unsent_bytes_per_stream_max
     stream.reads.set()
     await turns()
     assert service.unsent_bytes == 0
     assert stream.replies[1].HasField("get")
-    for refused in (stream.replies[2], stream.replies[3]):
-        assert refused.error.detail.reason == Reason.OVERLOADED
-        assert refused.error.detail.surely_not_done
-        assert "unsent_bytes_per_stream_max (4000)" in refused.error.message
+    for rejected in (stream.replies[2], stream.replies[3]):
+        assert rejected.error.detail.reason == Reason.OVERLOADED
+        assert rejected.error.detail.surely_not_done
+        assert "unsent_bytes_per_stream_max (4000)" in rejected.error.message
     assert service.replies_dropped == 2
     await stream.send(local_get(), first_id=4)
     assert stream.replies[4].HasField("get")
@@ -328,10 +328,10 @@ async def test_reads_come_back_later_when_the_client_does_not_read_their_replies
 
 
 @virtual_time
-async def test_replies_that_wait_are_bounded_over_all_streams(clock: VirtualClock) -> None:
+async def test_unsent_replies_are_bounded_across_all_streams(clock: VirtualClock) -> None:
     entrance = leading(clock)
     await with_a_large_value(entrance)
-    service = exchange_service(entrance, ROOM)
+    service = exchange_service(entrance, SMALL_BUFFERS)
     streams = [Stream(entrance, service) for _ in range(3)]
     for stream in streams:
         stream.reads.clear()
@@ -346,9 +346,9 @@ async def test_replies_that_wait_are_bounded_over_all_streams(clock: VirtualCloc
 
 
 @virtual_time
-async def test_a_client_that_never_reads_is_cut(clock: VirtualClock) -> None:
+async def test_stream_of_a_client_that_never_reads_is_terminated(clock: VirtualClock) -> None:
     entrance = leading(clock)
-    service = exchange_service(entrance, ROOM)
+    service = exchange_service(entrance, SMALL_BUFFERS)
     stream, other = Stream(entrance, service), Stream(entrance, service)
     stream.reads.clear()
     await stream.send(put())
@@ -356,7 +356,7 @@ async def test_a_client_that_never_reads_is_cut(clock: VirtualClock) -> None:
     assert stream.status is not None
     assert stream.status[0] is grpc.StatusCode.RESOURCE_EXHAUSTED
     assert "unsent_bytes_per_stream_max (4000 bytes)" in stream.status[1]
-    assert not stream.detail.surely_not_done, "nobody knows what becomes of the put"
+    assert not stream.detail.surely_not_done, "the outcome of the put is unknown"
     assert entrance.gateway.in_flight == service.unsent_bytes == 0
     await other.send(local_get())
     assert other.replies[1].HasField("get")
@@ -369,7 +369,7 @@ async def read_to_the_end(stream: grpc.aio.StreamStreamCall[bytes, bytes]) -> No
         pass
 
 
-def test_over_a_real_connection_a_client_that_never_reads_is_cut() -> None:
+def test_real_stream_of_a_client_that_never_reads_is_terminated() -> None:
     asyncio.run(send_and_never_read())
 
 
@@ -386,12 +386,12 @@ async def send_and_never_read() -> None:
             "/ostraka.v1.Exchange/Exchange"
         )
         stream = method()
-        refused = ExchangeRequest()
+        rejected = ExchangeRequest()
         for call_id in range(1000):
-            refused.calls.add(id=call_id)
+            rejected.calls.add(id=call_id)
         with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
             while service.streams_cut == 0:
-                await stream.write(refused.SerializeToString())
+                await stream.write(rejected.SerializeToString())
         with pytest.raises(grpc.aio.AioRpcError, match="unsent_bytes_per_stream_max"):
             await read_to_the_end(stream)
         assert service.unsent_bytes == 0

@@ -1,4 +1,4 @@
-"""A flood gets a share of each turn of the event loop, and the rest of the node gets its own."""
+"""A flood of calls gets only a share of each event loop iteration, which leaves time for the rest of the node."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ostraka_server.api.v1.exchange_service import Intake
 
 
 class Flood:
-    """Streams that always have a frame of so many calls; `taken` says whose was taken, turn by turn."""
+    """Streams that always have a frame of `calls` calls ready. `taken` lists the admitted streams of each iteration."""
 
     def __init__(self, intake: Intake, streams: int, calls: int) -> None:
         self.taken: list[list[int]] = [[]]
@@ -23,9 +23,9 @@ class Flood:
             await self._intake.enter(self._calls)
             self.taken[-1].append(stream)
 
-    async def run(self, turns: int) -> None:
-        """For so many turns of the loop, beside everything else."""
-        for _ in range(turns):
+    async def run(self, iterations: int) -> None:
+        """Run the flood for this number of event loop iterations."""
+        for _ in range(iterations):
             await next_turn()
             self.taken.append([])
         for task in self.tasks:
@@ -33,31 +33,31 @@ class Flood:
         await asyncio.gather(*self.tasks, return_exceptions=True)
 
 
-def flood(*, streams: int, calls: int, turns: int) -> list[list[int]]:
+def flood(*, streams: int, calls: int, iterations: int) -> list[list[int]]:
     async def measure() -> list[list[int]]:
         flood = Flood(Intake(100), streams, calls)
-        await flood.run(turns)
+        await flood.run(iterations)
         return flood.taken
 
     return asyncio.run(measure())
 
 
-def test_a_turn_takes_its_share_and_no_more() -> None:
-    taken = flood(streams=50, calls=10, turns=40)
+def test_iteration_admits_no_more_than_its_share() -> None:
+    taken = flood(streams=50, calls=10, iterations=40)
     assert max(map(len, taken)) == 10
-    assert sum(map(len, taken)) >= 10 * 40 / 2, "every other turn at least takes its whole share"
+    assert sum(map(len, taken)) >= 10 * 40 / 2, "at least every second iteration admits its full share"
 
 
-def test_a_frame_larger_than_the_share_has_a_turn_of_its_own() -> None:
-    assert {len(turn) for turn in flood(streams=5, calls=500, turns=40)} == {0, 1}
+def test_frame_larger_than_the_share_gets_its_own_iteration() -> None:
+    assert {len(iteration) for iteration in flood(streams=5, calls=500, iterations=40)} == {0, 1}
 
 
-def test_streams_take_their_turns_in_order() -> None:
-    order = [stream for turn in flood(streams=7, calls=100, turns=60) for stream in turn]
+def test_streams_are_admitted_in_round_robin_order() -> None:
+    order = [stream for iteration in flood(streams=7, calls=100, iterations=60) for stream in iteration]
     assert order[1:15] == [*range(7), *range(7)]
 
 
-def test_a_stream_that_ends_while_it_waits_holds_up_nobody() -> None:
+def test_cancelled_waiter_does_not_block_others() -> None:
     async def check() -> None:
         intake = Intake(1)
         await intake.enter(1)

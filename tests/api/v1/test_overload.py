@@ -1,4 +1,4 @@
-"""Frames of calls that a node cannot take: refused whole, unread, at next to no cost."""
+"""An overloaded node rejects whole frames cheaply, without decoding their calls."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ FULL = LIMITS.calls_in_flight_max
 
 
 @virtual_time
-async def test_a_frame_that_finds_the_node_full_is_refused_call_by_call(clock: VirtualClock) -> None:
+async def test_each_call_of_a_frame_is_rejected_when_the_node_is_full(clock: VirtualClock) -> None:
     entrance = leading(clock)
     full, late = Stream(entrance), Stream(entrance)
     await full.send(*[put()] * FULL)
@@ -32,7 +32,7 @@ async def test_a_frame_that_finds_the_node_full_is_refused_call_by_call(clock: V
 
 
 @virtual_time
-async def test_a_frame_that_is_refused_still_withdraws_what_it_cancels(clock: VirtualClock) -> None:
+async def test_cancellations_in_a_rejected_frame_still_take_effect(clock: VirtualClock) -> None:
     entrance = leading(clock)
     stream = Stream(entrance)
     await stream.send(*[put()] * FULL)
@@ -45,9 +45,9 @@ async def test_a_frame_that_is_refused_still_withdraws_what_it_cancels(clock: Vi
 
 
 @virtual_time
-async def test_refusals_wait_for_no_share_of_a_turn(clock: VirtualClock) -> None:
+async def test_rejections_do_not_wait_for_the_intake(clock: VirtualClock) -> None:
     async def never(*_: object) -> None:
-        raise AssertionError("a refused frame entered")
+        raise AssertionError("a rejected frame entered the intake")
 
     entrance = leading(clock)
     full, late = Stream(entrance), Stream(entrance)

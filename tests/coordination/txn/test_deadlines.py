@@ -21,7 +21,7 @@ from tests.gateway.lone_node import LoneNode
 def test_a_transaction_gets_its_reply_at_its_deadline(silent: str, surely_not_done: bool) -> None:
     request = ShardClient.request
 
-    async def asked(self: ShardClient, command: Command, deadline: float) -> Any:
+    async def request_or_hang(self: ShardClient, command: Command, deadline: float) -> Any:
         return await (asyncio.Event().wait() if command.HasField(silent) else request(self, command, deadline))
 
     @virtual_time
@@ -29,7 +29,7 @@ def test_a_transaction_gets_its_reply_at_its_deadline(silent: str, surely_not_do
         node = LoneNode(clock)
         node.split(b"m")
         puts = [Operation(put=PutRequest(key=key, value=b"v")) for key in (b"a", b"z")]
-        with patch.object(ShardClient, "request", asked):
+        with patch.object(ShardClient, "request", request_or_hang):
             replies = node.ask(Command(txn=TxnRequest(then=puts)))
             await clock.sleep(Limits().default_timeout_ms / 1000 - 0.001)
             assert not replies

@@ -28,69 +28,69 @@ from tests.machine.commands import scan
 KEYS = (b"a", b"b", b"bb", b"c", b"d", b"dd")
 CUTS = (b"b", b"c", b"d")
 ENDS = (b"", b"", b"c", b"d", b"e", b"\0")
-OF_ONE_SHARD = {"header", "read_revision", "create_revision", "mod_revision", "position"}
-"""What a response tells that depends on how keys are spread."""
+LAYOUT_DEPENDENT = {"header", "read_revision", "create_revision", "mod_revision", "position"}
+"""The response fields that depend on how the keys are divided among shards."""
 
 
-def transaction(chance: Random, depth: int = 1) -> TxnRequest:
-    compares = [_compare(chance) for _ in range(chance.choice((0, 1, 1, 2, 3)))]
-    then, otherwise = ([_operation(chance, depth) for _ in range(chance.choice((0, 1, 2, 3)))] for _ in range(2))
+def transaction(random: Random, depth: int = 1) -> TxnRequest:
+    compares = [_compare(random) for _ in range(random.choice((0, 1, 1, 2, 3)))]
+    then, otherwise = ([_operation(random, depth) for _ in range(random.choice((0, 1, 2, 3)))] for _ in range(2))
     return TxnRequest(compares=compares, then=then, otherwise=otherwise)
 
 
-def _span(chance: Random) -> dict[str, bytes]:
-    key, end = chance.choice(KEYS), chance.choice(ENDS)
+def _span(random: Random) -> dict[str, bytes]:
+    key, end = random.choice(KEYS), random.choice(ENDS)
     return {"key": key, "range_end": end if end in (b"", b"\0") or end >= key else b""}
 
 
-def _compare(chance: Random) -> Compare:
-    operator = chance.randrange(4)
-    if chance.random() < 0.5:
-        return Compare(**_span(chance), operator=operator, version=chance.randrange(3))  # type: ignore[arg-type]
-    return Compare(**_span(chance), operator=operator, value=b"%d" % chance.randrange(3))  # type: ignore[arg-type]
+def _compare(random: Random) -> Compare:
+    operator = random.randrange(4)
+    if random.random() < 0.5:
+        return Compare(**_span(random), operator=operator, version=random.randrange(3))  # type: ignore[arg-type]
+    return Compare(**_span(random), operator=operator, value=b"%d" % random.randrange(3))  # type: ignore[arg-type]
 
 
-def _operation(chance: Random, depth: int) -> Operation:
-    kind = chance.choice(("get", "range", "range", "put", "put", "put", "delete", "txn" if depth < 3 else "put"))
+def _operation(random: Random, depth: int) -> Operation:
+    kind = random.choice(("get", "range", "range", "put", "put", "put", "delete", "txn" if depth < 3 else "put"))
     if kind == "txn":
-        return Operation(txn=transaction(chance, depth + 1))
+        return Operation(txn=transaction(random, depth + 1))
     if kind == "get":
-        return Operation(get=GetRequest(key=chance.choice(KEYS)))
+        return Operation(get=GetRequest(key=random.choice(KEYS)))
     if kind == "put":
-        value = b"%d" % chance.randrange(3)
-        return Operation(put=PutRequest(key=chance.choice(KEYS), value=value, prev_kv=chance.random() < 0.3))
+        value = b"%d" % random.randrange(3)
+        return Operation(put=PutRequest(key=random.choice(KEYS), value=value, prev_kv=random.random() < 0.3))
     if kind == "delete":
-        return Operation(delete=DeleteRequest(**_span(chance), prev_kv=chance.random() < 0.3))
+        return Operation(delete=DeleteRequest(**_span(random), prev_kv=random.random() < 0.3))
     return Operation(
         range=RangeRequest(
-            **_span(chance),
-            limit=chance.choice((0, 0, 1, 2)),
-            sort_target=chance.choice((BY_KEY, BY_VALUE, BY_VERSION)),
-            sort_order=chance.randrange(3),  # type: ignore[arg-type]
-            count_only=chance.random() < 0.2,
-            keys_only=chance.random() < 0.2,
+            **_span(random),
+            limit=random.choice((0, 0, 1, 2)),
+            sort_target=random.choice((BY_KEY, BY_VALUE, BY_VERSION)),
+            sort_order=random.randrange(3),  # type: ignore[arg-type]
+            count_only=random.random() < 0.2,
+            keys_only=random.random() < 0.2,
         )
     )
 
 
-def told(message: Message) -> Any:
-    """What a response says, however keys are spread."""
-    said = {}
+def comparable(message: Message) -> Any:
+    """Return the fields of a response that do not depend on the layout."""
+    fields = {}
     for field, value in message.ListFields():
-        if field.name not in OF_ONE_SHARD:
-            of_messages = field.message_type is not None
-            several = field.is_repeated if hasattr(field, "is_repeated") else field.label == field.LABEL_REPEATED
-            said[field.name] = (
-                [told(each) if of_messages else each for each in value]
-                if several
-                else told(value)
-                if of_messages
+        if field.name not in LAYOUT_DEPENDENT:
+            has_messages = field.message_type is not None
+            multiple = field.is_repeated if hasattr(field, "is_repeated") else field.label == field.LABEL_REPEATED
+            fields[field.name] = (
+                [comparable(each) if has_messages else each for each in value]
+                if multiple
+                else comparable(value)
+                if has_messages
                 else value
             )
-    return said
+    return fields
 
 
-async def _answer(node: LoneNode, command: Command) -> Reply:
+async def _execute(node: LoneNode, command: Command) -> Reply:
     replies = node.ask(command)
     while not replies:
         await turns(50)
@@ -102,19 +102,19 @@ async def _answer(node: LoneNode, command: Command) -> Reply:
 def test_the_result_of_a_transaction_does_not_depend_on_the_layout(seed: int) -> None:
     @virtual_time
     async def check(clock) -> None:
-        chance = Random(seed)
-        one, several = LoneNode(clock), LoneNode(clock)
-        several.split(*CUTS)
+        random = Random(seed)
+        one, multiple = LoneNode(clock), LoneNode(clock)
+        multiple.split(*CUTS)
         for _ in range(25):
-            command = Command(txn=transaction(chance))
-            answers = []
-            for node in (one, several):
-                reply = await _answer(node, command)
-                answers.append((told(reply), reply.error.code))
-            assert answers[0] == answers[1], command
+            command = Command(txn=transaction(random))
+            results = []
+            for node in (one, multiple):
+                reply = await _execute(node, command)
+                results.append((comparable(reply), reply.error.code))
+            assert results[0] == results[1], command
         everything = []
-        for node in (one, several):
-            reply = await _answer(node, scan(b"a", b"\0"))
+        for node in (one, multiple):
+            reply = await _execute(node, scan(b"a", b"\0"))
             everything.append([(kv.key, kv.value, kv.version) for kv in reply.range.kvs])
         assert everything[0] == everything[1]
 

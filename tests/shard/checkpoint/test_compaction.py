@@ -1,4 +1,4 @@
-"""When history is given up, and who does it."""
+"""When history is compacted automatically, and which replica proposes the compaction."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ NOW = StoppedWall().unix_ms()
 
 
 @dataclass(frozen=True)
-class Kept:
+class Retention:
     age_ms: int = 0
     revisions: int = 0
 
 
 def grown(revisions: int, *, first_ms: int = 1000, step_ms: int = 1000, compacted: int = 0) -> Machine:
-    """A shard whose revisions 2 to so many more were made one after the other."""
+    """Return a machine with `revisions` writes, starting at revision 2, whose timestamps are `step_ms` apart."""
     machine = empty()
     for number in range(revisions):
         apply(machine, entry(put(b"a"), wall_ms=first_ms + number * step_ms))
@@ -37,42 +37,44 @@ def grown(revisions: int, *, first_ms: int = 1000, step_ms: int = 1000, compacte
 
 
 @pytest.mark.parametrize(
-    ("kept", "unix_ms", "expected"),
+    ("retention", "unix_ms", "expected"),
     [
-        (Kept(), 1 << 50, None),  # nothing is given up
-        (Kept(revisions=60), 0, 41),
-        (Kept(revisions=99), 0, None),  # it is not worth it for one in a hundred
-        (Kept(revisions=91), 0, None),
-        (Kept(revisions=90), 0, 11),
-        (Kept(revisions=1000), 0, None),  # there are not so many
-        (Kept(age_ms=30_000), 100_000, 71),
-        (Kept(age_ms=95_000), 100_000, None),
-        (Kept(age_ms=100_000), 100_000, None),
-        (Kept(age_ms=200_000), 100_000, None),  # nothing is so old
-        (Kept(age_ms=1), 1 << 50, 101),  # the newest state can always be read
-        (Kept(age_ms=30_000, revisions=60), 100_000, 71),  # both must hold for what is kept
-        (Kept(age_ms=80_000, revisions=60), 100_000, 41),
+        (Retention(), 1 << 50, None),  # Without a limit, nothing is compacted.
+        (Retention(revisions=60), 0, 41),
+        (Retention(revisions=99), 0, None),  # Compacting 1 % of the history is not worthwhile.
+        (Retention(revisions=91), 0, None),
+        (Retention(revisions=90), 0, 11),
+        (Retention(revisions=1000), 0, None),  # The history is shorter than the limit.
+        (Retention(age_ms=30_000), 100_000, 71),
+        (Retention(age_ms=95_000), 100_000, None),
+        (Retention(age_ms=100_000), 100_000, None),
+        (Retention(age_ms=200_000), 100_000, None),  # No revision is old enough.
+        (Retention(age_ms=1), 1 << 50, 101),  # The newest revision always stays readable.
+        (Retention(age_ms=30_000, revisions=60), 100_000, 71),  # A revision is kept only if it is within both limits.
+        (Retention(age_ms=80_000, revisions=60), 100_000, 41),
     ],
 )
-def test_what_is_old_or_far_back_is_given_up_once_it_is_worth_it(
-    kept: Kept, unix_ms: int, expected: int | None
+def test_compaction_is_due_once_enough_history_exceeds_a_limit(
+    retention: Retention, unix_ms: int, expected: int | None
 ) -> None:
     machine = grown(100)
-    assert due(machine, machine.revision_at(unix_ms - kept.age_ms) if kept.age_ms else 1, kept) == expected
+    assert (
+        due(machine, machine.revision_at(unix_ms - retention.age_ms) if retention.age_ms else 1, retention) == expected
+    )
 
 
-def test_what_is_given_up_already_is_not_given_up_again() -> None:
+def test_compacted_history_is_not_compacted_again() -> None:
     machine = grown(100, compacted=41)
-    assert due(machine, 0, Kept(revisions=60)) is None
+    assert due(machine, 0, Retention(revisions=60)) is None
     for _ in range(6):
         apply(machine, entry(put(b"a")))
-    assert due(machine, 0, Kept(revisions=60)) is None
+    assert due(machine, 0, Retention(revisions=60)) is None
     apply(machine, entry(put(b"a")))
-    assert due(machine, 0, Kept(revisions=60)) == 48
+    assert due(machine, 0, Retention(revisions=60)) == 48
 
 
-def test_a_new_shard_has_nothing_to_give_up() -> None:
-    assert due(empty(), 1, Kept(age_ms=1, revisions=1)) is None
+def test_new_shard_has_nothing_to_compact() -> None:
+    assert due(empty(), 1, Retention(age_ms=1, revisions=1)) is None
 
 
 def proposed(script: Script) -> list[Command]:
@@ -81,7 +83,7 @@ def proposed(script: Script) -> list[Command]:
 
 
 def filled() -> Script:
-    """A replica whose state has ten revisions, of which it may keep five."""
+    """Return a follower with ten revisions. The tests keep five of them."""
     script = Script()
     script.led_by_2(*(entry(put(b"a"), wall_ms=NOW) for _ in range(10)))
     return script
@@ -92,10 +94,10 @@ async def test_a_leader_proposes_a_compaction(clock: VirtualClock) -> None:
     script = filled()
     wakes: list[float] = []
     script.host.on_wake = lambda: wakes.append(clock.now())
-    compactor = Compactor(script.group, Kept(revisions=5), clock, StoppedWall())
+    compactor = Compactor(script.group, Retention(revisions=5), clock, StoppedWall())
     running = asyncio.create_task(compactor.run())
     await clock.sleep(CHECK_INTERVAL_S + 1)
-    assert not wakes, "somebody else leads"
+    assert not wakes, "another replica is the leader"
     script.lead()
     await clock.sleep(CHECK_INTERVAL_S)
     script.accept()
@@ -104,16 +106,16 @@ async def test_a_leader_proposes_a_compaction(clock: VirtualClock) -> None:
     assert wakes == [2 * CHECK_INTERVAL_S]
     await clock.sleep(3 * CHECK_INTERVAL_S)
     script.accept()
-    assert len(proposed(script)) == 1, "there is nothing more to give up"
+    assert len(proposed(script)) == 1, "there is nothing more to compact"
     running.cancel()
     await turns()
 
 
 @virtual_time
-async def test_one_that_is_not_decided_is_given_up_before_the_next(clock: VirtualClock) -> None:
+async def test_undecided_compaction_times_out_before_the_next_is_proposed(clock: VirtualClock) -> None:
     script = filled()
     script.lead()
-    running = asyncio.create_task(Compactor(script.group, Kept(revisions=5), clock, StoppedWall()).run())
+    running = asyncio.create_task(Compactor(script.group, Retention(revisions=5), clock, StoppedWall()).run())
     for _ in range(4):
         await clock.sleep(CHECK_INTERVAL_S)
         script.expire(clock.now())

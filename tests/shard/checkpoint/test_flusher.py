@@ -1,4 +1,4 @@
-"""The write-behind: when it writes, what holds it up, and that a failure ends it."""
+"""The write-behind flusher: when it writes, what delays it, and how it handles failures."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ URGENT = 10
 
 
 class CountingBase(DictBase):
-    """Counts writes, and fails on demand."""
+    """A `DictBase` that records its writes, and fails on demand."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -41,27 +41,27 @@ class CountingBase(DictBase):
 
 
 class SlowRunner:
-    """Work is done when the gate opens; like a thread it goes on when its caller was cancelled."""
+    """Runs work once the gate is open. Like a thread, it continues even if its caller is cancelled."""
 
     def __init__(self) -> None:
         self.gate = asyncio.Event()
         self.gate.set()
-        self.under_way = 0
+        self.in_flight = 0
 
     async def run(self, work: Callable[[], T]) -> T:
         return await asyncio.shield(asyncio.create_task(self._work(work)))
 
     async def _work(self, work: Callable[[], T]) -> T:
-        self.under_way += 1
+        self.in_flight += 1
         await self.gate.wait()
-        self.under_way -= 1
+        self.in_flight -= 1
         return work()
 
     def close(self) -> None: ...
 
 
-class Behind:
-    """A machine that applies, and its flusher, running."""
+class FlushedGroup:
+    """A state machine with its running flusher."""
 
     def __init__(self, clock: VirtualClock, unflushed_max: int = 1000) -> None:
         self.base, self.runner = CountingBase(), SlowRunner()
@@ -81,166 +81,166 @@ class Behind:
 
 
 @virtual_time
-async def test_what_was_applied_is_written_an_interval_later_in_one_transaction(clock: VirtualClock) -> None:
-    behind = Behind(clock)
-    behind.apply(3)
+async def test_applied_entries_are_written_after_the_interval_in_one_transaction(clock: VirtualClock) -> None:
+    rig = FlushedGroup(clock)
+    rig.apply(3)
     await clock.sleep(0.1)
-    behind.apply(2)
-    assert behind.base.written == []
+    rig.apply(2)
+    assert rig.base.written == []
     await clock.sleep(0.11)
-    assert behind.base.written == [5]
-    assert behind.group.machine.unflushed_entries == 0
-    await behind.stop()
+    assert rig.base.written == [5]
+    assert rig.group.machine.unflushed_entries == 0
+    await rig.stop()
 
 
 @virtual_time
 async def test_entries_that_wait_for_the_store_are_applied_right_after_a_flush(clock: VirtualClock) -> None:
-    behind = Behind(clock, unflushed_max=URGENT)
-    machine = behind.group.machine
-    behind.group.applier.apply(Entry(slot, Ballot(1, 1, 1), entry(put(b"k"))) for slot in range(1, URGENT + 4))
+    rig = FlushedGroup(clock, unflushed_max=URGENT)
+    machine = rig.group.machine
+    rig.group.applier.apply(Entry(slot, Ballot(1, 1, 1), entry(put(b"k"))) for slot in range(1, URGENT + 4))
     assert machine.applied_slot == URGENT
-    behind.flusher.on_applied()
+    rig.flusher.on_applied()
     await turns(20)
     assert machine.applied_slot == URGENT + 3
-    await behind.stop()
+    await rig.stop()
 
 
 @virtual_time
-async def test_much_is_written_at_once(clock: VirtualClock) -> None:
-    behind = Behind(clock)
-    behind.apply(URGENT)
+async def test_many_entries_are_flushed_immediately(clock: VirtualClock) -> None:
+    rig = FlushedGroup(clock)
+    rig.apply(URGENT)
     await turns(20)
-    assert behind.base.written == [URGENT]
-    await behind.stop()
+    assert rig.base.written == [URGENT]
+    await rig.stop()
 
 
 @virtual_time
-async def test_many_bytes_are_written_at_once(clock: VirtualClock) -> None:
+async def test_many_bytes_are_flushed_immediately(clock: VirtualClock) -> None:
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(budgets, "UNFLUSHED_BYTES_MAX", 4000)
-        behind = Behind(clock)
-        behind.apply(1, bytes(2000))
+        rig = FlushedGroup(clock)
+        rig.apply(1, bytes(2000))
         await turns(20)
-        assert behind.base.written == [1]
-        await behind.stop()
+        assert rig.base.written == [1]
+        await rig.stop()
 
 
 @virtual_time
-async def test_a_raise_of_the_feature_level_is_written_at_once(clock: VirtualClock) -> None:
-    """Releases that do not know the level are to refuse the store."""
-    behind = Behind(clock)
-    machine = behind.group.machine
+async def test_raised_feature_level_is_flushed_immediately(clock: VirtualClock) -> None:
+    """Releases that do not support the level must reject the store."""
+    rig = FlushedGroup(clock)
+    machine = rig.group.machine
     machine.apply(1, entry(level=9))
-    behind.flusher.on_applied()
+    rig.flusher.on_applied()
     await turns(20)
-    assert (behind.base.written, behind.base.level) == ([1], 9)
-    behind.apply(1)
+    assert (rig.base.written, rig.base.level) == ([1], 9)
+    rig.apply(1)
     await turns(20)
-    assert behind.base.written == [1]
-    await behind.stop()
+    assert rig.base.written == [1]
+    await rig.stop()
 
 
 @virtual_time
-async def test_an_idle_machine_is_left_alone(clock: VirtualClock) -> None:
-    behind = Behind(clock)
-    behind.apply(1)
+async def test_idle_machine_is_not_flushed(clock: VirtualClock) -> None:
+    rig = FlushedGroup(clock)
+    rig.apply(1)
     await clock.sleep(100.0)
-    assert behind.base.written == [1]
-    behind.flusher.on_applied()
+    assert rig.base.written == [1]
+    rig.flusher.on_applied()
     await clock.sleep(100.0)
-    assert behind.base.written == [1]
-    await behind.stop()
+    assert rig.base.written == [1]
+    await rig.stop()
 
 
 @virtual_time
-async def test_what_is_applied_during_a_write_is_in_the_next_one(clock: VirtualClock) -> None:
-    behind = Behind(clock)
-    behind.runner.gate.clear()
-    behind.apply(URGENT)
+async def test_entries_applied_during_a_flush_are_in_the_next_one(clock: VirtualClock) -> None:
+    rig = FlushedGroup(clock)
+    rig.runner.gate.clear()
+    rig.apply(URGENT)
     await turns(20)
-    behind.apply(3)
-    behind.runner.gate.set()
+    rig.apply(3)
+    rig.runner.gate.set()
     await clock.sleep(1.1 * INTERVAL_S)
-    assert behind.base.written == [URGENT, URGENT + 3]
-    await behind.stop()
+    assert rig.base.written == [URGENT, URGENT + 3]
+    await rig.stop()
 
 
 @virtual_time
-async def test_a_failed_write_ends_it_and_is_not_tried_again(clock: VirtualClock) -> None:
-    behind = Behind(clock)
-    behind.base.failure = OSError("full")
-    behind.apply(URGENT)
+async def test_failed_write_stops_the_flusher_and_is_not_retried(clock: VirtualClock) -> None:
+    rig = FlushedGroup(clock)
+    rig.base.failure = OSError("full")
+    rig.apply(URGENT)
     await turns(20)
     with pytest.raises(OSError, match="full"):
-        behind.task.result()
-    assert behind.group.machine.unflushed_entries == URGENT
+        rig.task.result()
+    assert rig.group.machine.unflushed_entries == URGENT
 
 
 @virtual_time
-async def test_a_damaged_store_is_left_alone_however_much_waits_for_it(clock: VirtualClock) -> None:
-    """Nothing can be written until a snapshot takes its place; the loop must go on meanwhile."""
-    behind = Behind(clock)
-    behind.base.failure = DamagedStore("group 1", "a row")
-    behind.apply(URGENT)
+async def test_damaged_store_is_not_written_even_with_a_backlog(clock: VirtualClock) -> None:
+    """Nothing can be written until a snapshot replaces the store, and the event loop must keep running meanwhile."""
+    rig = FlushedGroup(clock)
+    rig.base.failure = DamagedStore("group 1", "a row")
+    rig.apply(URGENT)
     await turns(20)
-    assert behind.group.lost and behind.group.stats.damaged_stores == 1
-    assert not behind.task.done()
-    await behind.stop()
+    assert rig.group.lost and rig.group.stats.damaged_stores == 1
+    assert not rig.task.done()
+    await rig.stop()
 
 
 @virtual_time
-async def test_the_last_flush_of_a_node_follows_one_that_was_cancelled(clock: VirtualClock) -> None:
-    behind = Behind(clock)
-    behind.runner.gate.clear()
-    behind.apply(URGENT)
+async def test_final_flush_succeeds_after_a_cancelled_one(clock: VirtualClock) -> None:
+    rig = FlushedGroup(clock)
+    rig.runner.gate.clear()
+    rig.apply(URGENT)
     await turns(20)
-    assert behind.runner.under_way == 1
-    await behind.stop()
-    behind.apply(2)
-    behind.runner.gate.set()
-    await behind.flusher.flush()
-    assert behind.base.state.applied_slot == URGENT + 2
-    assert behind.group.machine.unflushed_entries == 0
+    assert rig.runner.in_flight == 1
+    await rig.stop()
+    rig.apply(2)
+    rig.runner.gate.set()
+    await rig.flusher.flush()
+    assert rig.base.state.applied_slot == URGENT + 2
+    assert rig.group.machine.unflushed_entries == 0
 
 
 @virtual_time
-async def test_a_flush_that_a_cancelled_one_completed_leaves_nothing_behind(clock: VirtualClock) -> None:
-    behind = Behind(clock)
-    behind.runner.gate.clear()
-    behind.apply(URGENT)
+async def test_flush_after_a_cancelled_one_leaves_nothing_unflushed(clock: VirtualClock) -> None:
+    rig = FlushedGroup(clock)
+    rig.runner.gate.clear()
+    rig.apply(URGENT)
     await turns(20)
-    await behind.stop()
-    behind.runner.gate.set()
-    await behind.flusher.flush()
-    assert behind.group.machine.unflushed_entries == 0
-    assert len(behind.base.rows) == URGENT
+    await rig.stop()
+    rig.runner.gate.set()
+    await rig.flusher.flush()
+    assert rig.group.machine.unflushed_entries == 0
+    assert len(rig.base.rows) == URGENT
 
 
 @virtual_time
-async def test_what_is_being_written_is_no_reason_to_write_again(clock: VirtualClock) -> None:
-    behind = Behind(clock)
-    behind.runner.gate.clear()
-    behind.apply(URGENT)
+async def test_entries_being_written_do_not_trigger_another_flush(clock: VirtualClock) -> None:
+    rig = FlushedGroup(clock)
+    rig.runner.gate.clear()
+    rig.apply(URGENT)
     await turns()
-    behind.apply(1)
-    behind.runner.gate.set()
+    rig.apply(1)
+    rig.runner.gate.set()
     await turns()
-    assert behind.base.written == [URGENT]
-    behind.runner.gate.clear()
-    behind.apply(URGENT)
+    assert rig.base.written == [URGENT]
+    rig.runner.gate.clear()
+    rig.apply(URGENT)
     await turns()
-    behind.apply(URGENT)
-    behind.runner.gate.set()
+    rig.apply(URGENT)
+    rig.runner.gate.set()
     await turns()
-    assert behind.base.written == [URGENT, 2 * URGENT + 1, 3 * URGENT + 1], "but what has come meanwhile is"
-    await behind.stop()
+    assert rig.base.written == [URGENT, 2 * URGENT + 1, 3 * URGENT + 1], "a new backlog does trigger a flush"
+    await rig.stop()
 
 
 @pytest.mark.parametrize(
     ("sizes", "urgent"),
     [((10, 10, 11), []), ((10, 11, 12), [12]), ((2, 17, 18), [18]), ((2, 17, 30), [17, 30]), ((32,), [32])],
 )
-def test_of_groups_that_share_the_memory_the_largest_is_flushed_first(sizes, urgent) -> None:
+def test_largest_of_the_groups_that_share_the_memory_is_flushed_first(sizes, urgent) -> None:
     part = budgets.UNFLUSHED_BYTES_MAX // 64
     shared = budgets.MemoryBudget(lambda: len(sizes), lambda: [size * part for size in sizes])
     assert [size for size in sizes if shared.is_urgent(size * part)] == urgent
@@ -261,18 +261,18 @@ def paced(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
     return found
 
 
-async def replace_store(behind: Behind) -> None:
-    async with behind.flusher.idle():
+async def replace_store(rig: FlushedGroup) -> None:
+    async with rig.flusher.idle():
         pass
 
 
 DURING_A_FLUSH = {
-    "a few entries": (lambda behind: behind.apply(2), True),
-    "many entries": (lambda behind: behind.apply(3), False),
-    "many bytes": (lambda behind: behind.apply(1, bytes(50_000)), False),
-    "hurry": (lambda behind: behind.flusher.hurry(), False),
-    "flush": (lambda behind: asyncio.create_task(behind.flusher.flush()), False),
-    "snapshot": (lambda behind: asyncio.create_task(replace_store(behind)), False),
+    "a few entries": (lambda rig: rig.apply(2), True),
+    "many entries": (lambda rig: rig.apply(3), False),
+    "many bytes": (lambda rig: rig.apply(1, bytes(50_000)), False),
+    "hurry": (lambda rig: rig.flusher.hurry(), False),
+    "flush": (lambda rig: asyncio.create_task(rig.flusher.flush()), False),
+    "snapshot": (lambda rig: asyncio.create_task(replace_store(rig)), False),
 }
 
 
@@ -285,16 +285,16 @@ def test_a_background_flush_is_paced_until_something_needs_it(
 
     @virtual_time
     async def scenario(clock: VirtualClock) -> None:
-        behind = Behind(clock)
-        behind.runner.gate.clear()
-        behind.apply(URGENT)
+        rig = FlushedGroup(clock)
+        rig.runner.gate.clear()
+        rig.apply(URGENT)
         await turns(20)
-        happen(behind)
+        happen(rig)
         await turns(20)
-        behind.runner.gate.set()
+        rig.runner.gate.set()
         await turns(20)
         assert paced[0] is stays_paced
-        await behind.stop()
+        await rig.stop()
 
     scenario()
 
@@ -302,13 +302,13 @@ def test_a_background_flush_is_paced_until_something_needs_it(
 def test_only_the_hurried_flush_runs_at_full_speed(paced: list[bool]) -> None:
     @virtual_time
     async def scenario(clock: VirtualClock) -> None:
-        behind = Behind(clock)
-        behind.apply(1)
-        behind.flusher.hurry()
+        rig = FlushedGroup(clock)
+        rig.apply(1)
+        rig.flusher.hurry()
         await turns(20)
-        behind.apply(1)
+        rig.apply(1)
         await clock.sleep(2 * INTERVAL_S)
         assert paced == [False, True]
-        await behind.stop()
+        await rig.stop()
 
     scenario()

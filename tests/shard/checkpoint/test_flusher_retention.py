@@ -1,4 +1,4 @@
-"""How much of a log is kept."""
+"""How much of a log is retained."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ GROUP = 5
 
 
 class HoldingLog:
-    """Entries of equal length above a base."""
+    """A fake log with entries of equal size above its base."""
 
     def __init__(self, base: int, entries: int, entry_bytes: int) -> None:
         self._base, self._held = base, Held(entries, entries * entry_bytes)
@@ -27,7 +27,7 @@ class HoldingLog:
 def truncated(
     base: int, entries: int, durable: int, *, entry_bytes: int = 1, needed_from: int | None = None
 ) -> list[tuple[int, int]]:
-    """Where a log is truncated of which 100 entries and 1,000 bytes are kept."""
+    """Return the truncations of a log whose limits are 100 entries and 1,000 bytes."""
     done: list[tuple[int, int]] = []
     retention = Retention(
         GROUP,
@@ -43,16 +43,16 @@ def truncated(
 
 
 @pytest.mark.parametrize(("entries", "entry_bytes"), [(0, 1), (100, 1), (10, 100)])
-def test_within_both_limits_all_is_kept(entries: int, entry_bytes: int) -> None:
+def test_log_within_both_limits_is_not_truncated(entries: int, entry_bytes: int) -> None:
     assert truncated(7, entries, 1000, entry_bytes=entry_bytes) == []
 
 
-def test_beyond_a_limit_half_of_what_it_allows_is_kept() -> None:
+def test_log_beyond_a_limit_is_truncated_to_half_of_that_limit() -> None:
     assert truncated(7, 200, 1000) == [(GROUP, 7 + 150)]
     assert truncated(7, 20, 1000, entry_bytes=100) == [(GROUP, 7 + 15)]
 
 
-def test_never_past_what_the_store_has_or_somebody_needs() -> None:
+def test_truncation_keeps_entries_that_are_unflushed_or_still_needed() -> None:
     assert truncated(7, 200, 60) == [(GROUP, 60)]
     assert truncated(7, 200, 1000, needed_from=40) == [(GROUP, 40)]
     assert truncated(7, 200, 7) == []

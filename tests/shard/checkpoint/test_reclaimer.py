@@ -1,4 +1,4 @@
-"""What compaction gave up leaves the store in bites, and nothing waits for more than one of them."""
+"""Compacted history is deleted from the store in batches, and no other work waits for more than one batch."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from tests.shard.checkpoint.test_flusher import SlowRunner
 from tests.shard.script import new_group
 
 
-class BittenBase(DictBase):
-    """Has so many bites of garbage."""
+class GarbageBase(DictBase):
+    """A store with `left` batches of garbage."""
 
     def __init__(self) -> None:
         super().__init__()
         self.left = 3
-        self.asked: list[int] = []
+        self.reclaims: list[int] = []
         self.sizes: list[int] = []
         self.failure: Exception | None = None
         self.slack_steps = 0
@@ -48,17 +48,17 @@ class BittenBase(DictBase):
     def reclaim(self, compact_revision: int, blocks_max: int) -> bool:
         if self.failure is not None:
             raise self.failure
-        self.asked.append(compact_revision)
+        self.reclaims.append(compact_revision)
         self.sizes.append(blocks_max)
         self.left -= 1
         return self.left > 0
 
 
-class Kept:
-    """A group, its flusher and its reclaimer, which runs."""
+class ReclaimedGroup:
+    """A group with its flusher and its running reclaimer."""
 
     def __init__(self, clock: VirtualClock) -> None:
-        self.base, self.runner = BittenBase(), SlowRunner()
+        self.base, self.runner = GarbageBase(), SlowRunner()
         self.group = new_group(base=self.base)
         self.flusher = Flusher(self.group.applier, self.base, self.runner, clock, 1.0, 10)
         self.task = asyncio.create_task(Reclaimer(self.group.applier, self.flusher, self.runner, clock).run())
@@ -82,115 +82,115 @@ def compacted() -> Iterator[pytest.MonkeyPatch]:
         yield patched
 
 
-def given_up(patched: pytest.MonkeyPatch, revision: int) -> None:
+def set_reclaimable(patched: pytest.MonkeyPatch, revision: int) -> None:
     patched.setattr(Machine, "reclaimable_revision", revision)
 
 
-def test_bites_with_pauses_follow_on_a_flush_until_nothing_is_left(compacted: pytest.MonkeyPatch) -> None:
+def test_garbage_is_reclaimed_in_paced_batches_after_a_flush(compacted: pytest.MonkeyPatch) -> None:
     @virtual_time
     async def scenario(clock: VirtualClock) -> None:
-        given_up(compacted, 0)
-        kept = Kept(clock)
+        set_reclaimable(compacted, 0)
+        rig = ReclaimedGroup(clock)
         await clock.sleep(1.0)
-        given_up(compacted, 7)
+        set_reclaimable(compacted, 7)
         await clock.sleep(1.0)
-        assert kept.base.asked == [], "only a flush can bring more"
-        await kept.flush()
+        assert rig.base.reclaims == [], "only a flush can produce new garbage"
+        await rig.flush()
         await turns(20)
-        assert kept.base.asked == [7]
+        assert rig.base.reclaims == [7]
         await clock.sleep(PAUSE_S * 1.5)
-        assert kept.base.asked == [7, 7]
+        assert rig.base.reclaims == [7, 7]
         await clock.sleep(1.0)
-        await kept.flush()
+        await rig.flush()
         await clock.sleep(1.0)
-        assert kept.base.asked == [7] * 3, "there was nothing more to do"
-        given_up(compacted, 8)
-        await kept.flush()
+        assert rig.base.reclaims == [7] * 3, "there was no garbage left"
+        set_reclaimable(compacted, 8)
+        await rig.flush()
         await clock.sleep(1.0)
-        assert kept.base.asked == [7, 7, 7, 8]
-        await kept.stop()
+        assert rig.base.reclaims == [7, 7, 7, 8]
+        await rig.stop()
 
     scenario()
 
 
-def test_what_an_earlier_process_left_is_removed_at_once(compacted: pytest.MonkeyPatch) -> None:
+def test_garbage_of_an_earlier_process_is_reclaimed_at_startup(compacted: pytest.MonkeyPatch) -> None:
     @virtual_time
     async def scenario(clock: VirtualClock) -> None:
-        given_up(compacted, 7)
-        kept = Kept(clock)
+        set_reclaimable(compacted, 7)
+        rig = ReclaimedGroup(clock)
         await clock.sleep(1.0)
-        assert kept.base.asked == [7] * 3
-        await kept.stop()
+        assert rig.base.reclaims == [7] * 3
+        await rig.stop()
 
     scenario()
 
 
-def test_nothing_is_asked_where_nothing_was_given_up(compacted: pytest.MonkeyPatch) -> None:
+def test_nothing_is_reclaimed_without_a_compaction(compacted: pytest.MonkeyPatch) -> None:
     @virtual_time
     async def scenario(clock: VirtualClock) -> None:
-        kept = Kept(clock)
-        given_up(compacted, 0)
-        await kept.flush()
+        rig = ReclaimedGroup(clock)
+        set_reclaimable(compacted, 0)
+        await rig.flush()
         await clock.sleep(1.0)
-        assert kept.base.asked == []
-        await kept.stop()
+        assert rig.base.reclaims == []
+        await rig.stop()
 
     scenario()
 
 
-def test_a_flush_waits_for_one_bite_at_most(compacted: pytest.MonkeyPatch) -> None:
+def test_flush_waits_for_at_most_one_batch(compacted: pytest.MonkeyPatch) -> None:
     @virtual_time
     async def scenario(clock: VirtualClock) -> None:
-        given_up(compacted, 7)
-        kept = Kept(clock)
-        kept.runner.gate.clear()
+        set_reclaimable(compacted, 7)
+        rig = ReclaimedGroup(clock)
+        rig.runner.gate.clear()
         await turns(20)
-        assert kept.runner.under_way == 1, "a bite"
-        kept.apply()
-        flush = asyncio.create_task(kept.flusher.flush())
+        assert rig.runner.in_flight == 1, "one batch is in flight"
+        rig.apply()
+        flush = asyncio.create_task(rig.flusher.flush())
         await turns(20)
-        assert not flush.done() and kept.base.state.applied_slot == 0
-        kept.runner.gate.set()
+        assert not flush.done() and rig.base.state.applied_slot == 0
+        rig.runner.gate.set()
         await turns(20)
-        assert flush.done() and kept.base.state.applied_slot == 1
-        assert kept.base.asked == [7]
-        await kept.stop()
+        assert flush.done() and rig.base.state.applied_slot == 1
+        assert rig.base.reclaims == [7]
+        await rig.stop()
 
     scenario()
 
 
-def test_bites_grow_while_they_are_quick_and_shrink_where_rows_are_large(compacted: pytest.MonkeyPatch) -> None:
+def test_batches_grow_while_they_are_fast_and_shrink_when_they_are_slow(compacted: pytest.MonkeyPatch) -> None:
     @virtual_time
     async def scenario(clock: VirtualClock) -> None:
-        given_up(compacted, 7)
-        kept = Kept(clock)
-        kept.base.left = 1000
+        set_reclaimable(compacted, 7)
+        rig = ReclaimedGroup(clock)
+        rig.base.left = 1000
         await clock.sleep(1.0)
-        assert kept.base.sizes[:8] == [1, 2, 4, 8, 16, 32, 64, 128]
+        assert rig.base.sizes[:8] == [1, 2, 4, 8, 16, 32, 64, 128]
         for _ in range(10):
-            kept.runner.gate.clear()
+            rig.runner.gate.clear()
             await clock.sleep(2 * PAUSE_S)
-            kept.runner.gate.set()
+            rig.runner.gate.set()
             await turns(20)
-        assert kept.base.sizes[-8:] == [32, 16, 8, 4, 2, 1, 1, 1]
-        await kept.stop()
+        assert rig.base.sizes[-8:] == [32, 16, 8, 4, 2, 1, 1, 1]
+        await rig.stop()
 
     scenario()
 
 
-def test_damage_that_a_bite_meets_loses_the_store(compacted: pytest.MonkeyPatch) -> None:
+def test_damage_found_by_a_batch_loses_the_store(compacted: pytest.MonkeyPatch) -> None:
     @virtual_time
     async def scenario(clock: VirtualClock) -> None:
-        given_up(compacted, 7)
-        kept = Kept(clock)
-        kept.base.failure = DamagedStore("it", "gone")
+        set_reclaimable(compacted, 7)
+        rig = ReclaimedGroup(clock)
+        rig.base.failure = DamagedStore("it", "gone")
         await turns(20)
-        assert kept.group.lost and not kept.task.done()
-        kept.base.failure = None
-        kept.flusher.flushed.set()
+        assert rig.group.lost and not rig.task.done()
+        rig.base.failure = None
+        rig.flusher.flushed.set()
         await clock.sleep(1.0)
-        assert kept.base.asked == []
-        await kept.stop()
+        assert rig.base.reclaims == []
+        await rig.stop()
 
     scenario()
 
@@ -198,72 +198,72 @@ def test_damage_that_a_bite_meets_loses_the_store(compacted: pytest.MonkeyPatch)
 @virtual_time
 async def test_files_are_trimmed_in_steps_after_all_garbage_is_removed(clock: VirtualClock) -> None:
     with pytest.MonkeyPatch.context() as patched:
-        given_up(patched, 7)
-        kept = Kept(clock)
-        kept.base.slack_steps = 4
+        set_reclaimable(patched, 7)
+        rig = ReclaimedGroup(clock)
+        rig.base.slack_steps = 4
         await clock.sleep(3.5 * PAUSE_S)
-        assert kept.base.trims == [0]
+        assert rig.base.trims == [0]
         await clock.sleep(1.0)
-        assert kept.base.trims == [0] * 4
-        await kept.stop()
+        assert rig.base.trims == [0] * 4
+        await rig.stop()
 
 
 @virtual_time
 async def test_a_trim_that_is_postponed_happens_without_another_flush(clock: VirtualClock) -> None:
-    kept = Kept(clock)
+    rig = ReclaimedGroup(clock)
     for _ in range(10):
-        kept.base.slack_steps = 1
-        await kept.flush()
+        rig.base.slack_steps = 1
+        await rig.flush()
         await clock.sleep(TRIM_INTERVAL_S / 20)
-    assert len(kept.base.trims) == 1
+    assert len(rig.base.trims) == 1
     await clock.sleep(TRIM_INTERVAL_S)
-    assert len(kept.base.trims) == 2 and not kept.base.has_slack
-    await kept.stop()
+    assert len(rig.base.trims) == 2 and not rig.base.has_slack
+    await rig.stop()
 
 
 @virtual_time
 async def test_a_trim_that_finds_the_disk_full_is_retried_after_the_interval(clock: VirtualClock) -> None:
-    kept = Kept(clock)
-    kept.base.slack_steps, kept.base.is_disk_full = 1, True
+    rig = ReclaimedGroup(clock)
+    rig.base.slack_steps, rig.base.is_disk_full = 1, True
     await clock.sleep(1.5 * TRIM_INTERVAL_S)
-    assert len(kept.base.trims) == 2
-    kept.base.is_disk_full = False
+    assert len(rig.base.trims) == 2
+    rig.base.is_disk_full = False
     await clock.sleep(TRIM_INTERVAL_S)
-    assert not kept.base.has_slack
-    await kept.stop()
+    assert not rig.base.has_slack
+    await rig.stop()
 
 
 @virtual_time
 async def test_a_store_that_replaces_another_is_reclaimed_without_a_flush(clock: VirtualClock) -> None:
     with pytest.MonkeyPatch.context() as patched:
-        given_up(patched, 7)
-        kept, installed = Kept(clock), BittenBase()
+        set_reclaimable(patched, 7)
+        rig, installed = ReclaimedGroup(clock), GarbageBase()
         installed.slack_steps = 1
         await clock.sleep(1.0)
-        async with kept.flusher.idle():
-            kept.flusher.store = installed
+        async with rig.flusher.idle():
+            rig.flusher.store = installed
         await clock.sleep(1.0)
         assert installed.left == 0 and not installed.has_slack
-        await kept.stop()
+        await rig.stop()
 
 
 @virtual_time
 async def test_a_store_that_is_being_copied_for_a_split_is_not_trimmed(clock: VirtualClock) -> None:
-    kept = Kept(clock)
-    async with kept.flusher.frozen_at_split():
-        kept.base.slack_steps = 1
+    rig = ReclaimedGroup(clock)
+    async with rig.flusher.frozen_at_split():
+        rig.base.slack_steps = 1
         await clock.sleep(2 * TRIM_INTERVAL_S)
-        assert kept.base.trims == []
-    await kept.flush()
+        assert rig.base.trims == []
+    await rig.flush()
     await clock.sleep(1.0)
-    assert not kept.base.has_slack
-    await kept.stop()
+    assert not rig.base.has_slack
+    await rig.stop()
 
 
 @virtual_time
 async def test_damage_that_a_trim_finds_loses_the_store_and_not_the_node(clock: VirtualClock) -> None:
-    kept = Kept(clock)
-    kept.base.slack_steps, kept.base.failure = 1, DamagedStore("it", "gone")
+    rig = ReclaimedGroup(clock)
+    rig.base.slack_steps, rig.base.failure = 1, DamagedStore("it", "gone")
     await clock.sleep(2 * TRIM_INTERVAL_S)
-    assert kept.group.lost and not kept.task.done()
-    await kept.stop()
+    assert rig.group.lost and not rig.task.done()
+    await rig.stop()

@@ -1,4 +1,4 @@
-"""Ranges that are read a bite a turn: what they answer while the shard goes on, and who waits for whom."""
+"""Ranges that are scanned in one step per iteration: their results under concurrent writes, and their scheduling."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ REVISION = KEYS + 1
 
 
 def filled(base: DictBase | None = None) -> Script:
-    """A follower with `KEYS` keys."""
+    """Return a follower with `KEYS` keys."""
     script = Script(new_group(step_rows=STEP_ROWS, base=base, now=lambda: script.now))
     script.led_by_2(FILL)
     return script
@@ -42,19 +42,19 @@ def sorted_range(key: bytes = b"k", **fields: Any) -> Command:
     return Command(range=RangeRequest(key=key, range_end=b"l", **usual | fields))
 
 
-def asked(script: Script, command: Command | None = None, deadline: float = 1e9) -> Asked:
+def start_read(script: Script, command: Command | None = None, deadline: float = 1e9) -> Asked:
     call = Asked(command or sorted_range(without_count=True, limit=5), deadline)
     script.group.read_locally(call)
     return call
 
 
-def turned(script: Script, *calls: Asked, most: int = 100) -> int:
-    """How many turns it takes until all of them have their answers."""
-    for number in range(most):
+def run_until_done(script: Script, *calls: Asked, iterations_max: int = 100) -> int:
+    """Step the group until all calls have replies, and return the number of iterations."""
+    for number in range(iterations_max):
         if all(call.replies for call in calls):
             return number
         script.turn()
-    raise AssertionError(f"no answer in {most} turns")
+    raise AssertionError(f"no reply in {iterations_max} iterations")
 
 
 READS = {
@@ -67,65 +67,66 @@ READS = {
 }
 
 
-@pytest.mark.parametrize("what", READS)
-def test_what_is_written_meanwhile_does_not_show(what: str) -> None:
+@pytest.mark.parametrize("kind", READS)
+def test_concurrent_writes_are_not_visible_to_a_scan(kind: str) -> None:
     script, undisturbed = filled(), filled()
-    expected = asked(undisturbed, READS[what])
-    turned(undisturbed, expected)
-    call = asked(script, READS[what])
+    expected = start_read(undisturbed, READS[kind])
+    run_until_done(undisturbed, expected)
+    call = start_read(script, READS[kind])
     for number in range(8):
         script.turn()
         script.led_by_2(entry_of(put(b"k000", b"new"), delete(b"k05", b"k06"), put(b"k%03dx" % number)))
-    turned(script, call)
+    run_until_done(script, call)
     found = call.reply.range
-    found.header.ballot_round = expected.reply.range.header.ballot_round  # of who leads when it is answered
+    # The round is that of the leader at the time of the reply.
+    found.header.ballot_round = expected.reply.range.header.ballot_round
     assert found == expected.reply.range
-    assert found.read_revision == found.header.revision == REVISION, "a watch that goes on from there misses nothing"
+    assert found.read_revision == found.header.revision == REVISION, "a watch can resume here without a gap"
 
 
-def test_a_bite_a_turn_is_what_it_costs() -> None:
+def test_scan_reads_one_step_per_iteration() -> None:
     base = DictBase()
     script = filled(base)
     flush(script.group.machine, base)
-    call = asked(script)
+    call = start_read(script)
     for _ in range(KEYS // STEP_ROWS - 2):
         before = base.rows_read
         script.turn()
         assert base.rows_read - before <= 2 * (STEP_ROWS + 2)
         assert not call.replies
-        assert asked(script, local_get(b"k001")).reply.get.kv.value == b"old", "others have theirs meanwhile"
-    turned(script, call)
+        assert start_read(script, local_get(b"k001")).reply.get.kv.value == b"old", "other reads are served meanwhile"
+    run_until_done(script, call)
     assert [kv.key for kv in call.reply.range.kvs] == [b"k%03d" % number for number in range(5)]
 
 
-def test_a_page_in_the_order_of_keys_is_had_at_once() -> None:
-    call = asked(filled(), sorted_range(sort_target=0, without_count=True))
+def test_page_in_key_order_is_returned_immediately() -> None:
+    call = start_read(filled(), sorted_range(sort_target=0, without_count=True))
     assert len(call.reply.range.kvs) > 10
 
 
-def test_a_compaction_has_a_read_of_the_present_begin_anew_and_refuses_one_of_the_past() -> None:
+def test_compaction_restarts_a_current_read_and_rejects_a_historical_one() -> None:
     script = filled()
-    present, past = asked(script), asked(script, sorted_range(revision=REVISION))
+    present, past = start_read(script), start_read(script, sorted_range(revision=REVISION))
     for _ in range(3):
         script.turn()
     script.led_by_2(entry_of(put(b"k000", b"new"), compact(REVISION + 1)))
-    turned(script, present, past)
+    run_until_done(script, present, past)
     assert past.error.detail.reason == Reason.COMPACTED
     assert present.reply.range.read_revision == present.reply.range.header.revision == REVISION + 1
-    assert present.reply.range.kvs[0].key == b"k001", "k000 is the newest by now"
+    assert present.reply.range.kvs[0].key == b"k001", "k000 is now the newest key"
 
 
-def test_a_revision_that_is_not_there_is_refused() -> None:
+def test_future_revision_is_rejected() -> None:
     script = filled()
-    (early, late) = (asked(script, sorted_range(revision=revision)) for revision in (1, REVISION + 1))
-    turned(script, early, late)
+    (early, late) = (start_read(script, sorted_range(revision=revision)) for revision in (1, REVISION + 1))
+    run_until_done(script, early, late)
     assert early.reply.range.count == 0
     assert late.error.detail.reason == Reason.FUTURE_REVISION
 
 
-def test_who_does_not_want_the_answer_any_more_costs_nothing_more() -> None:
+def test_cancelled_scan_does_no_further_work() -> None:
     script = filled()
-    call = asked(script)
+    call = start_read(script)
     script.turn()
     assert script.group.pending_reads == 1
     call.respond(errors.cancelled())
@@ -135,7 +136,7 @@ def test_who_does_not_want_the_answer_any_more_costs_nothing_more() -> None:
 
 def test_a_read_ends_at_its_deadline_whether_it_has_begun_or_not() -> None:
     script = filled()
-    calls = [asked(script, deadline=5.0) for _ in range(PAGES_MAX + 3)]
+    calls = [start_read(script, deadline=5.0) for _ in range(PAGES_MAX + 3)]
     for _ in range(PAGES_MAX + 2):
         script.turn()
     assert script.group.pending_reads
@@ -148,19 +149,20 @@ def test_a_read_ends_at_its_deadline_whether_it_has_begun_or_not() -> None:
 
 def test_short_reads_do_not_wait_for_long_ones() -> None:
     script = filled()
-    long = [asked(script) for _ in range(PAGES_MAX + 2)]
+    long = [start_read(script) for _ in range(PAGES_MAX + 2)]
     for _ in range(PAGES_MAX + 2):
         script.turn()
-    short = [asked(script, sorted_range(b"k09%d" % number)) for number in range(9, 5, -1)]  # of 1, 2, 3, 4 keys
-    assert turned(script, *short) <= 2
+    # These ranges have 1, 2, 3 and 4 keys.
+    short = [start_read(script, sorted_range(b"k09%d" % number)) for number in range(9, 5, -1)]
+    assert run_until_done(script, *short) <= 2
     assert not all(call.replies for call in long)
-    turned(script, *long)
+    run_until_done(script, *long)
     assert len({call.reply.SerializeToString() for call in long}) == 1
 
 
-def test_few_of_them_hold_rows_at_a_time() -> None:
+def test_number_of_scans_that_hold_rows_is_bounded() -> None:
     script = filled()
-    calls = [asked(script) for _ in range(3 * PAGES_MAX)]
+    calls = [start_read(script) for _ in range(3 * PAGES_MAX)]
     while not all(call.replies for call in calls):
         script.turn()
         reads = script.group._local
@@ -168,12 +170,12 @@ def test_few_of_them_hold_rows_at_a_time() -> None:
         assert sum(not scan.may_block for scan in scans) <= PAGES_MAX
 
 
-def test_how_old_a_bounded_answer_is_counts_from_the_state_that_it_saw() -> None:
+def test_staleness_of_a_bounded_scan_counts_from_the_state_that_it_read() -> None:
     script = filled()
     call = Asked(sorted_range(strength=BOUNDED, max_staleness_ms=100, limit=1), 1e9)
     script.group.submit(call)
     script.turn()
-    script.tell_read_point(1)
+    script.return_read_index(1)
     began = script.now
     while not call.replies:
         script.now += 0.25
@@ -193,25 +195,25 @@ def test_a_leaders_read_is_confirmed_first() -> None:
     script.turn()
     assert not call.replies
     script.acknowledge()
-    assert turned(script, call) >= 3
+    assert run_until_done(script, call) >= 3
     assert call.reply.range.count == len(writes)
 
 
-class RottenBase(DictBase):
-    """Whose rows can be read a few times only."""
+class DamagedBase(DictBase):
+    """A store that reports damage after 25 rows have been read."""
 
     def _read(self, rows: Mapping[bytes, Row], keys: Iterable[bytes], *more: Any) -> Iterator[Row]:
         for row in super()._read(rows, keys, *more):
             if self.rows_read > 25:
-                raise DamagedStore("store", "as told")
+                raise DamagedStore("store", "injected damage")
             yield row
 
 
-def test_reads_that_meet_damage_go_elsewhere_with_all_that_wait() -> None:
-    base = RottenBase()
+def test_damage_reroutes_all_pending_reads() -> None:
+    base = DamagedBase()
     script = filled(base)
     flush(script.group.machine, base)
-    calls = [asked(script) for _ in range(3)]
+    calls = [start_read(script) for _ in range(3)]
     for _ in range(10):
         script.turn()
     assert script.group.lost
@@ -219,21 +221,21 @@ def test_reads_that_meet_damage_go_elsewhere_with_all_that_wait() -> None:
     assert not script.group.pending_reads
 
 
-def test_a_snapshot_installed_meanwhile_is_gone_on_with() -> None:
+def test_scan_continues_after_a_snapshot_is_installed() -> None:
     script = filled()
-    call = asked(script)
+    call = start_read(script)
     for _ in range(3):
         script.turn()
     other = Machine(DictBase(), EMPTY_STATE)
     other.apply(1, FILL)
     other.apply(2, entry_of(put(b"k000", b"new")))
     script.group.install(other, script.now)
-    turned(script, call)
+    run_until_done(script, call)
     assert (call.reply.range.kvs[0].value, call.reply.range.read_revision) == (b"old", REVISION)
 
 
 @virtual_time
-async def test_the_event_loop_has_its_turn_between_two_bites(clock: VirtualClock) -> None:
+async def test_event_loop_runs_between_two_steps_of_a_scan(clock: VirtualClock) -> None:
     turner = Turner(clock, new_group(step_rows=STEP_ROWS))
     await turner.follow(FILL)
     await turner.hear(2, m.Heartbeat(LEADER, 1, 1))
@@ -248,6 +250,6 @@ async def test_the_event_loop_has_its_turn_between_two_bites(clock: VirtualClock
         while not call.replies:
             passed += 1
             await turns(1)
-        assert passed >= KEYS // (STEP_ROWS + 1) - 1, "others could run each time"
+        assert passed >= KEYS // (STEP_ROWS + 1) - 1, "other tasks could run after each step"
     turner.runner.gate.set()
     await turner.stop()

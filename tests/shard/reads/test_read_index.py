@@ -1,4 +1,4 @@
-"""Reads by any replica: from its state as it is, or once a read point is confirmed and applied."""
+"""Any replica serves reads, either from its current state or after a read index is confirmed and applied."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.shard.script import FIRST_NONCE, Script, new_group
 
 
 def following() -> Script:
-    """2 leads and has a put decided: the replica is at revision 2, slot 1."""
+    """Return a follower of replica 2 that has applied one put, and is at revision 2 and slot 1."""
     script = Script()
     script.led_by_2(entry_of(put()))
     return script
@@ -35,24 +35,24 @@ def submitted(script: Script, call: Asked) -> Asked:
 
 
 def nonces(script: Script) -> list[int]:
-    return [message.nonce for _, message in script.told]
+    return [message.nonce for _, message in script.read_index_sent]
 
 
-# A replica that does not lead
+# Followers
 
 
-def test_the_leader_is_asked_and_the_read_answered_once_the_point_is_applied() -> None:
+def test_follower_serves_a_read_once_the_leaders_read_index_is_applied() -> None:
     script = following()
     call = submitted(script, Asked(bounded_get(100)))
-    assert script.told == [(2, ReadIndexRequest(script.ballot, FIRST_NONCE))]
-    script.tell_read_point(2)
+    assert script.read_index_sent == [(2, ReadIndexRequest(script.ballot, FIRST_NONCE))]
+    script.return_read_index(2)
     assert not call.replies, "slot 2 is not applied yet"
     script.led_by_2(entry_of(put(b"k", b"new")))
     assert call.reply.get.kv.value == b"new"
 
 
 @pytest.mark.parametrize("decided", [True, False])
-def test_an_entry_whose_decision_only_the_read_point_tells_is_applied_for_it(decided: bool) -> None:
+def test_entry_is_applied_if_the_read_index_marks_it_as_decided(decided: bool) -> None:
     script = following()
     entry = Entry(2, script.ballot, entry_of(put(b"k", b"new")))
     script.hear(2, Accept(script.ballot, (entry,), 1))
@@ -66,8 +66,8 @@ def test_an_entry_whose_decision_only_the_read_point_tells_is_applied_for_it(dec
         assert call.reply.get.kv.value == b"new"
 
 
-def test_so_is_one_that_came_just_before_the_read_point() -> None:
-    """As it does to a spare follower, whose entries are sent when it asks."""
+def test_entry_that_arrives_just_before_the_read_index_is_also_applied() -> None:
+    """This happens to a spare follower, which is sent its entries only when it requests a read index."""
     script, call = following(), Asked(get())
     script.group.submit(call)
     script.hear(2, Accept(script.ballot, (Entry(2, script.ballot, entry_of(put(b"k", b"new"))),), 1))
@@ -76,35 +76,35 @@ def test_so_is_one_that_came_just_before_the_read_point() -> None:
     assert call.reply.get.kv.value == b"new"
 
 
-def test_reads_that_arrive_while_a_request_is_under_way_wait_for_the_next() -> None:
+def test_reads_that_arrive_while_a_request_is_in_flight_wait_for_the_next() -> None:
     script = following()
     first = submitted(script, Asked(bounded_get(100)))
     second = submitted(script, Asked(bounded_get(100)))
-    assert len(script.told) == 1
-    script.tell_read_point(1)
+    assert len(script.read_index_sent) == 1
+    script.return_read_index(1)
     assert first.replies
     assert not second.replies
     script.turn()
     assert nonces(script) == [FIRST_NONCE, FIRST_NONCE + 1]
-    script.tell_read_point(1)
+    script.return_read_index(1)
     assert second.replies
 
 
-def test_a_lost_request_is_made_again_under_a_new_nonce() -> None:
+def test_lost_request_is_repeated_with_a_new_nonce() -> None:
     script = following()
     call = submitted(script, Asked(bounded_get(100)))
-    lost = script.told[-1][1]
+    lost = script.read_index_sent[-1][1]
     script.now = script.group.read_index.deadline
-    assert script.group.deadline <= script.now, "the driver turns it in time"
+    assert script.group.deadline <= script.now, "the driver must step the group in time"
     script.turn()
     assert nonces(script) == [FIRST_NONCE, FIRST_NONCE + 1]
     script.group.receive_read_index(2, ReadIndexResponse(lost.ballot, lost.nonce, 1))
-    assert not call.replies, "what answers the lost one comes too late"
-    script.tell_read_point(1)
+    assert not call.replies, "a late response to the lost request is ignored"
+    script.return_read_index(1)
     assert call.replies
 
 
-def test_what_another_epoch_says_is_no_read_point() -> None:
+def test_read_index_of_another_epoch_is_ignored() -> None:
     script = following()
     call = submitted(script, Asked(bounded_get(100)))
     script.group.receive_read_index(2, ReadIndexResponse(Ballot(2, 1, 2), FIRST_NONCE, 1))
@@ -115,15 +115,15 @@ def test_without_a_leader_the_read_goes_back_to_the_gateway() -> None:
     script = Script()
     call = submitted(script, Asked(bounded_get(100)))
     assert script.rerouted == [call]
-    assert not script.told
+    assert not script.read_index_sent
 
 
-def test_a_read_without_a_read_point_is_refused_at_its_deadline() -> None:
+def test_read_without_a_read_index_times_out_at_its_deadline() -> None:
     script = following()
     call = submitted(script, Asked(bounded_get(100), deadline=0.5))
     script.expire(0.5)
     assert call.error.detail.reason == Reason.DEADLINE
-    script.tell_read_point(1)
+    script.return_read_index(1)
     assert len(call.replies) == 1
 
 
@@ -134,50 +134,50 @@ def test_a_read_whose_leader_is_gone_goes_back_to_the_gateway() -> None:
     assert script.rerouted == [call]
     submitted(script, call)
     script.acknowledge()
-    assert call.reply.get.kv.value == b"v", "who leads by now confirms it itself"
+    assert call.reply.get.kv.value == b"v", "the new leader confirms the read itself"
 
 
-def test_linearizable_reads_are_answered_once_the_point_is_applied() -> None:
+def test_linearizable_reads_are_served_once_the_read_index_is_applied() -> None:
     script = following()
     calls = [Asked(get()), Asked(get_many(b"k", b"l")), Asked(whole_range())]
     for call in calls:
         script.group.submit(call)
-    assert nonces(script) == [FIRST_NONCE], "the first leaves at once"
-    script.tell_read_point(2)
-    assert nonces(script) == [FIRST_NONCE, FIRST_NONCE + 1], "one request for all that came meanwhile"
-    script.tell_read_point(2)
+    assert nonces(script) == [FIRST_NONCE], "the first request is sent immediately"
+    script.return_read_index(2)
+    assert nonces(script) == [FIRST_NONCE, FIRST_NONCE + 1], "the reads that arrived meanwhile share one request"
+    script.return_read_index(2)
     assert not any(call.replies for call in calls)
     script.led_by_2(entry_of(put(b"k", b"new")))
     one, many, range_ = (call.reply for call in calls)
     assert one.get.kv.value == many.range.kvs[0].value == range_.range.kvs[0].value == b"new"
 
 
-def test_what_only_the_leader_can_answer_is_given_back() -> None:
+def test_read_that_only_the_leader_can_serve_is_rerouted() -> None:
     script = following()
     read, transaction = Asked(get()), Asked(Command(txn=TxnRequest(then=[Operation(get=GetRequest(key=b"k"))])))
     script.group.submit(read)
     script.group.submit(transaction)
     script.turn()
     assert script.rerouted == [transaction]
-    script.tell_read_point(1)
+    script.return_read_index(1)
     assert read.replies
 
 
-def test_a_lost_store_answers_nothing() -> None:
+def test_replica_with_a_lost_store_serves_no_reads() -> None:
     script = following()
     script.group.applier.lose()
     call = submitted(script, Asked(bounded_get(100)))
     assert script.rerouted == [call]
 
 
-# How old a state may be
+# Bounded staleness
 
 
 def test_staleness_counts_from_when_the_request_was_sent() -> None:
     script = following()
     submitted(script, Asked(bounded_get(0)))
     script.now = 0.2
-    script.tell_read_point(1)
+    script.return_read_index(1)
     script.now = 0.3
     assert not script.group.can_read_locally(Asked(bounded_get(299)))
     call = Asked(bounded_get(300))
@@ -186,23 +186,23 @@ def test_staleness_counts_from_when_the_request_was_sent() -> None:
     assert call.reply.get.staleness_ms == 300
 
 
-def test_a_point_that_is_not_applied_proves_nothing() -> None:
+def test_unapplied_read_index_does_not_prove_freshness() -> None:
     script = following()
     submitted(script, Asked(bounded_get(0)))
-    script.tell_read_point(2)
+    script.return_read_index(2)
     assert not script.group.can_read_locally(Asked(bounded_get(10_000)))
 
 
-def test_a_leader_heard_of_proves_nothing() -> None:
+def test_heartbeat_alone_does_not_prove_freshness() -> None:
     script = following()
     assert not script.group.can_read_locally(Asked(bounded_get(10_000)))
 
 
-def test_the_staleness_told_is_that_of_the_answer_rounded_up() -> None:
+def test_reported_staleness_is_measured_at_the_reply_and_rounded_up() -> None:
     script = following()
     call = submitted(script, Asked(bounded_get(0)))
     script.now = 0.0101
-    script.tell_read_point(1)
+    script.return_read_index(1)
     assert call.reply.get.staleness_ms == 11
 
 
@@ -217,93 +217,93 @@ def test_a_leader_is_as_fresh_as_its_last_confirmed_round() -> None:
     assert not script.group.can_read_locally(Asked(bounded_get(99)))
 
 
-def test_a_replica_that_was_put_back_is_fresh_again_once_it_comes_to_the_point() -> None:
+def test_replica_is_fresh_only_from_the_slot_of_its_read_index_on() -> None:
     script = following()
     submitted(script, Asked(bounded_get(0)))
-    script.tell_read_point(1)
+    script.return_read_index(1)
     reads = script.group.read_index.pending
     assert reads.as_of(1) == 0.0
     assert reads.as_of(0) == float("-inf")
 
 
-# At least this revision
+# Minimum revision
 
 
 @pytest.mark.parametrize("strength", [SERIALIZABLE, BOUNDED, LINEARIZABLE])
-def test_a_revision_that_nobody_has_made_is_refused(strength: Strength.ValueType) -> None:
+def test_future_minimum_revision_is_rejected(strength: Strength.ValueType) -> None:
     script = leading()
     call = submitted(script, Asked(get_since(2, strength=strength)))
     script.acknowledge()
     assert call.error.detail.reason == Reason.FUTURE_REVISION
 
 
-def test_ones_own_write_is_waited_for() -> None:
+def test_read_waits_for_the_clients_own_write() -> None:
     script = following()
     assert script.group.can_read_locally(Asked(get_since(2)))
     late = Asked(get_since(3))
     assert not script.group.can_read_locally(late)
     submitted(script, late)
-    script.tell_read_point(2)
+    script.return_read_index(2)
     script.led_by_2(entry_of(put(b"k", b"own")))
     assert late.reply.get.kv.value == b"own"
 
 
-# A leader that is asked
+# Leaders that receive a request for a read index
 
 
-def test_a_leader_tells_at_once_whom_it_makes_a_quorum_with() -> None:
+def test_leader_responds_immediately_if_it_forms_a_quorum_with_the_requester() -> None:
     script = leading()
     script.group.receive_read_index(3, ReadIndexRequest(script.ballot, 33))
-    assert script.told == [(3, ReadIndexResponse(script.ballot, 33, 1, decided=True))]
+    assert script.read_index_sent == [(3, ReadIndexResponse(script.ballot, 33, 1, decided=True))]
 
 
 @pytest.mark.parametrize("rounds", [-1, 1])
-def test_who_asks_under_another_ballot_confirms_nothing(rounds: int) -> None:
+def test_request_with_another_ballot_does_not_confirm_leadership(rounds: int) -> None:
     script = leading()
     ballot = Ballot(1, script.ballot.round + rounds, 2)
     script.group.receive_read_index(3, ReadIndexRequest(ballot, 33))
     script.turn()
-    assert script.told == []
+    assert script.read_index_sent == []
     script.acknowledge()
-    assert script.told == [(3, ReadIndexResponse(ballot, 33, 1))]
+    assert script.read_index_sent == [(3, ReadIndexResponse(ballot, 33, 1))]
 
 
-def test_where_two_are_no_quorum_the_point_is_told_once_a_round_that_began_later_is_confirmed() -> None:
+def test_larger_group_responds_only_after_a_later_heartbeat_round() -> None:
     script = Script(new_group(members=5))
     script.lead(followers=(2, 3))
     submitted(script, Asked(get()))
     script.group.receive_read_index(3, ReadIndexRequest(script.ballot, 33))
     script.turn()
     script.acknowledge((2, 4))
-    assert script.told == [], "the round began before it asked"
+    assert script.read_index_sent == [], "the round began before the request"
     script.acknowledge((2, 4))
-    assert script.told == [(3, ReadIndexResponse(script.ballot, 33, 1, decided=True))]
+    assert script.read_index_sent == [(3, ReadIndexResponse(script.ballot, 33, 1, decided=True))]
 
 
-def test_a_leader_that_may_not_know_all_that_was_decided_tells_nothing() -> None:
+def test_leader_does_not_respond_before_its_barrier_is_decided() -> None:
     script = Script()
     script.elect()
     script.group.receive_read_index(3, ReadIndexRequest(script.ballot, 33))
     script.turn()
-    assert script.told == []
+    assert script.read_index_sent == []
     script.accept()
     script.acknowledge()
-    assert script.told == [(3, ReadIndexResponse(script.ballot, 33, 1, decided=True))]
+    assert script.read_index_sent == [(3, ReadIndexResponse(script.ballot, 33, 1, decided=True))]
 
 
-def test_who_does_not_lead_tells_nothing() -> None:
+def test_follower_ignores_requests_for_a_read_index() -> None:
     script = following()
     script.group.receive_read_index(3, ReadIndexRequest(script.ballot, 33))
     script.turn()
     script.lead()
     script.turn()
     script.acknowledge()
-    assert script.told == []
+    assert script.read_index_sent == []
 
 
-def test_a_deposed_leader_tells_nothing() -> None:
+def test_deposed_leader_does_not_respond() -> None:
     script = leading()
     script.group.receive_read_index(3, ReadIndexRequest(Ballot(1, 0, 2), 33))
     script.turn()
     script.deposed()
-    assert script.told == []
+    assert script.read_index_sent == []

@@ -1,4 +1,4 @@
-"""Requests for read points: one under way, each nonce once, and whom a leader has to tell."""
+"""Requests for a read index: a follower has one in flight with a unique nonce, and a leader tracks the requesters."""
 
 from __future__ import annotations
 
@@ -10,27 +10,27 @@ from ostraka_server.values import Ballot
 BALLOT = Ballot(1, 5, 2)
 
 
-def test_an_answer_ends_the_request_of_its_nonce_only() -> None:
+def test_response_completes_only_the_request_with_its_nonce() -> None:
     outgoing = OutgoingRequest(1.0)
     outgoing.start(7, 2, 0.0)
     assert not outgoing.complete(6)
     assert outgoing.is_in_flight
     assert outgoing.complete(7)
     assert not outgoing.is_in_flight
-    assert not outgoing.complete(7), "an answer that comes twice"
+    assert not outgoing.complete(7), "a duplicate response is ignored"
 
 
-def test_a_request_is_given_up_once_it_took_too_long() -> None:
+def test_request_is_abandoned_after_its_timeout() -> None:
     outgoing = OutgoingRequest(1.0)
     outgoing.start(7, 2, 0.0)
     assert outgoing.abandon(2, 0.9) is None
     assert outgoing.deadline == 1.0
     assert outgoing.abandon(2, 1.0) == 7
     assert outgoing.deadline == inf
-    assert not outgoing.complete(7), "its reads wait for a later one"
+    assert not outgoing.complete(7), "its reads wait for a later request"
 
 
-def test_a_request_is_given_up_once_another_leads() -> None:
+def test_request_is_abandoned_when_the_leader_changes() -> None:
     outgoing = OutgoingRequest(1.0)
     outgoing.start(7, 2, 0.0)
     assert outgoing.abandon(3, 0.1) == 7
@@ -38,7 +38,7 @@ def test_a_request_is_given_up_once_another_leads() -> None:
     assert outgoing.abandon(None, 0.2) == 8
 
 
-def test_patience_grows_until_an_answer_comes() -> None:
+def test_timeout_backs_off_exponentially_until_a_response_arrives() -> None:
     outgoing = OutgoingRequest(1.0)
     now, waits = 0.0, []
     for nonce in range(7):
@@ -53,7 +53,7 @@ def test_patience_grows_until_an_answer_comes() -> None:
     assert outgoing.deadline == now + 1.0
 
 
-def test_all_who_wait_are_told_the_point_of_the_read_that_began_after_they_asked() -> None:
+def test_requesters_get_the_index_of_a_read_that_began_after_their_request() -> None:
     incoming = IncomingRequests()
     incoming.add(2, ReadIndexRequest(BALLOT, 20))
     incoming.add(3, ReadIndexRequest(BALLOT, 30))
@@ -63,13 +63,13 @@ def test_all_who_wait_are_told_the_point_of_the_read_that_began_after_they_asked
         (2, ReadIndexResponse(BALLOT, 20, 9, decided=True)),
         (3, ReadIndexResponse(BALLOT, 30, 9, decided=True)),
     ]
-    assert incoming, "the later request waits for a read of its own"
+    assert incoming, "the later request waits for its own read"
     incoming.assign(2)
     assert not incoming
     assert incoming.confirm(2, 11, BALLOT) == [(2, ReadIndexResponse(BALLOT, 21, 11, decided=True))]
 
 
-def test_of_a_replica_that_asks_again_the_latest_request_counts() -> None:
+def test_only_the_latest_request_of_a_replica_counts() -> None:
     incoming = IncomingRequests()
     incoming.add(2, ReadIndexRequest(BALLOT, 20))
     incoming.add(2, ReadIndexRequest(BALLOT, 21))
@@ -77,7 +77,7 @@ def test_of_a_replica_that_asks_again_the_latest_request_counts() -> None:
     assert incoming.confirm(1, 9, BALLOT) == [(2, ReadIndexResponse(BALLOT, 21, 9, decided=True))]
 
 
-def test_who_leads_no_more_tells_nobody() -> None:
+def test_former_leader_responds_to_no_request() -> None:
     incoming = IncomingRequests()
     incoming.add(2, ReadIndexRequest(BALLOT, 20))
     incoming.assign(1)
@@ -87,7 +87,7 @@ def test_who_leads_no_more_tells_nobody() -> None:
     assert incoming.confirm(1, 9, BALLOT) == []
 
 
-def test_what_a_leader_of_another_ballot_has_decided_says_nothing_of_what_was_accepted_before() -> None:
+def test_read_index_of_another_ballot_is_not_marked_as_decided() -> None:
     incoming = IncomingRequests()
     incoming.add(2, ReadIndexRequest(BALLOT, 20))
     incoming.assign(1)

@@ -30,7 +30,7 @@ async def test_the_next_copy_starts_as_soon_as_one_ends(clock):
 
 
 @virtual_time
-async def test_only_a_copy_without_progress_gives_way(clock):
+async def test_only_a_stalled_copy_yields_its_place(clock):
     queue, copies = full_queue(clock, started := [])
     await clock.sleep(TURN_S - 1)
     await queue.throttle(copies[0], 1)
@@ -42,7 +42,7 @@ async def test_only_a_copy_without_progress_gives_way(clock):
 
 
 @virtual_time
-async def test_copies_share_the_rate_and_save_nothing_up_while_idle(clock):
+async def test_copies_share_the_rate_and_accumulate_no_credit_while_idle(clock):
     queue, copies = full_queue(clock, [])
     await clock.sleep(100)
     began = clock.now()

@@ -1,4 +1,4 @@
-"""Putting a snapshot in the place of a store. The rest is seen in the simulated cluster."""
+"""Replacing a store with a snapshot. The simulated cluster covers the remaining cases."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def machine_over(store: Store) -> Machine:
 
 
 class Replacing:
-    """A replica with an empty store, and what it takes to give it another. `done` to the disk is noted."""
+    """A replica with an empty store, and its installer. `done` records the operations on the disk."""
 
     def __init__(self, clock: VirtualClock) -> None:
         self.done: list[str] = []
@@ -36,7 +36,7 @@ class Replacing:
         )
 
     def received(self, slot: int) -> Image:
-        """The state after `slot`, as another node sent it."""
+        """Return an image of the state after `slot`, as if another node had sent it."""
         theirs = MemoryFactory()
         Store.open(theirs, OWNER._replace(node="n2")).write(some_delta(slot))
         _, digest, copied = take(theirs)
@@ -54,32 +54,39 @@ class Replacing:
 
 
 @virtual_time
-async def test_a_snapshot_takes_the_place_of_store_and_machine(clock: VirtualClock) -> None:
-    here = Replacing(clock)
-    assert await here.installer.install(here.received(5), 5)
-    assert (here.group.machine.applied_slot, here.group.replica.decided_through, here.group.lost) == (5, 5, False)
-    assert here.flusher.store is here.store
+async def test_snapshot_replaces_the_store_and_the_machine(clock: VirtualClock) -> None:
+    replica = Replacing(clock)
+    assert await replica.installer.install(replica.received(5), 5)
+    assert (replica.group.machine.applied_slot, replica.group.replica.decided_through, replica.group.lost) == (
+        5,
+        5,
+        False,
+    )
+    assert replica.flusher.store is replica.store
 
 
 @virtual_time
-async def test_the_log_lets_go_of_what_a_snapshot_covers_once_that_is_the_store(clock: VirtualClock) -> None:
-    """A crash between the two leaves entries that were accepted, but perhaps not chosen, below the slot that the store
-    has applied; it knows that it began there. The other way round it would leave neither entries nor store: of what
-    this replica had accepted with one other, that one alone would have a copy."""
-    here = Replacing(clock)
-    await here.installer.install(here.received(5), 5)
-    assert here.done == ["replace", "truncate 5"]
-    assert here.store.installed_slot() == 5
+async def test_log_is_truncated_only_after_the_snapshot_has_replaced_the_store(clock: VirtualClock) -> None:
+    """This order is safe if the node crashes between the two steps.
+
+    Such a crash leaves entries below the store's applied slot that were accepted but perhaps not chosen, and the store
+    records that it was installed at that slot. In the opposite order, a crash would leave neither the entries nor the
+    store. An entry that only this replica and one other had accepted would then have a single copy.
+    """
+    replica = Replacing(clock)
+    await replica.installer.install(replica.received(5), 5)
+    assert replica.done == ["replace", "truncate 5"]
+    assert replica.store.installed_slot() == 5
 
 
 @virtual_time
-async def test_a_snapshot_that_was_overtaken_while_a_flush_was_under_way_is_left(clock: VirtualClock) -> None:
-    """By then the log may have been truncated behind the store: what follows on the snapshot would be nowhere."""
-    here = Replacing(clock)
-    image = here.received(5)
-    async with here.flusher.idle():
-        installing = asyncio.create_task(here.installer.install(image, 5))
+async def test_snapshot_that_becomes_outdated_during_a_flush_is_not_installed(clock: VirtualClock) -> None:
+    """By then the log may be truncated up to the store, so the entries after the snapshot would be missing."""
+    replica = Replacing(clock)
+    image = replica.received(5)
+    async with replica.flusher.idle():
+        installing = asyncio.create_task(replica.installer.install(image, 5))
         await turns()
-        here.group.replica.install(5, here.group.replica.configuration, clock.now())
+        replica.group.replica.install(5, replica.group.replica.configuration, clock.now())
     assert not await installing
-    assert (here.store.state(), here.group.lost, here.done) == (None, False, [])
+    assert (replica.store.state(), replica.group.lost, replica.done) == (None, False, [])

@@ -1,4 +1,4 @@
-"""A group's time goes on where the machine stood, by its leader's clock, and is told while leases need it."""
+"""A group's time continues from the machine's time on the leader's clock, and is proposed while leases need it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ostraka_server.shard.waits.lease_clock import LeaseClock
 from ostraka_server.values import Ballot
 
 
-def test_it_goes_on_from_the_machines_by_the_clock() -> None:
+def test_time_continues_from_the_machines_time() -> None:
     time = LeaseClock(tick_s=2.0)
     assert not time.is_running and time.ms(5.0) == 0
     time.start(Ballot(1, 1, 1), 1_000, now=5.0)
@@ -22,18 +22,18 @@ def test_it_goes_on_from_the_machines_by_the_clock() -> None:
 
 
 @pytest.mark.parametrize(
-    ("runs_out_ms", "due_at"),
+    ("expiry_ms", "due_at"),
     [(None, inf), (60_000, 8.0), (3_500, 7.5), (2_000, 6.0), (500, 6.0)],
-    ids=["no lease", "a tick later", "when the first lease runs out", "at once", "not before it was told last"],
+    ids=["no lease", "a tick later", "when the first lease expires", "immediately", "not before the last stamp"],
 )
-def test_it_is_due_each_tick_while_there_are_leases_and_when_one_runs_out(
-    runs_out_ms: int | None, due_at: float
+def test_stamp_is_due_each_tick_while_there_are_leases_and_when_one_expires(
+    expiry_ms: int | None, due_at: float
 ) -> None:
     time = LeaseClock(tick_s=2.0)
-    assert time.due_at(runs_out_ms) == inf, "it does not run"
+    assert time.due_at(expiry_ms) == inf, "the clock is not running"
     time.start(Ballot(1, 1, 1), 1_000, now=5.0)
     time.stamp(6.0)
-    assert time.due_at(runs_out_ms) == pytest.approx(due_at)
+    assert time.due_at(expiry_ms) == pytest.approx(due_at)
 
 
 def test_a_lease_has_expired_at_the_time_that_is_due_despite_rounding() -> None:

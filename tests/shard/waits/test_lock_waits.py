@@ -1,4 +1,4 @@
-"""Who waits for a lock stays in its queue while a call of theirs is here, and a while longer."""
+"""A waiter stays in a lock's queue while it has a call in flight, and for a grace period afterwards."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.shard.script import ScriptClock
 
 
 def queued(clock: ScriptClock | None = None) -> tuple[Machine, LockWaits]:
-    """Owner 3 holds the lock, 4 has asked for it at time 0 and is yet to wait."""
+    """Return a machine in which owner 3 holds the lock, and owner 4 joined the queue at time 0 but has no call yet."""
     machine, waits = empty(), LockWaits(clock or ScriptClock(), lambda call: Reply())
     door = [AcquireRequest(name=b"door", owner=owner, ttl_ms=60_000) for owner in (3, 4)]
     apply(machine, entry(*(Command(acquire=each) for each in door), level=Level.LEASES))
@@ -28,14 +28,14 @@ def call(deadline: float) -> Asked:
     return Asked(Command(wait=WaitRequest(name=b"door", owner=4)), deadline)
 
 
-def test_who_never_waits_is_taken_out_of_the_queue_after_a_while() -> None:
+def test_waiter_without_a_call_is_evicted_after_the_grace_period() -> None:
     _, waits = queued()
     assert waits.next_eviction_at == ABSENT_S and not waits.take_absent(0.9 * ABSENT_S)
     (gone,) = waits.take_absent(ABSENT_S)
     assert (gone.name, gone.owner, gone.only_waiting) == (b"door", 4, True)
 
 
-def test_who_waits_is_not_and_has_as_long_to_come_again() -> None:
+def test_grace_period_of_a_waiter_starts_when_its_call_ends() -> None:
     machine, waits = queued(clock := ScriptClock())
     assert waits.take(call(deadline=10.0), machine.lessor.locks)
     assert waits.next_eviction_at == inf and not waits.take_absent(9.0)

@@ -102,7 +102,7 @@ async def test_an_error_in_a_stream_is_its_last_chunk(
 
 
 @virtual_time
-async def test_headers_reach_the_service_which_is_told_when_its_response_has_left(clock: VirtualClock) -> None:
+async def test_headers_reach_the_service_which_is_notified_when_its_response_is_sent(clock: VirtualClock) -> None:
     node, seen, released = JsonNode(clock), list[Rpc](), list[float]()
 
     async def run(_: object, rpc: Rpc) -> etcd.RangeResponse:
