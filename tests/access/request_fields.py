@@ -12,7 +12,7 @@ from enum import Enum
 
 
 class Effect(Enum):
-    """Which permission a field needs, or why it needs none."""
+    """The permission that a field needs, or the reason why it needs none."""
 
     READ = "It needs `read` on the keys that it selects or returns."
     WRITE = "It needs `write` on the keys that it selects."

@@ -1,4 +1,4 @@
-"""The audit log: what its records say, and what a flood of them can and cannot do."""
+"""The audit log: the content of its records, and its behavior under a flood of events."""
 
 from __future__ import annotations
 

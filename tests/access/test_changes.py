@@ -174,7 +174,7 @@ def test_an_invalid_change_is_rejected_with_its_cause(change: dict[str, Any], me
         commit(StoredPolicy(), change)
 
 
-def test_one_expired_token_makes_way_for_a_new_one() -> None:
+def test_an_expired_token_is_evicted_to_admit_a_new_one() -> None:
     *tokens, extra = ({"add_token": {"user": "x", "hash": hashed(n), "ttl_ms": 5}} for n in range(CREDENTIALS_MAX + 1))
     stored, _ = commit(StoredPolicy(), {"edit_user": {"name": "x"}}, *tokens)
     with pytest.raises(ChangeError, match="revoke one first"):

@@ -38,7 +38,9 @@ def running(mode: AccessMode.ValueType) -> Freshness:
         (ACCESS_ON, ACCESS_OFF, BEHIND_S_MAX),
     ],
 )
-def test_how_long_a_node_may_lag(own: AccessMode.ValueType, newer: AccessMode.ValueType, grace_s: float) -> None:
+def test_grace_period_of_a_lagging_node_depends_on_the_modes(
+    own: AccessMode.ValueType, newer: AccessMode.ValueType, grace_s: float
+) -> None:
     freshness = running(own)
     freshness.hear(2, Stamp(2, newer), 0, 0.0)
     assert sum(not freshness.judge(float(second))[0] for second in range(1000)) == grace_s

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from ostraka_server.metrics.histogram import Histogram, quadrupling, quantile, seconds
 
 
-def test_bounds_are_inclusive_and_what_is_above_all_is_counted() -> None:
+def test_bounds_are_inclusive_and_values_above_the_last_are_counted() -> None:
     sizes = Histogram((1, 4))
     for size in (0, 1, 1.5, 4, 4.5):
         sizes.observe(size)
@@ -44,5 +44,5 @@ def test_a_quantile_lies_in_the_bucket_that_it_falls_into() -> None:
     assert quantile(sizes.bounds, sizes.counts, 0.5) == 1
     assert quantile(sizes.bounds, sizes.counts, 0.7) == pytest.approx(1.5)
     assert 2 < quantile(sizes.bounds, sizes.counts, 0.99) <= 4
-    assert quantile(sizes.bounds, sizes.counts, 1) == 4, "above the last bound nothing is known"
+    assert quantile(sizes.bounds, sizes.counts, 1) == 4, "a quantile above the last bound is reported as that bound"
     assert quantile(sizes.bounds, [0] * 4, 0.5) == 0

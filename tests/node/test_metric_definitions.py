@@ -1,4 +1,4 @@
-"""What Prometheus reads of a node: names and units by its conventions, values that are the node's."""
+"""A node's Prometheus metrics have conventional names and units, and the node's actual values."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def node() -> MeteredNode:
     return node
 
 
-def test_a_group_shows_its_consensus(node: MeteredNode) -> None:
+def test_group_exposes_its_consensus_state(node: MeteredNode) -> None:
     node.call(PUT, PUT, PUT)
     assert node.of_group("ostraka_group_", "leader", "has_leader", "epoch", "ballot_round") == {
         "leader": 1,
@@ -48,7 +48,7 @@ def test_a_group_shows_its_consensus(node: MeteredNode) -> None:
         "ballot_round": node.group.replica.ballot.round,
     }
     assert node.of_group("ostraka_group_", "decided_slot", "applied_slot", "pending_entries") == {
-        "decided_slot": 2,  # the barrier, and one entry
+        "decided_slot": 2,  # The barrier and one entry.
         "applied_slot": 2,
         "pending_entries": 0,
     }
@@ -59,7 +59,7 @@ def test_a_group_shows_its_consensus(node: MeteredNode) -> None:
     }
 
 
-def test_a_group_shows_its_work(node: MeteredNode) -> None:
+def test_group_exposes_its_work(node: MeteredNode) -> None:
     node.call(PUT, PUT, PUT)
     node.call(GET)
     assert node.of_group("ostraka_group_", "revision", "commands_applied_total", "reads_total") == {
@@ -70,7 +70,7 @@ def test_a_group_shows_its_work(node: MeteredNode) -> None:
     assert node.value("ostraka_group_commands_applied_total", group="0") == 0
 
 
-def test_calls_that_wait_for_a_turn_are_shown(node: MeteredNode) -> None:
+def test_queued_calls_are_exposed(node: MeteredNode) -> None:
     for command in (PUT, PUT, GET):
         node.gateway.submit(command.SerializeToString(), 1000, lambda reply: None)
     assert node.of_group("ostraka_group_", "queued_writes", "pending_reads") == {"queued_writes": 2, "pending_reads": 1}
@@ -78,7 +78,7 @@ def test_calls_that_wait_for_a_turn_are_shown(node: MeteredNode) -> None:
     assert node.of_group("ostraka_group_", "queued_writes", "pending_reads") == {"queued_writes": 0, "pending_reads": 0}
 
 
-def test_a_replica_without_its_store_is_shown(node: MeteredNode) -> None:
+def test_lost_store_is_exposed(node: MeteredNode) -> None:
     assert node.of_group("ostraka_group_", "store_lost", "damaged_stores_total") == {
         "store_lost": 0,
         "damaged_stores_total": 0,
@@ -90,7 +90,7 @@ def test_a_replica_without_its_store_is_shown(node: MeteredNode) -> None:
     }
 
 
-def test_a_store_that_the_start_found_damaged_is_shown() -> None:
+def test_store_damage_found_at_startup_is_exposed() -> None:
     node = MeteredNode(b"no database")
     node.serve()
     assert node.of_group("ostraka_group_", "damaged_stores_total") == {"damaged_stores_total": 1}
@@ -105,7 +105,7 @@ def test_an_entry_falls_into_the_bucket_of_its_commands(node: MeteredNode) -> No
     assert node.value(f"{name}_sum", group="1") == 3
 
 
-def test_messages_that_are_ignored_are_shown_by_reason(node: MeteredNode) -> None:
+def test_ignored_messages_are_counted_by_reason(node: MeteredNode) -> None:
     node.group.replica.ignored["late promise"] += 2
     assert node.value("ostraka_group_ignored_messages_total", group="1", reason="late promise") == 2
 
@@ -123,11 +123,11 @@ def test_syncs_of_the_log_are_counted_and_measured(node: MeteredNode) -> None:
     assert node.value("ostraka_driver_turn_seconds_sum") == pytest.approx(SYNC_S * (count + 1))
 
 
-def test_what_the_log_holds_is_shown_until_it_is_truncated(node: MeteredNode) -> None:
+def test_log_contents_are_exposed_until_they_are_truncated(node: MeteredNode) -> None:
     for _ in range(3):
         node.call(PUT)
     held = node.of_group("ostraka_log_", "base_slot", "entries", "bytes")
-    assert (held["base_slot"], held["entries"]) == (0, 4)  # the barrier, and three
+    assert (held["base_slot"], held["entries"]) == (0, 4)  # The barrier and three entries.
     node.replicas.driver.truncate(1, 3)
     node.turn()
     left = node.of_group("ostraka_log_", "base_slot", "entries", "bytes")
@@ -136,7 +136,7 @@ def test_what_the_log_holds_is_shown_until_it_is_truncated(node: MeteredNode) ->
     assert node.value("ostraka_log_segments") == 1
 
 
-def test_damage_that_the_start_found_stays_shown(node: MeteredNode) -> None:
+def test_log_damage_found_at_startup_stays_counted(node: MeteredNode) -> None:
     damaged = FaultySlot(3, (1, 1, 1), b"hash")
     node.replicas.log.recovered = {1: RecoveredGroup((1, 1, 1), 5, 0, [], (damaged,))}
     assert node.of_group("ostraka_log_", "faulty_slots_found_total", "faulty_slots") == {
@@ -171,13 +171,13 @@ def test_snapshots_are_counted(node: MeteredNode) -> None:
     }
 
 
-def test_free_space_stands_beside_what_is_needed(node: MeteredNode) -> None:
+def test_free_and_reserved_disk_space_are_exposed(node: MeteredNode) -> None:
     asyncio.run(node.reserve.check())
     assert node.value("ostraka_disk_free_bytes") == FREE
     assert node.value("ostraka_disk_reserve_bytes") == NEEDED
 
 
-def test_calls_are_shown_by_operation_and_outcome(node: MeteredNode) -> None:
+def test_calls_are_counted_by_operation_and_outcome(node: MeteredNode) -> None:
     node.call(PUT, GET, GET, NO_KEY)
     assert node.value("ostraka_operations_total", operation="put", code="OK") == 1
     assert node.value("ostraka_operations_total", operation="get", code="OK") == 2
@@ -185,7 +185,7 @@ def test_calls_are_shown_by_operation_and_outcome(node: MeteredNode) -> None:
     assert node.value("ostraka_operations_refused_total", reason="INVALID") == 1
 
 
-def test_calls_are_timed_from_being_taken_to_being_answered(node: MeteredNode) -> None:
+def test_calls_are_timed_from_admission_to_reply(node: MeteredNode) -> None:
     data = PUT.SerializeToString()
     node.gateway.submit(data, 1000, lambda reply: None)
     assert (node.value("ostraka_calls_in_flight"), node.value("ostraka_calls_in_flight_bytes")) == (1, len(data))
@@ -196,7 +196,7 @@ def test_calls_are_timed_from_being_taken_to_being_answered(node: MeteredNode) -
     assert node.value("ostraka_operation_seconds_sum", operation="put") == pytest.approx(0.5 + SYNC_S)
 
 
-def test_rpcs_have_the_names_that_other_servers_give_them(node: MeteredNode) -> None:
+def test_rpc_metrics_have_the_conventional_grpc_names(node: MeteredNode) -> None:
     labels = {"grpc_type": "unary", "grpc_service": "ostraka.v1.KV", "grpc_method": "Get"}
     node.rpcs.started = 3
     node.rpcs.handled[5] = 2
@@ -208,7 +208,7 @@ def test_rpcs_have_the_names_that_other_servers_give_them(node: MeteredNode) -> 
     assert node.value("grpc_server_handling_seconds_sum", **labels) == 0.015
 
 
-def test_the_node_its_members_and_its_process_are_shown(node: MeteredNode) -> None:
+def test_node_member_and_process_metrics_are_exposed(node: MeteredNode) -> None:
     node.peers.send("n2", [b"to nobody"])
     assert node.value("ostraka_build_info", version=node.status.version) == 1
     assert node.value("ostraka_ready") == 1
@@ -219,7 +219,7 @@ def test_the_node_its_members_and_its_process_are_shown(node: MeteredNode) -> No
     assert "python_info" in node.families()
 
 
-def test_before_the_node_serves_there_are_no_groups_but_all_the_rest() -> None:
+def test_starting_node_exposes_everything_except_its_groups() -> None:
     node = MeteredNode()
     assert not [name for name in node.families() if name.startswith(("ostraka_group_", "ostraka_log_"))]
     assert {"ostraka_build_info", "ostraka_calls_in_flight", "process_cpu_seconds"} <= node.families().keys()
@@ -239,7 +239,7 @@ def test_names_follow_the_conventions(declared: Metric[object]) -> None:
 
 
 def exposed() -> str:
-    """What a node shows, with a sample of everything that is declared."""
+    """Return a node's exposition, with a sample of every declared metric."""
     node = MeteredNode()
     node.serve()
     node.call(PUT, NO_KEY)
@@ -251,12 +251,12 @@ def exposed() -> str:
 
 
 @pytest.mark.long
-def test_promtool_finds_nothing_to_complain_of() -> None:
+def test_promtool_reports_no_problems() -> None:
     checked = subprocess.run([tool("promtool"), "check", "metrics"], input=exposed(), capture_output=True, text=True)
     assert (checked.returncode, checked.stdout + checked.stderr) == (0, "")
 
 
-def test_a_diverged_replica_is_shown() -> None:
+def test_diverged_replica_is_exposed() -> None:
     node = MeteredNode()
     node.serve()
     check, labels = node.replicas.digest_checks[1], {"group": "1", "member": "n1"}

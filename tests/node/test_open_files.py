@@ -1,4 +1,4 @@
-"""Connections are taken as far as the operating system allows the files for them."""
+"""The connection limit adapts to the operating system's limit on open files."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ UNLIMITED = resource.RLIM_INFINITY
 
 @pytest.fixture
 def limits(monkeypatch):
-    """What the process is allowed, soft and hard."""
+    """The soft and hard limits of the process."""
     allowed = [1024, 4096]
     monkeypatch.setattr(resource, "getrlimit", lambda which: tuple(allowed))
     monkeypatch.setattr(resource, "setrlimit", lambda which, new: allowed.__setitem__(slice(None), new))
@@ -33,7 +33,7 @@ def limits(monkeypatch):
         ((UNLIMITED,) * 2, UNLIMITED),
     ],
 )
-def test_the_soft_limit_is_raised_where_it_is_too_low(limits, before, soft):
+def test_soft_limit_is_raised_if_it_is_too_low(limits, before, soft):
     limits[:] = before
     assert raise_open_files_limit(CONFIG) is CONFIG
     assert limits == [soft, before[1]]
@@ -45,7 +45,7 @@ def test_the_ports_for_clients_share_the_open_files(limits):
     assert raise_open_files_limit(config).limits.connections_max == (1000 - RESERVED_FILES) // 2
 
 
-def test_where_the_hard_limit_is_too_low_fewer_connections_are_taken(limits):
+def test_low_hard_limit_reduces_the_connection_limit(limits):
     limits[:] = 256, 1000
     assert raise_open_files_limit(CONFIG).limits.connections_max == 1000 - RESERVED_FILES
     assert limits == [1000, 1000]

@@ -1,4 +1,4 @@
-"""The replica transport over real sockets: hello first, malformed bytes end their connection only, lost ones return."""
+"""The replica transport over real sockets: the initial Hello, malformed input, and reconnection."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ from ostraka_server.wire.replica_pb2 import Frame, Hello, Identity
 from tests.client.virtual_time import VirtualClock, virtual_time
 
 HERE = Address("127.0.0.1", 0)
-PATIENCE_S = 10.0
+TIMEOUT_S = 10.0
 
 
 class Handler:
-    """A node as its peers see it. `changed` is set whenever something arrived."""
+    """A fake node behind the transport. `changed` is set whenever a Hello or a message arrives."""
 
     def __init__(self, node: str) -> None:
         self.node = node
         self.stage = 0
         self.hellos: list[Hello] = []
         self.messages: list[tuple[str, bytes]] = []
-        self.refuses: set[str] = set()
+        self.rejects: set[str] = set()
         self.silent_to: set[str] = set()
         self.changed = asyncio.Event()
 
@@ -41,14 +41,14 @@ class Handler:
 
     def on_hello(self, hello: Hello) -> NodeRecord:
         node: str = getattr(hello, "self").node  # noqa: B009  # the field's name is taken by Python
-        if node in self.refuses:
+        if node in self.rejects:
             raise PeerRejected("unknown")
         self.hellos.append(hello)
         self.changed.set()
         return NodeRecord(1, 2, node)
 
     def is_peer(self, peer: NodeRecord) -> bool:
-        return peer.name not in self.refuses
+        return peer.name not in self.rejects
 
     def must_identify(self, node: str) -> bool:
         return False
@@ -70,10 +70,10 @@ class Handler:
         assert sequence == 7
 
     async def until(self, done: Callable[[], bool]) -> None:
-        """Wait until something arrived that makes `done` hold."""
+        """Wait until `done` returns true, checking it after each arrival."""
         while not done():
             self.changed.clear()
-            assert await within(CLOCK, CLOCK.now() + PATIENCE_S, self.changed.wait()), "nothing arrived"
+            assert await within(CLOCK, CLOCK.now() + TIMEOUT_S, self.changed.wait()), "nothing arrived"
 
 
 CLOCK = BootClock()
@@ -84,7 +84,7 @@ def no_requests(request: object, on_reply: object) -> None:
 
 
 def on_loop(test: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], None]:
-    """Make a test of an async function."""
+    """Turn an async function into a test that runs on its own event loop."""
 
     def run() -> None:
         asyncio.run(test())
@@ -100,7 +100,7 @@ async def listening(node: str) -> tuple[Handler, Peers, Address]:
 
 
 def connected(node: str, address: Address) -> tuple[Handler, Peers]:
-    """A node whose only peer, n2, listens at `address`."""
+    """Return a node whose only peer, n2, listens at `address`."""
     handler = Handler(node)
     peers = Peers(handler, no_requests, {"n2": [address]}, CLOCK)
     peers.connect()
@@ -117,7 +117,7 @@ async def ended(reader: asyncio.StreamReader) -> None:
         except ConnectionError:
             pass
 
-    assert await within(CLOCK, CLOCK.now() + PATIENCE_S, drain()), "still open"
+    assert await within(CLOCK, CLOCK.now() + TIMEOUT_S, drain()), "still open"
 
 
 @on_loop
@@ -138,7 +138,7 @@ async def test_a_hello_comes_first_and_messages_follow_in_order() -> None:
 
 
 @on_loop
-async def test_who_takes_no_part_gets_hellos_only() -> None:
+async def test_nonparticipating_peer_gets_only_hellos() -> None:
     two, two_peers, address = await listening("n2")
     one, one_peers = connected("n1", address)
     await two.until(lambda: bool(two.hellos))
@@ -153,11 +153,11 @@ async def test_who_takes_no_part_gets_hellos_only() -> None:
 
 
 @on_loop
-async def test_what_is_too_much_for_a_frame_goes_in_several() -> None:
+async def test_messages_that_exceed_one_frame_are_sent_in_several() -> None:
     two, two_peers, address = await listening("n2")
     _, one_peers = connected("n1", address)
     await two.until(lambda: bool(two.hellos))
-    large = bytes(FRAME_BYTES_MAX // 2)  # as a promise may be that lists all that was accepted
+    large = bytes(FRAME_BYTES_MAX // 2)  # A promise that lists all accepted entries can be this large.
     messages = [b"small", b"small", large, large]
     one_peers.send("n2", messages)
     await two.until(lambda: len(two.messages) == len(messages))
@@ -177,7 +177,7 @@ async def test_without_a_connection_messages_are_dropped_and_counted() -> None:
 
 
 @on_loop
-async def test_a_hello_is_said_again_when_the_formation_moves_on() -> None:
+async def test_hello_is_sent_again_when_the_formation_advances() -> None:
     two, two_peers, address = await listening("n2")
     one, one_peers = connected("n1", address)
     await two.until(lambda: bool(two.hellos))
@@ -190,7 +190,7 @@ async def test_a_hello_is_said_again_when_the_formation_moves_on() -> None:
 
 
 @on_loop
-async def test_a_lost_connection_is_made_anew_and_begins_with_a_hello() -> None:
+async def test_lost_connection_is_reopened_and_begins_with_a_hello() -> None:
     two, two_peers, address = await listening("n2")
     _, one_peers = connected("n1", address)
     await two.until(lambda: bool(two.hellos))
@@ -235,7 +235,7 @@ async def test_malformed_bytes_end_their_own_connection_only() -> None:
 
 
 @on_loop
-async def test_messages_before_a_hello_are_not_believed() -> None:
+async def test_messages_before_a_hello_are_rejected() -> None:
     two, two_peers, address = await listening("n2")
     reader, writer = await asyncio.open_connection(*address)
     writer.write(encode(Frame(messages=[b"a"])))
@@ -247,9 +247,9 @@ async def test_messages_before_a_hello_are_not_believed() -> None:
 
 
 @on_loop
-async def test_who_is_refused_at_its_hello_is_not_heard() -> None:
+async def test_messages_of_a_peer_whose_hello_is_rejected_are_ignored() -> None:
     two, two_peers, address = await listening("n2")
-    two.refuses.add("n9")
+    two.rejects.add("n9")
     reader, writer = await asyncio.open_connection(*address)
     writer.write(encode(Frame(hello=Handler("n9").hello(), messages=[b"a"])))
     await ended(reader)
@@ -259,7 +259,7 @@ async def test_who_is_refused_at_its_hello_is_not_heard() -> None:
 
 
 class StuckTransport(asyncio.Transport):
-    """A connection whose peer does not read: what is written waits."""
+    """A connection whose peer does not read, so that all writes stay buffered."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -276,7 +276,7 @@ class StuckTransport(asyncio.Transport):
 
 
 @on_loop
-async def test_a_peer_that_does_not_read_loses_messages_instead_of_memory() -> None:
+async def test_messages_to_a_peer_that_does_not_read_are_dropped_to_bound_memory() -> None:
     stuck = StuckTransport()
     link = connection.Outgoing(Peers(Handler("n1"), no_requests, {}, CLOCK), "n2", HERE)
     link.connection_made(stuck)
@@ -301,7 +301,7 @@ async def test_closing_leaves_nothing_behind() -> None:
 
 
 @on_loop
-async def test_a_frame_is_what_a_reader_reads() -> None:
+async def test_sent_bytes_can_be_decoded_by_a_frame_reader() -> None:
     received = asyncio.get_running_loop().create_future()
     reader_of_frames = FrameReader()
 
@@ -317,7 +317,7 @@ async def test_a_frame_is_what_a_reader_reads() -> None:
     tasks: list[asyncio.Task[None]] = []
     server = await asyncio.start_server(serve, *HERE)
     _, one_peers = connected("n1", Address(*server.sockets[0].getsockname()))
-    assert await within(CLOCK, CLOCK.now() + PATIENCE_S, asyncio.wait((received,)))
+    assert await within(CLOCK, CLOCK.now() + TIMEOUT_S, asyncio.wait((received,)))
     assert received.result().HasField("hello")
     await one_peers.close()
     server.close()
@@ -369,12 +369,12 @@ async def test_a_removed_peer_may_finish_requests_but_its_messages_are_ignored(c
     incoming = connection.Incoming(peers)
     incoming.connection_made(transport)
     incoming.data_received(encode(Frame(hello=Handler("n1").hello())))
-    handler.refuses.add("n1")
+    handler.rejects.add("n1")
     peers.refresh()
     for frame in (Frame(hello=Handler("n1").hello()), Frame(messages=[b"a"], sequence=7), Frame(requests=[{"id": 1}])):
         incoming.data_received(encode(frame))
     assert (peers.hears("n1"), handler.messages, serve.call_count, transport.abort.call_count) == (False, [], 1, 0)
-    (told,) = FrameReader().feed(transport.write.call_args.args[0])
-    assert told.hello == handler.hello()
+    (sent,) = FrameReader().feed(transport.write.call_args.args[0])
+    assert sent.hello == handler.hello()
     await clock.sleep(1.1 * connection.CLOSING_S)
     transport.abort.assert_called_once()

@@ -1,4 +1,4 @@
-"""Frames between nodes: put together from any pieces; what is not a frame is found out before it is believed."""
+"""Frames between nodes are reassembled from arbitrary fragments, and invalid data is detected before it is used."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ frames = st.lists(st.binary(max_size=30), max_size=4).map(lambda messages: Frame
 
 
 @given(st.lists(frames, max_size=6), st.lists(st.integers(1, 40), min_size=1))
-def test_frames_come_out_as_they_went_in_however_they_are_cut(sent: list[Frame], pieces: list[int]) -> None:
+def test_frames_survive_arbitrary_fragmentation(sent: list[Frame], pieces: list[int]) -> None:
     stream = b"".join(map(encode, sent))
     reader = FrameReader()
-    got: list[Frame] = []
-    turn = 0
+    received: list[Frame] = []
+    step = 0
     while stream:
-        length = pieces[turn % len(pieces)]
-        turn += 1
-        got += reader.feed(stream[:length])
+        length = pieces[step % len(pieces)]
+        step += 1
+        received += reader.feed(stream[:length])
         stream = stream[length:]
-    assert got == sent
+    assert received == sent
 
 
-def test_frames_that_were_whole_come_before_the_damage_is_found() -> None:
+def test_complete_frames_are_delivered_before_later_damage_is_detected() -> None:
     good = Frame(messages=[b"good"])
     feeding = FrameReader().feed(encode(good) + b"\xff" * HEADER_BYTES)
     assert next(feeding) == good
@@ -38,41 +38,41 @@ def test_frames_that_were_whole_come_before_the_damage_is_found() -> None:
 
 
 @given(frames, st.data())
-def test_a_flipped_bit_is_found_out_at_once_and_nothing_more_is_waited_for(frame: Frame, data: st.DataObject) -> None:
+def test_flipped_bit_is_detected_without_waiting_for_more_data(frame: Frame, data: st.DataObject) -> None:
     damaged = bytearray(encode(frame))
     damaged[data.draw(st.integers(0, len(damaged) - 1))] ^= 1 << data.draw(st.integers(0, 7))
     with pytest.raises(MalformedFrame):
         list(FrameReader().feed(bytes(damaged)))
 
 
-def test_a_length_that_a_flipped_bit_made_longer_is_found_out_with_the_header() -> None:
-    """Stack seed 176: the connection waited for 256 KiB that heartbeats would have brought in an hour."""
+def test_corrupted_length_is_detected_from_the_header_alone() -> None:
+    """In stack seed 176, the connection waited for 256 KiB, which would have taken an hour of heartbeats."""
     damaged = bytearray(encode(Frame(messages=[b"beat"]))[:HEADER_BYTES])
     damaged[1] ^= 4
     with pytest.raises(MalformedFrame, match="header"):
         list(FrameReader().feed(bytes(damaged)))
 
 
-def test_what_claims_to_be_too_long_is_not_waited_for() -> None:
+def test_oversized_length_is_rejected_immediately() -> None:
     description = struct.pack(">II", FRAME_BYTES_MAX + 1, 0)
     with pytest.raises(MalformedFrame, match=str(FRAME_BYTES_MAX)):
         list(FrameReader().feed(description + struct.pack(">I", crc32(description))))
 
 
-def test_bytes_with_a_right_checksum_that_are_no_frame_are_found_out() -> None:
+def test_invalid_payload_with_a_valid_checksum_is_rejected() -> None:
     with pytest.raises(MalformedFrame, match="not a wire"):
         list(FrameReader().feed(seal(b"\xff\xff\xff")))
 
 
-def test_another_protocols_greeting_is_found_out() -> None:
+def test_greeting_of_another_protocol_is_rejected() -> None:
     with pytest.raises(MalformedFrame):
         list(FrameReader().feed(b"GET / HTTP/1.1\r\nHost: n1\r\n\r\n"))
 
 
 @given(st.binary(max_size=100))
-def test_any_bytes_are_frames_or_malformed_or_unfinished(data: bytes) -> None:
+def test_arbitrary_bytes_are_frames_malformed_or_incomplete(data: bytes) -> None:
     try:
-        got = list(FrameReader().feed(data))
+        received = list(FrameReader().feed(data))
     except MalformedFrame:
         return
-    assert all(isinstance(frame, Frame) for frame in got)
+    assert all(isinstance(frame, Frame) for frame in received)

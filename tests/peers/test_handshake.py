@@ -1,4 +1,4 @@
-"""What a node concludes from single Hellos. `test_joining.py` covers whole clusters."""
+"""How a node handles individual Hellos. `test_joining.py` covers whole clusters."""
 
 from __future__ import annotations
 
@@ -70,8 +70,8 @@ def test_a_malformed_hello_changes_nothing(hello: Hello) -> None:
 
 def test_invalid_addresses_are_ignored() -> None:
     node = founder()
-    passed_on = [{"node": "n3", "replica_address": text} for text in ("0.0.0.0:1", "n3:0", "h" * 400 + ":1")]
-    peer = node.handshake.on_hello(hello_of(N2, http_address="\n", zone="a b", addresses=passed_on))
+    addresses = [{"node": "n3", "replica_address": text} for text in ("0.0.0.0:1", "n3:0", "h" * 400 + ":1")]
+    peer = node.handshake.on_hello(hello_of(N2, http_address="\n", zone="a b", addresses=addresses))
     assert peer.contact == Contact("n2:7501", "n2:7401")
     assert node.handshake.book.addresses["n3"] == (Address("n3", 7501),)
 
@@ -156,9 +156,9 @@ def test_a_wiped_node_names_the_remedy_in_a_cluster_below_level_10(release: int,
     rejection(node, hello_of(N1, feature_level=release, cluster_level=min(release, 9)))
     must_stop = release < 10 and not has_join
     assert [type(each) for each in node.failures] == [FormationError] * must_stop
-    said = str(node.failures[0]) if must_stop else waits_for(node)
-    assert "`ostraka upgrade --finish --without n3`" in said
-    assert "`ostraka node replace n3`" in said
+    message = str(node.failures[0]) if must_stop else waits_for(node)
+    assert "`ostraka upgrade --finish --without n3`" in message
+    assert "`ostraka node replace n3`" in message
 
 
 def test_wiped_founders_do_not_form_a_cluster_after_one_has_found_the_running_one() -> None:

@@ -128,7 +128,7 @@ def test_nothing_is_forwarded_to_another_cluster_and_the_cause_is_logged_once(ca
 
 
 @virtual_time
-async def test_a_step_travels_as_an_errand_and_gets_only_its_own_reply(clock: VirtualClock) -> None:
+async def test_step_is_sent_as_a_legacy_message_and_gets_only_its_own_reply(clock: VirtualClock) -> None:
     earlier, node = Node(clock, seed=2), Node(clock)
     earlier.send(STAGE)
     replies, _ = node.send(STAGE)
@@ -141,7 +141,7 @@ async def test_a_step_travels_as_an_errand_and_gets_only_its_own_reply(clock: Vi
 
 
 @virtual_time
-async def test_a_lost_errand_ends_with_an_unknown_outcome(clock: VirtualClock) -> None:
+async def test_lost_legacy_request_ends_with_an_unknown_outcome(clock: VirtualClock) -> None:
     replies, _ = Node(clock).send(STAGE)
     await clock.sleep(ERRAND_TIMEOUT_S)
     assert not replies
@@ -150,7 +150,7 @@ async def test_a_lost_errand_ends_with_an_unknown_outcome(clock: VirtualClock) -
 
 
 @virtual_time
-async def test_an_incoming_errand_is_served_and_other_messages_reach_the_driver(clock: VirtualClock) -> None:
+async def test_incoming_legacy_request_is_served_and_other_messages_reach_the_driver(clock: VirtualClock) -> None:
     node, heartbeat = Node(clock), Message(heartbeat={"nonce": 1})
     node.receive(heartbeat, Message(errand={"nonce": 5, "command": STAGE.SerializeToString(), "timeout_ms": 900}))
     request, on_reply = node.peers.serve.call_args.args

@@ -75,7 +75,7 @@ def test_only_voters_count_and_every_group_needs_its_majority() -> None:
     assert links.problems() == []
 
 
-def test_a_report_is_news_only_if_its_links_have_changed_or_the_last_one_has_expired() -> None:
+def test_report_is_a_change_only_if_its_links_differ_or_the_last_one_has_expired() -> None:
     clock = ManualClock()
     links, own = links_of_n1(Connections({"n2"}, {"n2"}, {"n2"}), clock), PeerState(node="n1", incarnation=7)
     for report in (Report(), Report(peers=[own]), Report(peers=[own], has_joined=True), Report(incarnation=2)):

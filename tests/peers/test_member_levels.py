@@ -1,4 +1,4 @@
-"""What a node knows of the others' feature levels, and who takes no part because of them."""
+"""How a node tracks the feature levels of the other nodes, and which nodes it excludes because of them."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from ostraka_server.wire.replica_pb2 import Hello
 from tests.api.cluster import ManualClock
 
 OLD = Hello()
-"""Of a release that knows of no levels."""
+"""The Hello of a release that has no feature levels."""
 
 
 def hello(known: int = HIGHEST, cluster: int = 4, asked: int = 0) -> Hello:
     return Hello(feature_level=known, cluster_level=cluster, asked_level=asked)
 
 
-def test_it_is_remembered_since_when_a_node_knows_its_level() -> None:
+def test_node_records_since_when_a_peer_supports_its_level() -> None:
     clock = ManualClock()
     levels = MemberLevels("n1", clock)
     levels.hear("n2", OLD)
@@ -31,15 +31,15 @@ def test_it_is_remembered_since_when_a_node_knows_its_level() -> None:
     assert levels.known["n2"] == Known(4, 130.0)
 
 
-def test_a_node_that_does_not_know_the_clusters_level_is_refused_by_name() -> None:
+def test_peer_below_the_cluster_level_is_rejected_with_its_release() -> None:
     levels = MemberLevels("n1", ManualClock())
     levels.hear("n2", OLD)
     levels.notice(5)
-    for what in (lambda: levels.check("n2"), lambda: levels.hear("n2", OLD)):
+    for attempt in (lambda: levels.check("n2"), lambda: levels.hear("n2", OLD)):
         with pytest.raises(
             PeerRejected, match=r"n2 runs release 0\.1, but .* upgraded to the release of feature level 5: install"
         ):
-            what()
+            attempt()
     assert levels.outdated == {"n2"}
     levels.hear("n2", hello())
     levels.check("n2")
@@ -53,7 +53,7 @@ def test_the_clusters_level_is_learned_from_others() -> None:
     assert levels.outdated == {"n2"}
 
 
-def test_a_node_whose_own_release_does_not_know_the_clusters_level_must_not_go_on() -> None:
+def test_node_that_does_not_support_the_cluster_level_must_stop() -> None:
     levels = MemberLevels("n1", ManualClock())
     with pytest.raises(
         UnknownLevel, match=f"node n2 reports that the cluster has feature level {HIGHEST + 1}; .*install a release"
@@ -61,7 +61,7 @@ def test_a_node_whose_own_release_does_not_know_the_clusters_level_must_not_go_o
         levels.hear("n2", hello(HIGHEST + 1, HIGHEST + 1))
 
 
-def test_a_cluster_is_formed_with_the_level_that_all_know() -> None:
+def test_cluster_is_formed_at_the_level_that_all_nodes_support() -> None:
     levels = MemberLevels("n1", ManualClock())
     levels.hear("n2", hello())
     levels.form()

@@ -147,7 +147,7 @@ class Model:
         return bool(released)
 
     def settle(self) -> int:
-        """Carry out everything that is due, and return the number of seals."""
+        """Execute all moves and removals that are due, and return the number of seals."""
         seals = 0
         while (due := self.due()) or self.remove_released():
             for move in due:

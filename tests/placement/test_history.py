@@ -17,10 +17,10 @@ class Observer:
         self.now = 0.0
         self._history = NodeHistory(Placement(dead_after_ms=dead_after_ms))
 
-    def watch(self, seconds: int, *, down: set[int], told: tuple[Observations, ...] = ()) -> Observations:
+    def watch(self, seconds: int, *, down: set[int], reports: tuple[Observations, ...] = ()) -> Observations:
         for _ in range(seconds):
             self.now += 1
-            observed = self._history.observe(NODES, NODES - down, self.now, told)
+            observed = self._history.observe(NODES, NODES - down, self.now, reports)
         return observed
 
 
@@ -55,11 +55,11 @@ def test_the_short_absence_of_a_second_node_only_pauses_the_silence() -> None:
 def test_a_restarted_node_continues_from_the_shortest_silence_that_the_others_report() -> None:
     long, short = (Observer().watch(seconds + 1, down={4}) for seconds in (100, 50))
     older_release, in_contact = Observations(unreachable=[4]), Observations()
-    assert Observer().watch(1, down={4}, told=(long, short, older_release)).silence_ms == [50_000]
-    assert Observer().watch(1, down={4}, told=(long, in_contact)).silence_ms == [0]
+    assert Observer().watch(1, down={4}, reports=(long, short, older_release)).silence_ms == [50_000]
+    assert Observer().watch(1, down={4}, reports=(long, in_contact)).silence_ms == [0]
     witness = Observer()
     witness.watch(1, down=set())
-    assert witness.watch(1, down={4}, told=(long,)).silence_ms == [0], "its own contact is more recent"
+    assert witness.watch(1, down={4}, reports=(long,)).silence_ms == [0], "its own contact is more recent"
 
 
 def test_a_comparison_of_rows_is_progress() -> None:

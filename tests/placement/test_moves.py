@@ -219,7 +219,7 @@ def test_voters_are_spread_over_zones_even_if_that_unbalances_the_nodes() -> Non
     assert all(zones_of(model, group) == ["a", "b", "c"] for group in model.voters)
 
 
-def test_a_node_that_runs_out_of_space_gives_up_its_largest_shard_that_fits_elsewhere() -> None:
+def test_node_that_runs_out_of_space_sheds_its_largest_shard_that_fits_elsewhere() -> None:
     model = Model(3, shards=3)
     model.add("n4")
     model.sizes.update({1: 1000, 2: 2000, 3: 9000})

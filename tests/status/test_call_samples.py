@@ -1,4 +1,4 @@
-"""Samples of a node's calls: each tells of its own time alone, and the oldest go."""
+"""Samples of a node's calls: each covers only its own interval, and the oldest are discarded."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ostraka_server.status.call_samples import SAMPLES_MAX, CallSamples
 from tests.api.cluster import ManualClock
 
 
-def test_a_sample_tells_what_happened_since_the_last() -> None:
+def test_sample_covers_the_interval_since_the_previous_one() -> None:
     tally, clock, cpu = Tally(), ManualClock(), iter((0.0, 1.0, 3.5))
     samples = CallSamples(tally, clock, lambda: next(cpu))
     tally.operations["put", 0] += 99
@@ -30,7 +30,7 @@ def test_a_sample_tells_what_happened_since_the_last() -> None:
     assert second.cpu == pytest.approx(0.5)
 
 
-def test_the_oldest_go() -> None:
+def test_oldest_samples_are_discarded() -> None:
     tally = Tally()
     samples = CallSamples(tally, ManualClock(), float)
     for number in range(SAMPLES_MAX + 3):

@@ -1,4 +1,4 @@
-"""What a node says of how busy it is."""
+"""A node's load report."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.api.cluster import ManualClock
 
 
 class Node:
-    """Its load, and what it is measured by."""
+    """A `NodeLoad` with its inputs."""
 
     def __init__(self, cpu: float = 0.0) -> None:
         self.clock, self.cpu = ManualClock(), cpu
@@ -24,18 +24,18 @@ class Node:
         self.load = NodeLoad(self.gateway, self.clock, lambda: self.cpu, lambda: None)
 
     def after(self, seconds: float, *, cpu: float = 0.0, requests: float = 0.0, errors: float = 0.0) -> LoadReport:
-        """The report when it has had so much to do each second."""
-        refusal = Reply(error=to_wire(Status.UNAVAILABLE, "", reason=NO_LEADER))
+        """Run for `seconds` at these rates per second, and return the report."""
+        rejection = Reply(error=to_wire(Status.UNAVAILABLE, "", reason=NO_LEADER))
         for _ in range(round(seconds / MEASURE_INTERVAL_S)):
             self.clock.advance(MEASURE_INTERVAL_S)
             self.cpu += cpu * MEASURE_INTERVAL_S
             self.gateway.tally.count("get", Reply(), round(requests * MEASURE_INTERVAL_S))
-            self.gateway.tally.count("get", refusal, round(errors * MEASURE_INTERVAL_S))
+            self.gateway.tally.count("get", rejection, round(errors * MEASURE_INTERVAL_S))
             report = LoadReport.FromString(self.load.report())
         return report
 
 
-def test_it_is_as_full_as_the_fullest_part() -> None:
+def test_utilization_is_that_of_the_busiest_resource() -> None:
     node = Node()
     report = node.after(10, cpu=0.4, requests=1000, errors=50)
     assert report.application_utilization == report.cpu_utilization == pytest.approx(0.4, rel=0.01)
@@ -47,7 +47,7 @@ def test_it_is_as_full_as_the_fullest_part() -> None:
     assert set(report.utilization) == {"cpu", "queue", "lag", "sync"}
 
 
-def test_it_is_measured_no_more_often_than_needed() -> None:
+def test_load_is_measured_at_most_once_per_interval() -> None:
     node = Node()
     node.after(1, cpu=0.4)
     number = node.load.number
@@ -58,12 +58,12 @@ def test_it_is_measured_no_more_often_than_needed() -> None:
     assert LoadReport.FromString(node.load.report()).cpu_utilization > 1 and node.load.number == number + 1
 
 
-def test_what_the_process_took_to_start_is_no_load() -> None:
+def test_startup_cpu_time_is_not_load() -> None:
     node = Node(cpu=3.0)
     assert node.after(MEASURE_INTERVAL_S).cpu_utilization == 0
 
 
-def test_a_load_that_is_long_over_does_not_count_though_nobody_asked_since() -> None:
+def test_past_load_decays_even_without_requests_for_the_report() -> None:
     node = Node()
     node.after(10, cpu=0.9)
     node.clock.advance(60)

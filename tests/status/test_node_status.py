@@ -49,7 +49,7 @@ def test_a_replacement_is_not_ready_until_the_node_that_it_replaces_is_removed()
 
 
 def with_remote_shard(node: MeteredNode, leader: str | None, voters: tuple[str, ...] = ("n2", "n3", "n4")) -> None:
-    """Tell the node about shard 5, of which it has no replica."""
+    """Add shard 5 to the routing table, without a replica on this node."""
     node.replicas.local.table.update(ShardDescriptor(Shard(5, 5, b"m", b""), 2, voters, leader, feature_level=10))
 
 

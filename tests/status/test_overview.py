@@ -24,7 +24,7 @@ HARMFUL = b"<script>alert(1)</script>\x1b[31m\n\xff"
 
 
 def document(node: MeteredNode) -> Any:
-    """As the browser gets it."""
+    """Return the status page's data as the browser receives it."""
     overview = Overview(node.status, Wire(), node.clock)
     return json.loads(json.dumps(asyncio.run(overview.document())))
 
@@ -33,12 +33,12 @@ def test_a_cluster_that_serves_has_no_problems() -> None:
     node = MeteredNode()
     node.serve()
     node.samples.append(CallSample(length_ms=5000, answered=10, p99_ms=1.5))
-    told = document(node)
-    assert told["problems"] == []
-    (only,) = told["nodes"]
+    found = document(node)
+    assert found["problems"] == []
+    (only,) = found["nodes"]
     assert (only["node"], only["state"], only["leads"], only["shards"]) == ("n1", "serving", 1, 1)
     assert only["samples"][0]["calls_per_s"] == 2
-    (shard,) = told["shards"]
+    (shard,) = found["shards"]
     assert (shard["leader"], shard["start"], shard["behind"]) == ("n1", "", {"n1": 0})
 
 
@@ -119,9 +119,9 @@ def test_a_connected_node_that_stays_silent_after_its_start_is_unreachable() -> 
 
 
 def test_a_cluster_that_is_not_formed_says_so() -> None:
-    told = document(MeteredNode())
-    assert "The cluster is not formed yet." in told["problems"]
-    assert told["shards"] == []
+    found = document(MeteredNode())
+    assert "The cluster is not formed yet." in found["problems"]
+    assert found["shards"] == []
 
 
 def test_locks_are_shown_with_their_holders_and_queues_and_names_stay_text() -> None:
@@ -146,11 +146,11 @@ def test_locks_are_shown_with_their_holders_and_queues_and_names_stay_text() -> 
 @pytest.mark.parametrize(
     ("data", "text"), [(b"", ""), ("Zürich ✓".encode(), "Zürich ✓"), ("a\u202eb".encode(), r"a\u202eb")]
 )
-def test_nothing_invisible_is_shown_as_it_is(data: bytes, text: str) -> None:
+def test_invisible_characters_are_escaped(data: bytes, text: str) -> None:
     assert printable(data) == text
 
 
-def test_locks_that_are_held_longest_come_first_of_those_that_nobody_waits_for() -> None:
+def test_longest_held_lock_comes_first_among_those_without_waiters() -> None:
     node = MeteredNode()
     node.serve()
     node.group.proposer.raise_level(HIGHEST)
