@@ -174,7 +174,8 @@ class Mirror:
                 except OstrakaError as error:
                     await self._prepare_reload(error)
         finally:
-            self.close()
+            if self._watching.successor is None:  # Otherwise the next read continues with the successor.
+                self.close()
 
     async def _prepare_reload(self, error: OstrakaError) -> None:
         is_expected = isinstance(error, Compacted | FutureRevision) and not self._is_reloading

@@ -10,6 +10,7 @@ import asyncio
 import inspect
 import threading
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from types import TracebackType
 from typing import Any, Self
 
@@ -112,6 +113,7 @@ class Subscription(watches.BaseSubscription):
         self._watch = watch
         self._thread = threading.Thread(target=self._run, name="ostraka-on-change", daemon=True)
         self._thread.start()
+        watch._inner._watching.subscriptions.add(self)
 
     @property
     @documented_like(watches.Subscription.position)
@@ -131,11 +133,25 @@ class Subscription(watches.BaseSubscription):
         if self._thread is not threading.current_thread() and not self._watch._inner._is_inherited:
             self._thread.join()
 
+    @contextmanager
+    def _following(self, watching: watches.Watching) -> Iterator[None]:
+        """Call the function with the events of a test cluster during a block, unless the subscription has ended."""
+        if self._watch.closed:
+            yield
+            return
+        watch = Watch(self._watch._portal, self._watch._inner._counterpart(watching))
+        twin = Subscription(watch, lambda event: None if self._watch.closed else self(event), self._on_error)
+        try:
+            yield
+        finally:
+            twin.close()
+
     def _run(self) -> None:
         try:
             with self._watch as watch:
                 for event in watch:
-                    self._call(self._function, event)
+                    if not watch._inner._is_inherited:  # A test must not see the events of the real cluster.
+                        self._call(self._function, event)
         except ClientClosed:
             pass
         except Exception as error:

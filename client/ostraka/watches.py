@@ -86,7 +86,9 @@ class Watching:
         self.callbacks = Background()
         """The tasks that run the user's functions. Nothing waits for them, because a function may close the client."""
         self.successor: Watching | None = None
-        """The object that has replaced this one in a forked process."""
+        """The object that has replaced this one in a forked process, or while the test kit redirects the client."""
+        self.subscriptions = weakref.WeakSet[Any]()
+        """The subscriptions of a blocking client, which the test kit redirects."""
 
     def feed(self, request: WatchRequest, timeout: float, name: str) -> Feed:
         """Create the feed of a watch. Raises ValueError."""
@@ -232,6 +234,7 @@ class Watch(AsyncIterator[Event]):
         """Create a watch. Applications use `Client.watch` instead."""
         self._watching = watching
         self._is_initial = request.initial
+        self._request, self._timeout = request, timeout
         self._name = f"the watch of {describe_keys(request)}"
         self._feed = watching.feed(request, timeout, self._name)
         self._startup = Startup(watching.background)
@@ -325,6 +328,14 @@ class Watch(AsyncIterator[Event]):
     def _is_inherited(self) -> bool:
         """Whether the watch belongs to the process from which this one was forked."""
         return self._watching.successor is not None
+
+    def _counterpart(self, watching: Watching) -> Watch:
+        """Return a watch of the same keys in another cluster, which starts at that cluster's current state."""
+        request = WatchRequest()
+        request.CopyFrom(self._request)
+        request.ClearField("after")
+        request.ClearField("after_revision")
+        return Watch(watching, request, self._timeout)
 
     def _check_not_inherited(self) -> None:
         if self._is_inherited:
