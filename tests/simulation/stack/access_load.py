@@ -52,7 +52,7 @@ KEY = b"key 001"
 GRANTS = [AccessGrant(permission=permission, start=b"key", end=b"kez") for permission in (READ, WRITE)]
 APPLICATION = "application"
 """The user of the SDK clients. Its permissions never change."""
-USERS_AT_ONCE = 2
+CONCURRENT_USERS = 2
 CHANGE_INTERVAL_S = 1.2
 CRASH_CHANCE = 0.25
 """The chance that all nodes crash immediately after a change, if the plan has crashes."""
@@ -191,7 +191,7 @@ class AccessLoad:
             ttl_ms = random.randint(1000, 2500) if fate == EXPIRY else 0
             wall_changes = {host: host.wall.changes for host in cluster.nodes}
             user = User(name, fate, await self._change(random, new_user(name, GRANTS, ttl_ms)), wall_changes)
-            self._users = [*self._users[1 - USERS_AT_ONCE :], user]
+            self._users = [*self._users[1 - CONCURRENT_USERS :], user]
             self._start(self._use(user, Random(random.random())))
             await self._read_policy(random)
             await cluster.sleep(random.uniform(0.3, 1.7) * CHANGE_INTERVAL_S)
@@ -240,7 +240,7 @@ class AccessLoad:
         """Cut the power of all nodes, so that each must enforce the change without the system group's leader."""
         cluster = self._cluster
         is_planned = bool({Fault.CRASH, Fault.CRASH_ALL} & self._plan.faults) and cluster.now < self._plan.duration_s
-        if is_planned and not cluster.watch.distrusted and not cluster.watch.doubtful:
+        if is_planned and not cluster.watch.distrusted and not cluster.watch.maybe_lossy:
             cluster.trace.count("crash after a revocation")
             for host in cluster.alive:
                 host.kill(power_loss=True)

@@ -1,4 +1,4 @@
-"""A1: at the end of a run everything that a node remembers is what one would remember that begins from its disk."""
+"""A1: at the end of a run, each node's in-memory state matches the state that it would load from its disk."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from tests.simulation.violation import Violation
 
 
 def check(hosts: Iterable[Host], *, disks_damaged: bool) -> None:
-    """Raise Violation where not. The nodes are not to go on."""
+    """Raise `Violation` if they differ. The nodes must not be used afterwards."""
     for host in hosts:
         try:
             found = _differences(host.up.replicas)
-        except LogCorrupt:  # by something that nobody has noticed yet
+        except LogCorrupt:  # damage that the node has not detected yet
             if not disks_damaged:
                 raise
         else:
@@ -25,15 +25,15 @@ def check(hosts: Iterable[Host], *, disks_damaged: bool) -> None:
 
 
 def _differences(replicas: Replicas) -> list[str]:
-    """Of what nobody is writing at this moment."""
+    """Return the differences, skipping state that is being written right now."""
     log, groups, found = replicas.log, replicas.groups, list[str]()
     for group in groups.values():
         if not group.lost and group.machine._layers._flushing is None:
             found += audit.of_machine(group.machine)
     damaged = any(log.unreadable(number) for number in groups)
-    within_a_turn = any(
+    mid_iteration = any(
         log._states[number].decided_through < groups[number].replica.decided_through for number in groups
     )
-    if not log.pending and not damaged and not within_a_turn:
+    if not log.pending and not damaged and not mid_iteration:
         found += audit.of_log(log, {number: group.replica.acceptor for number, group in groups.items()})
     return found

@@ -1,7 +1,7 @@
-"""The code's own bounds, so low in some runs that a small load reaches them; and which were reached.
+"""Lowers the product's built-in limits so that a small load reaches them, and records which were reached.
 
-Each is a constant of a module, lowered for all nodes and clients alike. A lowered one notices by itself that something
-is compared with it that has come to it.
+Each limit is a module constant, and is lowered for all nodes and clients. A lowered limit detects when it is compared
+with a value that has reached it.
 """
 
 from __future__ import annotations
@@ -48,43 +48,43 @@ LOWERED: Mapping[str, tuple[int, int]] = {
     "ostraka_server.disk.store.past.MERGED_ROWS_MAX": (10, 30),
     "ostraka_server.disk.store.past.RUN_ROWS_MAX": (4, 20),
 }
-"""From where to where. Others have to fit to one another, or to what is configured."""
+"""The range of each lowered value. Other limits are left out because they depend on each other or on the config."""
 
 SHARE = 0.3
-"""Of them are lowered at a time: all together would hide one another."""
+"""The share of the limits that a run lowers. If all were lowered together, they would mask each other."""
 
 
 class Bound(int):
-    """A number that tells `reached` when what is compared with it is as large, or larger."""
+    """An integer that calls `reached` when it is compared with an equal or greater value."""
 
     reached: Callable[[], object]
 
-    def _meet(self, other: Any, answer: Any) -> Any:
-        if answer is not NotImplemented and other >= int(self):
+    def _observe(self, other: Any, result: Any) -> Any:
+        if result is not NotImplemented and other >= int(self):
             self.reached()
-        return answer
+        return result
 
     def __lt__(self, other: Any) -> Any:
-        return self._meet(other, int.__lt__(self, other))
+        return self._observe(other, int.__lt__(self, other))
 
     def __le__(self, other: Any) -> Any:
-        return self._meet(other, int.__le__(self, other))
+        return self._observe(other, int.__le__(self, other))
 
     def __gt__(self, other: Any) -> Any:
-        return self._meet(other, int.__gt__(self, other))
+        return self._observe(other, int.__gt__(self, other))
 
     def __ge__(self, other: Any) -> Any:
-        return self._meet(other, int.__ge__(self, other))
+        return self._observe(other, int.__ge__(self, other))
 
     def __eq__(self, other: object) -> Any:
-        return self._meet(other, int.__eq__(self, other))
+        return self._observe(other, int.__eq__(self, other))
 
     __hash__ = int.__hash__
 
 
 @contextmanager
 def lowered(random: Random, reached: Counter[str]) -> Iterator[None]:
-    """Some of them, while it is entered. `reached` counts how often each was."""
+    """Lower a random subset of the limits within this context. `reached` counts how often each is reached."""
     with ExitStack() as stack:
         for place, (least, most) in LOWERED.items():
             number, is_lowered = random.randint(least, most), random.random() < SHARE
@@ -105,7 +105,7 @@ def _charge_1_ms(budget: ApplyBudget, since: float) -> None:
 
 
 def _importers(module: str, name: str) -> list[ModuleType]:
-    """The module, and those that have its constant under the same name."""
+    """Return the module, and all modules that have imported its constant under the same name."""
     constant = getattr(sys.modules[module], name)
     ours = [each for title, each in sorted(sys.modules.items()) if title.startswith("ostraka")]
     return [each for each in ours if getattr(each, name, None) is constant]

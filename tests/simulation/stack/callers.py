@@ -1,4 +1,4 @@
-"""Callers that keep asking while things go wrong; what they see is recorded, and checked in the end."""
+"""A background workload for scripted tests. It records every call and checks the history at the end."""
 
 from __future__ import annotations
 
@@ -15,23 +15,23 @@ from tests.simulation.stack.cluster import Cluster
 CALLERS = 8
 KEYS = 6
 TIMEOUT_S = 5.0
-"""The client's own for each call."""
+"""The client's timeout for each call."""
 THINK_S = 0.02
-"""Between an answer and the next question, on average."""
+"""The mean time between a response and the next request."""
 
-PUTS, GETS, DELETES = 50, 40, 10  # per cent
+PUTS, GETS, DELETES = 50, 40, 10  # percent
 
 
 class Load:
-    """Runs while it is entered; on leaving, every caller gets its last answer."""
+    """Runs callers within its context. On exit, it waits until every caller's last call has ended."""
 
     def __init__(self, cluster: Cluster, *clients: Client, callers: int = CALLERS) -> None:
-        """Callers use the given clients in turn, by default one that knows every node."""
+        """Assign `clients` to the callers round-robin. The default is one client that knows every node."""
         self.history = History(lambda: cluster.now)
         self._cluster = cluster
         self._clients = clients or (cluster.client(),)
         self._callers = callers
-        self._going = True
+        self._running = True
         self._tasks: list[asyncio.Task[None]] = []
 
     async def __aenter__(self) -> Self:
@@ -41,16 +41,16 @@ class Load:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._going = False
+        self._running = False
         await asyncio.gather(*self._tasks)
 
     @property
     def writes(self) -> list[Operation]:
-        """Those acknowledged so far."""
+        """The writes that have been acknowledged so far."""
         return [o for o in self.history.operations() if o.kind is not Kind.GET and o.outcome is Outcome.OK]
 
     async def check(self) -> None:
-        """After the load: nothing acknowledged is lost, all replicas agree, and the history is linearizable."""
+        """Check after the load that no acknowledged write is lost, replicas agree, and the history is linearizable."""
         final: dict[bytes, bytes | None] = {}
         for number in range(KEYS):
             key = f"key {number}".encode()
@@ -60,7 +60,7 @@ class Load:
         assert lost_writes(operations, final) == []
         verdict = check_linearizable(operations)
         assert verdict.ok, str(verdict)
-        # What was passed on to another node and then given up may go on there, until its deadline.
+        # A forwarded request that its client has abandoned may run on the other node until its deadline.
         alive = self._cluster.alive
         await self._cluster.until(lambda: all(node.up.gateway.in_flight == 0 for node in alive), TIMEOUT_S)
 
@@ -68,7 +68,7 @@ class Load:
         random = Random(f"caller {caller} {self._cluster.random.random()}")
         client = self._clients[caller % len(self._clients)]
         number = 0
-        while self._going:
+        while self._running:
             number += 1
             key = f"key {random.randrange(KEYS)}".encode()
             kind = random.choices((Kind.PUT, Kind.GET, Kind.DELETE), (PUTS, GETS, DELETES))[0]

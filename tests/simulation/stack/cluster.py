@@ -1,4 +1,4 @@
-"""A whole cluster in one thread on virtual time: nodes with their logs and stores, gateways and SDK clients.
+"""Runs a cluster in one thread on virtual time: nodes with their logs, stores and gateways, and SDK clients.
 
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
@@ -6,8 +6,8 @@
 
     run(scenario, seed=1)
 
-A seed is a whole run: from it come replica ids, election timeouts, delays, and what a power loss leaves. Nothing else
-decides anything, so equal seeds have equal event hashes.
+The seed determines the entire run, including replica IDs, election timeouts, delays, and the data that survives a power
+loss. Runs with equal seeds therefore have equal event hashes.
 """
 
 from __future__ import annotations
@@ -44,12 +44,12 @@ POLL_S = 0.01
 FORMED_WITHIN_S = 20.0
 
 ROUGH = Conditions(loss=0.02, duplicate=0.02, straggle=0.02, straggle_s=0.3)
-"""A network that makes replicas repeat themselves, but elects no leaders."""
+"""Network conditions that cause retransmissions, but no elections."""
 
 STORE = Store(flush_interval_ms=3000)
-"""Runs are too short for the interval that nodes have by themselves."""
+"""The default flush interval is too long for a simulated run."""
 LOG = Log(segment_bytes=512 * KiB)
-"""Small enough for memory."""
+"""Small segments, because the simulated disk is in memory."""
 PAXOS = Paxos(window_bytes=256 * KiB)
 HISTORY = History()
 CHECK = Check()
@@ -78,7 +78,7 @@ def run(
     older_releases: bool = False,
     etcd: bool = False,
 ) -> Trace:
-    """Start a cluster, wait until it serves, live through the scenario; what happened."""
+    """Start a cluster, wait until it serves, run the scenario, and return the trace."""
     timeline = Timeline()
     trace = Trace(timeline)
 
@@ -114,7 +114,7 @@ def configs(
     placement: Placement | None = None,
     zones: int = 0,
 ) -> list[Config]:
-    """Return the configs of the founders n1, n2 and so on. They are assigned to that many zones in turn."""
+    """Return the configs of the founders n1, n2 and so on. They are assigned to `zones` zones round-robin."""
     names = [f"n{number}" for number in range(1, size + 1)]
     members = tuple(Member(name, Address(name, 2), Address(name, 1)) for name in names)
     return [
@@ -149,7 +149,7 @@ def _located(config: Config, hostname: str, others: Iterable[Host], **settings: 
 
 
 class SimulatedClient(Client):
-    """The SDK's client, and what else the scenario needs to know of it. `number` is its address on the wires."""
+    """An SDK client that exposes its process and transport. `number` is its address on the simulated network."""
 
     def __init__(
         self, number: int, process: Process, wire: ClientWire, endpoints: Iterable[str], random: Random, **options: Any
@@ -162,12 +162,12 @@ class SimulatedClient(Client):
 
 
 class Cluster:
-    """In the scenario's hand. It is itself no process: its clock is the timeline's."""
+    """A scenario's handle on the simulated cluster. It belongs to no process, and uses the timeline's clock."""
 
     def __init__(
         self, timeline: Timeline, trace: Trace, seed: int, of: Iterable[Config], *, older_releases: bool = False
     ) -> None:
-        """`older_releases`: every node begins as one that knows the first feature level only."""
+        """Start the nodes. With `older_releases`, they initially support only the first feature level."""
         self.trace = trace
         self.random = Random(f"{seed} scenario")
         self.wires = Wires(timeline, Random(f"{seed} network"), trace)
@@ -196,7 +196,7 @@ class Cluster:
         for node in self.nodes:
             node.start()
 
-    # Looking on
+    # Inspection
 
     @property
     def now(self) -> float:
@@ -224,12 +224,12 @@ class Cluster:
 
     @property
     def serving(self) -> Iterator[bool]:
-        """Of each node, whether its groups are there."""
+        """For each node, whether it has opened its groups."""
         return (node.serves for node in self.nodes)
 
     @property
     def leader(self) -> Host | None:
-        """The node that serves the data shard; of several who believe so the one with the highest ballot."""
+        """The leader of the first shard. If several nodes act as leader, it is the one with the highest ballot."""
         return self.leader_of(FIRST_GROUP)
 
     def leader_of(self, number: int) -> Host | None:
@@ -254,7 +254,7 @@ class Cluster:
 
     @property
     def must_lead(self) -> Host:
-        """The same, where there must be one."""
+        """The leader of the first shard, which must exist."""
         leader = self.leader
         assert leader is not None
         return leader
@@ -265,13 +265,13 @@ class Cluster:
         return [node for node in self.voters(FIRST_GROUP) if node.serves and node is not self.must_lead]
 
     def groups(self, number: int) -> list[Group]:
-        """A group's replicas on all admitted nodes that serve."""
+        """Return a group's replicas on all admitted nodes that serve."""
         served = [node.up.replicas.groups for node in self.admitted if node.serves]
         return [groups[number] for groups in served if number in groups]
 
     @property
     def group_numbers(self) -> list[int]:
-        """Of all groups that some node serves."""
+        """The numbers of all groups that any node serves."""
         return sorted({number for node in self.nodes if node.serves for number in node.up.replicas.groups})
 
     # Time
@@ -285,14 +285,14 @@ class Cluster:
         self._timeline.after(seconds, call)
 
     async def until(self, done: Callable[[], bool], within_s: float) -> None:
-        """Let time pass until `done` holds, which must be within so many seconds."""
+        """Wait until `done` returns true, and fail if that takes longer than `within_s`."""
         end = self.now + within_s
         while not done():
             assert self.now < end, f"not within {within_s} s"
             await self.sleep(POLL_S)
 
     async def until_serves(self, node: Host, within_s: float = 5.0) -> None:
-        """Let time pass until a node that was started serves. Raises what it died of instead."""
+        """Wait until a started node serves. If its process fails instead, raise that error."""
         await self.until(lambda: node.serves or node.life is None, within_s)
         if node.life is None:
             assert node.ended_by is not None
@@ -317,10 +317,10 @@ class Cluster:
             return False
         return len({group.machine.applied_slot for group in self.groups(number)}) == 1
 
-    # Doing
+    # Actions
 
     def client(self, *endpoints: str, **options: Any) -> SimulatedClient:
-        """A client in a process of its own, that knows the given endpoints, by default all.
+        """Return a client in a new process. It knows the given endpoints, by default those of all nodes.
 
         `options` are those of `Client`, and `certificate`, which lists the names in the client's certificate.
         """
@@ -375,7 +375,7 @@ class Cluster:
         return self.join(host.name, hostname=host.config.listen_replica.host, **settings)
 
     def move(self, host: Host, hostname: str, *, through: Iterable[Host] | None = None) -> None:
-        """Give new addresses to a host that is down or retired. It is told those of `through`, by default of all."""
+        """Give new addresses to a host that is down or retired. It joins through `through`, by default all hosts."""
         assert host.life is None
         self.wires.remove(host)
         others = [each for each in (self.nodes if through is None else through) if each is not host]
@@ -398,14 +398,14 @@ class Cluster:
         self.wires.add(host, host.address, host.config.listen_replica.host)
 
     def cut_off(self, nodes: Iterable[Host], seconds: float, *, clients_too: bool = False) -> None:
-        """A partition: `nodes` do not reach the others for so long."""
+        """Partition `nodes` from the other nodes for `seconds`."""
         apart = [node.number for node in nodes]
         others = [node.number for node in self.nodes if node.number not in apart]
         clients = [client.number for client in self.clients] if clients_too else []
         self.wires.isolate(apart, (*others, *clients), seconds)
 
     def end(self) -> None:
-        """Nothing happens any more."""
+        """Kill all processes."""
         for process in (*(node.process for node in self.nodes), *(client.process for client in self.clients)):
             if process is not None:
                 process.kill()

@@ -1,4 +1,4 @@
-"""What rots on a simulated disk that nobody uses: one thing in one file, and back again."""
+"""Bit rot on the disk of a stopped node: one reversible corruption of one file."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ostraka_server.disk.log.format import DATA_AT, MARKS_AT, SECTOR, START_AT, 
 from tests.simulation.stack.disk import Disk
 
 ALL = 1 << 30
-"""Bytes: more than any file has."""
+"""A number of bytes that exceeds the size of any file."""
 
 
 class Target(StrEnum):
@@ -23,7 +23,10 @@ class Target(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Decay:
-    """`name`: the segment's, or the number of the group whose store it is. `after` is no longer than `before`."""
+    """One corruption of a file.
+
+    `name` is the segment's name or the store's group. `after` is no longer than `before`.
+    """
 
     target: Target
     name: str
@@ -36,15 +39,15 @@ class Decay:
 
     @property
     def culprit(self) -> str:
-        """As whoever refuses it has to call it."""
+        """The name of the damaged file, as it must appear in the node's error."""
         return f"group {self.name}" if self.target is Target.STORE else f"segment {int(self.name.partition('.')[0])}"
 
-    def injection(self, disk: Disk) -> None:
-        """Have it happen."""
+    def apply(self, disk: Disk) -> None:
+        """Corrupt the file."""
         self._put(disk, self.after)
 
     def heal(self, disk: Disk) -> None:
-        """As if by a miracle."""
+        """Restore the file's original contents."""
         self._put(disk, self.before)
 
     def _put(self, disk: Disk, data: bytes) -> None:
@@ -58,7 +61,7 @@ class Decay:
 
 
 def draw(disk: Disk, target: Target, random: Random) -> Decay:
-    """A byte changed, a sector of zeros, or the end cut off, where there is something."""
+    """Choose a corruption of written data: a changed byte, a zeroed sector or a truncation."""
     if target is Target.STORE:
         name = str(random.choice(sorted(disk.images)))
         before = disk.images[int(name)]
@@ -88,7 +91,7 @@ def _damaged(before: bytes, at: int, random: Random) -> tuple[str, bytes]:
 
 
 def _used(segment: bytes, target: Target) -> list[int]:
-    """The sectors that something was written to, of a segment's marks or of the rest of it."""
+    """Return the offsets of the written sectors, either among a segment's marks or in the rest of it."""
     unused = (bytes(SECTOR), blank_sector(unpack_manifest(segment, START_AT).chain))
     sectors = (at for at in range(0, len(segment), SECTOR) if segment[at : at + SECTOR] not in unused)
     return [at for at in sectors if (MARKS_AT[0] <= at < DATA_AT) == (target is Target.MARK)]

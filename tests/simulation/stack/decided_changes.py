@@ -59,7 +59,7 @@ class ShardHistory:
 
 @dataclass(slots=True)
 class _Effects:
-    """What one log entry has done. A write is a revision, a key and a value, which is None for a delete."""
+    """The effects of one log entry. A write is a revision, a key and a value, which is None for a delete."""
 
     previous: bytes
     applied: Stamp
@@ -126,8 +126,8 @@ def _write(
 def _last_digest(watch: Watch, group: int) -> bytes:
     if states := watch.groups[group].states:
         return states[max(states)]
-    parent, birth = watch.births[group]
-    return watch.groups[parent].states[birth.slot]
+    parent, child = watch.child_shards[group]
+    return watch.groups[parent].states[child.slot]
 
 
 def _leases_by_value(watch: Watch) -> dict[bytes, int]:

@@ -1,32 +1,33 @@
-"""F11: where the processes of a machine die, to the step.
+"""F11: chooses the exact crash point at which a host's process crashes.
 
-Moments have the names of the work that they are before, within or after: `within Driver._sync: write`. So new work is
-new moments, without a list to keep. Each that was met is as likely as any other, however often it comes, and so is one
-that never came before: or nobody would die amid a snapshot.
+Crash points are named after the work that they precede, interrupt or follow, as in `within Driver._sync: write`. New
+work therefore adds crash points without a list to maintain. All known crash points are equally likely, however often
+they are reached, and a crash point that was never reached can be chosen too. Otherwise processes would almost never
+crash during rare work such as a snapshot.
 """
 
 from __future__ import annotations
 
 from random import Random
 
-SOMETHING_NEW = ""
-"""In place of a moment's name."""
+ANY_NEW = ""
+"""Matches any crash point that has not been reached before."""
 ANYTHING = "*"
 """Matches every crash point."""
-NEW = 0.25
-"""The share of those who die at a moment that the machine has not met before."""
-AGAIN = 0.5
-"""The share of those whose next process is doomed, too: so a recovery is cut short."""
+NEW_SHARE = 0.25
+"""The share of the crashes that happen at a crash point which the host has not reached before."""
+REPEAT_SHARE = 0.5
+"""The share of the crashes after which the next process crashes too, which interrupts its recovery."""
 
 
-class Doom:
-    """One machine's."""
+class CrashTrigger:
+    """Decides where the processes of one host crash."""
 
     def __init__(self) -> None:
         self.loses_power = False
-        """Whether what is not synced is lost with the process."""
+        """Whether the crash also loses unsynced data."""
         self.met: dict[str, None] = {}
-        """All moments that there were."""
+        """All crash points that were reached."""
         self.reached = 0
         """How often any crash point was reached."""
         self._at: str | None = None
@@ -34,25 +35,25 @@ class Doom:
         self._again: Random | None = None
 
     def choose(self, random: Random, *, loses_power: bool) -> None:
-        """A process is to die, now or later."""
+        """Arm a crash at a random crash point."""
         self.loses_power = loses_power
         self._choose(random)
-        self._again = random if random.random() < AGAIN else None
+        self._again = random if random.random() < REPEAT_SHARE else None
 
-    def set(self, moment: str, random: Random, *, loses_power: bool, passes: int = 1) -> None:
+    def set(self, point: str, random: Random, *, loses_power: bool, passes: int = 1) -> None:
         """Crash a process when it reaches this crash point for the Nth time, and the next process soon after."""
-        self.loses_power, self._at, self._passes, self._again = loses_power, moment, passes, random
+        self.loses_power, self._at, self._passes, self._again = loses_power, point, passes, random
 
     def spare(self) -> None:
-        """Nobody is to die."""
+        """Cancel any armed crash."""
         self._at = self._again = None
 
-    def meets(self, moment: str) -> bool:
-        """The moment has come; whether the process dies."""
-        is_new = moment not in self.met
-        self.met[moment] = None
+    def reaches(self, point: str) -> bool:
+        """Record that a crash point was reached, and return whether the process crashes there."""
+        is_new = point not in self.met
+        self.met[point] = None
         self.reached += 1
-        if self._at not in (moment, ANYTHING) and not (is_new and self._at == SOMETHING_NEW):
+        if self._at not in (point, ANYTHING) and not (is_new and self._at == ANY_NEW):
             return False
         self._passes -= 1
         if self._passes > 0:
@@ -64,6 +65,6 @@ class Doom:
         return True
 
     def _choose(self, random: Random) -> None:
-        is_new = not self.met or random.random() < NEW
-        self._at = SOMETHING_NEW if is_new else random.choice(list(self.met))
+        is_new = not self.met or random.random() < NEW_SHARE
+        self._at = ANY_NEW if is_new else random.choice(list(self.met))
         self._passes = 1 if is_new else random.choice((1, 1, 2, 4))

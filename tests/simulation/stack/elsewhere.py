@@ -1,4 +1,4 @@
-"""A run once more, in another process where strings hash otherwise: nothing but the seed may decide what happens."""
+"""Repeats a run in a process with another string hash seed, to check that only the run's seed determines it."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from pathlib import Path
 ROOT = Path(__file__).parent.parent.parent.parent
 
 
-def digest_elsewhere(module: str, seed: int, hash_seed: str) -> str:
-    """What `module.digest(seed)` is there."""
+def digest_in_subprocess(module: str, seed: int, hash_seed: str) -> str:
+    """Return the result of `module.digest(seed)` in a new process."""
     environment = os.environ | {
         "PYTHONHASHSEED": hash_seed,
         "PYTHONPATH": os.pathsep.join(str(ROOT / part) for part in ("client", "server", "")),

@@ -1,7 +1,9 @@
-"""Disks that rot while their nodes are down, case after case: recovered, repaired or refused by name, and nothing lost.
+"""A campaign of bit rot on the disks of stopped nodes.
 
-`python -m tests.simulation.stack.flips --cases 2100` is a part of scripts/soak.py. The last line printed is a JSON
-object of `passed` and `figures`.
+In each case the node must recover, be repaired, or stop with an error that names the damaged file. No data may be lost.
+
+scripts/soak.py runs `python -m tests.simulation.stack.flips --cases 2100`. The last line of output is a JSON object
+with the keys `passed` and `figures`.
 """
 
 from __future__ import annotations
@@ -30,22 +32,22 @@ from tests.simulation.stack.cluster import Cluster, KiB, run
 from tests.simulation.stack.decay import Decay, Target, draw
 from tests.simulation.stack.host import Host
 
-CASES_A_RUN = 30
+CASES_PER_RUN = 30
 KEYS = 40
 VALUE_BYTES_MAX = 3000
 PAST_CHECKED = 5
-"""Revisions read after each case, on each node."""
+"""The number of past revisions that are read on each node after each case."""
 
 COLD = Store(flush_interval_ms=50, cache_bytes=0)
-"""What is checked is read from the stores."""
+"""Disables the cache, so that the checks read from the stores."""
 
-WHOLE = Log(segment_bytes=512 * KiB)
-SHORT = Log(segment_bytes=512 * KiB, retain_entries=40)
-"""What a store loses of it only others still have."""
+FULL_LOG = Log(segment_bytes=512 * KiB)
+SHORT_LOG = Log(segment_bytes=512 * KiB, retain_entries=40)
+"""With this log, a damaged store can be restored only from other nodes."""
 
 
 class Ending(StrEnum):
-    """What becomes of damage: it hit nothing that counts, it was made good, or the node said what is wrong."""
+    """The outcome of a case: the damage was harmless, it was repaired, or the node stopped and reported it."""
 
     RECOVERED = "recovered"
     REPAIRED = "repaired"
@@ -56,7 +58,7 @@ Tally = Counter[tuple[Target, Ending]]
 
 
 def run_cases(seed: int, cases: int, tally: Tally) -> None:
-    """One cluster, one case after the other; each begins with all replicas sound. AssertionError where one is lost."""
+    """Run cases one by one on one cluster, each from intact replicas. Raise `AssertionError` if data is lost."""
 
     async def scenario(cluster: Cluster) -> None:
         rot = Rot(cluster, Random(f"{seed} rot"))
@@ -65,11 +67,11 @@ def run_cases(seed: int, cases: int, tally: Tally) -> None:
             tally[target, ending] += 1
             cluster.trace.note(f"{decay}: {ending}")
 
-    run(scenario, seed=seed, store=COLD, log=SHORT if seed % 2 else WHOLE)
+    run(scenario, seed=seed, store=COLD, log=SHORT_LOG if seed % 2 else FULL_LOG)
 
 
 class Rot:
-    """A cluster, and what it has acknowledged."""
+    """Runs the cases on one cluster, and records the acknowledged writes."""
 
     def __init__(self, cluster: Cluster, random: Random) -> None:
         self._cluster = cluster
@@ -77,7 +79,7 @@ class Rot:
         self._client = cluster.client(timeout=20.0)
         self._acknowledged: dict[bytes, bytes] = {}
         self._past: dict[int, dict[bytes, bytes]] = {}
-        """What was acknowledged, by the revision after which it was."""
+        """The acknowledged contents at each revision."""
 
     async def case(self, number: int) -> tuple[Target, Decay, Ending]:
         """Damage one file of one node, and start it again."""
@@ -87,20 +89,21 @@ class Rot:
         node = random.choice(cluster.nodes)
         cluster_id = node.up.replicas.cluster
         await _end(node, random)
-        targets = list(Target) if node.disk.images else [Target.SEGMENT, Target.MARK]  # early, and the power fails
+        # An early power loss can leave no store.
+        targets = list(Target) if node.disk.images else [Target.SEGMENT, Target.MARK]
         decay = draw(node.disk, random.choice(targets), random)
         damaged_store = decay.target is Target.STORE and _is_damaged(decay.after, cluster_id, node, int(decay.name))
-        decay.injection(node.disk)
+        decay.apply(node.disk)
         if decay.target is Target.STORE:
             cluster.watch.store_struck(node.name, int(decay.name))
         await self._write(2)
         node.start()
         try:
             await cluster.until_serves(node)
-        except (LogCorrupt, StoreError) as refusal:
+        except (LogCorrupt, StoreError) as rejection:
             ending = Ending.REFUSED
-            if decay.culprit not in str(refusal):
-                raise AssertionError(f"{decay} is not what is refused") from refusal
+            if decay.culprit not in str(rejection):
+                raise AssertionError(f"the node's error does not name {decay}") from rejection
             decay.heal(node.disk)
             node.start()
             await cluster.until_serves(node)
@@ -115,13 +118,13 @@ class Rot:
             key = b"key %d" % self._random.randrange(KEYS)
             value = self._random.randbytes(self._random.randrange(VALUE_BYTES_MAX))
             while self._acknowledged.get(key) != value:
-                with suppress(OutcomeUnknown):  # it went to the node that was just ended; the next leader settles it
+                with suppress(OutcomeUnknown):  # It was sent to the stopped node. The next leader decides it.
                     put = await self._client.put(key, value)
                     self._acknowledged[key] = value
                     self._past[put.revision] = dict(self._acknowledged)
 
     async def _check(self, case: str) -> None:
-        """Every replica and every log has everything, and the same."""
+        """Check that every replica has all acknowledged data, and that the logs agree."""
         await self._cluster.until_level(30.0)
         for node in self._cluster.nodes:
             found = ranged(node.up.group.machine, b"\0", b"\0", bytes_max=1 << 30)
@@ -135,16 +138,16 @@ class Rot:
         self._replay(case)
 
     def _check_past(self, node: Host, case: str) -> None:
-        """Most of it was flushed before the damage."""
+        """Check past revisions, most of which were flushed before the damage."""
         for revision in self._random.sample(sorted(self._past), min(PAST_CHECKED, len(self._past))):
             rows = node.up.group.machine.rows_at(revision)
-            assert not isinstance(rows, Rejected), f"{case}: revision {revision} is refused on {node.name}"
+            assert not isinstance(rows, Rejected), f"{case}: revision {revision} is rejected on {node.name}"
             with rows.scan(b"", None, values=True) as found:
-                was = {row.key: row.value for row in found}
-            assert was == self._past[revision], f"{case}: revision {revision} is lost on {node.name}"
+                rows_then = {row.key: row.value for row in found}
+            assert rows_then == self._past[revision], f"{case}: revision {revision} is lost on {node.name}"
 
     def _replay(self, case: str) -> None:
-        """What the logs say, where they go back to the beginning, is what was acknowledged."""
+        """Check that replaying each untruncated log yields the acknowledged data."""
         for node in self._cluster.nodes:
             payloads = _logged(node, FIRST_GROUP)
             if 1 in payloads:
@@ -174,7 +177,7 @@ def _is_damaged(image: bytes, cluster: int, node: Host, group: int) -> bool:
 
 
 def _logged(node: Host, group: int) -> dict[int, bytes]:
-    """What a node's log has of the slots that it has applied; it must have all of them behind its base."""
+    """Return the payloads of the applied slots in a node's log, which must have no gap above its base."""
     log, through = node.up.replicas.log, node.up.replicas.groups[group].machine.applied_slot
     base = log.base(group)
     assert log.last_missing_slot(group, through) == base, f"{node.name} lacks slots of group {group}"
@@ -182,24 +185,24 @@ def _logged(node: Host, group: int) -> dict[int, bytes]:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Of `arguments`, or else of the command line; the exit code."""
+    """Run the campaign and return the exit code. `arguments` defaults to the command line."""
     parser = argparse.ArgumentParser(prog="python -m tests.simulation.stack.flips", description=__doc__)
     parser.add_argument("--cases", type=int, default=2100)
     parser.add_argument("--first", type=int, default=0, help="seed of the first run")
     options = parser.parse_args(arguments)
-    logging.disable()  # of hundreds of nodes that say what has happened to them
+    logging.disable()  # Hundreds of nodes would otherwise log their damage.
     tally: Tally = Counter()
-    for seed in range(options.first, options.first + ceil(options.cases / CASES_A_RUN)):
+    for seed in range(options.first, options.first + ceil(options.cases / CASES_PER_RUN)):
         try:
-            run_cases(seed, min(CASES_A_RUN, options.cases - tally.total()), tally)
+            run_cases(seed, min(CASES_PER_RUN, options.cases - tally.total()), tally)
         except Exception as error:
             traceback.print_exc()
-            return _tell(False, {"failing seed": seed, "failure": str(error), **figures(tally)})
-    return _tell(True, {**figures(tally), "lost": 0})
+            return _report(False, {"failing seed": seed, "failure": str(error), **figures(tally)})
+    return _report(True, {**figures(tally), "lost": 0})
 
 
 def figures(tally: Tally) -> dict[str, object]:
-    """Cases of each kind of file, and what became of them."""
+    """Return the number of cases for each kind of file, by outcome."""
     rows: dict[str, object] = {"cases": tally.total()}
     for target in Target:
         endings = ", ".join(f"{ending} {tally[target, ending]}" for ending in Ending)
@@ -207,7 +210,7 @@ def figures(tally: Tally) -> dict[str, object]:
     return rows
 
 
-def _tell(passed: bool, figures: dict[str, object]) -> int:
+def _report(passed: bool, figures: dict[str, object]) -> int:
     sys.stdout.write(json.dumps({"passed": passed, "figures": figures}) + "\n")
     return 0 if passed else 1
 

@@ -8,7 +8,7 @@ during a gray failure, such as a slow node or a lossy network, because no short 
 The majority includes a quorum of every set of voters that a group needs. Its other nodes, such as learners and pending
 nodes, need not have any data.
 
-The answer comes from the state of the simulator, not from the product's own failure detectors.
+The result comes from the state of the simulator, not from the product's own failure detectors.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""A machine of the simulated cluster: its disk, its clock, and one process after another, each a whole node.
+"""A host of the simulated cluster, which has a disk and a clock and runs one node process at a time.
 
-The node is `ostraka_server.node.node.Node` as it is; sockets, files, clock and chance are the simulator's.
+The node is an unmodified `ostraka_server.node.node.Node`. The simulator supplies its sockets, files, clock and random
+source.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from tests.simulation.faults import Fault
 from tests.simulation.recorder import State
 from tests.simulation.stack import older_release, repairs
 from tests.simulation.stack.disk import Disk
-from tests.simulation.stack.doom import Doom
+from tests.simulation.stack.doom import CrashTrigger
 from tests.simulation.stack.loop import Loop
 from tests.simulation.stack.process import Process
 from tests.simulation.stack.promptness import ends_the_run, hold_to_deadlines
@@ -67,18 +68,18 @@ class Host:
         self.process: Process | None = None
         self.listener: SimulatedListener | None = None
         self.ended_by: BaseException | None = None
-        """What the last process died of, unless it was stopped or killed."""
+        """The error that ended the last process, or None if it was stopped or killed."""
         self.on_end: Callable[[], object] = lambda: None
-        """Called whenever a process has ended, in whichever way."""
+        """Called whenever a process has ended, for any reason."""
         self.on_serve: Callable[[], object] = lambda: None
-        """Called when a process has opened what is on the disk."""
-        self.doom = Doom()
-        self.on_doom: Callable[[], object] = lambda: None
-        """Called when it has come."""
+        """Called when a process has opened its data directory."""
+        self.crash_trigger = CrashTrigger()
+        self.on_crash_point: Callable[[], object] = lambda: None
+        """Called when a process is about to crash at a crash point."""
         self.busy_s = 0.0
-        """What everything that happens costs its processes, on average."""
+        """The mean CPU time that an event costs the host's processes."""
         self.older_release = False
-        """Whether the next process knows the first feature level only."""
+        """Whether the next process supports only the first feature level."""
         self.watch = watch
         self._wires = wires
         self._timeline = timeline
@@ -96,7 +97,7 @@ class Host:
 
     @property
     def up(self) -> Life:
-        """The running process's."""
+        """The running process's `Life`, which must exist."""
         assert self.life is not None, f"{self.name} is down"
         return self.life
 
@@ -107,12 +108,12 @@ class Host:
 
     @property
     def whole(self) -> bool:
-        """Whether it serves, has every group in which it votes, and lacks nothing that was durable here."""
+        """Whether the host serves, has every group in which it votes, and lacks no data that was durable on it."""
         return self.serves and all(map(self._is_whole, {*self._voted_in, *self.up.replicas.groups}))
 
     @property
     def repaired(self) -> bool:
-        """Whether it is `whole`, and has lost no entry that is yet to be decided either."""
+        """Whether the host is `whole`, and has also lost no undecided entry."""
         return self.whole and not any(map(self.up.replicas.log.unreadable, self.up.replicas.groups))
 
     @property
@@ -148,18 +149,18 @@ class Host:
         return handshake._rollback_guard.seen.get(log_key(identity_of(other.record), handshake.announcement.members), 0)
 
     def lose_store(self, group: int) -> None:
-        """While nothing runs here: what the store of a group held is gone."""
+        """Delete the contents of a group's store. The host must be down."""
         self.watch.store_struck(self.label, group)
         self.disk.lose_store(group)
 
     def slow_down(self, busy_s: float) -> None:
-        """Whatever happens costs its processes so much, on average."""
+        """Set the mean CPU time that an event costs the host's processes."""
         self.busy_s = busy_s
         if self.process is not None:
             self.process.busy_s = busy_s
 
     def start(self) -> None:
-        """Start a process from what the disk holds; once it `serves` its groups are there, unless it dies before."""
+        """Start a process on the disk. Its groups are available once the host `serves`, unless it fails first."""
         assert self.life is None
         self._trace.note(f"{self.label} starts")
         self._trace.state(self.number, State.DOWN, False)
@@ -176,7 +177,7 @@ class Host:
             self.record = self.life.node.roster.own
 
     def kill(self, *, power_loss: bool = False) -> None:
-        """End the process at once; with a power loss, what was not synced is in doubt."""
+        """Kill the process immediately. With `power_loss`, unsynced data may be lost."""
         self._trace.note(f"{self.label} is killed{' by a power loss' * power_loss}")
         assert self.life is not None
         self.ended_by = None
@@ -184,28 +185,28 @@ class Host:
             self.disk.lose_power(self._random)
         self._end()
 
-    def boundary(self, moment: str) -> bool:
-        """Whether the process dies here, between two steps of the disk or the network."""
-        if not self._dies(moment):
+    def boundary(self, point: str) -> bool:
+        """Pass a crash point between two disk or network steps, and return whether the process crashed."""
+        if not self._dies(point):
             return False
-        self.kill(power_loss=self.doom.loses_power)
+        self.kill(power_loss=self.crash_trigger.loses_power)
         return True
 
-    def step(self, moment: str) -> None:
-        """The same within a step, which raises Interrupted where the process dies."""
-        if self._dies(moment):
-            raise Interrupted(power_loss=self.doom.loses_power)
+    def step(self, point: str) -> None:
+        """Pass a crash point within a step, and raise `Interrupted` if the process crashes."""
+        if self._dies(point):
+            raise Interrupted(power_loss=self.crash_trigger.loses_power)
 
-    def _dies(self, moment: str) -> bool:
-        if not self.doom.meets(moment):
+    def _dies(self, point: str) -> bool:
+        if not self.crash_trigger.reaches(point):
             return False
-        self.on_doom()
+        self.on_crash_point()
         self._trace.count(Fault.CRASH_AT_BOUNDARY)
-        self._trace.count(f"{DEATH}{moment}")
+        self._trace.count(f"{DEATH}{point}")
         return True
 
     def leads(self, holds: bool) -> None:
-        """Whether its process serves the data shard from now on."""
+        """Record in the trace whether the host now leads the first shard."""
         self._trace.state(self.number, State.LEADS, holds)
 
     def store_removed(self, group: int) -> None:
@@ -214,7 +215,7 @@ class Host:
             self.watch.store_removed(self.label, self.up.replicas, group)
 
     def interrupted(self, end: Interrupted) -> None:
-        """The process ended in the middle of a step of the disk's."""
+        """Handle a crash in the middle of a disk operation."""
         if end.torn:
             self._trace.count(Fault.TORN_WRITE)
         self.kill(power_loss=end.power_loss)
@@ -226,7 +227,7 @@ class Host:
         await asyncio.wait((life.running,))
 
     def died(self, error: BaseException | None) -> None:
-        """The process ended by itself; None where that was asked for."""
+        """Handle the exit of the process. `error` is None after a requested stop."""
         if isinstance(error, Interrupted):  # while it opened the log
             self.interrupted(error)
             return
@@ -251,7 +252,7 @@ class Host:
         self.listener = None
         self._wires.break_connections(process)
         if life is not None:
-            life.let_go()
+            life.free_memory()
         self.on_end()
 
     def _surroundings(self, process: Process, random: Random) -> Surroundings:
@@ -272,7 +273,7 @@ class Host:
             clients=ClientWire(self.number, process, self._wires),
         )
 
-    # What arrives, in the process
+    # Incoming messages and RPCs, which are handled in the process
 
     def overtake(self, source: Host, frame: Frame) -> None:
         if self.serves:
@@ -290,14 +291,14 @@ class Host:
 
 
 def _violation(error: BaseException | None) -> Violation | None:
-    """The broken invariant among what a process died of."""
+    """Return the `Violation` that is or is contained in `error`, if any."""
     if isinstance(error, BaseExceptionGroup):
         return next((found for each in error.exceptions if (found := _violation(each)) is not None), None)
     return error if isinstance(error, Violation) else None
 
 
 class Life:
-    """One process: a node, from its start to its end."""
+    """One process of a node, from its start to its exit."""
 
     def __init__(self, host: Host, process: Process, wires: Wires, surroundings: Surroundings) -> None:
         self._host = host
@@ -326,12 +327,12 @@ class Life:
 
     @property
     def replicas(self) -> Replicas:
-        """Its replicas, once it serves."""
+        """The node's replicas, which exist once it serves."""
         return self.serving.replicas
 
     @property
     def group(self) -> Group:
-        """The data shard's."""
+        """The replica of the first shard."""
         return self.replicas.groups[FIRST_GROUP]
 
     @property
@@ -346,7 +347,7 @@ class Life:
         return handler
 
     async def unary(self, method: str, request: bytes, context: UnaryContext) -> None:
-        """Carry out a unary call of `ostraka.v1`."""
+        """Execute a unary RPC of `ostraka.v1`."""
         if method == HEALTH_CHECK:  # Other nodes probe the client port with it, and ignore the response.
             return context.finish(b"")
         handler = self.handler(method)
@@ -356,8 +357,8 @@ class Life:
             return
         context.finish(handler.response_serializer(response))
 
-    def let_go(self) -> None:
-        """The process is dead: its memory goes."""
+    def free_memory(self) -> None:
+        """Free the memory of the dead process."""
         if self.node.serving is not None:
             for hosted in self.replicas.hosted.values():
                 hosted.store.close()
@@ -376,7 +377,7 @@ class Life:
         self._host.watch.membership.opened(self._host.label, self.node.roster)
         self._host.watch.begins(self._host.label, replicas)
         if self.older_release:
-            older_release.refuse(self._host.name, replicas.groups)
+            older_release.forbid_higher_levels(self._host.name, replicas.groups)
         replicas.driver.for_each_group(self._report_leadership)
         self._host.on_serve()
 
@@ -385,7 +386,7 @@ class Life:
             group.listeners.append(lambda: self._host.leads(group.replica.serving))
 
     def retire(self) -> None:
-        """Health, which tells others, is not part of the simulator."""
+        """Do nothing, because the health service is not simulated."""
 
     async def close(self) -> None:
-        """The host knows that the process ended."""
+        """Do nothing, because the host already knows when the process has ended."""

@@ -1,7 +1,7 @@
-"""I1: where nobody asks for anything, nothing is left over of what was asked.
+"""I1: an idle cluster keeps no state from finished requests.
 
-Classes that hold work, on nodes and in clients, are looked at field by field: fields that are yet to be written, too.
-What a field may hold all the same stands in `KEPT`.
+The checker inspects every field of the node and client classes that hold pending work, so new fields are covered
+automatically. `KEPT` lists the fields that may be non-empty.
 """
 
 from __future__ import annotations
@@ -46,15 +46,15 @@ KEPT: Mapping[str, Set[str]] = {
     "connection.Connection": {"address", "_expiry_at", "_retiring"},
     "lease.Leasing": {"timeout", "holds", "name"},
 }
-"""By module and class: times, names, settings, and what only ever rises."""
+"""The exempt fields by module and class: times, names, settings and monotonic counters."""
 
 
 SHALLOW = {"exchange_service.ExchangeService", "source.SnapshotSource", "sink.SnapshotSink"}
-"""What it refers to is looked at from elsewhere."""
+"""Classes whose references are not followed, because those objects are inspected from other roots."""
 
 
 def left_over(cluster: Cluster) -> list[str]:
-    """What there is, by class and field."""
+    """Describe the leftover state by class and field."""
     roots: list[Any] = [client for client in cluster.clients if client.process.alive]
     inboxes = []
     for host in [host for host in cluster.nodes if host.serves]:
@@ -72,26 +72,26 @@ def left_over(cluster: Cluster) -> list[str]:
             roots += (group._waits._claims, group.machine.staging)
             roots += (group.applier._backlog, group.watches._waiting, group.watches._index)
             inboxes += [f"group.Group._inbox = {group._inbox!r:.80}"] if group._inbox else []
-    return list(dict.fromkeys([*inboxes, *_burdens(roots)]))
+    return list(dict.fromkeys([*inboxes, *_leftovers(roots)]))
 
 
-def _burdens(things: list[Any]) -> Iterator[str]:
+def _leftovers(objects: list[Any]) -> Iterator[str]:
     seen = set[int]()
-    while things:
-        thing = things.pop()
-        if id(thing) in seen:
+    while objects:
+        instance = objects.pop()
+        if id(instance) in seen:
             continue
-        seen.add(id(thing))
-        kind = f"{type(thing).__module__.rpartition('.')[2]}.{type(thing).__name__}"
-        for name in fields(thing):
-            value = getattr(thing, name, None)
+        seen.add(id(instance))
+        kind = f"{type(instance).__module__.rpartition('.')[2]}.{type(instance).__name__}"
+        for name in fields(instance):
+            value = getattr(instance, name, None)
             if kind in KEPT and name not in KEPT[kind] and isinstance(value, int | float | Sized) and value:
                 yield f"{kind}.{name} = {value!r:.80}"
-            things += _ours(value) if kind not in SHALLOW else ()
+            objects += _product_objects(value) if kind not in SHALLOW else ()
 
 
-def _ours(value: Any) -> list[Any]:
-    """What is to be looked into, of a field."""
+def _product_objects(value: Any) -> list[Any]:
+    """Return the product's objects in a field, which are inspected in turn."""
     within = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple | set) else (value,)
     return [
         each for each in within if type(each).__module__.startswith("ostraka") and "_pb2" not in type(each).__module__

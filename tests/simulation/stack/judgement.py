@@ -1,5 +1,7 @@
-"""What there is to say to the calls of a run: whether the order that was decided explains every answer, and on a sample
-whether a search that does not know this order agrees."""
+"""Checks the calls of a run: the decided order must explain every result.
+
+In a sample of the runs, a linearizability search that does not know this order must agree.
+"""
 
 from __future__ import annotations
 
@@ -19,22 +21,24 @@ from ostraka.checking.witness import (
 from tests.simulation.violation import Violation
 
 SEARCHED_EVERY = 10
-"""Of so many seeds one is searched, too."""
+"""One seed in this many is also checked by the search."""
 
 UNKNOWN_MAX = 20
-"""Writes of unknown outcome on one key. A history with more is not searched: each may have happened at any time."""
+"""The most writes of unknown outcome to one key that are searched. Each may have taken effect at any time."""
 
 STEPS_MAX = 500_000
-"""Of a search. Some histories are undecided by then, and count as not searched."""
+"""The step limit of a search. A history that is still undecided then counts as not searched."""
 
 Seen = Observation[Request, Answer]
 
 
 def explain(seen: Sequence[Seen], decided: Iterable[Request]) -> None:
-    """Raise Violation unless the decided commands, in their order, explain every answer. Nobody asks for a write twice:
-    one that takes effect twice was done so."""
-    asked = {each.request: number for number, each in enumerate(seen) if not Keyspace().is_read(each.request)}
-    order = [Decided(request, asked.get(request)) for request in decided]
+    """Raise `Violation` unless the decided order of commands explains every result.
+
+    The workload never sends the same write twice, so a repeated write was applied twice.
+    """
+    requested = {each.request: number for number, each in enumerate(seen) if not Keyspace().is_read(each.request)}
+    order = [Decided(request, requested.get(request)) for request in decided]
     violation = check_witness(Keyspace(), seen, order)
     if violation is not None:
         invariant = "P13" if violation.rule == 1 else "P10"
@@ -42,9 +46,10 @@ def explain(seen: Sequence[Seen], decided: Iterable[Request]) -> None:
 
 
 def search(seen: Iterable[Seen]) -> bool:
-    """Raise Violation unless each key's calls have some order that explains every answer; whether that was looked for.
+    """Raise `Violation` unless each key's calls are linearizable, and return whether the search was completed.
 
-    It shares neither the model nor the order with `explain`, so a wrong witness cannot hide here."""
+    The search shares neither its model nor the order with `explain`, so it detects a wrong witness.
+    """
     operations = single_key_operations(seen)
     unknown = Counter(each.key for each in operations if each.outcome is Outcome.UNKNOWN)
     if max(unknown.values(), default=0) > UNKNOWN_MAX:

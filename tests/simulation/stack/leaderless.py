@@ -1,4 +1,4 @@
-"""One group without a leader, while the others on the same nodes go on."""
+"""Leaves one group without a leader, while the other groups on the same nodes keep working."""
 
 from contextlib import contextmanager
 from unittest.mock import patch
@@ -8,12 +8,12 @@ from ostraka_server.driver.driver import Driver
 
 @contextmanager
 def without_a_leader(number):
-    """No node hears another in this group."""
-    take = Driver._deliver
+    """Drop all messages of this group within the context."""
+    deliver = Driver._deliver
 
-    def hear_others(driver, node, group, *message):
+    def deliver_to_other_groups(driver, node, group, *message):
         if group != number:
-            take(driver, node, group, *message)
+            deliver(driver, node, group, *message)
 
-    with patch.object(Driver, "_deliver", hear_others):
+    with patch.object(Driver, "_deliver", deliver_to_other_groups):
         yield

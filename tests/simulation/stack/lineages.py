@@ -1,7 +1,7 @@
-"""What was decided about the keys of a shard, from the first slot of all on: in the logs of the shards that it was
-split off from, then in its own.
+"""The decided commands for a shard's keys, from the first slot on: in the logs of its ancestors, then in its own.
 
-A command that names keys of another shard has no effect, and its number may be used there."""
+A command that names keys of another shard has no effect, and its sequence number may be used again in that shard.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tests.simulation.stack.watch import Watch
 
 @dataclass(frozen=True, slots=True)
 class Keys:
-    """Of [start, end); an `end` of b"" means no end."""
+    """The key range [start, end). An `end` of b"" means unbounded."""
 
     start: bytes = b""
     end: bytes = b""
@@ -41,31 +41,31 @@ class Keys:
         return self.start <= key and (not self.end or key < self.end)
 
     def has_all(self, start: bytes, end: bytes | None) -> bool:
-        """Whether all of [start, end) are among them."""
+        """Return whether this range contains all of [start, end)."""
         return start in self and (not self.end or (end is not None and end <= self.end))
 
 
 class Lineages:
-    """Of all shards of a run."""
+    """The lineages of all shards of a run."""
 
     def __init__(self, watch: Watch) -> None:
         self._watch = watch
 
     @property
     def shards(self) -> dict[int, Keys]:
-        """Which keys each shard has in the end."""
-        groups = (FIRST_GROUP, *self._watch.births)
+        """The key range of each shard at the end of the run."""
+        groups = (FIRST_GROUP, *self._watch.child_shards)
         return {group: self._keys(group, self._watch.groups[group].agreement.chosen_through) for group in groups}
 
     def decided(self, group: int) -> Iterator[Request]:
-        """Every command that has had an effect on keys of the shard, and on others as long as those were with them."""
+        """Yield every command that took effect in the shard, or in an ancestor before the split."""
         once = Once()
-        way = [(group, self._watch.groups[group].agreement.chosen_through)]
-        while way[0][0] in self._watch.births:
-            parent, birth = self._watch.births[way[0][0]]
-            way.insert(0, (parent, birth.slot))
+        ancestry = [(group, self._watch.groups[group].agreement.chosen_through)]
+        while ancestry[0][0] in self._watch.child_shards:
+            parent, child = self._watch.child_shards[ancestry[0][0]]
+            ancestry.insert(0, (parent, child.slot))
         first = 1
-        for number, through in way:
+        for number, through in ancestry:
             chosen = self._watch.groups[number].agreement.chosen
             for slot in range(first, through + 1):
                 keys = self._keys(number, slot - 1)
@@ -76,19 +76,19 @@ class Lineages:
             first = through + 1
 
     def _keys(self, group: int, slot: int) -> Keys:
-        """Those that a shard has after this slot of its log."""
+        """Return a shard's key range after this slot of its log."""
         start, end = b"", b""
-        if group in self._watch.births:
-            _, birth = self._watch.births[group]
-            start, end = birth.start, birth.end
-        for parent, birth in self._watch.births.values():
-            if parent == group and birth.slot <= slot:
-                end = birth.start if not end else min(end, birth.start)
+        if group in self._watch.child_shards:
+            _, child = self._watch.child_shards[group]
+            start, end = child.start, child.end
+        for parent, child in self._watch.child_shards.values():
+            if parent == group and child.slot <= slot:
+                end = child.start if not end else min(end, child.start)
         return Keys(start, end)
 
 
 def is_foreign(command: Command, keys: Keys) -> bool:
-    """Whether a command is about keys that are not all among these."""
+    """Return whether a command names any key outside of `keys`."""
     named = [key for request in requested(command) for key in _named(request)]
     return not all(key in keys for key in named)
 
@@ -107,7 +107,7 @@ def _named(request: Request) -> Sequence[bytes]:
 
 
 def seen_of(seen: Sequence[Seen], keys: Keys) -> list[Seen]:
-    """What callers saw of these keys. Of a range that goes beyond them their part; a count that does tells nothing."""
+    """Restrict the observations to these keys. A range is clipped, and a count that extends beyond them is dropped."""
     return [part for each in seen if (part := _part(each, keys)) is not None]
 
 
@@ -122,7 +122,7 @@ def _part(seen: Seen, keys: Keys) -> Seen | None:
 
 
 def _part_of_range(seen: Seen, request: Range, keys: Keys) -> Seen | None:
-    """As a range without a limit, up to the last row that was told where the limit was met."""
+    """Clip a range read to `keys`, and remove its limit. If it reached the limit, it ends after its last row."""
     end, rows = request.end, seen.answer
     if isinstance(rows, tuple) and len(rows) == request.limit:
         end = just_after(_row(rows[-1]).key)

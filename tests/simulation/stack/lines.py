@@ -1,7 +1,7 @@
-"""TCP between the hosts of a simulated cluster: bytes arrive in order, or the connection breaks.
+"""Simulated TCP between hosts: bytes arrive in order, or the connection breaks.
 
-What the network does to packets a connection feels as waiting: a lost one is sent again later, and holds up all behind
-it; a cut link holds everything back until it is open again, and breaks connections that wait for it too long.
+Network faults appear as delays. A lost packet is retransmitted and delays the data behind it. A cut link holds back all
+data until it is restored, and breaks the connections that wait for it too long.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from tests.simulation.timeline import Timeline
 from tests.simulation.trace import Trace
 
 RETRANSMISSION_S = (0.2, 0.6)
-"""A lost packet is sent again after so long."""
+"""The range of delays before a lost packet is retransmitted."""
 
 
 @dataclass(frozen=True, slots=True)
 class Parcel:
-    """Bytes under way, and what their arrival brings about."""
+    """Bytes in flight, and the callback that receives them."""
 
     what: str
     data: bytes
@@ -42,8 +42,8 @@ class Line:
     """One direction of a connection."""
 
     __slots__ = (
-        *("_lines", "_name", "arrival", "broken", "free_at", "link", "lost", "patience_s", "receiver"),
-        *("under_way", "unsent"),
+        *("_lines", "_name", "arrival", "broken", "free_at", "link", "lost", "receiver", "silence_timeout_s"),
+        *("in_flight", "unsent"),
     )
 
     def __init__(
@@ -52,39 +52,42 @@ class Line:
         link: Link,
         receiver: Callable[[], Process | None],
         *,
-        patience_s: float,
+        silence_timeout_s: float,
         lost: Callable[[], object] = lambda: None,
     ) -> None:
-        """`receiver`: whom bytes reach that arrive now; where it is nobody, whoever takes them sees to that.
-        `lost`: called where nothing got through for `patience_s`."""
+        """Create a line.
+
+        `receiver` returns the process that receives arriving bytes. If it returns None, the callback of `send` must
+        handle that case. `lost` is called if nothing got through for `silence_timeout_s`.
+        """
         self.link = link
         self.receiver = receiver
-        self.patience_s = patience_s
+        self.silence_timeout_s = silence_timeout_s
         self.lost = lost
         self.broken = False
-        """Nothing arrives any more."""
+        """Whether the line has stopped delivering data."""
         self.arrival = 0.0
-        """Of the last parcel."""
+        """The arrival time of the last parcel."""
         self.free_at = 0.0
-        """When the last byte has left."""
-        self.under_way: deque[tuple[float, Parcel]] = deque()
-        """Each with its arrival."""
+        """The time at which the last byte has been transmitted."""
+        self.in_flight: deque[tuple[float, Parcel]] = deque()
+        """The parcels in flight, each with its arrival time."""
         self.unsent = 0
-        """Bytes that have not arrived."""
+        """The number of bytes that have not arrived."""
         self._lines = lines
         self._name = f"{link[0]} > {link[1]} {lines.number()}"
 
     def send(self, what: str, data: bytes, take: Callable[[bytes], object]) -> None:
-        """`take(data)` happens in the receiver later, or never."""
+        """Send bytes. `take(data)` is called later in the receiver, unless they are lost."""
         if not self.broken:
             self.unsent += len(data)
             self._lines.carry(self, Parcel(what, data, take))
 
     def arrive(self, timeline: Timeline, trace: Trace) -> None:
-        """For `Lines`: the next parcel is there, unless what was due at this moment came sooner."""
-        if self.broken or not self.under_way or self.under_way[0][0] > timeline.now:
+        """Deliver the next parcel, unless it was already delivered early. Called by `Lines`."""
+        if self.broken or not self.in_flight or self.in_flight[0][0] > timeline.now:
             return
-        _, parcel = self.under_way.popleft()
+        _, parcel = self.in_flight.popleft()
         self.unsent -= len(parcel.data)
         process = self.receiver()
         trace.note(f"{self._name} {parcel.what} {len(parcel.data)} {crc32(parcel.data):08x}")
@@ -100,11 +103,11 @@ class Lines(Links):
     def __init__(self, timeline: Timeline, random: Random, trace: Trace) -> None:
         super().__init__(trace)
         self.conditions = Conditions()
-        """`loss` and `straggle` hold a connection up; what else there is cannot happen to one."""
+        """Only `loss` and `straggle` affect a connection, by stalling it. TCP masks the other conditions."""
         self.bandwidth: float = inf
-        """Bytes a second, in each direction of each connection."""
+        """Bytes per second, in each direction of each connection."""
         self._narrow: dict[Line, None] = {}
-        """Those on which that counted."""
+        """The lines on which the bandwidth limit has taken effect."""
         self._timeline = timeline
         self._random = random
         self._held: dict[Link, deque[tuple[float, Line, Parcel]]] = {}
@@ -113,21 +116,21 @@ class Lines(Links):
         self._garbling = random
 
     def number(self) -> int:
-        """For a new line."""
+        """Return a unique number for a new line."""
         self._numbers += 1
         return self._numbers
 
     def carry(self, line: Line, parcel: Parcel) -> None:
-        """For `Line`: send it on its way."""
+        """Transmit a parcel, or hold it if its link is cut. Called by `Line`."""
         if self.blocked(line.link):
             self._trace.count("held by a partition")
             self._held.setdefault(line.link, deque()).append((self._timeline.now, line, parcel))
-            self._timeline.after(line.patience_s, partial(self._lose_patience, line))
+            self._timeline.after(line.silence_timeout_s, partial(self._time_out, line))
         else:
             self._post(line, parcel)
 
     def garble(self, parcels: int, random: Random) -> None:
-        """Of so many of the next frames between replicas one bit arrives wrong."""
+        """Flip one bit in each of the next `parcels` frames between replicas."""
         self._garbled += parcels
         self._garbling = random
 
@@ -146,18 +149,18 @@ class Lines(Links):
         self._widen()
 
     def _widen(self) -> None:
-        """What waits for a slow line to take it is sent at once: else the slowness would outlast its end by minutes."""
+        """Send the backlog of slow lines immediately. Otherwise the fault would outlast its end by minutes."""
         for line in self._narrow:
-            parcels, line.under_way = line.under_way, deque()
+            parcels, line.in_flight = line.in_flight, deque()
             line.free_at = line.arrival = self._timeline.now
             for _, parcel in parcels:
                 self._post(line, parcel)
         self._narrow.clear()
 
-    def _lose_patience(self, line: Line) -> None:
+    def _time_out(self, line: Line) -> None:
         waiting = (since for since, held, _ in self._held.get(line.link, ()) if held is line)
         oldest = next(waiting, None)
-        if oldest is not None and oldest <= self._timeline.now - line.patience_s and not line.broken:
+        if oldest is not None and oldest <= self._timeline.now - line.silence_timeout_s and not line.broken:
             self._trace.count("connection lost by silence")
             line.lost()
 
@@ -179,7 +182,7 @@ class Lines(Links):
         line.free_at = max(now, line.free_at) + len(parcel.data) / self.bandwidth
         line.arrival = max(line.free_at + delay_s, line.arrival, self.clogged_until(line.link))
         self._trace.message(*line.link, line.arrival, parcel)
-        line.under_way.append((line.arrival, parcel))
+        line.in_flight.append((line.arrival, parcel))
         self._timeline.at(line.arrival, partial(line.arrive, self._timeline, self._trace))
 
     def _garble(self, parcel: Parcel) -> Parcel:

@@ -1,4 +1,4 @@
-"""A run of the whole-cluster tier: a cluster under load through its faults, then healed, then held to its duties."""
+"""One run of a `stack` tier: a cluster under load suffers faults, is healed, and must then recover in time."""
 
 from __future__ import annotations
 
@@ -39,27 +39,27 @@ from tests.simulation.timeline import Timeline
 from tests.simulation.trace import Trace
 from tests.simulation.violation import Violation
 
-REFUSED_WITHIN_S = 10.0
+REJECTED_WITHIN_S = 10.0
 LEADER_WITHIN_ELECTION_TIMEOUTS = 10
 COMMAND_WITHIN_S = 10.0
-LEVEL_WITHIN_S = 30.0
-ANSWERED_WITHIN_S = 10.0
+CAUGHT_UP_WITHIN_S = 30.0
+DRAINED_WITHIN_S = 10.0
 UPGRADED_WITHIN_S = 15.0
-AT_REST_WITHIN_S = 10.0
+IDLE_WITHIN_S = 10.0
 CHANGED_WITHIN_S = 40.0
 STOPPED_WITHIN_S = 25.0
 BEHIND_WITHIN_S = 8.0
-"""The load may be too small for more."""
+"""The longest wait for the logs to be truncated. The load may be too small to cause a truncation at all."""
 LINGERS_MS = 0, 500, 500, 2000, 10_000
 """The values of `placement.removed_linger_ms` among which a plan chooses."""
 STABLE_AFTER_MS = 0, 500, 2000
-"""The same for `placement.stable_after_ms`."""
+"""The values of `placement.stable_after_ms` among which a plan chooses."""
 ACCESS = Access(stale_ms_max=3000)
 """It is shorter than many faults, so that a node that wrongly becomes stale fails the liveness checks."""
 
 
 class Run:
-    """One per plan."""
+    """The run of one plan."""
 
     def __init__(
         self,
@@ -77,7 +77,10 @@ class Run:
         self.trace = Trace(self.timeline, recorder)
 
     def live(self) -> None:
-        """Through the plan's faults; raises Violation. Nothing is finalised at a moment that earlier runs decide on."""
+        """Run the plan, and raise `Violation` if an invariant breaks.
+
+        Garbage collection is disabled, because the times at which it finalizes objects depend on earlier runs.
+        """
         collecting = gc.isenabled()
         gc.disable()
         try:
@@ -115,12 +118,12 @@ class Run:
             await self._must("the cluster is formed", 20.0, lambda: all(cluster.serving))
             if self._prepare is not None:
                 await self._prepare(cluster)
-            await self._suffer()
+            await self._run_faults()
         finally:
             cluster.end()
 
-    async def _suffer(self) -> None:
-        """Faults for as long as the plan says, under load; then P14."""
+    async def _run_faults(self) -> None:
+        """Inject faults under load for the plan's duration, then heal the cluster and check P14."""
         plan, cluster = self.plan, self._cluster
         liveness = Liveness(cluster, self.timeline)
         liveness.excuse_hidden_faults(plan)
@@ -134,11 +137,11 @@ class Run:
             lasting.begin()
         outages = Outages(scene).by_fault if isinstance(plan, OutagePlan) else {}
         nemesis = Nemesis(plan, self.timeline, self.trace, {**injectors.by_fault, **outages})
-        if plan.dies_at is not None:
-            self._doom(plan.dies_at)
+        if plan.crashes_at is not None:
+            self._arm_crash(plan.crashes_at)
         await cluster.sleep(plan.duration_s)
-        if plan.dies_at is not None:
-            self.trace.counts.update(MET + moment for host in cluster.nodes for moment in host.doom.met)
+        if plan.crashes_at is not None:
+            self.trace.counts.update(MET + point for host in cluster.nodes for point in host.crash_trigger.met)
         nemesis.stop()
         injectors.calm()
         lasting.calm()
@@ -148,21 +151,23 @@ class Run:
         audited.check([host for host in cluster.admitted if host.serves], disks_damaged=scene.damaged is not None)
         liveness.check()
 
-    def _doom(self, moment: str) -> None:
-        """Whoever comes to the moment first dies."""
+    def _arm_crash(self, point: str) -> None:
+        """Crash the first process that reaches this crash point."""
         hosts, loses_power = self._cluster.nodes, Fault.POWER_LOSS in self.plan.lasting
         for host in hosts:
-            host.doom.met.clear()  # as the cluster was formed nobody could die
-            host.doom.set(moment, self.plan.random(f"doom {host.name}"), loses_power=loses_power)
-            host.on_doom = lambda host=host: [other.doom.spare() for other in hosts if other is not host]
+            host.crash_trigger.met.clear()  # No crash was possible while the cluster was forming.
+            host.crash_trigger.set(point, self.plan.random(f"doom {host.name}"), loses_power=loses_power)
+            host.on_crash_point = lambda host=host: [
+                other.crash_trigger.spare() for other in hosts if other is not host
+            ]
 
     async def _heal(self, scene: Scene, load: Load, injectors: Injectors) -> None:
         cluster = self._cluster
-        await self._must("who has forgotten something is refused", REFUSED_WITHIN_S, lambda: not scene.suspects)
+        await self._must("every node that has lost data is rejected", REJECTED_WITHIN_S, lambda: not scene.suspects)
         injectors.upgrades.complete()
         if (hindered := self._hinder(scene)) is not None:
             await self._serve(scene)
-            await self._ask(load)
+            await self._must_complete_a_call(load)
             await self._must_catch_up(hindered)
             if scene.away is not None and Fault.SHORT_LOG in self.plan.lasting:
                 await self._leave_behind()
@@ -170,24 +175,26 @@ class Run:
             scene.away = None
         await self._serve(scene)
         load.stop()
-        await self._ask(load)
+        await self._must_complete_a_call(load)
         await self._finish_upgrade(scene)
         await injectors.placement.resume()
         await self._finish_changes(scene, injectors.operators)
         await self._must_be_placed()
-        await self._must("all replicas are level", LEVEL_WITHIN_S, lambda: self._level(scene))
+        await self._must("all replicas have caught up", CAUGHT_UP_WITHIN_S, lambda: self._is_caught_up(scene))
         if hasattr(load, "finish"):  # Watchers have requests in flight until they are closed.
             await load.finish()
-        await self._must("every call is answered", ANSWERED_WITHIN_S, self._answered)
-        end = cluster.now + AT_REST_WITHIN_S
+        await self._must("every call has a response", DRAINED_WITHIN_S, self._is_drained)
+        end = cluster.now + IDLE_WITHIN_S
         while left := idle.left_over(cluster):
             if cluster.now > end:
-                raise Violation("I1", f"nobody asks for anything any more, but there is left: {'; '.join(left)}")
-            await cluster.sleep(AT_REST_WITHIN_S / 20)
+                raise Violation("I1", f"the cluster is idle, but this state is left over: {'; '.join(left)}")
+            await cluster.sleep(IDLE_WITHIN_S / 20)
 
     def _hinder(self, scene: Scene) -> Host | None:
-        """Have one node stay down, or be very slow, where the others can do without it: if there is one whose disk may
-        yet turn out to be damaged, then that."""
+        """Keep one node down or very slow, if the others can make progress without it.
+
+        If a node's disk may still turn out to be damaged, that node is chosen.
+        """
         random, hosts = self.plan.random("hindered"), self._cluster.admitted
         if scene.fewest_voters < 3 or scene.lost_nodes or random.random() < 0.3:
             return None
@@ -203,7 +210,7 @@ class Run:
         return hindered
 
     async def _must_catch_up(self, hindered: Host) -> None:
-        """Whoever else serves comes to what is decided now, in this process or the next."""
+        """Wait until every other serving node has applied all entries that are decided now, even across a restart."""
         others = [node for node in self._cluster.admitted if node is not hindered and node.serves]
         decided = dict[int, int]()
         for group in [group for node in others for group in node.up.replicas.groups.values()]:
@@ -215,10 +222,12 @@ class Run:
             is_level = all(n in groups and groups[n].machine.applied_slot >= decided[n] for n in named)
             return is_level or node not in self._cluster.admitted
 
-        await self._must(f"all but {hindered.name} are level", LEVEL_WITHIN_S, lambda: all(map(has_all, others)))
+        await self._must(
+            f"all nodes except {hindered.name} have caught up", CAUGHT_UP_WITHIN_S, lambda: all(map(has_all, others))
+        )
 
     async def _leave_behind(self) -> None:
-        """Go on without who is down, until the others have let go of all that it could have."""
+        """Continue without the stopped node until the others have truncated every entry that it could have."""
         groups, end = self._cluster.groups(FIRST_GROUP), self._cluster.now + BEHIND_WITHIN_S
         decided = max(group.replica.decided_through for group in groups)
         while self._cluster.now < end:
@@ -228,20 +237,23 @@ class Run:
             await self._cluster.sleep(POLL_S)
 
     async def _serve(self, scene: Scene) -> None:
-        """Whoever may run does, and a leader serves in time: once heartbeats of a dead one have ceased to come."""
+        """Start all hosts, and wait for a leader.
+
+        The time limit starts after a dead leader's last delayed heartbeat.
+        """
         for host in self._cluster.nodes:
             scene.start(host)
         late_s = max(0.0, self._cluster.wires.frames.late_until - self._cluster.now)
         timeout_s = self.plan.paxos.election_timeout_ms / 1000
         await self._must("a leader serves", late_s + LEADER_WITHIN_ELECTION_TIMEOUTS * timeout_s, self._leads)
 
-    async def _ask(self, load: Load) -> None:
-        """A client that knows every node is answered."""
+    async def _must_complete_a_call(self, load: Load) -> None:
+        """Check that a client which knows every node completes a call in time."""
         client, random = self._cluster.client(), self.plan.random("after healing")
         end = self._cluster.now + COMMAND_WITHIN_S
         while not await load.call(client, random):
             if self._cluster.now > end:
-                raise self._late("a call is answered", COMMAND_WITHIN_S)
+                raise self._late("a call succeeds", COMMAND_WITHIN_S)
 
     async def _finish_upgrade(self, scene: Scene) -> None:
         """Finish the upgrade, without a lost node. Every other node has the newer release."""
@@ -276,10 +288,10 @@ class Run:
 
     async def _must_be_placed(self) -> None:
         """Wait until every node has the system group and exactly the shards that name it."""
-        cluster, end = self._cluster, self._cluster.now + LEVEL_WITHIN_S
+        cluster, end = self._cluster, self._cluster.now + CAUGHT_UP_WITHIN_S
         while misplaced := cluster.misplaced():
             if cluster.now > end:
-                raise self._late(f"every replica is in its place: {'; '.join(misplaced)}", LEVEL_WITHIN_S)
+                raise self._late(f"every replica is in its place: {'; '.join(misplaced)}", CAUGHT_UP_WITHIN_S)
             await cluster.sleep(POLL_S)
 
     def _knows_an_address(self, host: Host) -> bool:
@@ -298,12 +310,12 @@ class Run:
     def _leads(self) -> bool:
         return self._cluster.leader is not None
 
-    def _level(self, scene: Scene) -> bool:
+    def _is_caught_up(self, scene: Scene) -> bool:
         """Return whether every voter has its groups, and all replicas of each group have applied the same entries."""
         cluster = self._cluster
         return all(node.whole for node in scene.usable) and all(map(cluster.is_level, cluster.watch.groups))
 
-    def _answered(self) -> bool:
+    def _is_drained(self) -> bool:
         return all(node.up.gateway.in_flight == 0 for node in self._cluster.alive)
 
     async def _must(self, what: str, within_s: float, done: Callable[[], bool]) -> None:

@@ -1,4 +1,4 @@
-"""Clients of all kinds of requests, each call recorded; and what the decided order has to say to it."""
+"""The general workload: clients send all kinds of requests, and each call is checked against the decided order."""
 
 from __future__ import annotations
 
@@ -37,21 +37,21 @@ from tests.simulation.stack.translation import requested, row_of
 from tests.simulation.violation import Violation
 
 TIMEOUTS_S = 1.0, 5.0
-"""Few, since calls with the same one travel together."""
+"""There are only a few values, because only calls with equal timeouts are batched."""
 READS_BY_STRENGTH = 0.2
-"""Of the calls."""
-GIVEN_UP, REFUSED = 0.03, 0.05
-"""Shares of the calls whose callers wait no longer, and of the bursts that come with a request that makes no sense."""
+"""The share of the calls that are reads with a chosen consistency level."""
+CANCELLED, INVALID = 0.03, 0.05
+"""The share of the calls that are cancelled, and the share of the bursts that include an invalid request."""
 BURSTS = (1, 1, 1, 4, 12)
-"""How many come at once."""
+"""The numbers of concurrent calls in a burst."""
 PADDING = (0, 200, 250)
-"""Bytes by which a value is longer than it has to be: so many gets at once may have no room in an answer."""
+"""The sizes of the padding in values. With padding, a batch of gets can exceed the size limit of a response."""
 ROWS = 3
-"""Of a range: few enough for a page."""
+"""The limit of a range read, which is small enough for one page."""
 
 
 class Load:
-    """Comes from its creation until `stop`."""
+    """Generates load from its creation until `stop`."""
 
     def __init__(self, plan: StackPlan, cluster: Cluster) -> None:
         self.seen: Observations[Request, Answer] = Observations(lambda: cluster.now)
@@ -66,25 +66,25 @@ class Load:
             self.hire(plan.random(f"client {number}"))
 
     def hire(self, random: Random) -> SimulatedClient:
-        """Another client process, that asks for its share of the load."""
+        """Start another client process, which generates its share of the load."""
         known = [node.address for node in self._cluster.admitted]
         client = self._cluster.client(*random.sample(known, random.randint(1, len(known))))
         client.process.start(self._live(client, random))
         return client
 
     def stop(self) -> None:
-        """Nobody begins anything new."""
+        """Stop starting new calls."""
         self._stopped = True
 
     def burst(self, client: SimulatedClient, calls: int, random: Random) -> None:
-        """So many at once. Some callers give up, and some ask for what nobody can do."""
+        """Start concurrent calls. Some are cancelled, and sometimes an invalid request is added."""
         for _ in range(calls):
-            asking = client.process.start(self.call(client, random))
-            if random.random() < GIVEN_UP:
+            task = client.process.start(self.call(client, random))
+            if random.random() < CANCELLED:
                 clock = client.process.clock
-                clock.call_at(clock.now() + random.expovariate(10), asking.cancel)
-        if random.random() < REFUSED:
-            client.process.start(self._ask_too_much(client, random))
+                clock.call_at(clock.now() + random.expovariate(10), task.cancel)
+        if random.random() < INVALID:
+            client.process.start(self._send_invalid(client, random))
 
     async def _live(self, client: SimulatedClient, random: Random) -> None:
         mean = self._plan.operations_per_s * self._plan.load / self._plan.clients * len(BURSTS) / sum(BURSTS)
@@ -93,7 +93,7 @@ class Load:
             self.burst(client, random.choice(BURSTS), random)
 
     async def call(self, client: SimulatedClient, random: Random) -> bool:
-        """Ask for something, recorded; whether it was done."""
+        """Make and record a random call, and return whether it succeeded."""
         self._calls += 1
         number, timeout = self._calls, random.choice(TIMEOUTS_S)
         key = f"key {random.randrange(self._plan.keys):03}".encode()
@@ -106,7 +106,7 @@ class Load:
         return is_done
 
     def _has_put(self, client: SimulatedClient, random: Random, key: bytes) -> None:
-        """A put was acknowledged just now."""
+        """Handle a put that was just acknowledged. Subclasses override this."""
 
     async def _record(
         self, client: SimulatedClient, number: int, request: Request, stale: bool, timeout: float
@@ -115,9 +115,9 @@ class Load:
             try:
                 with nullcontext() if isinstance(request, Range) else prompt(client.process, timeout):
                     if isinstance(request, Txn):
-                        call.ok(await self._transactions.ask(client, request, timeout))
+                        call.ok(await self._transactions.execute(client, request, timeout))
                     else:
-                        await _ask(client, call, request, stale, timeout)
+                        await _send(client, call, request, stale, timeout)
             except (AnswerLost, OutcomeUnknown):
                 call.unknown()
             except OstrakaError:
@@ -128,12 +128,12 @@ class Load:
         return call.record.outcome is Outcome.OK
 
     async def _read_by_strength(self, client: SimulatedClient, random: Random, key: bytes, timeout: float) -> bool:
-        return await self._reads.ask(client, random, key, timeout)
+        return await self._reads.call(client, random, key, timeout)
 
-    async def _ask_too_much(self, client: SimulatedClient, random: Random) -> None:
-        """What has to be refused, whatever else is wrong."""
+    async def _send_invalid(self, client: SimulatedClient, random: Random) -> None:
+        """Send an invalid request, which must fail regardless of any faults."""
         large = bytes(self._plan.limits.value_bytes_max + 1)
-        asked = random.choice(
+        invalid_call = random.choice(
             (
                 partial(client.put, "k", large),
                 partial(client.put, "", "no key"),
@@ -142,15 +142,15 @@ class Load:
             )
         )
         try:
-            await asked(timeout=1.0)
+            await invalid_call(timeout=1.0)
         except (OstrakaError, ValueError) as error:
             self._cluster.trace.count(f"asked too much: {type(error).__name__}")
         else:
             with ends_the_run():
-                raise Violation("C12", "what is invalid was done")
+                raise Violation("C12", "an invalid request succeeded")
 
     def _draw(self, random: Random, key: bytes, number: int) -> tuple[Request, bool]:
-        """A request, and whether its answer may be stale. No write is asked for twice."""
+        """Return a random request, and whether its result may be stale. No write is drawn twice."""
         kind = random.choices(("put", "get", "delete", "range", "count", "txn"), (40, 25, 8, 12, 5, 10))[0]
         if kind == "txn":
             return self._transactions.draw(random, number), False
@@ -164,7 +164,7 @@ class Load:
         return (Count(key, b"key~"), stale) if kind == "count" else (Range(key, b"key~", ROWS), stale)
 
     def check(self) -> None:
-        """Raise Violation unless the order in which the data shard's entries were chosen explains every answer."""
+        """Raise `Violation` unless the order of the first shard's chosen entries explains every result."""
         seen, decided = self.seen.all(), list(self._decided())
         judgement.explain(seen, decided)
         self._reads.check(decided)
@@ -183,7 +183,7 @@ class Load:
                     yield from requested(command)
 
 
-async def _ask(
+async def _send(
     client: SimulatedClient, call: OpenObservation[Request, Answer], request: Request, stale: bool, timeout: float
 ) -> None:
     match request:

@@ -1,11 +1,11 @@
-"""Clients that do nothing but lock, write under their locks, and release them; and what has to hold of that.
+"""The lock workload: clients acquire locks, write under them and release them.
 
-L1   Two clients never believe at the same time to hold one lock.
-L2   Tokens rise with every holder.
-L3   After a fenced write with one token, none with a lower one takes effect.
+L1   Two clients never consider the same lock held at the same time.
+L2   Each holder's token exceeds that of the previous holder.
+L3   After a fenced write with one token, no write with a lower token takes effect.
 
-The first two are not judged where the plan bends clocks: a client whose clock runs slow believes for too long. That is
-what fences are for.
+L1 and L2 are not checked if the plan distorts clocks, because a client with a slow clock considers its lock valid for
+too long. Fencing exists for that case.
 """
 
 import asyncio
@@ -17,11 +17,11 @@ from tests.simulation.violation import Violation
 
 TTLS_S = 0.5, 3.0, 6.0
 TIMEOUTS_S = 1.0, 5.0
-BENT = frozenset({Fault.DRIFT, Fault.STROBE, Fault.JUMP, Fault.SUSPEND})
+CLOCK_FAULTS = frozenset({Fault.DRIFT, Fault.STROBE, Fault.JUMP, Fault.SUSPEND})
 
 
 class LockLoad:
-    """As `Load`, which the injectors know."""
+    """Runs the lock workload. It has the interface of `Load`, which the injectors use."""
 
     extra_clients = 3
     """These are added to the plan's clients, so that locks are contended."""
@@ -31,27 +31,27 @@ class LockLoad:
         self._stopped = False
         self._guarded = {f"lock {number}": f"under lock {number}" for number in range(1 + plan.keys // 20)}
         """The locks, and the key that is written under each."""
-        self._true_clocks = not BENT & {injection.fault for injection in plan.injections}
-        self._believed = defaultdict(list)
-        """Of each lock, the objects of those who had it last."""
+        self._true_clocks = not CLOCK_FAULTS & {injection.fault for injection in plan.injections}
+        self._holders = defaultdict(list)
+        """For each lock, the views of its most recent holders."""
         self._granted = defaultdict(int)
         self._written = defaultdict(int)
-        """The highest token, of each lock, with which one was acquired, and with which a write was acknowledged."""
+        """For each lock, the highest token that was granted, and the highest token of an acknowledged write."""
         for number in range(plan.clients + self.extra_clients):
             self.hire(plan.random(f"client {number}"))
 
     def hire(self, random):
-        """Another client process, that asks for its share of the load."""
+        """Start another client process, which generates its share of the load."""
         client = self._cluster.client()
         client.process.start(self._live(client, random))
         return client
 
     def stop(self):
-        """Nobody begins anything new."""
+        """Stop starting new calls."""
         self._stopped = True
 
     def burst(self, client, calls, random):
-        """So many at once."""
+        """Start one concurrent use of a lock for every ten `calls`."""
         for _ in range(calls // 10):
             client.process.start(self.call(client, random))
 
@@ -61,13 +61,13 @@ class LockLoad:
             await self._use(client, random, writes=random.randrange(4))
 
     async def call(self, client, random):
-        """Acquire a lock, write under it, release it; whether that was answered."""
+        """Acquire a lock, write under it and release it. Return whether the cluster responded."""
         return await self._use(client, random, writes=0)
 
     async def _use(self, client, random, writes):
-        name, ttl, patience = random.choice(list(self._guarded)), random.choice(TTLS_S), random.choice(TIMEOUTS_S)
-        renew = random.random() < 0.6  # else its later writes come when another one may have the lock
-        lock = client.lock(name, ttl, blocking_timeout=patience, renew=renew, raise_on_release_error=False)
+        name, ttl, wait_s = random.choice(list(self._guarded)), random.choice(TTLS_S), random.choice(TIMEOUTS_S)
+        renew = random.random() < 0.6  # Without renewals, later writes can arrive when another client has the lock.
+        lock = client.lock(name, ttl, blocking_timeout=wait_s, renew=renew, raise_on_release_error=False)
         try:
             if not await lock.acquire():
                 self._cluster.trace.count("lock not free")
@@ -82,7 +82,7 @@ class LockLoad:
             await lock.release()
         except OstrakaError as error:
             self._cluster.trace.count(f"lock {type(error).__name__}")
-            return isinstance(error, NotUpgraded)  # that is an answer, too
+            return isinstance(error, NotUpgraded)  # That error is a valid response too.
         self._cluster.trace.count("lock released")
         return True
 
@@ -90,10 +90,10 @@ class LockLoad:
         if lock.token <= self._granted[name] and self._true_clocks:
             self._violated("L2", f"{name}: token {lock.token} after {self._granted[name]}")
         self._granted[name] = max(lock.token, self._granted[name])
-        self._believed[name] = [each for each in self._believed[name] if each]
-        if self._believed[name] and self._true_clocks:
-            self._violated("L1", f"{name}: held by two")
-        self._believed[name].append(_Belief(lock))
+        self._holders[name] = [each for each in self._holders[name] if each]
+        if self._holders[name] and self._true_clocks:
+            self._violated("L1", f"{name}: held by two clients")
+        self._holders[name].append(_HolderView(lock))
 
     async def _write(self, client, name, lock, random):
         before, token = self._written[name], lock.token
@@ -104,15 +104,15 @@ class LockLoad:
         self._cluster.trace.count("fenced write")
 
     def _violated(self, rule, detail):
-        """End the run: nobody waits for this client."""
+        """End the run directly, because nothing awaits this client's task."""
         asyncio.get_running_loop().fail(Violation(rule, f"at {self._cluster.now:.3f}: {detail}"))
 
     def check(self):
-        """What was seen was judged at once."""
+        """Do nothing, because every observation is checked immediately."""
 
 
-class _Belief:
-    """What a client believes, looked at from outside of its process."""
+class _HolderView:
+    """Is true while a client considers its lock valid. It is evaluated outside of the client's process."""
 
     def __init__(self, lock):
         (self._hold,) = lock._holds.values()

@@ -1,8 +1,8 @@
-"""An asyncio loop on virtual time: when no task can go on, the timeline makes its next call.
+"""An asyncio event loop on virtual time. When no task is ready, the timeline runs its next scheduled call.
 
-Everything that takes time is a call on the `Timeline`: timers of clocks, messages under way. The loop has no timers,
-sockets or threads of its own. Tasks and futures have the numbers of their creation for hashes, since asyncio keeps some
-of them in sets, which else would be gone through in order of memory addresses.
+Everything that takes time, such as a timer or a message in flight, is a call on the `Timeline`. The loop has no timers,
+sockets or threads of its own. Tasks and futures are hashed by creation order, because asyncio keeps some of them in
+sets, which would otherwise be iterated in the order of memory addresses.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from tests.simulation.timeline import Timeline
 T = TypeVar("T")
 
 ROUNDS_MAX = 100_000
-"""In a moment; a burst of calls takes a few hundred."""
+"""The most loop iterations at one instant of virtual time. A burst of calls takes a few hundred."""
 
 Started = Callable[[asyncio.Task[Any], Context], object]
-"""Told of each task, with the context it runs in, when it is made."""
+"""Called with each new task and the context in which it runs."""
 
 
 class _Future(asyncio.Future[Any]):
@@ -45,7 +45,7 @@ class _Task(asyncio.Task[Any]):
 
 
 class Loop(asyncio.BaseEventLoop):
-    """What goes wrong in it with nobody looking is kept in `mishaps`, and ends the run at once."""
+    """The event loop. Unhandled exceptions are collected in `unhandled`, and end the run immediately."""
 
     _ready: deque[asyncio.Handle]
     _scheduled: list[asyncio.TimerHandle]
@@ -58,23 +58,23 @@ class Loop(asyncio.BaseEventLoop):
         self._failure: BaseException | None = None
         self._winding_down = False
         self._rounds = Rounds(ROUNDS_MAX)
-        self.mishaps: list[str] = []
+        self.unhandled: list[str] = []
         self.set_task_factory(_make_task)
-        self.set_exception_handler(self._mishap)
+        self.set_exception_handler(self._on_unhandled)
 
     def create_future(self) -> asyncio.Future[Any]:
         return _Future(next(self._numbers), self)
 
     def _run_once(self) -> None:
-        """In place of asyncio's, which would look at timers and sockets, and sleep."""
+        """Run one iteration. This replaces asyncio's method, which would poll timers and sockets, and sleep."""
         assert not self._scheduled or self._winding_down, (
-            "a timer of the loop's own: time comes from the injected Clock"
+            "an asyncio timer was scheduled, but time must come from the injected Clock"
         )
         self._rounds.count(self._timeline.now)
         ready, step = self._ready, self._timeline.step
         while not ready and not self._winding_down:
             if not step():
-                raise AssertionError("every task waits and no call is to come: this would hang for ever")
+                raise AssertionError("every task waits and no call is scheduled: this would hang for ever")
         for _ in range(len(ready)):
             handle = ready.popleft()
             if not handle._cancelled:
@@ -83,20 +83,20 @@ class Loop(asyncio.BaseEventLoop):
             self.check()
 
     def fail(self, why: BaseException) -> None:
-        """End the run with it."""
+        """End the run with this error."""
         self._failure = self._failure or why
 
     def check(self) -> None:
-        """Raise AssertionError for what went wrong with nobody looking, or what the run was told to end with."""
+        """Raise the error that was passed to `fail`, or an `AssertionError` for unhandled exceptions."""
         if self._failure is not None:
             failure, self._failure = self._failure, None
             raise failure
-        if self.mishaps:
-            mishaps, self.mishaps = self.mishaps, []
-            raise AssertionError("\n".join(mishaps))
+        if self.unhandled:
+            unhandled, self.unhandled = self.unhandled, []
+            raise AssertionError("\n".join(unhandled))
 
     def wind_down(self) -> None:
-        """End all tasks, however often they have to be told, and close; time does not go on any more."""
+        """Cancel all tasks repeatedly until they have ended, and close the loop. Time no longer advances."""
         self._winding_down = True
         try:
             while tasks := asyncio.all_tasks(self):
@@ -108,13 +108,13 @@ class Loop(asyncio.BaseEventLoop):
             self.close()
 
     def _write_to_self(self) -> None:
-        """What asyncio does to wake a loop that waits in its selector."""
+        """Do nothing. asyncio calls this to wake a loop that waits in its selector."""
 
-    def _mishap(self, _: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    def _on_unhandled(self, _: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         error = context.get("exception")
         if isinstance(error, Exception) and error.__traceback__ is not None:
             context["where"] = _innermost(error)
-        self.mishaps.append(f"{context}")
+        self.unhandled.append(f"{context}")
 
 
 def _innermost(error: Exception) -> str:
@@ -136,7 +136,7 @@ def _make_task(
 
 
 def run(timeline: Timeline, main: Coroutine[Any, Any, T], started: Started = lambda task, context: None) -> T:
-    """Run `main` to its end. Raises AssertionError where a task failed and nobody asked why."""
+    """Run `main` to completion. Raises `AssertionError` if a task failed and its exception was never retrieved."""
     loop = Loop(timeline, started)
     try:
         result = loop.run_until_complete(loop.create_task(main))

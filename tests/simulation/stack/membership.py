@@ -39,13 +39,13 @@ if TYPE_CHECKING:
 class Membership:
     """The true membership of a simulated cluster, and its checker. `Watch` reports the events."""
 
-    def __init__(self, groups: Mapping[int, GroupWatch], births: Mapping[int, tuple[int, ChildShard]]) -> None:
+    def __init__(self, groups: Mapping[int, GroupWatch], child_shards: Mapping[int, tuple[int, ChildShard]]) -> None:
         self.directory = UNKNOWN
         """The latest version of the node directory that a replica of the system group has applied."""
         self.listeners: list[Callable[[], object]] = []
         """Called after each new version."""
         self._groups = groups
-        self._births = births
+        self._child_shards = child_shards
         self._nodes: dict[ReplicaId, NodeId] = {}
         self._versions: dict[int, Directory] = {}
         self._replicas: dict[tuple[int, ReplicaId], Group] = {}
@@ -142,7 +142,7 @@ class Membership:
             if group.replica.id in epoch.voters and epoch.number <= self._latest_epoch(key):
                 raise Violation("M7", f"{what}, although no entry is chosen after its epoch {epoch.number}")
         for other in others:
-            if other.applier.borrows_store and not other.lost and self._births[other.id][0] == group.id:
+            if other.applier.borrows_store and not other.lost and self._child_shards[other.id][0] == group.id:
                 raise Violation("M7", f"{what}, although its child {other.id} uses its store")
         self._stored_through.pop(key, None)
         self._deleted.add(key)
@@ -188,7 +188,7 @@ class Membership:
         stored = self._with_stores(group, following)
         if following - stored - set(current.voters) or 2 * len(stored) <= len(following):
             raise Violation("M4", f"{what}, but its voters {sorted(following - stored)} have never had a store")
-        for parent, child in self._births.values():
+        for parent, child in self._child_shards.values():
             if parent == group and child.slot > current.began and self._needed(child.group)[0].number == seal.epoch:
                 stored = self._with_stores(child.group, current.voters)
                 if 2 * len(stored) <= len(current.voters):
@@ -224,7 +224,9 @@ class Membership:
     def _check_version(self, node: str, roster: Roster) -> None:
         directory = roster.directory
         if directory.version and directory != self._versions.get(directory.version):
-            raise Violation("M1", f"{node} uses {directory}, but stored is {self._versions.get(directory.version)}")
+            raise Violation(
+                "M1", f"{node} uses {directory}, but the stored one is {self._versions.get(directory.version)}"
+            )
 
     def _check_successor(self, directory: Directory) -> None:
         before = self.directory

@@ -19,8 +19,8 @@ async def _scenario(cluster: Cluster) -> None:
     await client.put("z", "in the child")
     late.kill()
     child = (await client.split("m")).shard
-    await cluster.until(lambda: child in cluster.watch.births, 1.0)
-    split_slot = cluster.watch.births[child][1].slot
+    await cluster.until(lambda: child in cluster.watch.child_shards, 1.0)
+    split_slot = cluster.watch.child_shards[child][1].slot
     await cluster.write_until_truncated(client, "a", "in the parent", beyond=split_slot)
     late.start()
     await cluster.until(lambda: late.serves and late.up.group.machine.applied_slot > split_slot, 20.0)

@@ -56,11 +56,11 @@ async def _replace_a_node(crash: Crash, reached: dict[int, int], cluster: Cluste
     for key in KEYS:
         await client.put(key, key)
     await cluster.until(lambda: all(host.up.node.roster.applicants for host in cluster.admitted), 5.0)
-    before = {host: host.doom.reached for host in cluster.nodes}
+    before = {host: host.crash_trigger.reached for host in cluster.nodes}
     for host in cluster.nodes:
         if host.number == crash.host:
-            host.doom.set(ANYTHING, random, loses_power=random.random() < 0.5, passes=crash.point)
-            host.on_doom = partial(cluster.after, random.choice(DOWN_S), partial(_restart, cluster, host))
+            host.crash_trigger.set(ANYTHING, random, loses_power=random.random() < 0.5, passes=crash.point)
+            host.on_crash_point = partial(cluster.after, random.choice(DOWN_S), partial(_restart, cluster, host))
     end = cluster.now + CHANGED_WITHIN_S
     while True:
         try:
@@ -69,9 +69,9 @@ async def _replace_a_node(crash: Crash, reached: dict[int, int], cluster: Cluste
         except (OutcomeUnknown, Retryable, ChangeRejected):
             assert cluster.now < end, "the change does not finish"
             await cluster.sleep(0.2)
-    reached.update({host.number: host.doom.reached - points for host, points in before.items()})
+    reached.update({host.number: host.crash_trigger.reached - points for host, points in before.items()})
     for host in cluster.nodes:
-        host.doom.spare()
+        host.crash_trigger.spare()
     cluster.retire(old)
     cluster.retire(cluster.nodes[0])
     assert [(await client.put(key, "", prev=True)).prev.value for key in KEYS] == [key.encode() for key in KEYS]

@@ -1,5 +1,7 @@
-"""Makes a node of today's code do as releases do that know no feature level but the first: they tell nothing of levels,
-take no notice of what others tell, and refuse entries and stores of a higher one."""
+"""Makes a node behave like a release that supports only the first feature level.
+
+Such a release announces no levels, ignores those of its peers, and rejects entries and stores of a higher level.
+"""
 
 from __future__ import annotations
 
@@ -20,16 +22,16 @@ _FIELDS = ("feature_level", "cluster_level", "asked_level")
 
 
 def silence(node: Node) -> None:
-    """A node that does not run yet."""
+    """Remove the feature levels from the handshakes of a node that has not started yet."""
     handshake: Any = node.handshake
     handshake.levels.known[node.config.node] = Known(Level.FIRST, 0.0)
     handshake.hello = partial(_without_levels, handshake.hello)
-    hear = handshake.on_hello
-    handshake.on_hello = lambda hello: hear(_without_levels(partial(_copy, hello)))
+    on_hello = handshake.on_hello
+    handshake.on_hello = lambda hello: on_hello(_without_levels(partial(_copy, hello)))
 
 
-def refuse(node: str, groups: Mapping[int, Group]) -> None:
-    """What is on its disk, and what it is given to apply from now on. It must not come to that while it takes part."""
+def forbid_higher_levels(node: str, groups: Mapping[int, Group]) -> None:
+    """Raise `Violation` if the node's stores, or any entry that it applies from now on, have a higher level."""
     for group in groups.values():
         if group.machine.level > Level.FIRST:
             raise _reached(node, group, group.machine.level)
@@ -59,5 +61,5 @@ def _applied(apply: Callable[[Entry], None], node: str, group: Group, entry: Ent
 
 def _reached(node: str, group: Group, level: int) -> Violation:
     return Violation(
-        "Level", f"{node}, whose release knows level {Level.FIRST} only, meets {level} in group {group.id}"
+        "Level", f"{node}, which supports only level {Level.FIRST}, encounters level {level} in group {group.id}"
     )

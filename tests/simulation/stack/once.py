@@ -1,4 +1,4 @@
-"""Which of the decided commands take effect, as naively as possible: of copies of a write only the first does."""
+"""A naive model of deduplication: of several decided copies of a write, only the first takes effect."""
 
 from __future__ import annotations
 
@@ -7,15 +7,18 @@ from ostraka_server.machine import sessions
 
 
 class Once:
-    """To be shown every command in its order."""
+    """Decides which commands take effect. It must see every command, in the decided order."""
 
     def __init__(self) -> None:
-        self._answered_below: dict[int, int] = {}  # of each client that is registered, the longest silent first
+        self._answered_below: dict[int, int] = {}  # by registered client, the least recently active first
         self._done: set[tuple[int, int]] = set()
 
     def takes_effect(self, command: Command, *, foreign: bool = False) -> bool:
-        """Whether it changes keys. Clients are evicted by their number only, as in simulations. `foreign`: it is about
-        keys of another shard, which may yet carry it out."""
+        """Return whether the command changes keys.
+
+        Sessions are evicted only by their number, as in simulations. `foreign` means that the command names keys of
+        another shard, which may still execute it.
+        """
         match command.WhichOneof("request"):
             case "register":
                 self._answered_below.setdefault(command.register.client, 1)

@@ -1,8 +1,4 @@
-"""Plans in which a minority or one link fails cleanly, and for long enough to expose a stalled operation.
-
-Random plans mix short faults with gray failures, so the liveness check (`liveness.py`) can rarely judge a failover in
-them. In these plans it judges every one.
-"""
+"""Plans in which a minority or one link fails cleanly, and stays down long enough to expose a stalled operation."""
 
 from __future__ import annotations
 

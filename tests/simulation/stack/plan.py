@@ -1,4 +1,4 @@
-"""What a seed stands for in the whole-cluster tier: nodes with their settings, clients, and what befalls them."""
+"""The plan that a seed generates in the `stack` tiers: the nodes and their settings, the clients, and the faults."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ LASTING = frozenset({
     Fault.LOSS, Fault.DELAY, Fault.REORDER, Fault.DUPLICATE, Fault.BANDWIDTH, Fault.POWER_LOSS, Fault.SHORT_LOG,
     Fault.TINY_LIMITS, Fault.SLUGGISH, Fault.FEW_HEAR,
 })  # fmt: skip
-"""Conditions that hold for the whole run; the others come at moments."""
+"""The conditions that hold for the whole run. All other faults are injected at points in time."""
 
 SUDDEN = frozenset({
     Fault.REPLAY, Fault.PARTITION, Fault.ASYMMETRIC, Fault.RING, Fault.FLICKER, Fault.CLOG,
@@ -30,22 +30,24 @@ SUDDEN = frozenset({
 USUAL_LOG = Log(segment_bytes=512 * KiB)
 USUAL_LIMITS = Limits(value_bytes_max=8 * KiB, request_bytes_max=32 * KiB, range_response_bytes_max=32 * KiB)
 USUAL_STORE = Store(flush_interval_ms=3000)
-"""Runs are too short for the interval that nodes have by themselves."""
+"""The default flush interval is too long for a simulated run."""
 USUAL_PAXOS = Paxos(window_bytes=48 * KiB)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StackPlan(Plan):
-    """A run of a cluster of `members` nodes."""
+    """The plan of one run of a cluster with `members` nodes."""
 
     paxos: Paxos
     rough: Conditions
-    """How the network treats messages, as far as `lasting` says."""
+    """The network's conditions. Only those that `lasting` includes apply."""
     slow_bytes_per_s: float
-    """Of one direction of a connection, if `lasting` has `BANDWIDTH`."""
+    """The bandwidth of each direction of a connection, if `lasting` has `BANDWIDTH`."""
     sluggish_s: float
-    """What everything that happens costs every process, on average, if `lasting` has `SLUGGISH`: so things happen in
-    another order than they arrived in."""
+    """The mean CPU time of an event in every process, if `lasting` has `SLUGGISH`.
+
+    Events are then handled in a different order than they arrived in.
+    """
     tiny: Limits
     short: Log
     hasty: Store
@@ -64,35 +66,35 @@ class StackPlan(Plan):
     """Whether every second client sends reads to any node, as the SDKs of earlier releases do."""
     has_access_control: bool = False
     """Whether access control is on, with the lowest `access.stale_ms_max`. All clients then act as an admin."""
-    dies_at: str | None = None
-    """The first process that comes to this moment dies there; see `sweep.py`."""
+    crashes_at: str | None = None
+    """The crash point at which the first process to reach it crashes. See `sweep.py`."""
 
     @property
     def conditions(self) -> Conditions:
-        """How every message is treated."""
+        """The network conditions that apply to every message."""
         return self.rough.only(self.lasting)
 
     @property
     def limits(self) -> Limits:
-        """Of every node."""
+        """The limits of every node."""
         return self.tiny if Fault.TINY_LIMITS in self.lasting else self.usual
 
     @property
     def log(self) -> Log:
-        """Of every node."""
+        """The log settings of every node."""
         return self.short if Fault.SHORT_LOG in self.lasting else USUAL_LOG
 
     @property
     def store(self) -> Store:
-        """Of every node."""
+        """The store settings of every node."""
         return self.hasty if Fault.SHORT_LOG in self.lasting else USUAL_STORE
 
 
 def draw(seed: int, always: frozenset[Fault] = frozenset()) -> StackPlan:
-    """The plan of a seed: a random subset of the fault classes, and those of `always`."""
+    """Return the plan of a seed, which has a random subset of the fault classes and those in `always`."""
     random = Random(f"{seed} plan")
     faults = draw_faults(random, LASTING | SUDDEN, always)
-    if Fault.LOST_STORE in faults:  # or it would be filled again from its own log, and no snapshot be needed
+    if Fault.LOST_STORE in faults:  # Otherwise the store would be rebuilt from the log, without a snapshot.
         faults |= {Fault.SHORT_LOG}
     duration_s = random.uniform(10, 25)
     mean_interval_s = 1.0 * 8 ** random.random()
@@ -134,7 +136,7 @@ def with_access_control(plan: StackPlan) -> StackPlan:
 
 
 def _tiny(random: Random) -> Limits:
-    """Bounds that an ordinary load meets."""
+    """Return limits that an ordinary load reaches."""
     return replace(
         USUAL_LIMITS,
         key_bytes_max=64,

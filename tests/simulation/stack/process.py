@@ -1,4 +1,4 @@
-"""A process: whatever was started in it, to be killed, paused and slowed down as a whole; with a clock of its own."""
+"""A simulated process: a group of tasks that are killed, paused and slowed down together, and their clock."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ _running: ContextVar[Process | None] = ContextVar("process", default=None)
 
 
 class Process:
-    """Tasks belong to the process in whose context they are made. Nothing happens in it once it is dead.
+    """Owns the tasks that are created in its context. Nothing runs in it once it is dead.
 
-    What comes from outside comes by `happen`. While it is paused that waits; afterwards the network comes first and
-    the clock last: a process that looked at the clock first would never act on what it had believed before.
+    External events arrive through `happen`, and are queued while the process is paused. On resuming, network events run
+    before timers, because a process that checked its clock first would never act on its outdated state.
     """
 
     def __init__(self, name: str, timeline: Timeline, trace: Trace, clock: Clock, random: Random) -> None:
-        """`clock`: the machine's, which outlives its processes."""
+        """Create a process. `clock` is the host's clock, which outlives its processes."""
         self.name = name
         self.alive = True
         self.busy_s = 0.0
-        """What each thing that happens costs it on average, in seconds of processor time."""
+        """The mean CPU time of an event, in seconds."""
         self._cost_s = 0.0
         self.disturbed = 0
-        """How often it was stopped, or its clock changed."""
+        """The number of times that the process was paused or its clock was changed."""
         self.clock = ProcessClock(self, timeline, trace, clock)
         self._timeline = timeline
         self._random = random
@@ -47,26 +47,26 @@ class Process:
 
     @property
     def paused(self) -> bool:
-        """Whether nothing happens in it at present."""
+        """Whether the process is paused."""
         return self._inbox.paused
 
     @property
     def true_now(self) -> float:
-        """Whatever its clock says."""
+        """The true time, regardless of the process's clock."""
         return self._timeline.now
 
     @property
     def worked_s(self) -> float:
-        """What all that has happened has cost it by now; not what is yet to be done."""
+        """The CPU time that the process has used so far, excluding queued work."""
         return self._cost_s - max(0.0, self._busy_until - self._timeline.now)
 
     def call(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Do something in it, from outside of any process."""
+        """Call a function in the process, from outside of any process."""
         assert self.alive
         return self._context.run(function, *args, **kwargs)
 
     def happen(self, connection: str, call: Callable[[], object]) -> None:
-        """Something arrives on a connection; in order on each of them. Nothing is said of different ones."""
+        """Deliver an event. Events are ordered within each connection, but not across connections."""
         if not self.alive:
             return
         if self._inbox.paused:
@@ -80,21 +80,21 @@ class Process:
             self._context.run(call)
 
     def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Start a task in it, from wherever."""
+        """Start a task in the process, from any context."""
         return asyncio.get_running_loop().create_task(work, context=self._context.copy())
 
     def pause(self) -> None:
-        """From now on nothing happens in it, until `resume`. Its clock goes on."""
+        """Suspend the process until `resume`. Its clock keeps running."""
         self._inbox.pause()
 
     def resume(self) -> None:
-        """Make up for what was missed."""
+        """Handle the events and timers that were delayed by the pause."""
         self.disturbed += 1
         self._inbox.resume()
-        self.clock.ring()
+        self.clock.reschedule()
 
     def kill(self) -> None:
-        """End it at once. The code that tasks run when they are cancelled reaches nobody any more."""
+        """End the process immediately. The cleanup code of its cancelled tasks has no external effects."""
         self.alive = False
         for task in tuple(self._tasks):
             task.cancel()
@@ -111,13 +111,13 @@ class Process:
 
 
 def resolve(future: asyncio.Future[T], result: T) -> None:
-    """Give the result, unless it is there already or nobody waits any more."""
+    """Set the future's result, unless it is already done or cancelled."""
     if not future.done():
         future.set_result(result)
 
 
 def adopt(task: asyncio.Task[Any], context: Context) -> None:
-    """Have a task that was just made belong to the process of its context, if any; for `loop.run`."""
+    """Assign a new task to the process of its context, if any. This is the callback for `loop.run`."""
     process = context.get(_running)
     if process is not None:
         process._owns(task)
@@ -139,7 +139,7 @@ class _Timer:
 
     def cancel(self) -> None:
         self._clock.timers.pop(self, None)
-        self.callback = _nothing  # its time may have come, and its turn in a busy process not yet
+        self.callback = _nothing  # The timer may have fired and still be queued in a busy process.
 
     def fire(self) -> None:
         self._clock.fire(self)
@@ -150,7 +150,7 @@ class ProcessClock:
 
     def __init__(self, process: Process, timeline: Timeline, trace: Trace, clock: Clock) -> None:
         self.timers: dict[_Timer, None] = {}
-        """Those that are neither cancelled nor over."""
+        """The timers that are neither cancelled nor expired."""
         self._process = process
         self._timeline = timeline
         self._trace = trace
@@ -168,14 +168,14 @@ class ProcessClock:
         self.call_at(self.now() + seconds, partial(resolve, woken, None))
         await woken
 
-    def ring(self) -> None:
-        """The clock was changed, or the process was paused: see to all timers anew."""
+    def reschedule(self) -> None:
+        """Reschedule all timers after the clock was changed or the process was paused."""
         self._process.disturbed += 1
         for timer in tuple(self.timers):
             self._timeline.at(self._clock.true_time(timer.when), timer.fire)
 
     def fire(self, timer: _Timer) -> None:
-        """For the timeline: the time has come, unless the clock was changed meanwhile."""
+        """Fire a timer, unless the clock was changed since it was scheduled. Called by the timeline."""
         process = self._process
         if timer not in self.timers or not process.alive or process.paused:
             return

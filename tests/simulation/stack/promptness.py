@@ -1,10 +1,11 @@
-"""C12: calls end in time and tell the truth of it, by the clock of whoever promised that.
+"""C12: calls end by their deadlines and report timeouts truthfully, by the clock of the process that set them.
 
-Rule 1. A node that runs answers every call by its deadline.
-Rule 2. Every call of the SDK ends by its deadline.
-Rule 3. A write is of unknown outcome only when its time is up, or where asking again would tell nothing.
+Rule 1. A running node responds to every call by its deadline.
+Rule 2. Every SDK call ends by its deadline.
+Rule 3. A write has an unknown outcome only if its deadline has passed, or if a retry could not reveal the outcome.
 
-Who was stopped meanwhile, or whose clock was changed, is excused; who is slow has as much longer as it was busy.
+A process is exempt if it was paused or its clock was changed during the call. A slow process gets as much extra time as
+it was busy.
 """
 
 from __future__ import annotations
@@ -25,23 +26,23 @@ from tests.simulation.stack.process import Process
 from tests.simulation.violation import Violation
 
 SLACK_S = 0.25
-TELLS_NOTHING = (COMPACTED, EXPIRED, INVALID, TOO_LARGE)
-"""What a write is answered however often it is sent again, whether or not it had taken effect before."""
+INCONCLUSIVE = (COMPACTED, EXPIRED, INVALID, TOO_LARGE)
+"""The errors that every retry of a write gets, whether or not an earlier attempt took effect."""
 
 
 @dataclass(frozen=True, slots=True)
-class Watch:
-    """Of one call, in one process."""
+class CallTimer:
+    """Times one call in one process."""
 
     process: Process
     began: tuple[float, float]
-    """By the process's clock, which may run fast or slow, and in truth."""
+    """The start by the process's clock, which may run fast or slow, and in true time."""
     deadline: float
     disturbed: int
     worked_s: float
 
     @classmethod
-    def begin(cls, process: Process, timeout_s: float) -> Watch:
+    def begin(cls, process: Process, timeout_s: float) -> CallTimer:
         now = process.clock.now()
         return cls(process, (now, process.true_now), now + timeout_s, process.disturbed, process.worked_s)
 
@@ -51,7 +52,7 @@ class Watch:
         return process.disturbed != self.disturbed or process.paused or not process.alive
 
     def ends(self, what: str) -> None:
-        """Raise Violation where that is too late."""
+        """Raise `Violation` if the call ends too late."""
         now, (began, truly_began) = self.process.clock.now(), self.began
         late_s = now - self.deadline
         if late_s <= SLACK_S or self.excused:
@@ -62,49 +63,49 @@ class Watch:
 
 
 def hold_to_deadlines(process: Process, gateway: Gateway) -> None:
-    """Rule 1, of a node that begins."""
+    """Check rule 1 for a node that is starting."""
     submit = gateway.submit
 
-    def watched(command: bytes, timeout_ms: int, answer: Callable[[Reply], None], **how: bool) -> Call | None:
+    def watched(command: bytes, timeout_ms: int, respond: Callable[[Reply], None], **how: bool) -> Call | None:
         limits = gateway._limits
-        watch = Watch.begin(process, min(timeout_ms or limits.default_timeout_ms, limits.timeout_ms_max) / 1000)
+        timer = CallTimer.begin(process, min(timeout_ms or limits.default_timeout_ms, limits.timeout_ms_max) / 1000)
 
-        def answered(reply: Reply) -> None:
+        def on_reply(reply: Reply) -> None:
             with ends_the_run():
-                watch.ends("a call")
-            answer(reply)
+                timer.ends("a call")
+            respond(reply)
 
-        return submit(command, timeout_ms, answered, **how)
+        return submit(command, timeout_ms, on_reply, **how)
 
     gateway.submit = watched
 
 
 @contextmanager
 def prompt(process: Process, timeout_s: float) -> Iterator[None]:
-    """Rules 2 and 3, of a call of the SDK."""
-    watch = Watch.begin(process, timeout_s)
+    """Check rules 2 and 3 for an SDK call."""
+    timer = CallTimer.begin(process, timeout_s)
     try:
         yield
     except OstrakaError as error:
         with ends_the_run():
-            watch.ends(f"a call that raised {error!r}")
+            timer.ends(f"a call that raised {error!r}")
             if isinstance(error, OutcomeUnknown):
-                _check_doubt(watch, error)
+                _check_unknown_outcome(timer, error)
         raise
     with ends_the_run():
-        watch.ends("a call")
+        timer.ends("a call")
 
 
-def _check_doubt(watch: Watch, error: OutcomeUnknown) -> None:
-    left_s = watch.deadline - watch.process.clock.now()
+def _check_unknown_outcome(timer: CallTimer, error: OutcomeUnknown) -> None:
+    left_s = timer.deadline - timer.process.clock.now()
     pause_s = max(BACKOFF_MAX_S, error.detail.retry_after_ms / 1000)
-    if left_s > pause_s + SLACK_S and error.detail.reason not in TELLS_NOTHING and not watch.excused:
-        raise Violation("C12", f"{watch.process.name}: {left_s:.3f} s before its deadline a write ended as {error!r}")
+    if left_s > pause_s + SLACK_S and error.detail.reason not in INCONCLUSIVE and not timer.excused:
+        raise Violation("C12", f"{timer.process.name}: {left_s:.3f} s before its deadline a write ended as {error!r}")
 
 
 @contextmanager
 def ends_the_run() -> Iterator[None]:
-    """A violation ends the run, wherever it is noticed."""
+    """Make a `Violation` in this context end the run, whichever task raises it."""
     try:
         yield
     except Violation as violation:

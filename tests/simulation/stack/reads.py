@@ -1,11 +1,11 @@
-"""Reads by strength, from any replica, each of which tells the revision that it read: so each is checked against that.
+"""Reads with every consistency level from any replica. Each is checked against the revision that it reports.
 
-- The answer is what the chosen order says of that revision; all pages of a scan are of one.
-- A bounded read is of no revision older than what was acknowledged before it was asked, less the staleness that it
-  tells. That is counted on the node's clock, so it is checked where these run as fast as time.
-- A read that is not to be older than the caller's own write is not, and is never refused as one of the future.
-- Meanwhile others compact: what is refused for that lies before a revision that somebody asked to compact to, and what
-  was told to be compacted before a linearizable read began, that read does not answer any more.
+- The result matches the chosen order at that revision, and all pages of a scan have the same revision.
+- A bounded read includes every write that was acknowledged before the read began, minus the staleness that it reports.
+  Staleness is measured by the node's clock, so this is checked only if all clocks run at the true rate.
+- A read that must include the caller's own write does so, and is never rejected as a read of a future revision.
+- Other clients compact concurrently. A read is rejected as compacted only if a client has requested that compaction. A
+  linearizable read never returns a revision whose compaction was acknowledged before the read began.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from tests.simulation.violation import Violation
 STALENESSES_S = 0.0, 0.1, 1.0, 5.0
 PAGE_SIZES = 1, 2, 5
 COMPACTIONS = 0.1
-"""Of the calls here."""
+"""The share of this workload's calls that are compactions."""
 OLDER = 5
-"""So many revisions that are compacted are asked for, too."""
+"""Reads also request up to this many revisions below the compacted one."""
 END = b"key~"
 
 
@@ -36,14 +36,14 @@ class _Seen:
     request: Request
     answer: Answer
     revision: int
-    """That was read."""
+    """The revision that was read."""
     at_least: int
-    """That the read had to see."""
+    """The lowest revision that the read may return."""
     what: str
 
 
 class Reads:
-    """What callers of one cluster read and were told."""
+    """Makes and records the reads of one cluster."""
 
     def __init__(self, cluster: Cluster, *, true_clocks: bool) -> None:
         self._cluster = cluster
@@ -51,8 +51,8 @@ class Reads:
         self._seen: list[_Seen] = []
         self._wrong: list[str] = []
         self._times = [0.0]
-        self._revisions = [1]  # the highest acknowledged by then
-        self._asked_to_compact = 0
+        self._revisions = [1]  # the highest acknowledged revision at each time
+        self._requested_compaction = 0
         self._compacted = 0
 
     @property
@@ -60,17 +60,17 @@ class Reads:
         return self._revisions[-1]
 
     def acknowledged(self, revision: int) -> None:
-        """A write's revision was told to its caller, now."""
+        """Record that a write with this revision was just acknowledged."""
         if revision > self._newest:
             self._times.append(self._cluster.now)
             self._revisions.append(revision)
 
-    async def ask(self, client: SimulatedClient, random: Random, key: bytes, timeout: float) -> bool:
-        """Read something, or compact; whether it was answered. What fails tells nothing, unless it must not."""
+    async def call(self, client: SimulatedClient, random: Random, key: bytes, timeout: float) -> bool:
+        """Read or compact, and return whether the call succeeded. Failures are ignored, unless they are forbidden."""
         if random.random() < COMPACTIONS:
             read = self._compact
         else:
-            read = random.choice((self._bounded, self._of_ones_own, self._past, self._past_scan, self._scan))
+            read = random.choice((self._bounded, self._own_write, self._past, self._past_scan, self._scan))
         try:
             await read(client, random, key, timeout)
         except OstrakaError:
@@ -78,14 +78,14 @@ class Reads:
         return True
 
     async def _bounded(self, client: SimulatedClient, random: Random, key: bytes, timeout: float) -> None:
-        asked_at = self._cluster.now
+        sent_at = self._cluster.now
         found = await client.read(key, max_staleness=random.choice(STALENESSES_S), timeout=timeout)
         assert found.staleness is not None
-        since = asked_at - found.staleness - 0.001
+        since = sent_at - found.staleness - 0.001
         at_least = self._acknowledged_by(since) if self._true_clocks else 1
         self._note(Get(key), row_of(found.kv), found.read_revision, at_least, f"bounded, {found.staleness} s stale")
 
-    async def _of_ones_own(self, client: SimulatedClient, random: Random, key: bytes, timeout: float) -> None:
+    async def _own_write(self, client: SimulatedClient, random: Random, key: bytes, timeout: float) -> None:
         own = self._newest
         with self._acknowledged():
             if random.random() < 0.5:
@@ -99,9 +99,9 @@ class Reads:
         with self._acknowledged():
             found = await client.read(key, revision=revision, serializable=serializable, timeout=timeout)
         if found.read_revision != revision:
-            self._wrong.append(f"revision {revision} was asked for, {found.read_revision} read")
+            self._wrong.append(f"revision {revision} was requested, but {found.read_revision} was read")
         if revision < compacted and not serializable:
-            self._wrong.append(f"revision {revision} was read, after it had been told that {compacted} was compacted")
+            self._wrong.append(f"revision {revision} was read after compaction {compacted} was acknowledged")
         self._note(Get(key), row_of(found.kv), revision, revision, "of the past")
 
     async def _past_scan(self, client: SimulatedClient, random: Random, key: bytes, timeout: float) -> None:
@@ -113,14 +113,14 @@ class Reads:
 
     async def _compact(self, client: SimulatedClient, random: Random, key: bytes, timeout: float) -> None:
         revision = self._some_revision(random)
-        self._asked_to_compact = max(revision, self._asked_to_compact)
+        self._requested_compaction = max(revision, self._requested_compaction)
         with self._acknowledged():
             await client.compact(revision, timeout=timeout)
         self._compacted = max(revision, self._compacted)
         self._cluster.trace.count("compacted")
 
     def _some_revision(self, random: Random) -> int:
-        """Of those that were acknowledged; mostly one that is not compacted."""
+        """Return an acknowledged revision, usually one that is not compacted."""
         return random.randint(max(1, min(self._compacted, self._newest) - OLDER), self._newest)
 
     async def _scan(self, client: SimulatedClient, random: Random, key: bytes, timeout: float) -> None:
@@ -132,17 +132,20 @@ class Reads:
 
     @contextmanager
     def _acknowledged(self) -> Iterator[None]:
-        """Within it a revision is asked for that had been acknowledged: it must not be refused as not made yet, and as
-        compacted only where somebody asked for that."""
+        """Check a request for an acknowledged revision.
+
+        It must not be rejected as a future revision, and may be rejected as compacted only if a client has requested
+        that compaction.
+        """
         try:
             yield
-        except Compacted as refusal:
+        except Compacted as rejection:
             self._cluster.trace.count("refused as compacted")
-            if refusal.compact_revision > self._asked_to_compact:
-                self._wrong.append(f"nobody asked to compact to {refusal.compact_revision}: {refusal}")
+            if rejection.compact_revision > self._requested_compaction:
+                self._wrong.append(f"no client requested a compaction to {rejection.compact_revision}: {rejection}")
             raise
-        except FutureRevision as refusal:
-            self._wrong.append(f"what had been acknowledged was refused: {refusal}")
+        except FutureRevision as rejection:
+            self._wrong.append(f"an acknowledged revision was rejected: {rejection}")
             raise
 
     def _acknowledged_by(self, time: float) -> int:
@@ -153,7 +156,7 @@ class Reads:
         self._cluster.trace.count("read by strength")
 
     def check(self, decided: Iterable[Request]) -> None:
-        """Raise Violation unless the chosen order explains every answer."""
+        """Raise `Violation` unless the chosen order explains every result."""
         for wrong in self._wrong:
             raise Violation("P10", wrong)
         keyspace, states = Keyspace(), {1: 0}
@@ -162,9 +165,9 @@ class Reads:
             states.setdefault(keyspace.revision, state)
         for seen in self._seen:
             if seen.revision < seen.at_least:
-                raise Violation("P10", f"{seen} is older than what had been acknowledged")
+                raise Violation("P10", f"{seen} is older than an acknowledged write")
             if seen.revision not in states:
-                raise Violation("P10", f"{seen} is of a revision that nobody made")
+                raise Violation("P10", f"{seen} has a revision that no write created")
             truth = keyspace.read(seen.request, states[seen.revision])
             if truth != seen.answer:
-                raise Violation("P10", f"{seen} should have answered {truth}")
+                raise Violation("P10", f"{seen} should have returned {truth}")

@@ -284,7 +284,7 @@ def random_loss(seed: int) -> None:
             crash(cluster, random.choice(cluster.nodes), random, random.randint(1, 100))
         plans = await _recover_all(cluster, lost)
         for host in cluster.nodes:
-            host.doom.spare()
+            host.crash_trigger.spare()
         await cluster.sleep(1.0)
         await writers.stop()
         client = cluster.client(timeout=20.0)
@@ -323,20 +323,20 @@ def crash(cluster: Cluster, host: Host, random: Random, point: int) -> None:
         if host.life is None and host in cluster.nodes:
             host.start()
 
-    host.doom.set(ANYTHING, random, loses_power=random.random() < 0.5, passes=point)
-    host.on_doom = partial(cluster.after, random.choice((0.01, 0.3, 1.0)), restart)
+    host.crash_trigger.set(ANYTHING, random, loses_power=random.random() < 0.5, passes=point)
+    host.on_crash_point = partial(cluster.after, random.choice((0.01, 0.3, 1.0)), restart)
 
 
 async def _crash_during_recovery(number: int, point: int, reached: dict[int, int], cluster: Cluster) -> None:
     """Crash the host with this number at a crash point of the recovery. `reached` gets each host's number of them."""
     lost = await miss_two_splits(cluster)
     await request(cluster.client(*(host.address for host in cluster.nodes)), lost)
-    before = {host: host.doom.reached for host in cluster.nodes}
+    before = {host: host.crash_trigger.reached for host in cluster.nodes}
     for host in cluster.nodes:
         if host.number == number:
             crash(cluster, host, Random(point), point)
     await recover(cluster, lost)
-    reached.update({host.number: host.doom.reached - points for host, points in before.items()})
+    reached.update({host.number: host.crash_trigger.reached - points for host, points in before.items()})
     assert await contents(cluster.client(timeout=20)) == {"a": "old", "n": "new", "z": "old"}
     await cluster.client(timeout=20).txn(then=[Put(key, "") for key in "anz"])
 

@@ -1,4 +1,4 @@
-"""R1: replicas whose stores nobody has changed never differ in a comparison, and are never repaired.
+"""R1: replicas whose stores were not tampered with never differ in a comparison, and are never repaired.
 
 Without this checker, a repair could hide a determinism bug from the others, and a false alarm would go unnoticed.
 """

@@ -36,7 +36,7 @@ def move_away_and_back(seed: int, times: int) -> None:
 
     async def scenario(cluster: Cluster) -> None:
         client = await sharded(cluster, ["key 001", "key 002", "key 006", "key 010"], paused=True)
-        assert len({frozenset(cluster.voters(number)) for number in cluster.watch.births}) > 1
+        assert len({frozenset(cluster.voters(number)) for number in cluster.watch.child_shards}) > 1
         cluster.has_old_sdks = True
         plan = replace(stack_plan.draw(seed), lasting=frozenset(), injections=(), operations_per_s=3.0, clients=2)
         loads = TxnLoad(plan, cluster), _Leases(replace(plan, clients=1), cluster)
@@ -60,7 +60,7 @@ def move_away_and_back(seed: int, times: int) -> None:
 
 
 class _Leases(LeaseLoad):
-    """Uses keys beside those of `TxnLoad`, in the same shards."""
+    """Uses keys next to those of `TxnLoad`, in the same shards."""
 
     extra_clients = 0
 
@@ -134,17 +134,17 @@ async def _delete_a_replica(points: list[str], point: int, loses_power: bool, cl
     await client.put("key", "before")
     leader, (other,) = cluster.must_lead, outsiders(cluster, FIRST_GROUP)
     host = next(each for each in cluster.voters(FIRST_GROUP) if each is not leader)
-    driver, meets = host.up.replicas.driver, host.doom.meets
+    driver, reaches = host.up.replicas.driver, host.crash_trigger.reaches
 
-    def record(moment: str) -> bool:
-        if FIRST_GROUP in host.stores or "remove" in moment:
-            points.append(moment)
-        return meets(moment)
+    def record(point_name: str) -> bool:
+        if FIRST_GROUP in host.stores or "remove" in point_name:
+            points.append(point_name)
+        return reaches(point_name)
 
     def begin(remove: Callable[..., None], group: object) -> None:
-        host.doom.meets = record
+        host.crash_trigger.reaches = record
         if point:
-            host.doom.set(ANYTHING, Random(point), loses_power=loses_power, passes=point)
+            host.crash_trigger.set(ANYTHING, Random(point), loses_power=loses_power, passes=point)
         remove(group)
 
     driver.remove = partial(begin, driver.remove)
@@ -152,8 +152,8 @@ async def _delete_a_replica(points: list[str], point: int, loses_power: bool, cl
     await move(cluster, client, FIRST_GROUP, host, other)
     await client.put("key", "after")
     await settled(cluster, client)
-    host.doom.spare()
-    host.doom.meets = meets
+    host.crash_trigger.spare()
+    host.crash_trigger.reaches = reaches
     await must(cluster, "the node runs again and has no copy", lambda: host.serves and not cluster.misplaced())
     await _move_back_and_rely_on(cluster, client, host, other)
 

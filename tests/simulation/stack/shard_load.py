@@ -1,5 +1,8 @@
-"""Clients of a cluster whose shards are split all the while. Each shard's keys are judged by what was decided of them
-(`lineages.py`); and what a position has shown it shows again, whatever was split since."""
+"""The workload for a cluster whose shards are split continually.
+
+Each shard's keys are checked against the commands that were decided for them (`lineages.py`). A repeated read at a
+position must return the same rows, regardless of later splits.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +22,11 @@ from tests.simulation.violation import Violation
 END = b"key~"
 PAGE_SIZES = 1, 2, 5
 READ_BACK, READ_WITH = 0.3, 3
-"""This share of the puts, with so many other keys."""
+"""The share of the puts that are read back, and the number of other keys that are read with each."""
 
 
 class ShardLoad(Load):
-    """See `Load`."""
+    """A `Load` that also reads at positions, and checks each shard separately."""
 
     def __init__(self, plan: StackPlan, cluster: Cluster) -> None:
         self._positions: list[tuple[Position, bytes, Answer]] = []
@@ -31,7 +34,7 @@ class ShardLoad(Load):
         super().__init__(plan, cluster)
 
     async def _read_by_strength(self, client: SimulatedClient, random: Random, key: bytes, timeout: float) -> bool:
-        """A scan of many pages, now or as it was before."""
+        """Scan several pages, either at the current position or at an earlier one."""
         again = random.choice(self._positions) if self._positions and random.random() < 0.5 else None
         revision, start = (again[0], again[1]) if again else (None, key)
         scan = client.range(start, END, revision=revision, page_size=random.choice(PAGE_SIZES), timeout=timeout)
@@ -47,7 +50,7 @@ class ShardLoad(Load):
         return True
 
     def _has_put(self, client: SimulatedClient, random: Random, key: bytes) -> None:
-        """Read it back at once, in one batch with keys of other shards: most replicas do not know of it yet."""
+        """Read the key back immediately, in one batch with keys of other shards. Most replicas still lack the put."""
         if random.random() < READ_BACK and not self._stopped:
             others = [f"key {random.randrange(self._plan.keys):03}".encode() for _ in range(READ_WITH)]
             for each in (key, *others):

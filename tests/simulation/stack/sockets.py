@@ -1,4 +1,4 @@
-"""Connections between the replicas of a simulated cluster: the twin of `ostraka_server.peers.sockets`."""
+"""Simulated connections between replicas, which replace `ostraka_server.peers.sockets`."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ P = TypeVar("P", bound=asyncio.Protocol)
 
 _STEPS = {name for name, spec in SPECS.items() if spec.internal}
 
-PATIENCE_S = UNACKNOWLEDGED_MAX_MS / 1000
+SILENCE_TIMEOUT_S = UNACKNOWLEDGED_MAX_MS / 1000
 
 
 class End(asyncio.Transport):
-    """One process's end of a connection; made in it."""
+    """An end of a connection. It must be created in the process that owns it."""
 
     def __init__(
         self,
@@ -56,11 +56,11 @@ class End(asyncio.Transport):
         self._host.boundary("after sending")
 
     def post(self, data: bytes) -> None:
-        """Put bytes on the line."""
+        """Send bytes on the line."""
         self._line.send("frame", data, lambda got: self.other.receive(got) if self.other is not None else None)
 
     def receive(self, data: bytes) -> None:
-        """From the other end."""
+        """Receive bytes from the other end."""
         if not self._over:
             try:
                 self._protocol.data_received(data)
@@ -85,7 +85,7 @@ class End(asyncio.Transport):
         self._line.send("reset", b"", lambda _: self.other.end() if self.other is not None else None)
 
     def end(self) -> None:
-        """It is over on this side."""
+        """Close this end of the connection."""
         if not self._over:
             self._over = True
             del self._wires.connections[self]
@@ -100,13 +100,13 @@ class End(asyncio.Transport):
             self.end()
 
     def host_died(self, number: int) -> None:
-        """Nobody answers at the other end any more."""
+        """Close this end if its peer is on the host that has died."""
         if self._line.link[1] == number:
             self.end()
 
 
 class Letter:
-    """A frame of a connection, for the part of the network that may lose, double and delay it."""
+    """A frame of a connection, as a message that the network may lose, duplicate or delay."""
 
     __slots__ = ("data", "end")
 
@@ -131,12 +131,12 @@ class Letter:
 
     @property
     def is_hello(self) -> bool:
-        """Of these a connection must lose none."""
+        """Whether the frame carries a handshake, which a connection must never lose."""
         return any(frame.HasField("hello") for frame in FrameReader().feed(self.data))
 
 
 class ProcessSockets:
-    """See `ostraka_server.peers.sockets.Sockets`: one process's."""
+    """A simulated process's implementation of `ostraka_server.peers.sockets.Sockets`."""
 
     def __init__(self, me: Host, process: Process, wires: Wires) -> None:
         self._me = me
@@ -196,8 +196,8 @@ class _Attempt:
         self._make = make
         self._made: asyncio.Future[Any] = made
         there, back = (me.number, host.number), (host.number, me.number)
-        self._to = Line(wires.lines, there, lambda: host.process, patience_s=PATIENCE_S, lost=self._lost)
-        self._from = Line(wires.lines, back, lambda: process, patience_s=PATIENCE_S, lost=self._lost)
+        self._to = Line(wires.lines, there, lambda: host.process, silence_timeout_s=SILENCE_TIMEOUT_S, lost=self._lost)
+        self._from = Line(wires.lines, back, lambda: process, silence_timeout_s=SILENCE_TIMEOUT_S, lost=self._lost)
         self._ends: list[End] = []
 
     def begin(self) -> None:
@@ -218,12 +218,12 @@ class _Attempt:
         ours = End(self._wires, self._process, protocol := self._make(), self._to, self._me)
         self._ends.append(ours)
         ours.other, theirs.other = theirs, ours
-        if self._made.done():  # nobody waits for it any more
+        if self._made.done():  # The caller has stopped waiting.
             ours.abort()
         resolve(self._made, protocol)
 
     def _lost(self) -> None:
-        """Nothing got through: both ends notice."""
+        """Break the connection at both ends, because nothing got through in time."""
         self._to.broken = self._from.broken = True
         for end in self._ends:
             end.end()

@@ -1,16 +1,17 @@
-"""C13: reads are spread as their balancer says, whatever becomes of the nodes.
+"""C13: reads are distributed as the balancing policy specifies, even if nodes are slow or down.
 
-A cluster is read by clients of one policy while leaders move, and one node is slowed down to a tenth of its speed, or
-dies; then it is well again.
+Clients with one policy read from a cluster while leaders move. One node is slowed down to 10 % of its speed or is
+killed, and later recovers.
 
-Rule 1. Where the policy goes by speed, a slow node has less than a tenth of its fair share after 5 s, and its share
-again 15 s after it is well.
-Rule 2. A dead node gets nothing but probes.
-Rule 3. No node has more than twice its fair share among those that are well for longer than a second.
-Rule 4. No read and no write fails.
+Rule 1. If the policy considers speed, a slow node gets less than 10 % of its fair share after 5 s, and gets its share
+        again 15 s after it has recovered.
+Rule 2. A dead node gets only probes.
+Rule 3. No node gets more than twice its fair share among the healthy nodes for longer than one second.
+Rule 4. No read or write fails.
 
-Who leads has to be asked for read points: a slow leader slows linearizable reads of every node. So where it is the one
-that is slowed down, reads are serializable."""
+Linearizable reads need a read index from the leader, so a slow leader delays them on every node. If the leader is the
+slow node, the reads are therefore serializable.
+"""
 
 from __future__ import annotations
 
@@ -38,20 +39,20 @@ POLICIES = ("weighted", "least_loaded", "round_robin", "random")
 BY_SPEED = POLICIES[:2]
 CLIENTS = 3
 READS_PER_S = 80.0
-"""Of each client."""
+"""The read rate of each client."""
 WRITES_PER_S = 5.0
 BUSY_S = 0.001
-"""What each thing that happens costs a node that is well."""
-WARM_S, TROUBLE_S, WELL_S = 4.0, 12.0, 18.0
+"""The mean CPU time of an event on a healthy node."""
+WARM_S, FAULT_S, RECOVERY_S = 4.0, 12.0, 18.0
 DROPS_WITHIN_S, BACK_WITHIN_S = 5.0, 15.0
 TRANSFER_S = 0.5
 PROBES_MAX = 8
-"""Of each client while a node is dead, and what was under way when it died."""
+"""The most attempts of each client at a dead node, including those in flight when it died."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SpreadPlan(Plan):
-    """Which policy, and whom trouble befalls: the leader, or a follower."""
+    """A plan with a balancing policy, and with the choice of whether the fault hits the leader or a follower."""
 
     policy: str
     strikes_leader: bool
@@ -64,16 +65,16 @@ class SpreadTier:
     faults: ClassVar = frozenset((Fault.SLUGGISH, Fault.CRASH, Fault.TRANSFER))
 
     def draw(self, seed: int, always: frozenset[Fault] = frozenset()) -> SpreadPlan:
-        plan = Plan(seed=seed, members=3, duration_s=WARM_S + TROUBLE_S + WELL_S, lasting=frozenset(), injections=())
+        plan = Plan(seed=seed, members=3, duration_s=WARM_S + FAULT_S + RECOVERY_S, lasting=frozenset(), injections=())
         random = plan.random("spread")
-        trouble = random.choice((Fault.SLUGGISH, Fault.CRASH))
+        fault = random.choice((Fault.SLUGGISH, Fault.CRASH))
         return SpreadPlan(
             seed=seed,
             members=random.choice((3, 3, 5)),
             duration_s=plan.duration_s,
-            lasting=frozenset((trouble,)),
+            lasting=frozenset((fault,)),
             injections=draw_injections(seed, {Fault.TRANSFER}, 8.0, plan.duration_s),
-            policy=random.choice(BY_SPEED if trouble is Fault.SLUGGISH else POLICIES),
+            policy=random.choice(BY_SPEED if fault is Fault.SLUGGISH else POLICIES),
             strikes_leader=random.random() < 0.4,
         )
 
@@ -83,7 +84,7 @@ class SpreadTier:
 
 
 class Run:
-    """One per plan."""
+    """The run of one plan."""
 
     def __init__(self, plan: SpreadPlan, recorder: Recorder | None) -> None:
         self.timeline = Timeline()
@@ -100,18 +101,18 @@ class Run:
         )
         try:
             await cluster.until(lambda: cluster.leader is not None and all(cluster.serving), 20.0)
-            await self._read_on()
+            await self._run_phases()
         finally:
             cluster.end()
 
-    async def _read_on(self) -> None:
+    async def _run_phases(self) -> None:
         plan, cluster = self._plan, self._cluster
         for node in cluster.nodes:
             node.slow_down(BUSY_S)
         clients = [cluster.client(balancer=plan.policy) for _ in range(CLIENTS)]
         self._shares = Shares(clients)
         for number, client in enumerate(clients):
-            client.process.start(self._ask(client, f"client {number}"))
+            client.process.start(self._send_requests(client, f"client {number}"))
         for injection in plan.injections:
             self.timeline.after(injection.at_s, self._move_leader)
         await self._pass(WARM_S)
@@ -132,50 +133,50 @@ class Run:
         """Rule 1."""
         fair = 1 / self._plan.members
         victim.slow_down(10 * BUSY_S)
-        await self._pass(DROPS_WITHIN_S, unwell=victim)
-        slow = await self._pass(TROUBLE_S - DROPS_WITHIN_S, unwell=victim)
+        await self._pass(DROPS_WITHIN_S, faulty=victim)
+        slow = await self._pass(FAULT_S - DROPS_WITHIN_S, faulty=victim)
         if slow[victim.name] > fair / 10:
-            raise self._broken(f"{victim.name} is slow and has {slow[victim.name]:.1%} of the reads")
+            raise self._violation(f"{victim.name} is slow and has {slow[victim.name]:.1%} of the reads")
         victim.slow_down(BUSY_S)
-        await self._pass(BACK_WITHIN_S, unwell=victim)
-        well = await self._pass(WELL_S - BACK_WITHIN_S)
-        if well[victim.name] < fair / 2:
-            raise self._broken(f"{victim.name} is well again and has {well[victim.name]:.1%} of the reads")
+        await self._pass(BACK_WITHIN_S, faulty=victim)
+        healthy = await self._pass(RECOVERY_S - BACK_WITHIN_S)
+        if healthy[victim.name] < fair / 2:
+            raise self._violation(f"{victim.name} has recovered and has {healthy[victim.name]:.1%} of the reads")
 
     async def _without(self, victim: Host, clients: list[SimulatedClient]) -> None:
         """Rule 2."""
         before = [client.wire.tried[victim.address] for client in clients]
         victim.kill()
-        await self._pass(TROUBLE_S, unwell=victim)
+        await self._pass(FAULT_S, faulty=victim)
         for client, tried in zip(clients, before, strict=True):
             if client.wire.tried[victim.address] - tried > PROBES_MAX:
                 tries = client.wire.tried[victim.address] - tried
-                raise self._broken(f"{victim.name} is dead, and client {client.number} has tried it {tries} times")
+                raise self._violation(f"{victim.name} is dead, and client {client.number} has tried it {tries} times")
         victim.start()
-        await self._pass(BACK_WITHIN_S, unwell=victim)
-        well = await self._pass(WELL_S - BACK_WITHIN_S)
-        if well[victim.name] < 1 / self._plan.members / 2:
-            raise self._broken(f"{victim.name} is back and has {well[victim.name]:.1%} of the reads")
+        await self._pass(BACK_WITHIN_S, faulty=victim)
+        healthy = await self._pass(RECOVERY_S - BACK_WITHIN_S)
+        if healthy[victim.name] < 1 / self._plan.members / 2:
+            raise self._violation(f"{victim.name} is back and has {healthy[victim.name]:.1%} of the reads")
 
-    async def _pass(self, seconds: float, *, unwell: Host | None = None) -> dict[str, float]:
-        """Let time pass, second by second (rule 3). The share of each node in it."""
+    async def _pass(self, seconds: float, *, faulty: Host | None = None) -> dict[str, float]:
+        """Let time pass, and check rule 3 every second. Return each node's share of the reads in that time."""
         nodes = [node.name for node in self._cluster.nodes]
-        well = [name for name in nodes if unwell is None or name != unwell.name]
-        whole, above = Counter[str](), set[str]()
+        healthy = [name for name in nodes if faulty is None or name != faulty.name]
+        total, above = Counter[str](), set[str]()
         for _ in range(round(seconds)):
             await self._cluster.sleep(1.0)
             reads = self._shares.since()
-            whole.update(reads)
-            among = sum(reads[name] for name in well)
-            now_above = {name for name in well if reads[name] > 2 * among / len(well)}
+            total.update(reads)
+            among = sum(reads[name] for name in healthy)
+            now_above = {name for name in healthy if reads[name] > 2 * among / len(healthy)}
             if again := above & now_above:
-                raise self._broken(
+                raise self._violation(
                     f"{', '.join(again)} had more than twice a fair share for two seconds: {dict(reads)}"
                 )
             above = now_above
-        return {name: whole[name] / max(1, whole.total()) for name in nodes}
+        return {name: total[name] / max(1, total.total()) for name in nodes}
 
-    async def _ask(self, client: SimulatedClient, purpose: str) -> None:
+    async def _send_requests(self, client: SimulatedClient, purpose: str) -> None:
         random = self._plan.random(purpose)
         while self._reading:
             await client.process.clock.sleep(random.expovariate(READS_PER_S))
@@ -191,10 +192,10 @@ class Run:
             await call()
         except OstrakaError as error:
             with ends_the_run():
-                raise self._broken(f"a call failed: {error!r}") from error
+                raise self._violation(f"a call failed: {error!r}") from error
 
     def _move_leader(self) -> None:
-        """To another node than the one that is slow."""
+        """Transfer the leadership to a node other than the slow one."""
         leader, victim = self._cluster.leader, getattr(self, "_victim", None)
         if leader is None or (Fault.SLUGGISH in self._plan.lasting and victim is leader):
             return
@@ -206,19 +207,19 @@ class Run:
             self._moved_at = self._cluster.now
             leader.process.call(group.transfer, others[0])
 
-    def _broken(self, why: str) -> Violation:
+    def _violation(self, why: str) -> Violation:
         return Violation("C13", f"at {self._cluster.now:.3f}, {self._plan.policy}: {why}")
 
 
 class Shares:
-    """Reads that each node was asked by all clients."""
+    """Counts the reads that all clients have sent to each node."""
 
     def __init__(self, clients: list[SimulatedClient]) -> None:
         self._clients = clients
         self._seen = Counter[str]()
 
     def since(self) -> Counter[str]:
-        """Since this was last asked."""
+        """Return the counts since the previous call."""
         picks = Counter[str]()
         for client in self._clients:
             for each in client.balancer.snapshot():

@@ -1,4 +1,4 @@
-"""What one process sees of its machine's disk: the twin of `ostraka_server.disk.directory.storage`."""
+"""A process's view of its host's disk, which replaces `ostraka_server.disk.directory.storage`."""
 
 from __future__ import annotations
 
@@ -23,12 +23,15 @@ from tests.simulation.trace import Trace
 T = TypeVar("T")
 
 WORK_S = 0.0005
-"""What blocking work takes on average, unless the disk is made slower."""
+"""The mean duration of blocking work on a disk that is not slowed down."""
 
 
 class Interrupted(Exception):
-    """The process ends in the middle of a step: raised by a disk that was told to (`MemoryDirectory.fail`), `torn`, or
-    where the process is doomed to."""
+    """The process crashes in the middle of an I/O step.
+
+    It is raised by a disk that was set up to fail (`MemoryDirectory.fail`), in which case `torn` is true, or at an
+    armed crash point.
+    """
 
     def __init__(self, *, power_loss: bool, torn: bool = False) -> None:
         super().__init__(power_loss, torn)
@@ -36,17 +39,17 @@ class Interrupted(Exception):
         self.torn = torn
 
 
-class Mortal(Protocol):
-    """What a process dies with: its host."""
+class Crashable(Protocol):
+    """The host of a process, which decides when the process crashes."""
 
-    def boundary(self, moment: str) -> bool:
-        """Whether it dies here, between two steps."""
+    def boundary(self, point: str) -> bool:
+        """Pass a crash point between two steps, and return whether the process crashed."""
 
-    def step(self, moment: str) -> None:
-        """A step begins. Raises Interrupted where it dies in it."""
+    def step(self, point: str) -> None:
+        """Begin a step. Raises `Interrupted` if the process crashes in it."""
 
     def interrupted(self, end: Interrupted) -> None:
-        """It died in a step."""
+        """Handle a crash within a step."""
 
     def store_removed(self, group: int) -> None:
         """The process has durably removed a store."""
@@ -62,14 +65,14 @@ class ProcessStorage:
         timeline: Timeline,
         trace: Trace,
         random: Random,
-        host: Mortal,
+        host: Crashable,
         synced: Callable[[], object],
     ) -> None:
-        """`synced` is called when the log was."""
+        """Create the storage. `synced` is called after each sync of the log."""
         self.host = host
         self.synced = synced
         self.doing = "opening"
-        """The work under way."""
+        """The name of the work in progress."""
         self.path = Path(process.name)
         self.disk = disk
         self.process = process
@@ -135,7 +138,7 @@ class ProcessStorage:
         return ProcessRunner(name, self)
 
     def written(self, name: str) -> None:
-        """Some work was done: what is there now?"""
+        """Record the disk's contents after a runner has finished some work."""
         if name == "store":
             images = {group: factory.serialize() for group, factory in self._stores.items()}
             self.disk.flushed(images)
@@ -159,12 +162,14 @@ class ProcessRecord:
             self.announcement = self._disk.record = announcement
 
     def close(self) -> None:
-        """Nobody else is kept from it: a machine has one process."""
+        """Do nothing. There is no lock to release, because a host runs only one process."""
 
 
 class ProcessRunner:
-    """See `runner.Runner`: a thread, whose work is done at some moment of the time that it takes. So a crash finds
-    it done or not. Like a thread it cannot be cancelled."""
+    """A simulated `runner.Runner`, whose work takes effect at one instant within its duration.
+
+    A crash therefore finds the work either done or not done. Like a thread's work, it cannot be cancelled.
+    """
 
     def __init__(self, name: str, storage: ProcessStorage) -> None:
         self._name = name
@@ -181,23 +186,23 @@ class ProcessRunner:
         return await done
 
     def close(self) -> None:
-        """There is no thread to let go of."""
+        """Do nothing, because there is no thread to stop."""
 
     def _work(self, work: Callable[[], T], done: asyncio.Future[T], end: float) -> None:
         storage = self._storage
         if not storage.process.alive or storage.host.boundary(f"before {_name(work)}"):
             return
         storage.doing = _name(work)
-        tell: Callable[[], Any]
+        notify: Callable[[], Any]
         try:
             if storage.disk.free_bytes <= 0 and self._name == "store":
                 raise sqlite3.OperationalError("database or disk is full")
-            tell = partial(resolve, done, work())
+            notify = partial(resolve, done, work())
         except Interrupted as end:
             storage.host.interrupted(end)
             return
         except Exception as error:
-            tell = partial(_fail, done, error)
+            notify = partial(_fail, done, error)
         else:
             storage.written(self._name)
         if storage.host.boundary(f"after {_name(work)}"):
@@ -205,11 +210,11 @@ class ProcessRunner:
         if self._name == "log":
             end += storage.disk.transfer_s()
             self._busy_until = max(self._busy_until, end)
-        storage.timeline.at(end, partial(storage.process.happen, self._name, tell))
+        storage.timeline.at(end, partial(storage.process.happen, self._name, notify))
 
 
 def _name(work: Callable[[], object]) -> str:
-    """What it does: the function's name, whatever it is wrapped in."""
+    """Return the name of the work's function, without wrappers."""
     while isinstance(work, partial):
         work = work.func
     return work.__qualname__.replace(".<locals>.<lambda>", "")

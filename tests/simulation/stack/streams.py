@@ -1,6 +1,7 @@
-"""gRPC between clients and nodes of a simulated cluster: the twin of `ostraka.transport.grpc` and of server contexts.
+"""Simulated gRPC between clients and nodes, which replaces `ostraka.transport.grpc` and the server's contexts.
 
-Every message is serialised and parsed, as it would be; HTTP/2 is not there, its order and its ways to end are.
+Every message is serialized and parsed. HTTP/2 itself is not simulated, but its ordering and its ways of ending a stream
+are.
 """
 
 from __future__ import annotations
@@ -23,11 +24,11 @@ from tests.simulation.stack.process import Process, resolve
 if TYPE_CHECKING:
     from tests.simulation.stack.wires import Host, Wires
 
-PATIENCE_S = 7.0
-"""As `ostraka.transport.grpc` sets its keepalive: 5 s of silence, 2 s without an answer."""
+SILENCE_TIMEOUT_S = 7.0
+"""Matches the keepalive of `ostraka.transport.grpc`: 5 s of silence, then 2 s without a response."""
 
 WINDOW_BYTES = 4096
-"""A node may send so much on a stream before its client has read it. As small as the answers: gRPC's are larger."""
+"""The flow-control window of a stream. It is smaller than gRPC's, to match the small responses."""
 
 _parse: Final = lenient(ExchangeRequest.FromString, "ostraka.v1.ExchangeRequest")
 
@@ -37,7 +38,7 @@ def _unavailable(why: str) -> Error:
 
 
 class Credentials(NamedTuple):
-    """What a client presents when it starts an RPC."""
+    """The credentials that a client presents when it starts an RPC."""
 
     token: str | None = None
     certificate: tuple[str, ...] = ()
@@ -74,7 +75,7 @@ class RpcContext:
 
 
 class ClientWire:
-    """See `ostraka.transport.Transport`: one process's way to the nodes."""
+    """A simulated process's implementation of `ostraka.transport.Transport`."""
 
     def __init__(self, me: int, process: Process, wires: Wires) -> None:
         self._me = me
@@ -82,7 +83,7 @@ class ClientWire:
         self._wires = wires
         self._open: dict[Connection, None] = {}
         self.tried = Counter[str]()
-        """How often a stream was wanted, by address."""
+        """The number of attempts to open a stream, by address."""
         self.certificate: tuple[str, ...] = ()
         """The names in the client certificate that each RPC presents."""
 
@@ -98,15 +99,17 @@ class ClientWire:
 
     async def unary(self, address: str, method: str, request: bytes, timeout: float, token: str | None = None) -> bytes:
         host, clock, process = self._wires.hosts[address], self._process.clock, self._process
-        answer: asyncio.Future[bytes | Error] = asyncio.get_running_loop().create_future()
-        back = Line(self._wires.lines, (host.number, self._me), lambda: process, patience_s=PATIENCE_S)
-        there = Line(self._wires.lines, (self._me, host.number), lambda: host.process, patience_s=PATIENCE_S)
-        context = UnaryContext(host, back, answer, timeout, Credentials(token, self.certificate))
+        outcome: asyncio.Future[bytes | Error] = asyncio.get_running_loop().create_future()
+        back = Line(self._wires.lines, (host.number, self._me), lambda: process, silence_timeout_s=SILENCE_TIMEOUT_S)
+        there = Line(
+            self._wires.lines, (self._me, host.number), lambda: host.process, silence_timeout_s=SILENCE_TIMEOUT_S
+        )
+        context = UnaryContext(host, back, outcome, timeout, Credentials(token, self.certificate))
         there.send(method, request, lambda data: context.arrive(method, data))
         late = to_wire(Status.DEADLINE_EXCEEDED, f"no answer within {timeout} s")
-        timer = clock.call_at(clock.now() + timeout, lambda: resolve(answer, late))
+        timer = clock.call_at(clock.now() + timeout, lambda: resolve(outcome, late))
         try:
-            result = await answer
+            result = await outcome
         finally:
             timer.cancel()
         if isinstance(result, Error):
@@ -117,14 +120,14 @@ class ClientWire:
         for connection in tuple(self._open):
             connection.close()
 
-    def read(self, *, go_on: bool) -> None:
-        """Whether what arrives on the connections that there are is taken."""
+    def read(self, *, is_reading: bool) -> None:
+        """Resume or stop reading from all open connections."""
         for connection in self._open:
-            connection.read(go_on=go_on)
+            connection.read(is_reading=is_reading)
 
 
 class Connection:
-    """An Exchange stream, as its client holds it (see `ostraka.transport.Stream`)."""
+    """The client's end of an Exchange stream. See `ostraka.transport.Stream`."""
 
     def __init__(self, me: int, process: Process, host: Host, wires: Wires, among: dict[Connection, None]) -> None:
         self._process = process
@@ -138,8 +141,8 @@ class Connection:
         self._reads.set()
         self._server: ExchangeContext | None = None
         there, back = (me, host.number), (host.number, me)
-        self._to = Line(wires.lines, there, lambda: host.process, patience_s=PATIENCE_S, lost=self._lost)
-        self._from = Line(wires.lines, back, lambda: process, patience_s=PATIENCE_S, lost=self._lost)
+        self._to = Line(wires.lines, there, lambda: host.process, silence_timeout_s=SILENCE_TIMEOUT_S, lost=self._lost)
+        self._from = Line(wires.lines, back, lambda: process, silence_timeout_s=SILENCE_TIMEOUT_S, lost=self._lost)
 
     async def connect(self, credentials: Credentials) -> None:
         """Return once the node has the stream. Raises TransportError."""
@@ -157,43 +160,43 @@ class Connection:
         await self._reads.wait()
         item = await self._inbox.get()
         if isinstance(item, bytes):
-            self._make_room(len(item))
+            self._update_window(len(item))
             return item
         raise TransportError(item)
 
-    def read(self, *, go_on: bool) -> None:
-        """Whether the client takes what arrives. Where it does not, the node has to keep it."""
-        if go_on:
+    def read(self, *, is_reading: bool) -> None:
+        """Resume or stop reading. While the client does not read, the node must buffer its responses."""
+        if is_reading:
             self._reads.set()
         else:
             self._reads.clear()
 
-    def _make_room(self, size: int) -> None:
-        """Who waits for room hears of it; else there is nothing to say."""
+    def _update_window(self, size: int) -> None:
+        """Return bytes to the flow-control window. A message is sent only if the server is waiting for the window."""
         server = self._server
-        if server is not None and server.has_room:
+        if server is not None and server.has_window:
             server.unread_bytes -= size
         else:
-            self._to_server("window", b"", lambda server, _: server.make_room(size))
+            self._to_server("window", b"", lambda server, _: server.extend_window(size))
 
     def close(self) -> None:
         if self._over is None and self._process.alive:
             self._end(_unavailable("closed on this side"))
             self._to_server("close", b"", lambda server, _: server.cancel())
 
-    # From the other side
+    # Events from the server
 
     def reply(self, frame: bytes) -> None:
-        """Bytes from the server."""
+        """Receive a frame from the server."""
         if self._over is None:
             self._inbox.put_nowait(frame)
 
     def server_ended(self, error: Error) -> None:
-        """The server's handler is over."""
+        """Report the end of the server's handler to the client."""
         self._from.send("end", error.SerializeToString(), lambda _: self._end(error))
 
     def process_died(self, process: Process, *, silently: bool) -> None:
-        """One side may be gone; a machine that lost power does not say so."""
+        """Handle the death of a process at either end. A host that has lost power sends no reset."""
         if process is self._process:
             self._end(_unavailable("died"))
             if not silently:
@@ -202,12 +205,12 @@ class Connection:
             self._from.send("reset", b"", lambda _: self._end(_unavailable("connection reset by peer")))
 
     def host_died(self, number: int) -> None:
-        """Nobody answers at the other end any more."""
+        """Break the connection if one of its ends is on the host that has died."""
         if number in self._to.link:
             self._lost()
 
     def to_client(self, what: str, data: bytes) -> None:
-        """Bytes for the client."""
+        """Send bytes to the client."""
         self._from.send(what, data, self.reply)
 
     def _arrive(self, credentials: Credentials) -> None:
@@ -220,7 +223,7 @@ class Connection:
         self._from.send("opened", b"", lambda _: self._opened.set())
 
     def _lost(self) -> None:
-        """Nothing gets through: either side notices by its keepalive."""
+        """Break the connection, as the keepalives of both ends would."""
         self._to.broken = self._from.broken = True
         self._end(_unavailable("keepalive: no answer"))
         if self._server is not None:
@@ -243,7 +246,7 @@ class Connection:
 
 
 class Aborted(grpc.aio.AbortError):
-    """What `abort` raises in a handler."""
+    """The exception that `abort` raises in a handler."""
 
 
 def error_of(code: grpc.StatusCode, message: str, metadata: Iterable[tuple[str, bytes]]) -> Error:
@@ -254,7 +257,7 @@ def error_of(code: grpc.StatusCode, message: str, metadata: Iterable[tuple[str, 
 
 
 class ExchangeContext(RpcContext):
-    """The server's end of a stream: as much of a `grpc.aio.ServicerContext` as the Exchange service uses."""
+    """The server's end of a stream. It implements the part of `grpc.aio.ServicerContext` that Exchange uses."""
 
     def __init__(self, connection: Connection, host: Host, credentials: Credentials) -> None:
         super().__init__(credentials)
@@ -263,42 +266,42 @@ class ExchangeContext(RpcContext):
         self._connection = connection
         self._inbox: asyncio.Queue[Any] = asyncio.Queue()
         self._error = _unavailable("the stream ended")
-        self._room = asyncio.Event()
+        self._window_open = asyncio.Event()
         self.unread_bytes = 0
-        """What the client has not read yet."""
+        """The number of bytes that the client has not read yet."""
         self._task = host.start_exchange(self)
         self._task.add_done_callback(self._ended)
 
     def take(self, frame: bytes) -> None:
-        """Bytes from the client."""
+        """Receive a frame from the client."""
         if self.process.alive:
             self._inbox.put_nowait(_parse(frame))
 
     def cancel(self) -> None:
-        """The client is gone."""
+        """Cancel the handler, because the client is gone."""
         self._task.cancel()
 
     async def read(self) -> Any:
         return await self._inbox.get()
 
     async def write(self, response: ExchangeResponse) -> None:
-        while not self.has_room:
-            self._room.clear()
-            await self._room.wait()
+        while not self.has_window:
+            self._window_open.clear()
+            await self._window_open.wait()
         if self.process.alive:
             data = response.SerializeToString()
             self.unread_bytes += len(data)
             self._connection.to_client("replies", data)
 
     @property
-    def has_room(self) -> bool:
+    def has_window(self) -> bool:
         """Whether the next message may be sent."""
         return self.unread_bytes < WINDOW_BYTES
 
-    def make_room(self, size: int) -> None:
-        """The client has read so much."""
+    def extend_window(self, size: int) -> None:
+        """Record that the client has read `size` bytes."""
         self.unread_bytes -= size
-        self._room.set()
+        self._window_open.set()
 
     async def abort(self, code: grpc.StatusCode, message: str, metadata: Iterable[tuple[str, bytes]] = ()) -> None:
         self._code, self._error = code, error_of(code, message, metadata)
@@ -314,19 +317,19 @@ class ExchangeContext(RpcContext):
 
 
 class UnaryContext(RpcContext):
-    """A unary call: the same, for the services that have unary methods."""
+    """The server's context of a unary call."""
 
     def __init__(
-        self, host: Host, back: Line, answer: asyncio.Future[bytes | Error], timeout: float, credentials: Credentials
+        self, host: Host, back: Line, outcome: asyncio.Future[bytes | Error], timeout: float, credentials: Credentials
     ) -> None:
         super().__init__(credentials)
         self._host = host
         self._back = back
-        self._answer = answer
+        self._outcome = outcome
         self._timeout = timeout
 
     def arrive(self, method: str, request: bytes) -> None:
-        """The request is there."""
+        """Start the handler, or refuse the connection if the host is down."""
         if self._host.process is None:
             self.finish(_unavailable("connection refused"))
         else:
@@ -343,4 +346,4 @@ class UnaryContext(RpcContext):
     def finish(self, result: bytes | Error) -> None:
         """Send the response, or the error."""
         data = result if isinstance(result, bytes) else result.SerializeToString()
-        self._back.send("response", data, lambda _: resolve(self._answer, result))
+        self._back.send("response", data, lambda _: resolve(self._outcome, result))

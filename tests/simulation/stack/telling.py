@@ -1,4 +1,4 @@
-"""What goes over a line, in words: for people who look at a run. The first word is its kind."""
+"""Describes network traffic for people who inspect a run. The first word of a description is the message's kind."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from ostraka_server.driver.codec import MalformedMessage, decode
 from ostraka_server.peers.frames import FrameReader, MalformedFrame
 
 CHARACTERS_MAX = 300
-"""Of one message of a frame."""
+"""The length limit for the description of one message."""
 
 
 def describe(what: str, data: bytes) -> str:
-    """A line for each message: of replicas in full, of calls their kinds, of all else its name."""
-    told = {"frame": _messages, "calls": _calls, "replies": _replies}.get(what)
-    if told is None:
+    """Return one line per message: replica messages in full, calls by their kind, and anything else by its name."""
+    formatter = {"frame": _messages, "calls": _calls, "replies": _replies}.get(what)
+    if formatter is None:
         return what.rpartition("/")[2]
     try:
-        return "\n".join(_cut(line) for line in told(data)) or what
+        return "\n".join(_cut(line) for line in formatter(data)) or what
     except (DecodeError, MalformedFrame, MalformedMessage) as error:
         return f"malformed: {error}"
 
@@ -30,8 +30,8 @@ def _messages(data: bytes) -> Iterator[str]:
         if frame.HasField("hello"):
             yield f"Hello {frame.hello.self.node}"
         for message in frame.messages:
-            group, _, _, said = decode(message)
-            yield f"{said} of group {group}"
+            group, _, _, decoded = decode(message)
+            yield f"{decoded} of group {group}"
         for request in frame.requests:
             kind = Command.FromString(request.command).WhichOneof("request")
             yield f"{kind} {request.id}{' to relay' * request.relay}"

@@ -10,7 +10,7 @@ from tests.simulation.faults import Fault
 from tests.simulation.mutants.registry import MUTANTS
 from tests.simulation.stack.access_load import EXPIRY, REVOCATIONS
 from tests.simulation.stack.access_tier import AccessTier
-from tests.simulation.stack.elsewhere import digest_elsewhere
+from tests.simulation.stack.elsewhere import digest_in_subprocess
 from tests.simulation.tier import Outcome
 
 pytestmark = pytest.mark.simulation
@@ -39,7 +39,7 @@ def test_seeds_pass_reach_every_path_and_are_the_same_in_another_process() -> No
     outcomes = [run(seed) for seed in SEEDS]
     counts = sum((outcome.counts for outcome in outcomes), Counter[str]())
     assert [path for path in PATHS if not counts[path]] == []
-    assert digest_elsewhere(__name__, SEEDS[0], "4711") == outcomes[0].digest
+    assert digest_in_subprocess(__name__, SEEDS[0], "4711") == outcomes[0].digest
 
 
 @pytest.mark.long

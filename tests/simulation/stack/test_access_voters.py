@@ -112,7 +112,7 @@ def test_a_majority_of_former_voters_that_has_missed_the_seal_becomes_stale() ->
     run_with(4, scenario)
 
 
-def test_a_seal_that_an_earlier_leader_has_left_unchosen_does_not_keep_a_voter_from_counting() -> None:
+def test_a_voter_counts_despite_an_unchosen_seal_from_an_earlier_leader() -> None:
     async def scenario(cluster: Cluster) -> None:
         await turn_on(cluster)
         leader = cluster.leader_of(SYSTEM_GROUP)
@@ -128,7 +128,7 @@ def test_a_seal_that_an_earlier_leader_has_left_unchosen_does_not_keep_a_voter_f
     run_with(3, scenario)
 
 
-def test_a_node_without_a_majority_names_the_way_out_to_etcd_clients_and_in_its_readiness() -> None:
+def test_a_node_without_a_majority_reports_the_remedy_to_etcd_clients_and_in_its_readiness() -> None:
     async def scenario(cluster: Cluster) -> None:
         await enable(cluster)
         await turn_on(cluster)

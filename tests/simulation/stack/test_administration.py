@@ -71,7 +71,7 @@ def test_a_split_is_not_mistaken_for_an_earlier_one_that_timed_out():
         first = await process.start(splitter.split(1, b"m", process.clock.now() + 0.3))
         assert not first.error.detail.surely_not_done
         second = await process.start(splitter.split(1, b"f", process.clock.now() + 5.0))
-        assert [birth.start for birth in leader.up.group.machine.key_range.children] == [b"m"]
+        assert [child.start for child in leader.up.group.machine.key_range.children] == [b"m"]
         assert second != b"f"
         assert second.error.detail.surely_not_done
 

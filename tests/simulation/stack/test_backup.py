@@ -61,7 +61,7 @@ def path(tmp_path: Path) -> Path:
 
 
 class Follower:
-    """Runs `follow_backup` in a client of its own, and collects what it reports."""
+    """Runs `follow_backup` in a client of its own, and collects its reports."""
 
     def __init__(self, cluster: Cluster, client: SimulatedClient, path: Path, interval: float) -> None:
         self._cluster = cluster

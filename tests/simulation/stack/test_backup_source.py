@@ -1,4 +1,4 @@
-"""What a backup reads from whole nodes: held cuts, leases, the description, and one node without a quorum."""
+"""The data that a backup reads from nodes: held cuts, leases, the description, and a node without a quorum."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ SHORT = History(revisions=1000)
 THREE_REPLICAS = Placement(replicas=3)
 KEYS = [f"{letter}{number:02}".encode() for letter in "az" for number in range(50)]
 COMPACTS_WITHIN_S = NEW_LEADER_GRACE_S + 2 * CHECK_INTERVAL_S
-"""The time after which even a new leader has compacted what it may."""
+"""The time after which even a new leader has compacted all eligible revisions."""
 
 
 def leader(cluster: Cluster, number: int) -> Group:
@@ -259,7 +259,7 @@ def test_the_time_of_the_last_backup_is_the_same_on_all_nodes_and_survives_a_res
     run(scenario)
 
 
-def test_a_restarted_node_without_a_quorum_returns_what_it_has(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_restarted_node_without_a_quorum_returns_its_local_data(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backups, "PAGE_ROWS", 30)
 
     async def scenario(cluster: Cluster) -> None:

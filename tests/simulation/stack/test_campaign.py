@@ -1,4 +1,4 @@
-"""A campaign of complete clusters breaks no invariant, is repeatable, and meets every kind of fault and event."""
+"""A campaign of complete clusters breaks no invariant, is repeatable, and covers every kind of fault and event."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ EVENTS = (
 
 @cache
 def summary(first: int) -> Summary:
-    """Run one part of the campaign. Parts keep each test far below the time limit, also on a slow machine."""
+    """Run one part of the campaign. Parts keep each test far below the time limit, even on a slow machine."""
     return campaign(SUBJECT, Size(FIRST_SEEDS.step, Unit.SEEDS), first=first, processes=1)
 
 
@@ -38,5 +38,5 @@ def test_no_invariant_breaks_and_a_run_is_the_same_with_another_string_hash(firs
 
 
 @pytest.mark.parametrize("name", [*sorted(StackTier.faults), *EVENTS])
-def test_everything_that_can_happen_happens(name: str) -> None:
+def test_every_fault_and_event_occurs(name: str) -> None:
     assert any(summary(first).counts[name] for first in FIRST_SEEDS)

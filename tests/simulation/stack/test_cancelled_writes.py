@@ -1,4 +1,4 @@
-"""A write that was given up and turns up late does not overwrite a later one."""
+"""A cancelled write that arrives late does not overwrite a later write."""
 
 from __future__ import annotations
 
@@ -14,41 +14,41 @@ pytestmark = pytest.mark.simulation
 
 
 class Delays:
-    """Puts of the value "late" are on their way until they `arrive`, whatever becomes of their callers."""
+    """Holds back puts of the value "late" until `arrive` is called, even if their callers are cancelled."""
 
     def __init__(self, monkeypatch):
-        self.under_way, self._call = [], Caller.call
+        self.in_flight, self._call = [], Caller.call
 
         async def call(caller, command, key, **options):
             if Command.FromString(command).put.value == b"late":
-                self.under_way.append(lambda: self._call(caller, command, key, **options))
+                self.in_flight.append(lambda: self._call(caller, command, key, **options))
                 await asyncio.Event().wait()
             return await self._call(caller, command, key, **options)
 
         monkeypatch.setattr(Caller, "call", call)
 
     async def put(self, cluster, client, key):
-        before, putting = len(self.under_way), client.process.start(client.put(key, "late", prev=True))
-        await cluster.until(lambda: len(self.under_way) > before, 1.0)
-        return putting
+        before, put_task = len(self.in_flight), client.process.start(client.put(key, "late", prev=True))
+        await cluster.until(lambda: len(self.in_flight) > before, 1.0)
+        return put_task
 
     async def arrive(self):
-        await asyncio.gather(*(send() for send in self.under_way), return_exceptions=True)
+        await asyncio.gather(*(send() for send in self.in_flight), return_exceptions=True)
 
 
 @pytest.mark.parametrize("is_cancelled_first", [True, False])
-def test_also_where_its_key_was_split_off_meanwhile(monkeypatch, is_cancelled_first: bool) -> None:
+def test_a_late_write_is_ignored_if_its_key_was_split_off(monkeypatch, is_cancelled_first: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
         client, delays = cluster.client(), Delays(monkeypatch)
-        putting = await delays.put(cluster, client, "z")
+        put_task = await delays.put(cluster, client, "z")
         if is_cancelled_first:
-            putting.cancel()
+            put_task.cancel()
         await client.split("m")
-        await client.get("y")  # by which the client hears of the split
+        await client.get("y")  # The client learns of the split from this read.
         await cluster.until(lambda: client._caller.router.is_sharded, 2.0)
         await client.put("y", "in a session of the new shard")
-        putting.cancel()
-        await cluster.until(putting.done, 1.0)
+        put_task.cancel()
+        await cluster.until(put_task.done, 1.0)
         await client.put("z", "later")
         await delays.arrive()
         assert (await client.get("z")).value == b"later"
@@ -56,12 +56,12 @@ def test_also_where_its_key_was_split_off_meanwhile(monkeypatch, is_cancelled_fi
     run(scenario)
 
 
-def test_also_where_an_earlier_write_is_still_under_way_for_which_other_keys_do_not_wait(monkeypatch) -> None:
+def test_a_late_write_is_ignored_behind_an_earlier_write_that_does_not_block_other_keys(monkeypatch) -> None:
     async def scenario(cluster: Cluster) -> None:
         client, delays = cluster.client(), Delays(monkeypatch)
-        earlier, putting = [await delays.put(cluster, client, key) for key in "yz"]
-        putting.cancel()
-        await cluster.until(putting.done, 1.0)
+        earlier, put_task = [await delays.put(cluster, client, key) for key in "yz"]
+        put_task.cancel()
+        await cluster.until(put_task.done, 1.0)
         await client.put("x", "another key")
         later = [client.process.start(client.put(key, "later")) for key in "wz"]  # in one batch
         await cluster.sleep(0.5)
@@ -73,16 +73,16 @@ def test_also_where_an_earlier_write_is_still_under_way_for_which_other_keys_do_
     run(scenario)
 
 
-def test_also_where_writes_of_the_key_were_given_up_before_a_split_and_after_it(monkeypatch) -> None:
+def test_late_writes_are_ignored_if_they_were_cancelled_before_and_after_a_split(monkeypatch) -> None:
     async def scenario(cluster: Cluster) -> None:
         client, delays = cluster.client(), Delays(monkeypatch)
         first = await delays.put(cluster, client, "z")
         await client.split("m")
         await client.get("y")
         await cluster.until(lambda: client._caller.router.is_sharded, 2.0)
-        for putting in (first, await delays.put(cluster, client, "z")):
-            putting.cancel()
-            await cluster.until(putting.done, 1.0)
+        for put_task in (first, await delays.put(cluster, client, "z")):
+            put_task.cancel()
+            await cluster.until(put_task.done, 1.0)
         await client.put("z", "later")
         await delays.arrive()
         assert (await client.get("z")).value == b"later"

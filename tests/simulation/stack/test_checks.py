@@ -171,43 +171,43 @@ def test_a_cluster_below_the_feature_level_rejects_a_check_and_runs_none():
 @pytest.mark.parametrize("corruption", CORRUPTIONS)
 def test_the_periodic_comparison_finds_and_repairs_a_row_without_failing_a_write(corruption, is_leader):
     async def scenario(cluster: Cluster) -> None:
-        odd = cluster.must_lead if is_leader else cluster.followers[0]
+        diverged = cluster.must_lead if is_leader else cluster.followers[0]
         key, change = CORRUPTIONS[corruption]
-        correct, promised = odd.up.group.machine.get(key), odd.up.group.replica.ballot
-        tamper(cluster, odd, key, change)
+        correct, promised = diverged.up.group.machine.get(key), diverged.up.group.replica.ballot
+        tamper(cluster, diverged, key, change)
         writes = start_writes(cluster, pause_s=0.2)
-        await until_repaired(cluster, odd)
-        assert odd.up.replicas.hosted[1].store.get(key) == correct
-        assert repairs(cluster) == {odd.name: 1} and cluster.must_lead is not odd
-        assert odd.up.group.replica.ballot >= promised and not writes.done()
+        await until_repaired(cluster, diverged)
+        assert diverged.up.replicas.hosted[1].store.get(key) == correct
+        assert repairs(cluster) == {diverged.name: 1} and cluster.must_lead is not diverged
+        assert diverged.up.group.replica.ballot >= promised and not writes.done()
         writes.cancel()
 
     run(scenario, Check(interval_ms=2000))
 
 
-def test_a_check_names_the_replica_and_the_range_also_in_the_system_group():
+def test_a_check_names_the_replica_and_the_range_even_in_the_system_group():
     async def scenario(cluster: Cluster) -> None:
-        odd = cluster.followers[0]
+        diverged = cluster.followers[0]
         await flushed(cluster, 0)
-        tamper(cluster, odd, *CORRUPTIONS["added"], group=0)
-        corrupt(cluster, odd)
+        tamper(cluster, diverged, *CORRUPTIONS["added"], group=0)
+        corrupt(cluster, diverged)
         system, shard = await check_shards(cluster.client())
-        assert findings(system) == findings(shard) == {odd.name: "DIVERGED"}
-        assert (shard.ranges, shard.keys) == ({odd.name: (KEYS[20], KEYS[30])}, len(KEYS))
-        await until_repaired(cluster, odd, 0)
-        await until_repaired(cluster, odd, 1)
+        assert findings(system) == findings(shard) == {diverged.name: "DIVERGED"}
+        assert (shard.ranges, shard.keys) == ({diverged.name: (KEYS[20], KEYS[30])}, len(KEYS))
+        await until_repaired(cluster, diverged, 0)
+        await until_repaired(cluster, diverged, 1)
 
     run(scenario)
 
 
 def test_a_leader_whose_digest_is_outvoted_hands_over_and_is_repaired():
     async def scenario(cluster: Cluster) -> None:
-        odd = cluster.must_lead
+        diverged = cluster.must_lead
         cluster.watch.expects_divergence, cluster.watch._check_state = True, lambda group, machine: None
-        odd.up.group.machine._digest = b"!" * 16
-        await until_repaired(cluster, odd)
+        diverged.up.group.machine._digest = b"!" * 16
+        await until_repaired(cluster, diverged)
         await cluster.until_level()
-        assert cluster.must_lead is not odd
+        assert cluster.must_lead is not diverged
 
     run(scenario)
 
@@ -231,11 +231,11 @@ def test_two_different_corruptions_only_alert(second_key, finding):
 
 def test_a_repair_first_looks_for_other_corruptions_that_it_would_copy():
     async def scenario(cluster: Cluster) -> None:
-        leader, odd = cluster.must_lead, cluster.followers[0]
-        corrupt(cluster, odd, KEYS[5])
+        leader, diverged = cluster.must_lead, cluster.followers[0]
+        corrupt(cluster, diverged, KEYS[5])
         corrupt(cluster, leader, KEYS[35])
-        state(odd).rows.hints[odd.name] = b"", KEYS[10]
-        await cluster.until(lambda: state(odd).outvoted == {odd.name, leader.name}, 5.0)
+        state(diverged).rows.hints[diverged.name] = b"", KEYS[10]
+        await cluster.until(lambda: state(diverged).outvoted == {diverged.name, leader.name}, 5.0)
         await cluster.sleep(4 * RECHECK_S)
 
     assert not run(scenario).counts["snapshot installed"]
@@ -243,47 +243,47 @@ def test_a_repair_first_looks_for_other_corruptions_that_it_would_copy():
 
 def test_a_repair_waits_for_a_voter_that_is_down():
     async def scenario(cluster: Cluster) -> None:
-        odd, down = cluster.followers
-        corrupt(cluster, odd)
-        await check_shards(cluster.client_through(odd), 1)
+        diverged, down = cluster.followers
+        corrupt(cluster, diverged)
+        await check_shards(cluster.client_through(diverged), 1)
         down.kill()
         await cluster.sleep(8.0)
-        assert state(odd).is_outvoted and not odd.up.group.lost and not repairs(cluster)
+        assert state(diverged).is_outvoted and not diverged.up.group.lost and not repairs(cluster)
         down.start()
         await cluster.until_serves(down)
-        await cluster.until(lambda: state(odd).repairs == 1, 60.0)
+        await cluster.until(lambda: state(diverged).repairs == 1, 60.0)
 
     run(scenario)
 
 
 def test_a_replica_is_repaired_at_most_once_a_day_even_if_it_restarts(monkeypatch):
     async def scenario(cluster: Cluster) -> None:
-        odd = cluster.followers[0]
-        corrupt(cluster, odd)
+        diverged = cluster.followers[0]
+        corrupt(cluster, diverged)
         await check(cluster)
-        await until_repaired(cluster, odd)
-        await restart(cluster, odd)
+        await until_repaired(cluster, diverged)
+        await restart(cluster, diverged)
         await flushed(cluster)
-        corrupt(cluster, odd)
+        corrupt(cluster, diverged)
         await check(cluster)
         await cluster.sleep(4 * RECHECK_S)
-        replica = (await check(cluster)).replicas[odd.name]
+        replica = (await check(cluster)).replicas[diverged.name]
         assert (replica.finding, replica.repair) == (ComparedReplica.DIVERGED, ComparedReplica.TOO_SOON)
         monkeypatch.setattr(repair, "REPAIR_INTERVAL_MS", 1000)
-        await until_repaired(cluster, odd)
+        await until_repaired(cluster, diverged)
 
     run(scenario)
 
 
 def test_without_repair_a_finding_survives_restarts_until_the_row_is_written_again():
     async def scenario(cluster: Cluster) -> None:
-        odd = cluster.followers[0]
-        corrupt(cluster, odd)
+        diverged = cluster.followers[0]
+        corrupt(cluster, diverged)
         await cluster.sleep(2.0)
-        assert (await check(cluster)).replicas[odd.name].repair == ComparedReplica.TURNED_OFF
+        assert (await check(cluster)).replicas[diverged.name].repair == ComparedReplica.TURNED_OFF
         await cluster.sleep(4 * RECHECK_S)
         await restart(cluster, *cluster.nodes)
-        assert [state(host).outvoted for host in cluster.nodes] == [{odd.name}] * 3
+        assert [state(host).outvoted for host in cluster.nodes] == [{diverged.name}] * 3
         await cluster.client().put(KEYS[25], b"new")
         await cluster.until(lambda: not any(state(host).all_mismatches for host in cluster.nodes), 10.0)
 
@@ -292,14 +292,14 @@ def test_without_repair_a_finding_survives_restarts_until_the_row_is_written_aga
 
 def test_a_replica_that_has_diverged_neither_leads_nor_sends_a_snapshot_for_a_move():
     async def scenario(cluster: Cluster) -> None:
-        client, odd = cluster.client(), cluster.must_lead
+        client, diverged = cluster.client(), cluster.must_lead
         (spare,) = set(cluster.nodes) - set(cluster.voters(1))
-        corrupt(cluster, odd)
+        corrupt(cluster, diverged)
         await check(cluster)
-        await cluster.until(lambda: cluster.leader not in (None, odd), 5.0)
-        source, asked = odd.up.replicas.hosted[1].source, cluster.must_lead.up.group.replica
-        source.offer(asked.id, asked.ballot)
-        await client.move_replica(1, odd.name, spare.name)
+        await cluster.until(lambda: cluster.leader not in (None, diverged), 5.0)
+        source, leader_replica = diverged.up.replicas.hosted[1].source, cluster.must_lead.up.group.replica
+        source.offer(leader_replica.id, leader_replica.ballot)
+        await client.move_replica(1, diverged.name, spare.name)
         assert source.taken == 0
         assert spare.up.group.machine.get(KEYS[25]).value == b"value"
 
@@ -314,24 +314,24 @@ def test_an_outvoted_replica_serves_no_reads_but_its_rows_can_be_saved(tmp_path,
         return {kv.value for stale in (False, True) async for kv in client.range(serializable=stale)}
 
     async def scenario(cluster: Cluster) -> None:
-        odd = cluster.must_lead if is_leader else cluster.followers[0]
-        corrupt(cluster, odd)
-        assert await values_through(cluster, odd) == {b"value", b"wrong"}
+        diverged = cluster.must_lead if is_leader else cluster.followers[0]
+        corrupt(cluster, diverged)
+        assert await values_through(cluster, diverged) == {b"value", b"wrong"}
         await check(cluster)
-        await cluster.until(lambda: state(odd).is_outvoted and cluster.leader not in (None, odd), 5.0)
-        assert await values_through(cluster, odd) == {b"value"}
+        await cluster.until(lambda: state(diverged).is_outvoted and cluster.leader not in (None, diverged), 5.0)
+        assert await values_through(cluster, diverged) == {b"value"}
 
         written = await cluster.client().put(KEYS[0], b"value")
-        watch = cluster.client_through(odd).watch(prefix="key", after=written.revision - 1)
+        watch = cluster.client_through(diverged).watch(prefix="key", after=written.revision - 1)
         assert (await anext(aiter(watch))).revision == written.revision
-        await create_stale_backup(cluster.client(), [odd.address], tmp_path / "odd.db", run_blocking=directly)
+        await create_stale_backup(cluster.client(), [diverged.address], tmp_path / "odd.db", run_blocking=directly)
         assert values_of_cuts(tmp_path / "odd.db")[0][KEYS[25]] == b"wrong"
 
-        await cluster.until(lambda: "mismatches" in odd.up.node.surroundings.storage.checks(), 5.0)
-        await restart(cluster, odd)
-        assert await values_through(cluster, odd) == {b"value"}
+        await cluster.until(lambda: "mismatches" in diverged.up.node.surroundings.storage.checks(), 5.0)
+        await restart(cluster, diverged)
+        assert await values_through(cluster, diverged) == {b"value"}
         await cluster.client().put(KEYS[25], b"value")
-        await cluster.until(lambda: not odd.up.group.is_outvoted, 10.0)
+        await cluster.until(lambda: not diverged.up.group.is_outvoted, 10.0)
 
     run(scenario, ALERT_ONLY)
 
@@ -361,9 +361,9 @@ def test_a_copy_of_a_replica_that_has_diverged_does_not_become_a_voter(monkeypat
     monkeypatch.setattr(checker, "RECHECK_INTERVAL_S", 5.0)
 
     async def scenario(cluster: Cluster) -> None:
-        client, (odd, sound) = cluster.client(), cluster.followers
+        client, (diverged, sound) = cluster.client(), cluster.followers
         (learner,) = set(cluster.nodes) - set(cluster.voters(1))
-        corrupt(cluster, odd)
+        corrupt(cluster, diverged)
         await check_shards(cluster.client_through(cluster.must_lead), 1)
         await cluster.sleep(2.0)
         await client.move_replica(1, sound.name, learner.name, wait=False)
@@ -418,7 +418,7 @@ def test_the_periodic_comparison_keeps_its_rate_position_and_time_across_leader_
         corrupt(cluster, first, KEYS[5])
         await cluster.client().transfer_leader(1, second.name)
         await cluster.until(lambda: all(state(host).rows.compared_at_ms for host in cluster.nodes), 15.0)
-        assert not state(second).all_mismatches, "the new leader has not started again"
+        assert not state(second).all_mismatches, "the new leader must continue the comparison instead of restarting it"
         compared_at_ms = state(second).rows.compared_at_ms
         await cluster.sleep(1.5)
         await restart(cluster, *cluster.nodes)

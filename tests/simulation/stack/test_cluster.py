@@ -1,4 +1,4 @@
-"""Whole nodes together, in one thread on virtual time: what a client sees while nothing is wrong."""
+"""The behavior that a client sees from complete simulated nodes, mostly without faults."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ostraka_server.config import Store
 from ostraka_server.gateway.routing import FIRST_LAYOUT, LAYOUT_KEY, SYSTEM_GROUP, Layout, allot
 from tests.simulation.stack.callers import Load
 from tests.simulation.stack.cluster import LIMITS, ROUGH, Cluster, run
-from tests.simulation.stack.elsewhere import digest_elsewhere
+from tests.simulation.stack.elsewhere import digest_in_subprocess
 from tests.simulation.trace import Trace
 
 pytestmark = pytest.mark.simulation
@@ -46,12 +46,12 @@ def test_a_range_of_many_pages_is_read_to_its_end() -> None:
 
 
 @pytest.mark.parametrize("node", [0, 1, 2])
-def test_any_node_answers_everything(node: int) -> None:
+def test_every_node_serves_every_request(node: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         gateway = cluster.nodes[node]
         apart = [other for other in cluster.nodes if other is not gateway]
         async with cluster.client(gateway.address) as client:
-            # The client reaches no other node, so that this one has to pass everything on.
+            # The client reaches no other node, so this node must forward every request.
             cluster.wires.isolate([client.number], [other.number for other in apart], 100.0)
             await client.put("k", "v")
             found = await client.get("k")
@@ -62,16 +62,16 @@ def test_any_node_answers_everything(node: int) -> None:
     run(scenario)
 
 
-def test_a_unary_call_means_the_same_as_a_framed_one() -> None:
+def test_a_unary_call_is_equivalent_to_a_call_on_a_stream() -> None:
     async def scenario(cluster: Cluster) -> None:
         async with cluster.client() as client:
             for node in cluster.nodes:
                 put = PutRequest(key=b"k", value=node.name.encode())
-                answer = await client.wire.unary(node.address, "/ostraka.v1.KV/Put", put.SerializeToString(), 2.0)
-                assert PutResponse.FromString(answer).header.shard == 1
+                response = await client.wire.unary(node.address, "/ostraka.v1.KV/Put", put.SerializeToString(), 2.0)
+                assert PutResponse.FromString(response).header.shard == 1
                 get = GetRequest(key=b"k").SerializeToString()
-                answer = await client.wire.unary(node.address, "/ostraka.v1.KV/Get", get, 2.0)
-                assert GetResponse.FromString(answer).kv.value == node.name.encode()
+                response = await client.wire.unary(node.address, "/ostraka.v1.KV/Get", get, 2.0)
+                assert GetResponse.FromString(response).kv.value == node.name.encode()
 
     run(scenario)
 
@@ -92,7 +92,7 @@ def test_serializable_reads_need_no_majority() -> None:
     run(scenario)
 
 
-def test_what_is_wrong_is_refused_with_its_reason() -> None:
+def test_invalid_requests_are_rejected_with_the_reason() -> None:
     async def scenario(cluster: Cluster) -> None:
         async with cluster.client() as client:
             with pytest.raises(InvalidRequest, match="key is empty"):
@@ -111,7 +111,7 @@ def test_the_layout_is_published_where_clients_cannot_reach_it() -> None:
             row = system.machine.get(LAYOUT_KEY)
             assert row is not None
             assert Layout.decode(row.value) == allot(FIRST_LAYOUT, FIRST_LAYOUT)
-            assert row.version <= 2, "once as all releases know it, once with the next shard's number"
+            assert row.version <= 2, "written once in the format of all releases, and once with the next shard's number"
         async with cluster.client() as client:
             assert [kv async for kv in client.range()] == []
 
@@ -131,7 +131,7 @@ def test_load_over_a_rough_network_is_linearizable() -> None:
 
 
 @pytest.mark.long
-def test_five_nodes_agree_as_three_do() -> None:
+def test_five_nodes_stay_linearizable_when_two_are_lost() -> None:
     async def scenario(cluster: Cluster) -> None:
         load = Load(cluster)
         async with load:
@@ -145,7 +145,7 @@ def test_five_nodes_agree_as_three_do() -> None:
     run(scenario, size=5)
 
 
-def test_a_lone_node_is_a_cluster() -> None:
+def test_a_single_node_keeps_its_data_through_a_power_loss() -> None:
     async def scenario(cluster: Cluster) -> None:
         async with cluster.client() as client:
             await client.put("k", "v")
@@ -159,7 +159,7 @@ def test_a_lone_node_is_a_cluster() -> None:
 
 
 @pytest.mark.long
-def test_a_slow_store_slows_the_leader_down_and_nothing_grows() -> None:
+def test_a_slow_store_applies_backpressure_and_backlogs_stay_bounded() -> None:
     unflushed_max = 20
 
     async def scenario(cluster: Cluster) -> None:
@@ -168,7 +168,7 @@ def test_a_slow_store_slows_the_leader_down_and_nothing_grows() -> None:
         largest = 0
         async with load:
             await cluster.sleep(1.0)
-            swift = len(load.writes)
+            fast = len(load.writes)
             for node in cluster.nodes:
                 node.disk.slowness["store"] = 2000.0  # a flush takes a second
             for _ in range(60):
@@ -176,26 +176,26 @@ def test_a_slow_store_slows_the_leader_down_and_nothing_grows() -> None:
                 group = leader.up.group
                 largest = max(largest, group.replica.decided_through - group.machine.applied_slot)
                 assert group.machine.unflushed_entries <= unflushed_max
-            slow = (len(load.writes) - swift) / 3
-            assert cluster.leader is leader, "it slows down, it is not deposed"
-            assert 0 < slow < swift / 2
+            slow = (len(load.writes) - fast) / 3
+            assert cluster.leader is leader, "the leader slows down, but must not be deposed"
+            assert 0 < slow < fast / 2
             assert largest <= leader.config.paxos.window_entries
             for node in cluster.nodes:
                 node.disk.slowness.clear()
             before = len(load.writes)
-            await cluster.until(lambda: len(load.writes) - before > swift / 2, 10.0)
+            await cluster.until(lambda: len(load.writes) - before > fast / 2, 10.0)
         await load.check()
 
     run(scenario, store=Store(flush_interval_ms=100, unflushed_entries_max=unflushed_max))
 
 
-def test_more_calls_than_a_node_takes_are_told_to_come_back() -> None:
+def test_calls_beyond_the_in_flight_limit_are_rejected_as_overloaded() -> None:
     async def scenario(cluster: Cluster) -> None:
         leader = cluster.must_lead
         async with cluster.client(leader.address) as client:
             await client.put("first", "v")
             leader.disk.slowness["log"] = 1000.0
-            outcomes = await asyncio.gather(  # each by itself, since it has an option
+            outcomes = await asyncio.gather(  # The option prevents batching.
                 *(client.put(f"{i}", "v", prev=True, timeout=0.2) for i in range(50)), return_exceptions=True
             )
             assert any(isinstance(outcome, Overloaded) for outcome in outcomes)
@@ -207,7 +207,7 @@ def test_more_calls_than_a_node_takes_are_told_to_come_back() -> None:
 
 
 async def eventful(cluster: Cluster) -> None:
-    """A bit of everything."""
+    """Run a load over a lossy network while the leader loses power and restarts."""
     cluster.wires.frames.conditions = ROUGH
     load = Load(cluster)
     async with load:
@@ -220,20 +220,20 @@ async def eventful(cluster: Cluster) -> None:
 
 
 def digest(seed: int) -> str:
-    """The event hash of an eventful run."""
+    """Return the event hash of a run of `eventful`."""
     trace: Trace = run(eventful, seed=seed)
     return trace.digest
 
 
-def test_equal_seeds_are_equal_runs_and_others_are_not() -> None:
+def test_only_equal_seeds_produce_equal_runs() -> None:
     first = digest(1)
     assert digest(1) == first
     assert digest(2) != first
 
 
 @pytest.mark.long
-def test_the_hash_of_strings_decides_nothing() -> None:
-    assert digest_elsewhere(__name__, 1, "4711") == digest(1)
+def test_a_run_does_not_depend_on_the_string_hash_seed() -> None:
+    assert digest_in_subprocess(__name__, 1, "4711") == digest(1)
 
 
 def test_a_timer_that_is_cancelled_while_it_waits_for_a_busy_process_is_not_called() -> None:
@@ -248,7 +248,7 @@ def test_a_timer_that_is_cancelled_while_it_waits_for_a_busy_process_is_not_call
     run(scenario)
 
 
-def test_a_write_whose_answer_was_lost_and_whose_session_was_evicted_then_is_in_doubt(monkeypatch) -> None:
+def test_a_write_has_an_unknown_outcome_if_its_response_is_lost_and_its_session_is_evicted(monkeypatch) -> None:
     monkeypatch.setattr("ostraka_server.machine.sessions.SESSIONS_MAX", 2)
 
     async def scenario(cluster: Cluster) -> None:
@@ -256,14 +256,14 @@ def test_a_write_whose_answer_was_lost_and_whose_session_was_evicted_then_is_in_
         await client.put("a", "")
         call = client._caller.call
 
-        async def lose_the_answer(*arguments, **options):
+        async def lose_the_response(*arguments, **options):
             client._caller.call = call
             await call(*arguments, **options)
             for _ in range(2):
                 await cluster.client().put("b", "")
             raise OutcomeUnknown("the connection broke")
 
-        client._caller.call = lose_the_answer
+        client._caller.call = lose_the_response
         with pytest.raises(OutcomeUnknown, match="evicted"):
             await client.put("z", "done")
         assert (await client.get("z")).value == b"done"

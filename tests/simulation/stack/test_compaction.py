@@ -1,4 +1,4 @@
-"""Whoever leads gives up history by itself, and so does the next one; all replicas agree on how much."""
+"""Each successive leader compacts the history automatically, and all replicas agree on the compacted revision."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from tests.simulation.stack.cluster import Cluster, run
 pytestmark = [pytest.mark.simulation, pytest.mark.long]
 
 SHORT = History(age_ms=10_000, revisions=200)
-"""Leaders compact in the course of a run."""
+"""A history that is short enough for leaders to compact during a run."""
 
 
 def compacted(cluster: Cluster) -> set[int]:
     return {group.machine.compact_revision for group in cluster.groups(FIRST_GROUP)}
 
 
-def test_leaders_compact_one_after_the_other() -> None:
+def test_successive_leaders_compact_automatically() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
         for within_s in (3 * CHECK_INTERVAL_S, 3 * CHECK_INTERVAL_S + NEW_LEADER_GRACE_S):

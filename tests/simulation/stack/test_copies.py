@@ -1,4 +1,4 @@
-"""A copy of a replica is no witness, rows are compared before a voter is removed, and discarded rows are kept."""
+"""A copied replica is not a witness, rows are compared before a voter is removed, and discarded rows are kept."""
 
 from __future__ import annotations
 
@@ -105,8 +105,8 @@ def test_a_wrong_leader_is_repaired_before_a_correct_voter_leaves(change, kept, 
         monkeypatch.setattr(replicas.HostedGroup, "is_unconfirmed", False)
 
     async def scenario(cluster: Cluster) -> None:
-        client, odd, leaving = cluster.client(), cluster.must_lead, cluster.followers[0]
-        corrupt(cluster, odd)
+        client, diverged, leaving = cluster.client(), cluster.must_lead, cluster.followers[0]
+        corrupt(cluster, diverged)
         if change == "replace":
             await client.replace_node(leaving.name, cluster.join().name, wait_timeout=20.0)
         elif change == "remove":
@@ -115,7 +115,7 @@ def test_a_wrong_leader_is_repaired_before_a_correct_voter_leaves(change, kept, 
             await client.move_replica(1, leaving.name, outsiders(cluster, 1)[0].name, wait_timeout=20.0)
         await cluster.until(lambda: values(cluster) == [RIGHT] * 3, 15.0)
         await cluster.until(lambda: not any(map(is_copy, cluster.voters(1))), 5.0)
-        assert f"{odd.name}, group 1" in kept and f"{leaving.name}, group 1" not in kept
+        assert f"{diverged.name}, group 1" in kept and f"{leaving.name}, group 1" not in kept
 
     run(scenario, size=3 if change == "replace" else 4)
 
@@ -146,69 +146,69 @@ def test_a_voter_that_returns_no_hash_is_removed_after_a_bounded_wait(monkeypatc
     assert "removing a voter whose rows cannot be compared" in caplog.messages
 
 
-def test_a_dead_node_is_repaired_although_the_survivors_differ_and_its_successor_outvotes_nobody():
+def test_a_dead_node_is_repaired_although_the_survivors_differ_and_its_successor_outvotes_neither():
     async def scenario(cluster: Cluster) -> None:
-        odd, (dead, sound), (new,) = cluster.must_lead, cluster.followers, outsiders(cluster, 1)
-        corrupt(cluster, odd)
+        diverged, (dead, intact), (new,) = cluster.must_lead, cluster.followers, outsiders(cluster, 1)
+        corrupt(cluster, diverged)
         dead.kill()
         await cluster.until(lambda: new in cluster.voters(1), 6.0)
-        await cluster.until(lambda: sound.name in state(sound).disputed, 5.0)
+        await cluster.until(lambda: intact.name in state(intact).disputed, 5.0)
         new.kill()
         new.start()
         await cluster.until_serves(new)
         await cluster.sleep(3.0)
-        assert findings(await check(cluster)) == dict.fromkeys([odd.name, sound.name, new.name], "NO_MAJORITY")
-        assert (value(odd), value(new), value(sound)) == (WRONG, WRONG, RIGHT)
+        assert findings(await check(cluster)) == dict.fromkeys([diverged.name, intact.name, new.name], "NO_MAJORITY")
+        assert (value(diverged), value(new), value(intact)) == (WRONG, WRONG, RIGHT)
 
     run(scenario, size=4)
 
 
-def test_the_state_digest_of_a_copy_outvotes_nobody(monkeypatch):
+def test_the_state_digest_of_a_copy_outvotes_no_replica(monkeypatch):
     monkeypatch.setattr(reporter, "COMPARE_INTERVAL_S", 1.0)
     monkeypatch.setattr(divergence, "MAJORITY_WAIT_S", 0.5)
 
     async def scenario(cluster: Cluster) -> None:
-        odd, (dead, sound), (new,) = cluster.must_lead, cluster.followers, outsiders(cluster, 1)
+        diverged, (dead, intact), (new,) = cluster.must_lead, cluster.followers, outsiders(cluster, 1)
         dead.kill()
-        corrupt(cluster, odd)
+        corrupt(cluster, diverged)
         watch = cluster.watch  # It must record the applied slots, but not compare their digests.
         watch._check_state = lambda group, machine: watch.groups[group.id].states.setdefault(machine.applied_slot, b"")
-        odd.up.group.machine._digest = b"!" * 16
+        diverged.up.group.machine._digest = b"!" * 16
         await cluster.client().put("other", "value")
         await cluster.until(lambda: new in cluster.voters(1), 10.0)
         await cluster.sleep(4.0)
-        assert new.up.group.machine.digest == odd.up.group.machine.digest != sound.up.group.machine.digest
-        assert not state(sound).mismatches[sound.name].is_outvoted
+        assert new.up.group.machine.digest == diverged.up.group.machine.digest != intact.up.group.machine.digest
+        assert not state(intact).mismatches[intact.name].is_outvoted
 
     run(scenario, size=4)
 
 
 def test_a_dead_node_is_repaired_although_its_successor_had_copied_an_outvoted_replica(monkeypatch):
     async def scenario(cluster: Cluster) -> None:
-        odd, (dead, sound), (new,) = cluster.must_lead, cluster.followers, outsiders(cluster, 1)
-        corrupt(cluster, odd)
+        diverged, (dead, intact), (new,) = cluster.must_lead, cluster.followers, outsiders(cluster, 1)
+        corrupt(cluster, diverged)
         with monkeypatch.context() as patch:
             patch.setattr(checker.Repairer, "_may_rebuild", lambda *_: False)
             await cluster.client().move_replica(1, dead.name, new.name, wait=False)
-            await cluster.until(lambda: state(sound).outvoted == {odd.name, new.name}, 10.0)
+            await cluster.until(lambda: state(intact).outvoted == {diverged.name, new.name}, 10.0)
             dead.kill()
         await cluster.until(lambda: new in cluster.voters(1), 6.0)
         await cluster.sleep(3.0)
-        assert value(sound) == RIGHT and not state(sound).is_outvoted
+        assert value(intact) == RIGHT and not state(intact).is_outvoted
 
     run(scenario, size=4)
 
 
 def test_the_last_correct_replica_is_neither_overwritten_nor_removed_while_it_runs(kept):
     async def scenario(cluster: Cluster) -> None:
-        odd, (emptied, sound), (spare,) = cluster.must_lead, cluster.followers, outsiders(cluster, 1)
-        corrupt(cluster, odd)
+        diverged, (emptied, intact), (spare,) = cluster.must_lead, cluster.followers, outsiders(cluster, 1)
+        corrupt(cluster, diverged)
         await empty(cluster, emptied)
-        await cluster.client().remove_nodes([sound.name], wait=False)
-        await cluster.until(lambda: f"node {sound.name} may have the only correct rows" in waits_for(odd), 10.0)
+        await cluster.client().remove_nodes([intact.name], wait=False)
+        await cluster.until(lambda: f"node {intact.name} may have the only correct rows" in waits_for(diverged), 10.0)
         await cluster.sleep(5.0)
-        assert (value(emptied), value(sound), sound in cluster.voters(1)) == (WRONG, RIGHT, True)
-        await sound.stop()
+        assert (value(emptied), value(intact), intact in cluster.voters(1)) == (WRONG, RIGHT, True)
+        await intact.stop()
         await cluster.until(lambda: spare in cluster.voters(1), 15.0)
 
     run(scenario, size=4)
@@ -217,9 +217,9 @@ def test_the_last_correct_replica_is_neither_overwritten_nor_removed_while_it_ru
 
 def test_a_lagging_replica_keeps_its_rows_if_it_is_the_last_witness_besides_its_source(kept):
     async def scenario(cluster: Cluster) -> None:
-        odd, (emptied, lagging) = cluster.must_lead, cluster.followers
-        slot = odd.up.group.machine.applied_slot
-        corrupt(cluster, odd)
+        diverged, (emptied, lagging) = cluster.must_lead, cluster.followers
+        slot = diverged.up.group.machine.applied_slot
+        corrupt(cluster, diverged)
         await lagging.stop()
         await cluster.write_until_truncated(cluster.client(), "other", "value", beyond=slot + 2)
         await empty(cluster, emptied)
@@ -232,39 +232,39 @@ def test_a_lagging_replica_keeps_its_rows_if_it_is_the_last_witness_besides_its_
     run(scenario)
 
 
-def test_a_confirmed_copy_is_a_witness_and_a_sound_store_is_not_kept(kept):
+def test_a_confirmed_copy_is_a_witness_and_an_intact_store_is_not_kept(kept):
     async def scenario(cluster: Cluster) -> None:
-        emptied, odd = cluster.followers
+        emptied, diverged = cluster.followers
         await empty(cluster, emptied)
         await cluster.until(lambda: not is_copy(emptied), 3.0)
         await flushed(cluster)
-        corrupt(cluster, odd)
-        assert findings(await check(cluster)) == {odd.name: "DIVERGED"}
-        await cluster.until(lambda: value(odd) == RIGHT, 10.0)
-        assert kept == [f"{odd.name}, group 1"]
+        corrupt(cluster, diverged)
+        assert findings(await check(cluster)) == {diverged.name: "DIVERGED"}
+        await cluster.until(lambda: value(diverged) == RIGHT, 10.0)
+        assert kept == [f"{diverged.name}, group 1"]
 
     run(scenario)
 
 
 def test_a_child_shard_inherits_the_mark_of_a_copy_and_the_findings_of_its_parent():
     async def scenario(cluster: Cluster) -> None:
-        odd, (emptied, sound) = cluster.must_lead, cluster.followers
-        corrupt(cluster, odd)
+        diverged, (emptied, intact) = cluster.must_lead, cluster.followers
+        corrupt(cluster, diverged)
         await empty(cluster, emptied)
-        await cluster.until(lambda: state(sound).disputed, 5.0)
+        await cluster.until(lambda: state(intact).disputed, 5.0)
         child = (await cluster.client().split(KEYS[10])).shard
-        await cluster.until(lambda: value(sound, child) and state(sound, child).disputed, 5.0)
+        await cluster.until(lambda: value(intact, child) and state(intact, child).disputed, 5.0)
         await cluster.until(lambda: not is_copy(emptied), 30.0)
-        assert [is_copy(host, child) for host in (odd, emptied, sound)] == [False, True, False]
-        assert value(sound, child) == RIGHT
+        assert [is_copy(host, child) for host in (diverged, emptied, intact)] == [False, True, False]
+        assert value(intact, child) == RIGHT
 
     run(scenario)
 
 
 def test_a_child_shard_is_repaired_without_a_check_if_its_parent_had_a_finding(monkeypatch):
     async def scenario(cluster: Cluster) -> None:
-        odd = cluster.followers[0]
-        corrupt(cluster, odd)
+        diverged = cluster.followers[0]
+        corrupt(cluster, diverged)
         with monkeypatch.context() as patch:
             patch.setattr(checker.Repairer, "_may_rebuild", lambda *_: False)
             await check(cluster)
@@ -275,16 +275,16 @@ def test_a_child_shard_is_repaired_without_a_check_if_its_parent_had_a_finding(m
     run(scenario)
 
 
-def test_a_recovery_passes_over_an_outvoted_survivor_and_keeps_its_rows(kept):
+def test_a_recovery_skips_an_outvoted_survivor_and_keeps_its_rows(kept):
     async def scenario(cluster: Cluster) -> None:
-        odd, _, *lost = cluster.nodes
-        corrupt(cluster, odd)
+        diverged, _, *lost = cluster.nodes
+        corrupt(cluster, diverged)
         await check(cluster)
-        await cluster.until(lambda: state(odd).is_outvoted and cluster.leader not in (None, odd), 5.0)
+        await cluster.until(lambda: state(diverged).is_outvoted and cluster.leader not in (None, diverged), 5.0)
         await cluster.until_level()
         recovery.lose(cluster, *lost)
         await recovery.recover(cluster, lost)
         await cluster.until(lambda: values(cluster) == [RIGHT] * 2, 30.0)
-        assert f"{odd.name}, group 1" in kept
+        assert f"{diverged.name}, group 1" in kept
 
     run(scenario, size=5, replicas=5, repair=False, runner=recovery.run)

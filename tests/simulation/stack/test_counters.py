@@ -1,4 +1,4 @@
-"""Increments take effect exactly once in a cluster, and the check of that rejects wrong histories."""
+"""Increments take effect exactly once in a cluster, and their checker rejects wrong histories."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Whole nodes whose stores decay: nothing of it is served, and the replica gets its state again from elsewhere."""
+"""A node never serves data from a corrupted store, and rebuilds the replica from its log or its peers."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from tests.simulation.stack.host import Host
 pytestmark = pytest.mark.simulation
 
 COLD = Store(flush_interval_ms=50, cache_bytes=0)
-"""Reads come from SQLite."""
+"""Disables the cache, so that reads come from SQLite."""
 
 SHORT = Log(segment_bytes=512 * KiB, retain_entries=40)
 
 
 def damage(node: Host, statement: str, group: int = FIRST_GROUP) -> None:
-    """Change what lies in a store behind its back."""
+    """Modify a store with SQL, bypassing the node."""
     changed = node.up.replicas.hosted[group].store._writer.execute(statement)
     assert changed.rowcount == 1
 
@@ -32,7 +32,7 @@ def installed(node: Host, group: int = FIRST_GROUP) -> int:
 
 
 async def filled(cluster: Cluster) -> None:
-    """A hundred keys, in every store."""
+    """Write 100 keys, and wait until every store has flushed them."""
     client = cluster.client()
     for number in range(100):
         await client.put(f"row {number}", f"value {number}")
@@ -44,7 +44,7 @@ WRONG_STATE = "UPDATE state SET applied_slot = applied_slot + 1"
 
 
 async def until_rebuilt(cluster: Cluster, node: Host, group: int = FIRST_GROUP) -> None:
-    """Until a node that met damage has another store, in the same process."""
+    """Wait until a node that has detected damage has replaced its store, without a restart."""
     await cluster.until(lambda: installed(node, group) == 1, 15.0)
     await cluster.until_level()
     assert not node.up.replicas.groups[group].lost
@@ -52,7 +52,7 @@ async def until_rebuilt(cluster: Cluster, node: Host, group: int = FIRST_GROUP) 
 
 
 @pytest.mark.parametrize("leads", [False, True])
-def test_a_damaged_row_is_not_served_and_the_read_is_answered_elsewhere(leads: bool) -> None:
+def test_a_damaged_row_is_not_served_and_another_replica_serves_the_read(leads: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
         await filled(cluster)
         node = cluster.must_lead if leads else cluster.followers[0]
@@ -70,14 +70,14 @@ def test_a_damaged_row_is_not_served_and_the_read_is_answered_elsewhere(leads: b
 @pytest.mark.long
 @pytest.mark.parametrize("leads", [False, True])
 @pytest.mark.parametrize("statement", [WRONG_VALUE, WRONG_STATE], ids=["at apply", "at a flush"])
-def test_damage_met_by_writes_loses_none_of_them(leads: bool, statement: str) -> None:
+def test_no_write_is_lost_if_writes_detect_the_damage(leads: bool, statement: str) -> None:
     async def scenario(cluster: Cluster) -> None:
         await filled(cluster)
         load = Load(cluster)
         async with load, cluster.client() as client:
             node = cluster.must_lead if leads else cluster.followers[0]
             damage(node, statement)
-            with suppress(OutcomeUnknown):  # of the leader that met the damage when it applied the put
+            with suppress(OutcomeUnknown):  # The leader may detect the damage when it applies the put.
                 await client.put("row 7", "again", timeout=10.0)
             await until_rebuilt(cluster, node)
             await cluster.sleep(0.3)
@@ -89,8 +89,8 @@ def test_damage_met_by_writes_loses_none_of_them(leads: bool, statement: str) ->
 
 
 @pytest.mark.long
-def test_damage_met_by_a_snapshot_stays_where_it_is() -> None:
-    """The leader, which is asked for it, has damage that nothing else read."""
+def test_damage_that_is_detected_during_a_snapshot_does_not_spread() -> None:
+    """The leader, which must send the snapshot, has a damaged row that nothing else has read."""
 
     async def scenario(cluster: Cluster) -> None:
         load = Load(cluster)
@@ -113,7 +113,7 @@ def test_damage_met_by_a_snapshot_stays_where_it_is() -> None:
     run(scenario, seed=6, store=COLD, log=SHORT)
 
 
-def test_the_layout_that_is_known_holds_while_the_system_groups_store_is_rebuilt() -> None:
+def test_the_known_layout_stays_usable_while_the_system_groups_store_is_rebuilt() -> None:
     async def scenario(cluster: Cluster) -> None:
         await filled(cluster)
         node = next(each for each in cluster.nodes if each.up.replicas.groups[SYSTEM_GROUP].replica.serving)
@@ -131,8 +131,8 @@ def test_the_layout_that_is_known_holds_while_the_system_groups_store_is_rebuilt
 
 @pytest.mark.long
 @pytest.mark.parametrize("truncated", [False, True])
-def test_a_store_found_damaged_at_a_start_is_rebuilt(truncated: bool) -> None:
-    """From this node's own log where it goes back to the beginning, else from the others."""
+def test_a_store_that_is_found_damaged_at_startup_is_rebuilt(truncated: bool) -> None:
+    """It is rebuilt from the node's own log if that is untruncated, and otherwise from the other nodes."""
 
     async def scenario(cluster: Cluster) -> None:
         await filled(cluster)

@@ -1,4 +1,4 @@
-"""A full or hung disk stops only what it must, and `ostraka health` reports it."""
+"""A full or hung disk stops only the operations that depend on it, and `ostraka health` reports it."""
 
 import asyncio
 
@@ -77,7 +77,7 @@ def test_a_full_cluster_can_drain_a_queue_and_hand_over_a_lock():
     run(scenario)
 
 
-def test_rejected_writes_do_not_take_the_deletes_in_their_batch_with_them():
+def test_rejected_writes_do_not_fail_the_deletes_in_their_batch():
     async def scenario(cluster):
         client = cluster.client(timeout=2.0)
         await client.put_many(dict.fromkeys("ab", "value"))
@@ -171,7 +171,7 @@ def test_a_compaction_frees_the_values_of_the_last_delete_only_on_a_full_disk(la
     run(scenario, store=Store(flush_interval_ms=200))
 
 
-def test_a_disk_that_stays_full_gets_the_space_of_the_log_back():
+def test_a_disk_that_stays_full_reclaims_space_from_the_log():
     async def scenario(cluster):
         client, log = cluster.client(), cluster.must_lead.up.replicas.log
         for number in range(80):

@@ -69,9 +69,9 @@ def test_every_node_names_the_replica_that_has_diverged(is_leader, is_loaded, ca
     async def scenario(cluster: Cluster) -> None:
         writes = start_writes(cluster) if is_loaded else []
         await cluster.sleep(0.5)
-        odd = cluster.must_lead if is_leader else cluster.followers[0]
-        diverge(cluster, odd)
-        await until_reported(cluster, {odd.name: True})
+        diverged = cluster.must_lead if is_leader else cluster.followers[0]
+        diverge(cluster, diverged)
+        await until_reported(cluster, {diverged.name: True})
         await cluster.sleep(2 * ROUND_S)
         assert [reported(node, 0) for node in cluster.nodes] == [{}] * 3
         assert not any(task.done() for task in writes)
@@ -86,51 +86,51 @@ def test_every_node_names_the_replica_that_has_diverged(is_leader, is_loaded, ca
 @pytest.mark.long
 def test_the_report_survives_a_leader_change_and_restarts_and_clears_after_a_rebuild():
     async def scenario(cluster: Cluster) -> None:
-        client, first, (odd, second) = cluster.client(), cluster.must_lead, cluster.followers
-        diverge(cluster, odd)
+        client, first, (diverged, second) = cluster.client(), cluster.must_lead, cluster.followers
+        diverge(cluster, diverged)
         await client.put("key", "value")
-        await until_reported(cluster, {odd.name: True})
+        await until_reported(cluster, {diverged.name: True})
         await client.transfer_leader(1, second.name)
-        assert reported(second) == {odd.name: True}
+        assert reported(second) == {diverged.name: True}
         await first.stop()
         await cluster.sleep(DETECTED_WITHIN_S)
-        assert reported(second) == {odd.name: True}, "the two replicas that remain differ, for a known reason"
+        assert reported(second) == {diverged.name: True}, "the two replicas that remain differ, for a known reason"
         first.start()
-        await until_reported(cluster, {odd.name: True})
-        await odd.stop()
+        await until_reported(cluster, {diverged.name: True})
+        await diverged.stop()
         await cluster.sleep(DETECTED_WITHIN_S)
-        assert reported(second) == {odd.name: True}, "stopping a node does not repair it"
-        odd.lose_store(1)
-        odd.start()
+        assert reported(second) == {diverged.name: True}, "stopping a node does not repair it"
+        diverged.lose_store(1)
+        diverged.start()
         await until_reported(cluster, {})
-        assert odd.up.replicas.digest_checks[1].verified_slot == odd.up.group.machine.applied_slot
+        assert diverged.up.replicas.digest_checks[1].verified_slot == diverged.up.group.machine.applied_slot
 
     run(scenario)
 
 
 def test_no_replica_is_blamed_until_a_majority_agrees():
     async def scenario(cluster: Cluster) -> None:
-        leader, (odd, down) = cluster.must_lead, cluster.followers
+        leader, (diverged, down) = cluster.must_lead, cluster.followers
         down.kill()
         await cluster.sleep(0.5)
-        diverge(cluster, odd)
-        await until_reported(cluster, {leader.name: False, odd.name: False}, DETECTED_WITHIN_S + 2.0)
+        diverge(cluster, diverged)
+        await until_reported(cluster, {leader.name: False, diverged.name: False}, DETECTED_WITHIN_S + 2.0)
         down.start()
-        await until_reported(cluster, {odd.name: True})
+        await until_reported(cluster, {diverged.name: True})
 
     run(scenario)
 
 
 def test_the_status_page_names_the_replica():
     async def scenario(cluster: Cluster) -> None:
-        odd, host = cluster.followers
+        diverged, host = cluster.followers
         await cluster.sleep(0.5)
-        diverge(cluster, odd)
-        await until_reported(cluster, {odd.name: True})
+        diverge(cluster, diverged)
+        await until_reported(cluster, {diverged.name: True})
         node = host.up.node
         overview = Overview(node.status, node.rpcs, host.process.clock)
         (problem,) = (await host.process.start(overview.document()))["problems"]
-        assert problem.startswith(f"The replica of shard 1 on {odd.name} has diverged from the majority.")
+        assert problem.startswith(f"The replica of shard 1 on {diverged.name} has diverged from the majority.")
 
     run(scenario)
 
@@ -169,13 +169,13 @@ def test_comparisons_do_not_wake_idle_shards():
     async def scenario(cluster: Cluster) -> None:
         await cluster.client().split("m")
         await cluster.sleep(8.0)
-        turned = []
+        steps = []
         for node in cluster.nodes:
             for number, group in node.up.replicas.groups.items():
                 node.up.replicas.digest_checks[number].verified_slot = 0
-                group.step = lambda now, turn=group.step: turned.append(now) or turn(now)
+                group.step = lambda now, step=group.step: steps.append(now) or step(now)
         await cluster.sleep(DETECTED_WITHIN_S)
         assert all(check.verified_slot for n in cluster.nodes for check in n.up.replicas.digest_checks.values())
-        assert turned == []
+        assert steps == []
 
     run(scenario)

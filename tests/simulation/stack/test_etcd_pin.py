@@ -60,7 +60,7 @@ async def check_never_divided(cluster: Cluster) -> None:
 
 
 @pytest.mark.long
-def test_no_split_divides_the_prefix_and_the_splitter_says_so_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_no_split_divides_the_prefix_and_the_splitter_logs_that_once(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client_through(next(host for host in cluster.nodes if not host.leads_group(0)))
         assert not (await client.etcd_status()).enabled

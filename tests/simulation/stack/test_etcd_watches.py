@@ -137,7 +137,7 @@ def test_a_revision_is_divided_only_on_request_and_its_size_is_limited(monkeypat
     run(scenario)
 
 
-def test_only_idle_watches_that_ask_for_it_are_notified_of_progress(monkeypatch):
+def test_only_idle_watches_that_request_it_are_notified_of_progress(monkeypatch):
     async def scenario(cluster: Cluster) -> None:
         client = await enabled(cluster)
         node = cluster.nodes[0].up.node
@@ -357,7 +357,7 @@ def test_only_streams_that_require_a_leader_end_without_one():
 
 @pytest.mark.long
 def test_a_node_that_restarts_or_lags_does_not_report_that_there_is_no_leader(monkeypatch):
-    """etcd's Go client gives up its watches after that error, and resumes them after any other UNAVAILABLE."""
+    """etcd's Go client abandons its watches after that error, and resumes them after any other UNAVAILABLE."""
 
     async def scenario(cluster: Cluster) -> None:
         await enabled(cluster)

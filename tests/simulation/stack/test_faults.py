@@ -1,4 +1,4 @@
-"""Whole nodes while they die, are cut off, or hand over: nothing acknowledged is lost, every call ends."""
+"""Nodes crash, are partitioned or hand over leadership. No acknowledged write is lost, and every call ends."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ GAP_MAX_S = 3.0
 
 
 @pytest.mark.parametrize("power_loss", [False, True])
-def test_the_leader_dies_under_load(power_loss: bool) -> None:
+def test_a_new_leader_serves_soon_after_the_leader_crashes_under_load(power_loss: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
         load = Load(cluster, *(cluster.client(node.address) for node in cluster.nodes))
         async with load:
@@ -39,7 +39,7 @@ def test_the_leader_dies_under_load(power_loss: bool) -> None:
     run(scenario, seed=4)
 
 
-def test_all_nodes_lose_power_at_once() -> None:
+def test_no_write_is_lost_when_all_nodes_lose_power_together() -> None:
     async def scenario(cluster: Cluster) -> None:
         load = Load(cluster)
         async with load:
@@ -89,7 +89,7 @@ def test_a_follower_that_was_cut_off_catches_up() -> None:
     run(scenario, seed=7)
 
 
-def test_a_minority_answers_within_the_deadline_and_truthfully() -> None:
+def test_a_minority_responds_truthfully_within_the_deadline() -> None:
     async def scenario(cluster: Cluster) -> None:
         leader, (other, third) = cluster.must_lead, cluster.followers
         async with cluster.client(leader.address) as client:
@@ -97,15 +97,15 @@ def test_a_minority_answers_within_the_deadline_and_truthfully() -> None:
             other.kill()
             third.kill()
             begin = cluster.now
-            with pytest.raises(OutcomeUnknown):  # it was proposed
+            with pytest.raises(OutcomeUnknown):  # The write was proposed.
                 await client.put("k", "proposed", timeout=2.0)
             assert cluster.now - begin < 2.001
-            with pytest.raises(Retryable):  # by now nobody leads
+            with pytest.raises(Retryable):  # There is no leader by now.
                 await client.put("k", "never", timeout=2.0)
             with pytest.raises(Retryable):
                 await client.get("k", timeout=2.0)
             assert cluster.now - begin <= 6.1
-            await cluster.until(lambda: leader.up.gateway.in_flight == 0, 0.1)  # withdrawals are on their way
+            await cluster.until(lambda: leader.up.gateway.in_flight == 0, 0.1)  # cancellations are in flight
             other.start()
             await cluster.until(lambda: cluster.leader is not None, 5.0)
             found = await client.get("k")
@@ -115,7 +115,7 @@ def test_a_minority_answers_within_the_deadline_and_truthfully() -> None:
     run(scenario, seed=8)
 
 
-def test_a_node_that_stops_hands_over_and_nobody_notices() -> None:
+def test_a_stopping_leader_hands_over_without_a_noticeable_pause() -> None:
     async def scenario(cluster: Cluster) -> None:
         load = Load(cluster)
         async with load:
@@ -134,10 +134,10 @@ def test_a_node_that_stops_hands_over_and_nobody_notices() -> None:
 
 
 @pytest.mark.long
-def test_a_node_that_stops_puts_everything_into_its_store() -> None:
+def test_a_stopping_node_flushes_all_entries_to_its_store() -> None:
     async def scenario(cluster: Cluster) -> None:
         for node in cluster.nodes:
-            node.disk.slowness["store"] = 200.0  # so that a flush is under way when it stops
+            node.disk.slowness["store"] = 200.0  # so that a flush is in progress when the node stops
         load = Load(cluster)
         async with load:
             for _ in range(3):
@@ -153,7 +153,7 @@ def test_a_node_that_stops_puts_everything_into_its_store() -> None:
     run(scenario, seed=10)
 
 
-def test_leadership_goes_where_it_is_told_to() -> None:
+def test_leadership_is_transferred_to_the_requested_node() -> None:
     async def scenario(cluster: Cluster) -> None:
         load = Load(cluster)
         async with load, cluster.client() as client:
@@ -167,7 +167,7 @@ def test_leadership_goes_where_it_is_told_to() -> None:
 
 
 @pytest.mark.long
-def test_a_disk_that_fails_ends_its_node_and_loses_nothing() -> None:
+def test_a_disk_failure_stops_its_node_and_loses_no_data() -> None:
     async def scenario(cluster: Cluster) -> None:
         load = Load(cluster)
         async with load:
@@ -186,28 +186,28 @@ def test_a_disk_that_fails_ends_its_node_and_loses_nothing() -> None:
     run(scenario, seed=12)
 
 
-@pytest.mark.parametrize("by_its_disk", [False, True])
-def test_a_node_that_fails_while_it_stops_ends_at_once(by_its_disk):
+@pytest.mark.parametrize("is_disk_failure", [False, True])
+def test_a_node_that_fails_while_it_stops_exits_immediately(is_disk_failure):
     async def scenario(cluster):
         leader = cluster.must_lead
-        for other in cluster.nodes:  # so that nobody takes over
+        for other in cluster.nodes:  # so that no node can take over
             if other is not leader:
                 other.kill()
         node = leader.up.node
         node.stop()
         await cluster.sleep(0.01)
-        if by_its_disk:
+        if is_disk_failure:
             leader.disk.log.fail(1, OSError("I/O error"))
             leader.up.replicas.driver.truncate(FIRST_SHARD, 1)
         else:
-            node._fail(OSError("it must not go on"))
+            node._fail(OSError("a fatal error"))
         await cluster.until(lambda: leader.life is None, 0.2)
         assert leader.ended_by is not None
 
     run(scenario, seed=12)
 
 
-def test_clients_that_give_up_leave_nothing_behind() -> None:
+def test_cancelled_calls_leave_no_state_behind() -> None:
     async def scenario(cluster: Cluster) -> None:
         for node in cluster.nodes:
             node.disk.slowness["log"] = 100.0
@@ -234,8 +234,8 @@ def test_clients_that_give_up_leave_nothing_behind() -> None:
     run(scenario, seed=13)
 
 
-async def _misfortune(cluster: Cluster, random: Random) -> None:
-    """One thing that goes wrong, from its beginning to its end."""
+async def _random_fault(cluster: Cluster, random: Random) -> None:
+    """Inject one random fault, and wait until it has ended."""
     node = random.choice([cluster.leader or cluster.alive[0], *cluster.alive])
     match random.choice(("kill", "power", "all", "cut", "stop")):
         case "cut":
@@ -255,8 +255,8 @@ async def _misfortune(cluster: Cluster, random: Random) -> None:
             each.start()
 
 
-def test_who_gives_up_connecting_leaves_no_stream_behind() -> None:
-    """As with gRPC, whose call is cancelled then."""
+def test_a_cancelled_connection_attempt_leaves_no_stream_behind() -> None:
+    """This matches gRPC, which cancels the call in that case."""
 
     async def scenario(cluster: Cluster) -> None:
         node = cluster.must_lead
@@ -270,14 +270,14 @@ def test_who_gives_up_connecting_leaves_no_stream_behind() -> None:
 
 
 @pytest.mark.parametrize("seed", short_and_long([0], [1, 2]))
-def test_misfortunes_over_a_rough_network(seed: int) -> None:
+def test_random_faults_over_a_rough_network_lose_no_data(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         cluster.wires.frames.conditions = ROUGH
         load = Load(cluster, *(cluster.client(node.address) for node in cluster.nodes))
         async with load:
             for _ in range(3):
                 await cluster.sleep(cluster.random.uniform(0.2, 0.8))
-                await _misfortune(cluster, cluster.random)
+                await _random_fault(cluster, cluster.random)
         cluster.wires.frames.conditions = Conditions()
         await load.check()
         for node in cluster.nodes:

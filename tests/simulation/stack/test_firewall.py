@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.simulation, pytest.mark.long]
 
 
 class BlockedWire(ClientWire):
-    """A node's way to the client ports, on which a firewall drops every packet."""
+    """A node's transport to the client ports, on which a firewall drops every packet."""
 
     async def open(self, address, token=None):
         raise AssertionError(f"a node has opened a stream to the client port {address}")

@@ -1,4 +1,4 @@
-"""A part of what `python -m tests.simulation.stack.flips` does at full size."""
+"""A small sample of the campaign that `python -m tests.simulation.stack.flips` runs."""
 
 from __future__ import annotations
 
@@ -16,27 +16,27 @@ pytestmark = pytest.mark.simulation
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
-def test_decay_of_one_disk_loses_nothing(seed: int) -> None:
+def test_corruption_of_one_disk_loses_no_data(seed: int) -> None:
     tally: Tally = Counter()
     run_cases(seed, 25, tally)
     assert tally.total() == 25
     assert {target for target, _ in tally} == set(Target)
-    assert tally[Target.STORE, Ending.REPAIRED], "stores are had again"
+    assert tally[Target.STORE, Ending.REPAIRED], "damaged stores must be repaired"
 
 
-def test_what_decays_can_be_healed() -> None:
+def test_a_corruption_can_be_undone() -> None:
     disk, random = Disk(), Random(1)
     disk.flushed({1: bytes(range(256)) * 64})
     before = disk.images[1]
     for _ in range(20):
         decay = draw(disk, Target.STORE, random)
-        decay.injection(disk)
+        decay.apply(disk)
         assert disk.images[1] != before, decay
         decay.heal(disk)
         assert disk.images[1] == before
 
 
-def test_the_figures_tell_cases_by_kind_and_ending() -> None:
+def test_the_figures_count_cases_by_target_and_outcome() -> None:
     tally: Tally = Counter({(Target.MARK, Ending.RECOVERED): 3, (Target.MARK, Ending.REFUSED): 1})
     assert figures(tally) == {
         "cases": 4,

@@ -1,4 +1,4 @@
-"""How a cluster comes into being, by the real hellos over simulated connections, and what disturbs it."""
+"""Cluster formation with real handshakes over simulated connections, and faults during it."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.simulation
 
 
 def from_the_start(scenario: Callable[[Cluster], Coroutine[Any, Any, None]]) -> None:
-    """Live through the scenario from before the first hello."""
+    """Run the scenario, starting before the first handshake."""
     timeline = Timeline()
 
     async def live() -> None:
@@ -34,7 +34,7 @@ def from_the_start(scenario: Callable[[Cluster], Coroutine[Any, Any, None]]) -> 
     loop.run(timeline, live(), adopt)
 
 
-def test_nobody_serves_before_everybody_is_there() -> None:
+def test_no_node_serves_until_all_founders_are_present() -> None:
     async def scenario(cluster: Cluster) -> None:
         late = cluster.nodes[2]
         late.kill()
@@ -46,39 +46,39 @@ def test_nobody_serves_before_everybody_is_there() -> None:
     from_the_start(scenario)
 
 
-def test_a_node_that_waits_for_others_logs_whom_again_and_again(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_waiting_node_periodically_logs_the_missing_nodes(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "ostraka.node")
 
-    def told() -> list[str]:
-        told = [record.fields["nodes"] for record in caplog.records if record.message == "waiting for other nodes"]
+    def logged() -> list[str]:
+        logged = [record.fields["nodes"] for record in caplog.records if record.message == "waiting for other nodes"]
         caplog.clear()
-        return told
+        return logged
 
     async def scenario(cluster: Cluster) -> None:
         first, *others = cluster.nodes
         others[1].kill()
         await cluster.sleep(3.0)
-        assert told() == ["n3 at n3:2"] * 2
+        assert logged() == ["n3 at n3:2"] * 2
         others[0].kill()
         await cluster.sleep(60.0)
-        assert told() == ["n2 at n2:2, n3 at n3:2"] * 2
+        assert logged() == ["n2 at n2:2, n3 at n3:2"] * 2
         for node in others:
             node.start()
         await cluster.until(lambda: all(cluster.serving), 5.0)
         others[0].kill()
         await cluster.sleep(60.0)
-        assert told() == []
+        assert logged() == []
         others[1].kill()
         await cluster.sleep(60.0)
-        assert told() == ["n2 at n2:2, n3 at n3:2"] * 2
+        assert logged() == ["n2 at n2:2, n3 at n3:2"] * 2
         assert first.life is not None
 
     from_the_start(scenario)
 
 
 @pytest.mark.parametrize("step", [1, 2, 5, 8])
-def test_a_disk_that_fails_while_the_cluster_is_formed_ends_its_node(step: int) -> None:
-    """It is not tried again: after an error nobody knows what a disk holds."""
+def test_a_disk_failure_during_formation_stops_its_node(step: int) -> None:
+    """The node does not retry, because a disk's contents are unknown after an error."""
 
     async def scenario(cluster: Cluster) -> None:
         node = cluster.nodes[0]
@@ -92,7 +92,7 @@ def test_a_disk_that_fails_while_the_cluster_is_formed_ends_its_node(step: int) 
     from_the_start(scenario)
 
 
-def test_the_power_may_fail_at_any_step_of_it() -> None:
+def test_formation_survives_power_losses_at_any_step() -> None:
     async def scenario(cluster: Cluster) -> None:
         for number in range(12):
             node = cluster.nodes[number % 3]

@@ -1,4 +1,4 @@
-"""A run's calls are judged by the decided order, and by a search that knows nothing of it."""
+"""The calls of a run are checked against the decided order, and by a search that does not use that order."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ def get(value: bytes, call: float, revision: int) -> Seen:
     return Seen(2, call, call + 1, Outcome.OK, Get(KEY), Row(KEY, value, 2, revision, revision - 1))
 
 
-def test_what_the_order_explains_the_search_explains() -> None:
+def test_both_checks_accept_a_correct_history() -> None:
     seen = [put(b"1", 0, 2), put(b"2", 2, 3), get(b"2", 4, 3)]
     judgement.explain(seen, [Put(KEY, b"1"), Put(KEY, b"2")])
     assert judgement.search(seen)
 
 
-def test_a_stale_answer_is_told_by_both() -> None:
+def test_both_checks_detect_a_stale_read() -> None:
     seen = [put(b"1", 0, 2), put(b"2", 2, 3), get(b"1", 4, 2)]
     with pytest.raises(Violation, match="returned an impossible result"):
         judgement.explain(seen, [Put(KEY, b"1"), Put(KEY, b"2")])
@@ -35,14 +35,14 @@ def test_a_stale_answer_is_told_by_both() -> None:
         judgement.search(seen)
 
 
-def test_the_search_tells_a_write_that_nobody_asked_for() -> None:
+def test_the_search_detects_a_write_that_no_client_sent() -> None:
     seen = [put(b"1", 0, 2), get(b"forged", 4, 3)]
     judgement.explain(seen, [Put(KEY, b"1"), Put(KEY, b"forged")])
     with pytest.raises(Violation, match="the search says: not linearizable"):
         judgement.search(seen)
 
 
-def test_what_the_search_cannot_decide_counts_as_not_searched(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_undecided_search_counts_as_not_searched(monkeypatch: pytest.MonkeyPatch) -> None:
     seen = [put(b"1", 0, 2), put(b"2", 2, 3), get(b"2", 4, 3)]
     assert judgement.search(seen)
     monkeypatch.setattr(judgement, "STEPS_MAX", 1)

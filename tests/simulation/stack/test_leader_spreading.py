@@ -1,4 +1,4 @@
-"""Nodes share the leaders of shards, but not against an operator or a full disk."""
+"""Nodes balance the leadership of shards, but respect manual transfers and full disks."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def shared_by(cluster, nodes):
 
 
 @pytest.mark.long
-def test_a_node_that_was_drained_by_hand_stays_so_for_a_while(monkeypatch):
+def test_a_manually_drained_node_stays_drained_for_a_while(monkeypatch):
     monkeypatch.setattr(leader_balancer, "DRAINED_S", 30.0)
     monkeypatch.setattr(leader_balancer, "COOLDOWN_S", 5.0)
 
@@ -48,11 +48,11 @@ def test_a_node_that_was_drained_by_hand_stays_so_for_a_while(monkeypatch):
 
 
 @pytest.mark.long
-def test_a_shard_that_was_moved_by_hand_is_not_the_one_to_be_handed_on():
+def test_the_balancer_does_not_move_a_manually_transferred_shard():
     async def scenario(cluster: Cluster) -> None:
         client, named, (one, other) = cluster.client(), cluster.must_lead, cluster.followers
         await six_shards(cluster, client)
-        assert min(led_by(one)) < min(led_by(named))  # so that the order of numbers would choose it
+        assert min(led_by(one)) < min(led_by(named))  # By number, the balancer would choose this shard.
         await cluster.sleep(leader_balancer.COOLDOWN_S)
         for shard in (moved := led_by(one)):
             await client.transfer_leader(shard, named.name)
@@ -63,14 +63,14 @@ def test_a_shard_that_was_moved_by_hand_is_not_the_one_to_be_handed_on():
 
 
 @pytest.mark.long
-def test_a_node_that_would_refuse_writes_gets_no_shards_until_it_has_space():
+def test_a_node_that_would_reject_writes_gets_no_shards_until_it_has_space():
     async def scenario(cluster: Cluster) -> None:
         client, first, (full, other) = cluster.client(), cluster.must_lead, cluster.followers
         await six_shards(cluster, client)
         reserve = full.up.replicas.reserve
         needed, reserve.needed_bytes = reserve.needed_bytes, 1 << 62
         await cluster.until(lambda: reserve.refusal is not None, 2.0)
-        cluster.cut_off([full], 5.0)  # others are elected
+        cluster.cut_off([full], 5.0)  # Other nodes are elected.
         await shared_by(cluster, (first, other))
         await cluster.sleep(20.0)
         assert led_by(full) == []
@@ -102,7 +102,7 @@ def test_a_node_that_is_not_ready_gets_shards_only_from_a_leader_that_must_leave
 
 
 @pytest.mark.long
-def test_a_node_whose_disk_is_full_has_others_lead_so_that_writes_go_on():
+def test_a_node_with_a_full_disk_transfers_its_leadership_so_that_writes_continue():
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
         await six_shards(cluster, client)

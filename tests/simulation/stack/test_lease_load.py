@@ -1,4 +1,4 @@
-"""The rules of leases over shards hold, and each notices a bug."""
+"""The invariants of cross-shard leases hold, and each of them detects a seeded bug."""
 
 from contextlib import ExitStack
 from dataclasses import replace
@@ -31,7 +31,7 @@ async def pretend_to_renew(call, request):
 BUGS = {
     "L4": (
         patch.object(LeaseKeeper, "name_shards", lambda *_: ()),
-        patch("tests.simulation.stack.lease_load.STEPS", (20,)),  # or L5 would notice it first
+        patch("tests.simulation.stack.lease_load.STEPS", (20,)),  # Otherwise L5 would detect it first.
     ),
     "L5": (patch.object(LeaseCall, "revoke", revoke_in_first_shard),),
     "L5 by id": (patch("ostraka_server.gateway.leases._LeaseCall.revoke", revoke_by_id_in_first_shard),),
@@ -44,19 +44,19 @@ BUGS = {
 
 
 def run():
-    """One node, and nothing but splits."""
+    """Run a plan with one node and no faults other than splits."""
     tier = LeasesTier()
     return tier.run(replace(tier.draw(1), members=1, clients=1, keys=30, duration_s=10.0))
 
 
-def test_they_hold():
+def test_the_invariants_hold():
     outcome = run()
     assert outcome.failure is None and outcome.counts["lease revoked"] and outcome.counts["split"]
     assert outcome.counts["lease revoked by id"]
 
 
 @pytest.mark.parametrize("rule", BUGS)
-def test_a_bug_breaks_its_rule(rule):
+def test_a_seeded_bug_breaks_its_invariant(rule):
     with ExitStack() as stack:
         for each in BUGS[rule]:
             stack.enter_context(each)

@@ -1,4 +1,4 @@
-"""Bytes between simulated hosts: in order, as fast as the line is, and no slower once it is fast again."""
+"""Simulated connections deliver bytes in order, obey the bandwidth limit, and recover when it is lifted."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from tests.simulation.trace import Trace
 
 
 class Wire:
-    """One line, of which the arrivals are kept."""
+    """One line that records its arrivals."""
 
     def __init__(self) -> None:
         self.timeline = Timeline()
         self.arrived: list[tuple[float, bytes]] = []
         self.lines = Lines(self.timeline, Random(0), Trace(self.timeline))
-        self.line = Line(self.lines, (1, 2), lambda: None, patience_s=3.0)
+        self.line = Line(self.lines, (1, 2), lambda: None, silence_timeout_s=3.0)
 
     def send(self, *pieces: bytes) -> None:
         for piece in pieces:
@@ -27,7 +27,7 @@ class Wire:
         return [piece for _, piece in self.arrived]
 
 
-def test_a_narrow_line_takes_its_time() -> None:
+def test_a_bandwidth_limit_delays_data() -> None:
     wire = Wire()
     wire.lines.bandwidth = 1000
     wire.send(bytes(500), bytes(1500))
@@ -38,7 +38,7 @@ def test_a_narrow_line_takes_its_time() -> None:
     assert wire.line.unsent == 0
 
 
-def test_what_waits_for_a_narrow_line_arrives_once_and_soon_after_it_is_wide_again() -> None:
+def test_a_backlog_arrives_promptly_and_once_after_the_bandwidth_limit_ends() -> None:
     wire, pieces = Wire(), [bytes((number,)) * 1000 for number in range(100)]
     wire.lines.bandwidth = 1000
     wire.send(*pieces[:99])
@@ -52,7 +52,7 @@ def test_what_waits_for_a_narrow_line_arrives_once_and_soon_after_it_is_wide_aga
     assert wire.pieces == pieces
 
 
-def test_what_a_cut_held_back_and_a_narrow_line_too_arrives_in_order() -> None:
+def test_data_delayed_by_a_cut_and_a_bandwidth_limit_arrives_in_order() -> None:
     wire = Wire()
     wire.lines.bandwidth = 1000
     wire.send(b"a" * 9000)

@@ -1,4 +1,4 @@
-"""What a run holds a healed cluster to is what a cluster can do."""
+"""The checks of a healed cluster demand only behavior that a correct cluster can provide."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ pytestmark = pytest.mark.simulation
 HASTY = replace(PAXOS, heartbeat_ms=100, election_timeout_ms=400)
 
 
-def over(cluster: Cluster) -> Run:
-    """A run that has come to healing."""
+def healing_run(cluster: Cluster) -> Run:
+    """Return a run that has reached its healing phase."""
     healing = Run(replace(draw(0), paxos=HASTY))
     healing._cluster = cluster
     return healing
 
 
-def test_who_is_restarted_meanwhile_may_catch_up_in_its_next_process() -> None:
+def test_a_node_that_restarts_may_catch_up_in_its_next_process() -> None:
     async def scenario(cluster: Cluster) -> None:
         hindered, other = cluster.followers
         cluster.cut_off([other], 1.0)
         await cluster.client(cluster.must_lead.address).put("key", "")
-        catching_up = asyncio.create_task(over(cluster)._must_catch_up(hindered))
+        catching_up = asyncio.create_task(healing_run(cluster)._must_catch_up(hindered))
         await cluster.sleep(0.1)
         assert not catching_up.done()
         other.kill()
@@ -41,7 +41,7 @@ def test_who_is_restarted_meanwhile_may_catch_up_in_its_next_process() -> None:
     run(scenario)
 
 
-def test_while_a_dead_leader_is_heard_nobody_has_to_lead() -> None:
+def test_no_leader_is_required_while_a_dead_leaders_heartbeats_still_arrive() -> None:
     async def scenario(cluster: Cluster) -> None:
         scene: Any = SimpleNamespace(start=lambda host: None)
         cluster.wires.frames.conditions = Conditions(duplicate=1.0, straggle_s=10.0)
@@ -49,7 +49,7 @@ def test_while_a_dead_leader_is_heard_nobody_has_to_lead() -> None:
         cluster.wires.calm()
         cluster.must_lead.kill()
         died = cluster.now
-        await over(cluster)._serve(scene)
+        await healing_run(cluster)._serve(scene)
         assert cluster.now > died + 10 * HASTY.election_timeout_ms / 1000
 
     run(scenario, paxos=HASTY)

@@ -1,4 +1,4 @@
-"""The liveness check judges failovers, reports the stalls that it exists for, and excuses gray failures."""
+"""The liveness check judges failovers, reports stalls, and excuses gray failures."""
 
 from dataclasses import replace
 from unittest.mock import patch

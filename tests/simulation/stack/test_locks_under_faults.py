@@ -1,4 +1,4 @@
-"""What holders and waiters can count on while nodes hang, leaders change, and calls are given up."""
+"""The guarantees for lock holders and waiters while nodes hang, leaders change and calls are cancelled."""
 
 import asyncio
 from collections import Counter
@@ -18,9 +18,9 @@ pytestmark = pytest.mark.simulation
 
 
 @pytest.mark.long
-def test_an_on_lost_that_raises_is_logged_and_costs_no_other_lock(caplog):
+def test_an_exception_in_on_lost_is_logged_and_does_not_affect_other_locks(caplog):
     def fail(_):
-        raise RuntimeError("of the user")
+        raise RuntimeError("callback failed")
 
     async def scenario(cluster):
         client, other = cluster.client(), cluster.client()
@@ -33,20 +33,20 @@ def test_an_on_lost_that_raises_is_logged_and_costs_no_other_lock(caplog):
         assert kept and await kept.owned()
 
     run(scenario)
-    assert "RuntimeError: of the user" in caplog.text
+    assert "RuntimeError: callback failed" in caplog.text
 
 
 @contextmanager
 def renewals():
-    """Gives the requests to renew that clients make by themselves."""
+    """Yield a list of the renewal requests that clients send in the background."""
     call, requests = Caller.call, []
 
-    async def noted(caller, data, *arguments, **options):
+    async def recorded(caller, data, *arguments, **options):
         if (request := Command.FromString(data).renew).leases:
             requests.append(request)
         return await call(caller, data, *arguments, **options)
 
-    with patch.object(Caller, "call", noted):
+    with patch.object(Caller, "call", recorded):
         yield requests
 
 
@@ -56,7 +56,7 @@ async def many_locks(client, count, **options):
     return locks
 
 
-def test_one_renewal_tells_of_all_locks_that_are_lost():
+def test_one_renewal_reports_all_lost_locks():
     async def scenario(cluster):
         other, lost = cluster.client(), []
         locks = await many_locks(cluster.client(), 50, on_lost=lost.append)
@@ -69,7 +69,7 @@ def test_one_renewal_tells_of_all_locks_that_are_lost():
 
 
 @pytest.mark.long
-def test_no_lock_is_taken_for_lost_because_a_split_has_moved_it():
+def test_a_lock_that_a_split_has_moved_is_not_considered_lost():
     async def scenario(cluster):
         other = cluster.client()
         locks = await many_locks(cluster.client(), 30)
@@ -95,8 +95,8 @@ def test_a_lock_that_is_often_extended_by_a_little_is_still_renewed():
 
 
 @contextmanager
-def first_renewal_delayed(cluster, *, request_s=0.0, answer_s=0.0):
-    """Gives an event that is set once that renewal is on its way."""
+def first_renewal_delayed(cluster, *, request_s=0.0, response_s=0.0):
+    """Delay the first renewal, and yield an event that is set once it has started."""
     call, begun = Caller.call, asyncio.Event()
 
     async def delayed(caller, data, *arguments, **options):
@@ -105,7 +105,7 @@ def first_renewal_delayed(cluster, *, request_s=0.0, answer_s=0.0):
         begun.set()
         await cluster.sleep(request_s)
         reply = await call(caller, data, *arguments, **options)
-        await cluster.sleep(answer_s)
+        await cluster.sleep(response_s)
         return reply
 
     with patch.object(Caller, "call", delayed):
@@ -113,7 +113,7 @@ def first_renewal_delayed(cluster, *, request_s=0.0, answer_s=0.0):
 
 
 async def cancel_once_applied(cluster, call):
-    """Of a call that shortens the only lease."""
+    """Cancel a call that shortens the only lease, as soon as the leader has applied it."""
     (lease,) = cluster.must_lead.up.group.machine.lessor.leases.after(0)
     before, task = lease.deadline_ms, asyncio.create_task(call)
     while lease.deadline_ms >= before:
@@ -133,7 +133,7 @@ def test_a_lock_is_renewed_in_time_after_a_cancelled_call_has_shortened_it():
     run(scenario)
 
 
-def test_without_renewal_it_is_not_believed_beyond_what_a_cancelled_call_has_left():
+def test_an_unrenewed_lock_is_not_considered_held_after_a_cancelled_call_has_shortened_it():
     async def scenario(cluster):
         lock = cluster.client().lock("door", timeout=3, renew=False)
         await lock.acquire()
@@ -146,7 +146,7 @@ def test_without_renewal_it_is_not_believed_beyond_what_a_cancelled_call_has_lef
 
 
 @pytest.mark.long
-def test_it_can_be_extended_again_after_a_cancelled_call_has_shortened_it():
+def test_a_lock_can_be_extended_after_a_cancelled_call_has_shortened_it():
     async def scenario(cluster):
         lock = cluster.client().lock("door", timeout=60, renew=False)
         await lock.acquire()
@@ -160,12 +160,12 @@ def test_it_can_be_extended_again_after_a_cancelled_call_has_shortened_it():
 
 
 @pytest.mark.long
-def test_the_late_answer_to_an_earlier_renewal_does_not_undo_a_shortening():
+def test_the_late_response_to_an_earlier_renewal_does_not_undo_a_shortening():
     async def scenario(cluster):
         client = cluster.client()
         lock = client.lock("door", timeout=60)
         await lock.acquire()
-        with first_renewal_delayed(cluster, answer_s=0.3) as begun:
+        with first_renewal_delayed(cluster, response_s=0.3) as begun:
             await begun.wait()
             await cluster.sleep(0.1)
             await lock.extend(2, replace_ttl=True)
@@ -177,7 +177,7 @@ def test_the_late_answer_to_an_earlier_renewal_does_not_undo_a_shortening():
 
 
 @pytest.mark.long
-def test_a_renewal_that_overtakes_a_shortening_is_not_believed_beyond_that():
+def test_a_renewal_that_overtakes_a_shortening_is_not_trusted_beyond_the_shorter_ttl():
     async def scenario(cluster):
         lock = cluster.client().lock("door", timeout=60)
         await lock.acquire()
@@ -190,7 +190,7 @@ def test_a_renewal_that_overtakes_a_shortening_is_not_believed_beyond_that():
     run(scenario)
 
 
-def test_a_time_that_is_refused_as_too_short_costs_no_lock():
+def test_a_ttl_that_is_rejected_as_too_short_does_not_lose_the_lock():
     async def scenario(cluster):
         lock = cluster.client().lock("door")
         await lock.acquire()
@@ -221,14 +221,14 @@ def test_a_holder_outlives_a_leader_that_hangs(fault, after_s):
 
 
 @pytest.mark.long
-def test_a_holder_outlives_a_cluster_that_takes_nearly_half_the_time_to_live_for_each_answer():
+def test_a_holder_keeps_its_lock_if_each_response_takes_nearly_half_the_ttl():
     async def scenario(cluster):
         call, lock = Caller.call, cluster.client().lock("door", timeout=10)
 
         async def slowly(caller, *arguments, timeout, **options):
             await cluster.sleep(min(timeout, 4.5))
             if timeout <= 4.5:
-                raise OutcomeUnknown("no answer in time")
+                raise OutcomeUnknown("no response in time")
             return await call(caller, *arguments, timeout=timeout - 4.5, **options)
 
         await lock.acquire()
@@ -244,7 +244,7 @@ def leader_of(cluster, shard):
 
 
 @pytest.mark.long
-def test_a_revoke_is_in_doubt_where_one_shard_refuses_it_and_the_answer_of_another_is_lost():
+def test_a_revoke_has_an_unknown_outcome_if_one_shard_rejects_it_and_anothers_response_is_lost():
     async def scenario(cluster):
         client, other = cluster.client(), cluster.client()
         await other.split("m")
@@ -266,7 +266,7 @@ def test_a_revoke_is_in_doubt_where_one_shard_refuses_it_and_the_answer_of_anoth
 
 
 @pytest.mark.long
-def test_a_new_time_to_live_that_only_one_shard_has_taken_is_in_doubt():
+def test_a_new_ttl_that_only_one_shard_has_applied_has_an_unknown_outcome():
     async def scenario(cluster):
         client = cluster.client()
         await client.split("m")
@@ -283,7 +283,7 @@ def test_a_new_time_to_live_that_only_one_shard_has_taken_is_in_doubt():
 
 @pytest.mark.long
 @pytest.mark.parametrize("named_by", ["a put", "a split"])
-def test_what_is_renewed_with_a_lease_is_not_lost_with_a_shard_of_that_lease(named_by):
+def test_locks_that_are_renewed_with_a_lease_survive_the_outage_of_one_of_its_shards(named_by):
     async def scenario(cluster):
         client, other, lost = cluster.client(), cluster.client(), []
         if named_by == "a put":
@@ -343,7 +343,7 @@ def test_a_waiter_keeps_its_place_when_the_leader_changes(change):
 
 
 @pytest.mark.long
-def test_a_waiter_keeps_its_place_however_short_its_timeout_is_beside_its_wait():
+def test_a_waiter_keeps_its_place_even_if_its_ttl_is_much_shorter_than_its_wait():
     async def scenario(cluster):
         holder, served = cluster.client().lock("door"), []
 
@@ -365,7 +365,7 @@ def test_a_waiter_keeps_its_place_however_short_its_timeout_is_beside_its_wait()
 
 @pytest.mark.long
 @pytest.mark.parametrize("by_id", [False, True])
-def test_concurrent_puts_bring_their_lease_to_each_shard_once(by_id):
+def test_concurrent_puts_copy_their_lease_to_each_shard_once(by_id):
     async def scenario(cluster):
         client, write, kinds = cluster.client(), Batcher.write, Counter()
 
@@ -386,12 +386,12 @@ def test_concurrent_puts_bring_their_lease_to_each_shard_once(by_id):
     run(scenario)
 
 
-def test_a_put_brings_its_lease_itself_where_the_one_that_it_waited_for_is_cancelled():
+def test_a_put_copies_its_lease_itself_if_the_put_that_it_waited_for_is_cancelled():
     async def scenario(cluster):
         client = cluster.client()
         await client.split("m")
         async with client.lease(ttl=60) as lease:
-            with first_renewal_delayed(cluster, answer_s=1.0) as begun:
+            with first_renewal_delayed(cluster, response_s=1.0) as begun:
                 first = asyncio.create_task(client.put("y", "", lease=lease))
                 await begun.wait()
                 second = asyncio.create_task(client.put("z", "", lease=lease))

@@ -1,4 +1,4 @@
-"""The deterministic loop and its processes: nothing real, nothing forgotten, nothing after death."""
+"""The deterministic event loop and its processes: virtual time, unhandled errors, and killed processes."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def run(timeline: Timeline, main: Coroutine[Any, Any, None]) -> None:
     loop.run(timeline, main, adopt)
 
 
-def test_time_passes_only_from_one_call_to_the_next() -> None:
+def test_virtual_time_advances_to_the_next_scheduled_call() -> None:
     timeline = Timeline()
     process = new_process(timeline)
 
@@ -36,7 +36,7 @@ def test_time_passes_only_from_one_call_to_the_next() -> None:
     run(timeline, main())
 
 
-def test_what_would_hang_fails() -> None:
+def test_a_deadlock_fails_the_run() -> None:
     async def main() -> None:
         await asyncio.get_running_loop().create_future()
 
@@ -44,7 +44,7 @@ def test_what_would_hang_fails() -> None:
         run(Timeline(), main())
 
 
-def test_what_turns_for_ever_fails() -> None:
+def test_a_livelock_fails_the_run() -> None:
     timeline = Timeline()
     process = new_process(timeline)
 
@@ -61,7 +61,7 @@ def test_what_turns_for_ever_fails() -> None:
             run(timeline, main())
 
 
-def test_a_timer_of_the_loops_own_is_found_out() -> None:
+def test_a_native_asyncio_timer_is_detected() -> None:
     async def main() -> None:
         woken = asyncio.get_running_loop().create_future()
         asyncio.get_running_loop().call_later(1.0, woken.set_result, None)
@@ -71,7 +71,7 @@ def test_a_timer_of_the_loops_own_is_found_out() -> None:
         run(Timeline(), main())
 
 
-def test_an_error_that_nobody_asked_for_is_told_in_the_end() -> None:
+def test_an_unretrieved_exception_fails_the_run() -> None:
     async def fail() -> None:
         raise KeyError("lost")
 
@@ -94,7 +94,7 @@ def test_tasks_and_futures_stay_in_the_order_of_their_creation() -> None:
     run(Timeline(), main())
 
 
-def test_a_dead_process_does_nothing_more() -> None:
+def test_a_killed_process_runs_no_tasks_or_timers() -> None:
     timeline = Timeline()
     process, witness = new_process(timeline), new_process(timeline)
     done: list[str] = []
@@ -119,19 +119,19 @@ def test_a_dead_process_does_nothing_more() -> None:
     run(timeline, main())
 
 
-def test_a_processs_clock_may_be_slow_and_its_timers_with_it() -> None:
+def test_timers_follow_the_rate_of_a_slow_clock() -> None:
     timeline = Timeline()
     slow, true = Clock(timeline), new_process(timeline)
     slow.run_at(0.5)
     process = new_process(timeline, slow)
-    rang: list[float] = []
+    fired: list[float] = []
 
     async def main() -> None:
-        process.clock.call_at(1.0, lambda: rang.append(timeline.now))
-        process.clock.call_at(3.0, lambda: rang.append(timeline.now))
+        process.clock.call_at(1.0, lambda: fired.append(timeline.now))
+        process.clock.call_at(3.0, lambda: fired.append(timeline.now))
         await true.clock.sleep(4.0)
-        slow.run_at(0.25)  # 2 seconds have passed on it
+        slow.run_at(0.25)  # This clock has advanced by 2 s.
         await true.clock.sleep(10.0)
-        assert rang == pytest.approx([2.0, 8.0])
+        assert fired == pytest.approx([2.0, 8.0])
 
     run(timeline, main())

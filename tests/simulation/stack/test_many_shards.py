@@ -1,4 +1,4 @@
-"""What works with one shard works with many, at a cost that grows with the job; and there is an end to them."""
+"""Operations work across many shards at a cost that is proportional to the work, and the shard count is limited."""
 
 from __future__ import annotations
 
@@ -30,10 +30,11 @@ async def keys_of(scan):
 
 
 @pytest.mark.long
-def test_splits_at_once_make_no_more_groups_than_a_log_takes(monkeypatch) -> None:
+def test_concurrent_splits_do_not_exceed_the_logs_limit_of_groups(monkeypatch) -> None:
     monkeypatch.setattr("ostraka_server.disk.log.acceptor.MAX_GROUPS", 8)
     monkeypatch.setattr("ostraka_server.gateway.routing.MAX_GROUPS", 8)
-    monkeypatch.setattr("ostraka_server.cluster.splitter.SHARDS_MAX", 7)  # which each node checks by what it knows
+    # Each node checks this against its own layout.
+    monkeypatch.setattr("ostraka_server.cluster.splitter.SHARDS_MAX", 7)
 
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
@@ -69,37 +70,37 @@ def splits_when_busy(monkeypatch):
     )
 
 
-async def ask_of_32_keys(cluster, ask, a_second):
+async def load_32_keys(cluster, make_call, per_s):
     await cluster.sleep(2)
     client = cluster.client(balancer={cluster.must_lead.address: 1e9})
     for number in range(32):
         await client.put(f"{number:02}", "")
         await cluster.sleep(0.1)
     began = cluster.now
-    for number in range(25 * a_second):
-        await cluster.sleep(max(0.0, began + number / a_second - cluster.now))
-        await ask(client, number)
+    for number in range(25 * per_s):
+        await cluster.sleep(max(0.0, began + number / per_s - cluster.now))
+        await make_call(client, number)
 
 
 @pytest.mark.long
 @pytest.mark.usefixtures("splits_when_busy")
 @pytest.mark.parametrize(
-    ("ask", "a_second", "made"),
+    ("make_call", "per_s", "expected"),
     [
         pytest.param(lambda client, _: client.count(), 130, 1, id="counts read no key"),
         pytest.param(lambda client, _: keys_of(client.range()), 5, 2, id="scans read many"),
         pytest.param(lambda client, number: client.get(f"{number * 7 % 32:02}"), 160, 2, id="gets"),
     ],
 )
-def test_load_splits_a_shard_as_often_as_that_divides_it(ask, a_second, made) -> None:
+def test_load_splits_a_shard_only_if_the_split_divides_the_load(make_call, per_s, expected) -> None:
     async def scenario(cluster: Cluster) -> None:
-        await ask_of_32_keys(cluster, ask, a_second)
-        assert shards(cluster) == made
+        await load_32_keys(cluster, make_call, per_s)
+        assert shards(cluster) == expected
 
     run(scenario)
 
 
-def test_revisions_of_one_past_are_compared() -> None:
+def test_revisions_can_be_compared_only_if_they_belong_to_one_shards_history() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
         written = [await client.put(key, "") for key in "xbyaz"]
@@ -124,7 +125,7 @@ def test_revisions_of_one_past_are_compared() -> None:
 
 
 @pytest.mark.long
-def test_a_compaction_of_some_shards_does_not_say_that_nothing_was_done() -> None:
+def test_a_partial_compaction_has_an_unknown_outcome() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
         await client.split("m")
@@ -135,12 +136,12 @@ def test_a_compaction_of_some_shards_does_not_say_that_nothing_was_done() -> Non
             await cluster.sleep(5)
             with pytest.raises(OutcomeUnknown, match="some shards are compacted"):
                 await client.compact(position)
-        await client.compact(position)  # goes on where it ended
+        await client.compact(position)  # continues the partial compaction
 
     run(scenario)
 
 
-def test_a_compaction_takes_no_layout_that_lacks_shards_of_its_position() -> None:
+def test_a_compaction_does_not_use_a_layout_that_lacks_shards_of_its_position() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
         await client.put("z", "")
@@ -167,10 +168,10 @@ def test_the_first_write_of_a_client_needs_no_other_shard() -> None:
             for key in "az":
                 await cluster.client().put(key, "")
             fresh = cluster.client()
-            too_long, unanswered, *done = await asyncio.gather(
+            too_long, leaderless, *done = await asyncio.gather(
                 *(fresh.put(key, "") for key in ("i" * 5000, *"ibcxy")), return_exceptions=True
             )
-            assert isinstance(too_long, OstrakaError) and isinstance(unanswered, OstrakaError)
+            assert isinstance(too_long, OstrakaError) and isinstance(leaderless, OstrakaError)
             assert not any(isinstance(each, BaseException) for each in done)
         assert b"".join(await keys_of(client.range())) == b"abcxyz"
 
@@ -178,7 +179,7 @@ def test_the_first_write_of_a_client_needs_no_other_shard() -> None:
 
 
 async def many_shards(cluster, count):
-    """Each is split off from the one before."""
+    """Split each shard off from the previous one, and return a key in each."""
     client = cluster.client()
     keys = [f"k{number:02}" for number in range(1, count)]
     for key in keys:
@@ -187,8 +188,8 @@ async def many_shards(cluster, count):
 
 
 @contextmanager
-def far_from_clients(seconds):
-    """What they send takes so long."""
+def client_latency(seconds):
+    """Delay every client request by `seconds`."""
     call = Caller.call
 
     async def slowly(caller, *arguments, **options):
@@ -206,7 +207,7 @@ def test_a_lease_outlives_a_long_chain_of_splits() -> None:
         async with client.lease(ttl=6) as lease:
             await client.put("a", "", lease=lease)
             await client.put("z", "", lease=lease)
-            with far_from_clients(0.4):
+            with client_latency(0.4):
                 await many_shards(cluster, 16)
                 await cluster.sleep(12)
             assert not lease.lost
@@ -233,13 +234,13 @@ def test_a_lease_is_not_lost_with_a_shard_that_was_only_guessed_to_have_it() -> 
 
 
 @pytest.mark.long
-def test_a_lease_is_brought_to_all_shards_of_a_transaction_at_once() -> None:
+def test_a_lease_is_copied_to_all_shards_of_a_transaction_concurrently() -> None:
     async def scenario(cluster: Cluster) -> None:
         keys, client = await many_shards(cluster, 12), cluster.client()
         for key in keys:
             await client.put(key, "")
         async with client.lease(ttl=60) as lease:
-            with far_from_clients(0.4):
+            with client_latency(0.4):
                 await client.txn(then=[Put(key, "", lease=lease) for key in keys], timeout=4)
         assert await client.count() == 0
 
@@ -248,7 +249,7 @@ def test_a_lease_is_brought_to_all_shards_of_a_transaction_at_once() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("first_is_led", [True, False])
-def test_a_lease_that_is_revoked_while_its_shards_are_guessed_is_let_go(first_is_led) -> None:
+def test_a_lease_that_is_revoked_while_its_shards_are_guessed_is_released(first_is_led) -> None:
     async def scenario(cluster: Cluster) -> None:
         holder, other, lost = cluster.client(), cluster.client(), []
         lease = holder.lease(ttl=9, on_lost=lost.append)
@@ -271,8 +272,8 @@ def test_a_lease_that_is_revoked_while_its_shards_are_guessed_is_let_go(first_is
 @pytest.mark.parametrize("descending", [False, True])
 @pytest.mark.parametrize("written", ["a", "m"])
 @pytest.mark.parametrize("limit", [1, 2, 3])
-def test_who_pages_by_the_bare_revision_reads_the_present_or_is_refused(limit, written, descending):
-    """As the SDK of a54daa1 does. One shard is still at the revision of the split."""
+def test_paging_by_a_plain_revision_reads_current_data_or_is_rejected(limit, written, descending):
+    """The SDK of commit a54daa1 pages in this way. One shard is still at the revision of the split."""
 
     async def scenario(cluster):
         client, now = cluster.client(), dict.fromkeys((b"a", b"b", b"m", b"n"), b"old")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.faults import Fault
-from tests.simulation.stack.elsewhere import digest_elsewhere
+from tests.simulation.stack.elsewhere import digest_in_subprocess
 from tests.simulation.stack.members_tier import MembersTier
 from tests.simulation.tiers import TIERS
 
@@ -24,7 +24,7 @@ def digest(seed: int) -> str:
 
 @pytest.mark.long
 def test_a_run_is_the_same_in_another_process() -> None:
-    assert digest_elsewhere(__name__, 0, "4711") == digest(0)
+    assert digest_in_subprocess(__name__, 0, "4711") == digest(0)
 
 
 @pytest.mark.long

@@ -42,7 +42,7 @@ REQUESTS = {
 }
 
 
-def is_in_doubt(result: object) -> bool:
+def is_mode_uncertain(result: object) -> bool:
     return isinstance(result, Error) and "may have been turned on" in result.message
 
 
@@ -69,8 +69,8 @@ def test_a_node_that_was_down_checks_permissions_until_it_has_contact(mode: str)
         assert host.up.node.access.policy.mode != ACCESS_ON
         for path, request in REQUESTS.items():
             for credentials in (ANONYMOUS, READER):
-                assert is_in_doubt(result := await call(host, path, request, credentials)), (path, result)
-            assert not is_in_doubt(await call(host, path, request, ROOT, timeout_s=0.5)), path
+                assert is_mode_uncertain(result := await call(host, path, request, credentials)), (path, result)
+            assert not is_mode_uncertain(await call(host, path, request, ROOT, timeout_s=0.5)), path
         assert await reads(host, READER)
         assert isinstance(await call(host, "/ostraka.v1.Cluster/Status", StatusRequest(), ANONYMOUS), StatusResponse)
 
@@ -91,7 +91,7 @@ def test_a_node_that_is_cut_off_ends_anonymous_watches_after_the_limit_and_serve
         assert not await reads(host, ANONYMOUS)
         while not isinstance(ended := await watch.receive(), Error):
             pass
-        assert is_in_doubt(ended)
+        assert is_mode_uncertain(ended)
         await cluster.until(lambda: host.up.node.access.doubt is None, 10.0)
         assert await reads(host, ANONYMOUS)
 

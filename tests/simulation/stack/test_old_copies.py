@@ -16,7 +16,7 @@ from tests.simulation.stack.host import Host
 pytestmark = pytest.mark.simulation
 
 
-def test_batches_that_it_writes_as_it_starts_do_not_make_it_new_then_or_at_the_next_start() -> None:
+def test_log_writes_during_startup_do_not_disguise_an_old_copy_at_this_or_the_next_start() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, node = cluster.client(), cluster.nodes[1]
         await client.put("a", "1")

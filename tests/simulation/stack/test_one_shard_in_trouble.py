@@ -1,4 +1,4 @@
-"""What is wrong with one shard, or one node, does not harm calls to the others."""
+"""A failure of one shard or one node does not affect calls to the others."""
 
 import asyncio
 from contextlib import suppress
@@ -14,17 +14,17 @@ pytestmark = pytest.mark.simulation
 
 QUICK_S = 0.4
 ELECTIONS_S = 4.0
-"""By then no node counts on a leader that it does not hear."""
+"""After this time, no node relies on a leader from which it receives no messages."""
 
 
 async def three_shards(cluster):
-    """A client of shards 1 (with "a"), 2 ("i") and a third ("z"), each led by another node."""
+    """Return a client of the shards 1 (key "a"), 2 (key "i") and a third (key "z"), which have different leaders."""
     client = cluster.client()
     for key in "hp":
         await client.split(key)
     numbers = cluster.group_numbers[1:]
     await cluster.until(lambda: len({cluster.groups(n)[0].leader_node for n in numbers} - {None}) == 3, 60)
-    for key in "aiz" * 2:  # by then it knows the layout, and has a session in each shard
+    for key in "aiz" * 2:  # Afterwards, the client knows the layout and has a session in each shard.
         await cluster.sleep(0.3)
         await client.put(key, "0")
     return client
@@ -68,7 +68,7 @@ def test_no_node_is_ejected_for_a_shard_that_has_no_leader_anywhere(number, key)
 
 
 @pytest.mark.long
-def test_a_node_that_hears_no_leader_at_all_is_ejected():
+def test_a_node_that_reaches_no_leader_is_ejected():
     async def scenario(cluster):
         client, alone = await three_shards(cluster), cluster.nodes[0]
         cluster.cut_off([alone], 30)
@@ -81,7 +81,7 @@ def test_a_node_that_hears_no_leader_at_all_is_ejected():
     run(scenario)
 
 
-def test_a_node_that_does_not_hear_one_leader_is_not_asked_for_that_shard():
+def test_a_node_that_cannot_reach_one_leader_is_avoided_for_that_shard():
     async def scenario(cluster):
         await three_shards(cluster)
         near, far = leader_of(cluster, 1), leader_of(cluster, 2)
@@ -97,7 +97,7 @@ def test_a_node_that_does_not_hear_one_leader_is_not_asked_for_that_shard():
 
 
 async def cancel_one_of_a_batch(cluster, client, after_s):
-    """Puts of "i1" and "i2" share a batch, and the first is cancelled. The task of the other."""
+    """Put "i1" and "i2" in one batch, cancel the first put, and return the task of the second."""
     cancelled, other = (asyncio.create_task(client.put(key, "", timeout=20)) for key in ("i1", "i2"))
     await cluster.sleep(after_s)
     cancelled.cancel()
@@ -135,7 +135,7 @@ def test_a_cancelled_put_holds_back_the_writes_of_its_shard_only():
 
 @pytest.mark.long
 @pytest.mark.parametrize("writes", [False, True])
-def test_a_claim_that_lasts_does_not_fail_the_other_keys_of_a_batch(writes):
+def test_a_long_lived_claim_does_not_fail_the_other_keys_of_a_batch(writes):
     async def scenario(cluster):
         client, other = await three_shards(cluster), cluster.client()
         await other.put("y", "0")
@@ -154,7 +154,7 @@ def test_a_claim_that_lasts_does_not_fail_the_other_keys_of_a_batch(writes):
 
 
 @pytest.mark.long
-def test_calls_that_wait_for_a_leader_are_no_overload_for_other_shards():
+def test_calls_that_wait_for_a_leader_do_not_overload_other_shards():
     async def scenario(cluster):
         client = await three_shards(cluster)
         with without_a_leader(2):
@@ -170,16 +170,16 @@ def test_calls_that_wait_for_a_leader_are_no_overload_for_other_shards():
 
 
 @pytest.mark.long
-def test_a_node_that_passes_a_split_on_to_a_dead_leader_is_not_taken_for_dead():
+def test_a_node_that_forwards_a_split_to_a_dead_leader_is_not_ejected():
     async def scenario(cluster):
         await three_shards(cluster)
         leader = leader_of(cluster, 2)
-        asked = next(node for node in cluster.nodes if node is not leader)
-        client = cluster.client(balancer={asked.address: 1e9})
+        entry = next(node for node in cluster.nodes if node is not leader)
+        client = cluster.client(balancer={entry.address: 1e9})
         await client.get("a")
         await cluster.sleep(1.0)
         leader.kill()
         await client.split("k")
-        assert [each.ejections for each in client.balancer.snapshot() if each.node == asked.name] == [0]
+        assert [each.ejections for each in client.balancer.snapshot() if each.node == entry.name] == [0]
 
     run(scenario)

@@ -50,7 +50,7 @@ def test_a_deletion_survives_a_power_loss_at_each_of_its_crash_points() -> None:
 def test_a_node_that_missed_a_split_and_the_moves_of_both_halves_gets_exactly_its_replicas() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await sharded(cluster, ["t"], paused=True)
-        (kept,) = cluster.watch.births
+        (kept,) = cluster.watch.child_shards
         absent = next(host for host in cluster.voters(FIRST_GROUP) if host in cluster.voters(kept))
         await client.put_many({"a": "parent", "n": "child", "z": "kept"})
         absent.kill()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.faults import Fault
-from tests.simulation.stack.elsewhere import digest_elsewhere
+from tests.simulation.stack.elsewhere import digest_in_subprocess
 from tests.simulation.stack.placement_tier import PlacementTier
 
 pytestmark = pytest.mark.simulation
@@ -24,7 +24,7 @@ def digest(seed: int) -> str:
 
 @pytest.mark.long
 def test_a_run_is_the_same_in_another_process() -> None:
-    assert digest_elsewhere(__name__, 3, "4711") == digest(3)
+    assert digest_in_subprocess(__name__, 3, "4711") == digest(3)
 
 
 def test_the_plans_use_every_fault_class() -> None:

@@ -215,7 +215,7 @@ def test_a_confirmed_revocation_survives_a_power_loss_without_a_leader_of_the_sy
             host.kill(power_loss=True)
         for host in cluster.nodes:
             await start(cluster, [host])
-            assert host.up.node.access.policy.version == 2, "the node needs no other node for that"
+            assert host.up.node.access.policy.version == 2, "the node must load its policy without any peer"
             host.kill(power_loss=True)
         voters = cluster.voters(SYSTEM_GROUP)
         minority = [voters[0], *(host for host in cluster.nodes if host not in voters)]
@@ -278,7 +278,7 @@ def test_an_isolated_node_rejects_clients_only_in_mode_on(mode: str) -> None:
     run(scenario)
 
 
-def test_a_node_that_was_down_while_access_control_was_turned_on_serves_nobody_unchecked() -> None:
+def test_a_node_that_was_down_while_access_control_was_turned_on_serves_no_client_unchecked() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.client().put("a", "secret")
         await cluster.until_level()
@@ -313,7 +313,7 @@ def test_a_damaged_node_never_falls_back_to_mode_off(fault: str) -> None:
     run(scenario)
 
 
-def test_a_new_node_knows_the_mode_from_its_admission_on() -> None:
+def test_a_new_node_knows_the_mode_as_soon_as_it_is_admitted() -> None:
     async def scenario(cluster: Cluster) -> None:
         root, host = await turn_on(cluster), cluster.join()
         await cluster.sleep(2.0)

@@ -42,7 +42,7 @@ async def token(client: SimulatedClient, name: str = "lock") -> int:
         return lock.token
 
 
-def test_the_survivor_keeps_what_it_has_accepted_and_the_cluster_grows_again() -> None:
+def test_the_survivor_keeps_its_accepted_writes_and_the_cluster_grows_again() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, leader, (first, survivor) = cluster.client(timeout=20), cluster.must_lead, cluster.followers
         lose(cluster, first)
@@ -307,7 +307,7 @@ def test_a_node_that_only_the_lost_nodes_have_admitted_is_rejected() -> None:
 
 
 async def _lose_all_but_a_copy_and_a_log(cluster: Cluster) -> list[Host]:
-    """Of five voters, one survivor has an old copy. The other has no store, but has accepted the last writes."""
+    """Lose three of five voters. One survivor has an old copy, and the other has the last writes but no store."""
     client, lost = cluster.client(timeout=20), [cluster.must_lead, *cluster.followers]
     old, storeless = lost.pop(), lost.pop()
     await client.put("first", "kept")

@@ -14,7 +14,7 @@ SECONDS = 10.0
 
 
 def delay_renewals(cluster, seconds):
-    """Make the leader answer renewals late, as a queue does. Return the list of the renewals that it receives."""
+    """Make the leader respond to renewals late, as a queue would. Return the list of the renewals that it receives."""
     leader, received = cluster.must_lead, []
     group, clock = leader.up.group, leader.process.clock
     submit = group.submit
@@ -41,7 +41,7 @@ def test_a_slow_leader_receives_each_renewal_once():
 
 
 @pytest.mark.long
-def test_slow_renewals_leave_room_for_other_calls():
+def test_slow_renewals_leave_capacity_for_other_calls():
     holders = 4
 
     async def scenario(cluster):

@@ -1,4 +1,7 @@
-"""Nodes whose logs decay while they are down: what has a name is repaired from the others, the rest is refused."""
+"""A log is corrupted while its node is down.
+
+Identifiable entries are repaired from peers, and any other damage stops the node.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ pytestmark = pytest.mark.simulation
 
 
 def written(node: Host) -> list[tuple[str, int]]:
-    """Every byte of the log that holds something: its file and offset."""
+    """Return the file and offset of every written byte of the log."""
     return [(name, byte) for name, at in node.disk.written() for byte in range(at, at + SECTOR)]
 
 
@@ -27,7 +30,10 @@ def flip(node: Host, places: list[tuple[str, int]]) -> None:
 
 
 async def starts(cluster: Cluster, node: Host, damaged: list[tuple[str, int]]) -> bool:
-    """Start a node on a damaged disk, and have it repaired. Where it refuses, its disk heals as if by a miracle."""
+    """Start a node on a damaged disk, and return whether it was repaired.
+
+    If the node rejects the disk, undo the damage.
+    """
     flip(node, damaged)
     node.start()
     try:
@@ -41,14 +47,14 @@ async def starts(cluster: Cluster, node: Host, damaged: list[tuple[str, int]]) -
     log = node.up.replicas.log
     for number, group in node.up.replicas.groups.items():
         assert log.last_missing_slot(number, group.replica.decided_through) == log.base(number), (
-            "all of it can be read again"
+            "every entry must be readable again"
         )
     return True
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
-def test_decayed_entries_are_had_from_the_others_and_nothing_acknowledged_is_lost(seed: int) -> None:
+def test_corrupted_entries_are_fetched_from_peers_and_no_acknowledged_write_is_lost(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         random = Random(seed)
         repaired = 0
@@ -61,13 +67,13 @@ def test_decayed_entries_are_had_from_the_others_and_nothing_acknowledged_is_los
             repaired += await starts(cluster, node, random.sample(written(node), random.choice((1, 2, 5))))
             await cluster.until(lambda: cluster.leader is not None, 5.0)
         await load.check()
-        assert repaired, "some damage has a name"
+        assert repaired, "some of the damage must be repairable"
 
     run(scenario, seed=seed)
 
 
 def test_entries_that_the_store_does_not_have_are_fetched() -> None:
-    """The store is gone as well: every entry is needed, and each fourth one is damaged."""
+    """The store is lost too, so every entry is needed. Every fourth entry is damaged."""
 
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()

@@ -241,7 +241,7 @@ def test_a_low_rate_limit_lets_positions_through_and_is_named_in_timeouts():
     run(scenario)
 
 
-def test_denials_use_the_words_of_the_user():
+def test_denials_name_the_resource_in_the_users_terms():
     async def scenario(cluster: Cluster) -> None:
         admin, token = await secure(cluster)
         await admin.split("shop/m")

@@ -1,4 +1,4 @@
-"""Whole nodes on disks that take their time."""
+"""Complete nodes with slow disks."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.simulation.stack.cluster import Cluster, run
 pytestmark = pytest.mark.simulation
 
 
-def test_a_sync_that_takes_longer_than_an_election_timeout_deposes_nobody() -> None:
+def test_a_sync_that_takes_longer_than_an_election_timeout_does_not_depose_the_leader() -> None:
     async def scenario(cluster: Cluster) -> None:
         leader = cluster.must_lead
         ballot = leader.up.group.replica.ballot
@@ -30,7 +30,7 @@ def test_a_sync_that_takes_longer_than_an_election_timeout_deposes_nobody() -> N
     run(scenario)
 
 
-def test_a_node_that_has_failed_answers_in_time_and_takes_nothing_new_while_it_waits_for_its_disk() -> None:
+def test_a_failed_node_that_waits_for_its_disk_meets_deadlines_and_rejects_new_requests() -> None:
     async def scenario(cluster: Cluster) -> None:
         leader, replies = cluster.must_lead, list[Reply]()
         await cluster.client().put("for the store", "")
@@ -41,7 +41,7 @@ def test_a_node_that_has_failed_answers_in_time_and_takes_nothing_new_while_it_w
         leader.disk.fill(0)  # the next flush of the store fails
         await cluster.sleep(6.1)
         leader.process.call(leader.up.gateway.submit, put, 6000, replies.append)
-        told = [(each.error.detail.reason, each.error.detail.surely_not_done) for each in replies]
-        assert told == [(DEADLINE, False), (SHUTTING_DOWN, True)]
+        reported = [(each.error.detail.reason, each.error.detail.surely_not_done) for each in replies]
+        assert reported == [(DEADLINE, False), (SHUTTING_DOWN, True)]
 
     run(scenario)

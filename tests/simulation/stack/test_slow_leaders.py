@@ -1,4 +1,4 @@
-"""Leaders that are alive, and far behind with their work."""
+"""Leaders that are running, but have a long backlog of work."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ pytestmark = pytest.mark.simulation
 
 
 def put_behind(node, seconds):
-    """All that happens to the node waits so much longer in a queue: its heartbeats are late, but none is missing."""
+    """Delay every event of the node by `seconds` more. Its heartbeats are late, but none is lost."""
     process, happen = node.process, node.process.happen
     process.happen = lambda *event: process._timeline.after(seconds, lambda: happen(*event))
 
 
 async def fall_behind(cluster, node):
-    for _ in range(4):  # by and by: all at once would be a silence, which an election ends
+    for _ in range(4):  # Add the delay gradually, because a sudden gap would cause an election.
         await cluster.sleep(2.0)
         put_behind(node, 0.09)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("size", [3, 5])
-def test_a_leader_that_is_far_behind_has_another_lead(size):
+def test_a_leader_with_a_long_backlog_transfers_its_leadership(size):
     async def scenario(cluster: Cluster) -> None:
         slow, client = cluster.must_lead, cluster.client()
         await client.put("k", "before")
@@ -67,15 +67,15 @@ def test_a_node_that_stays_behind_is_given_no_shards():
 
 
 @pytest.mark.long
-def test_a_leader_that_is_late_now_and_then_stays():
+def test_a_leader_that_is_only_occasionally_late_keeps_its_leadership():
     async def scenario(cluster: Cluster) -> None:
         leader = cluster.must_lead
         ballot = leader.up.group.replica.ballot
-        for turn in range(30):
+        for number in range(30):
             leader.process.pause()
             await cluster.sleep(0.45)
             leader.process.resume()
-            await cluster.sleep(2.1 + turn / 30)
+            await cluster.sleep(2.1 + number / 30)
         assert leader.up.group.replica.ballot == ballot
 
     run(scenario)

@@ -1,4 +1,4 @@
-"""Whole nodes that take a snapshot: because others have truncated what they lack, or because their store is gone."""
+"""Nodes install a snapshot if their peers have truncated the entries that they lack, or if their store is lost."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ def base(node: Host) -> int:
 
 
 def installed(node: Host) -> int:
-    """Snapshots of the data shard that this process of the node took in."""
+    """Return the number of snapshots of the first shard that the node's current process has installed."""
     return node.up.replicas.hosted[FIRST_GROUP].sink.installed
 
 
 async def until_truncated(cluster: Cluster, slot: int) -> None:
-    """Until nobody that is up can send the entries through `slot` any more."""
+    """Wait until every running node has truncated its log beyond `slot`."""
     await cluster.until(lambda: all(base(node) > slot for node in cluster.nodes if node.serves), 30.0)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
-def test_a_replica_that_was_away_comes_back_by_snapshot_under_load(seed: int) -> None:
+def test_a_replica_that_was_down_catches_up_by_snapshot_under_load(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         load = Load(cluster)
         async with load:
@@ -63,8 +63,8 @@ def test_a_replica_that_was_away_comes_back_by_snapshot_under_load(seed: int) ->
     run(scenario, seed=seed, store=FLUSHING, log=SHORT)
 
 
-def test_a_snapshot_brings_the_past_that_is_kept_and_no_other() -> None:
-    """The compaction, too, came while the replica was away."""
+def test_a_snapshot_contains_exactly_the_uncompacted_history() -> None:
+    """The compaction also happens while the replica is down."""
 
     async def scenario(cluster: Cluster) -> None:
         client, away = cluster.client(), cluster.followers[0]
@@ -83,9 +83,9 @@ def test_a_snapshot_brings_the_past_that_is_kept_and_no_other() -> None:
             found = await local.get("key", revision=revisions[number], serializable=True)
             assert found is not None
             assert found.value == b"%d" % number
-        with pytest.raises(Compacted) as refused:
+        with pytest.raises(Compacted) as rejected:
             await local.get("key", revision=revisions[49], serializable=True)
-        assert refused.value.compact_revision == revisions[50]
+        assert rejected.value.compact_revision == revisions[50]
 
     run(scenario, seed=8, store=FLUSHING, log=SHORT)
 
@@ -112,8 +112,8 @@ def test_a_lost_store_is_rebuilt_and_its_replica_votes_meanwhile(everywhere: boo
     run(scenario, seed=5, store=FLUSHING, log=SHORT)
 
 
-def test_one_of_two_that_has_lost_its_store_still_makes_a_quorum() -> None:
-    """Its promise and what it accepted are in the log; the snapshot it needs comes from whoever has one, led or not."""
+def test_a_node_that_has_lost_its_store_still_counts_toward_a_quorum() -> None:
+    """Its promise and its votes are in the log. Any node with a store can send the snapshot, even without a leader."""
 
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
@@ -136,8 +136,8 @@ def test_one_of_two_that_has_lost_its_store_still_makes_a_quorum() -> None:
 
 
 @pytest.mark.parametrize("seed", short_and_long([0], [1, 2]))
-def test_power_may_fail_at_any_moment_of_a_transfer(seed: int) -> None:
-    """At the receiver and at whoever sends; in the end all agree, and nothing acknowledged is lost."""
+def test_a_snapshot_transfer_survives_a_power_loss_at_any_time(seed: int) -> None:
+    """The receiver or the sender loses power. All replicas must then agree, and keep every acknowledged write."""
 
     async def scenario(cluster: Cluster) -> None:
         random = Random(seed)

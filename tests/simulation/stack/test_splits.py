@@ -1,4 +1,4 @@
-"""A shard is split under load, on nodes that are up, down or behind: nothing is lost, and both go on."""
+"""Shards are split while nodes are up, down or lagging. No data is lost, and both shards keep serving."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.simulation.stack.leaderless import without_a_leader
 pytestmark = pytest.mark.simulation
 
 
-def test_a_shard_is_split_and_both_go_on() -> None:
+def test_both_shards_serve_after_a_split() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
         for number in range(40):
@@ -35,8 +35,8 @@ def test_a_shard_is_split_and_both_go_on() -> None:
 
 
 @pytest.mark.long
-def test_without_the_system_group_nothing_waits() -> None:
-    """Nor does a further split of each shard, whose number was set aside."""
+def test_requests_do_not_wait_for_a_leaderless_system_group() -> None:
+    """One further split of each shard also works, because the child's number was reserved in advance."""
 
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
@@ -60,7 +60,7 @@ def test_without_the_system_group_nothing_waits() -> None:
 
 
 @pytest.mark.parametrize("away", ["before", "meanwhile"])
-def test_who_was_away_gets_the_new_shard(away: str) -> None:
+def test_a_node_that_was_down_during_a_split_gets_the_new_shard(away: str) -> None:
     async def scenario(cluster: Cluster) -> None:
         client, node = cluster.client(), cluster.followers[0]
         for number in range(40):
@@ -85,7 +85,7 @@ def test_who_was_away_gets_the_new_shard(away: str) -> None:
     run(scenario)
 
 
-def test_a_position_shows_the_same_on_a_node_that_has_not_heard_of_the_split() -> None:
+def test_a_read_at_a_position_is_the_same_on_a_node_that_has_missed_the_split() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, node = cluster.client(), cluster.followers[0]
         for key in ("key 10", "key 30"):
@@ -102,7 +102,7 @@ def test_a_position_shows_the_same_on_a_node_that_has_not_heard_of_the_split() -
     run(scenario)
 
 
-def test_a_range_in_more_shards_than_a_stream_takes_calls_is_answered() -> None:
+def test_a_range_may_span_more_shards_than_the_limit_of_calls_per_stream() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
         for number in range(1, 6):
@@ -115,30 +115,30 @@ def test_a_range_in_more_shards_than_a_stream_takes_calls_is_answered() -> None:
 
 
 @pytest.mark.long
-def test_a_shard_at_rest_applies_what_was_decided_behind_a_snapshot() -> None:
-    """Groups at rest take no turn for heartbeats once there are several shards."""
+def test_an_idle_shard_applies_the_entries_decided_during_a_snapshot_transfer() -> None:
+    """Once there are several shards, idle groups are not stepped for heartbeats."""
 
     async def scenario(cluster: Cluster) -> None:
         client, node = cluster.client(), cluster.followers[0]
         await client.split("key 20")
         while not node.up.replicas.log.base(FIRST_GROUP):
             await client.put("key 10", bytes(10 * KiB))
-        await cluster.sleep(5.0)  # by then all stores have that
+        await cluster.sleep(5.0)  # By then, all stores have flushed these writes.
         node.kill()
         node.lose_store(FIRST_GROUP)
-        await client.put("key 10", "")  # where it led the shard, another one does now
+        await client.put("key 10", "")  # If the node led the shard, another node leads it now.
         node.disk.slowness["snapshot"] = 100.0
         node.start()
         await cluster.until_serves(node)
         await cluster.until(lambda: node.up.replicas.hosted[FIRST_GROUP].sink.received_bytes > 0, 5.0)
         await client.put("key 10", "")
-        assert node.up.group.lost, "the snapshot is still on its way"
+        assert node.up.group.lost, "the snapshot must still be in transit"
         await cluster.until_level()
 
     run(scenario, log=Log(segment_bytes=512 * KiB, retain_entries=10))
 
 
-def test_the_nodes_share_the_leaders() -> None:
+def test_leadership_is_balanced_across_the_nodes() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
         for number in range(5):
@@ -150,7 +150,7 @@ def test_the_nodes_share_the_leaders() -> None:
     run(scenario)
 
 
-def test_locks_and_leases_outlive_a_split_and_tokens_go_on() -> None:
+def test_locks_and_leases_survive_a_split_and_tokens_keep_increasing() -> None:
     async def scenario(cluster: Cluster) -> None:
         holder, other = cluster.client(), cluster.client()
         async with holder.lease(ttl=2.0) as lease, holder.lock("key 30") as lock:
@@ -163,7 +163,7 @@ def test_locks_and_leases_outlive_a_split_and_tokens_go_on() -> None:
             await holder.put("key 31", "", fence=lock)
             assert lock.token is not None
             before = lock.token
-        assert await other.count() == 1, "what went with the lease has gone from both shards"
+        assert await other.count() == 1, "the lease's keys must be deleted from both shards"
         async with other.lock("key 30") as lock:
             assert lock.token is not None
             assert lock.token > before

@@ -1,4 +1,4 @@
-"""Transactions over several shards: all of one or nothing, whoever dies, and nothing is left behind."""
+"""Cross-shard transactions are atomic, even during failures, and leave no state behind."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ async def three_shards(cluster: Cluster):
     return client
 
 
-def test_all_that_is_asked_for_is_done_in_all_shards() -> None:
+def test_every_operation_is_applied_in_its_shard() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await three_shards(cluster)
         done = await client.txn([version("z") == 0], then=[Put("a", "1"), Put("i", "2"), Put("z", "3"), Get("a")])
@@ -42,7 +42,7 @@ def test_all_that_is_asked_for_is_done_in_all_shards() -> None:
     run(scenario)
 
 
-def test_compares_and_ranges_are_those_of_one_shard() -> None:
+def test_compares_and_ranges_behave_as_in_a_single_shard() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await three_shards(cluster)
         await client.put("i", "1")
@@ -59,7 +59,7 @@ def test_compares_and_ranges_are_those_of_one_shard() -> None:
     run(scenario)
 
 
-def test_a_lock_of_one_shard_protects_another() -> None:
+def test_a_lock_in_one_shard_fences_writes_in_another() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await three_shards(cluster)
         async with client.lock("a lock") as lock:
@@ -89,34 +89,34 @@ def test_transfers_in_all_directions_keep_the_sum() -> None:
         async def transfer(source: str, target: str) -> None:
             nonlocal done
             for _ in range(20):
-                there, here = await client.get(source), await client.get(target)
+                debited, credited = await client.get(source), await client.get(target)
                 moved = await client.txn(
-                    [value(source) == there.value, value(target) == here.value],
-                    then=[Put(source, str(int(there.value) - 1)), Put(target, str(int(here.value) + 1))],
+                    [value(source) == debited.value, value(target) == credited.value],
+                    then=[Put(source, str(int(debited.value) - 1)), Put(target, str(int(credited.value) + 1))],
                 )
                 done += moved.succeeded
 
-        async def look() -> None:
+        async def check_total() -> None:
             for _ in range(50):
                 seen = await client.txn(then=[Range("a", "zz")])
                 assert sum(int(kv.value) for kv in seen.results[0].kvs) == 600
 
         pairs = [(source, target) for source in accounts for target in accounts if source != target]
-        await asyncio.gather(look(), *(transfer(*pair) for pair in pairs[::3]))
+        await asyncio.gather(check_total(), *(transfer(*pair) for pair in pairs[::3]))
         assert done > 50
         await nothing_is_left(cluster)
 
     run(scenario)
 
 
-def test_what_cannot_be_done_is_refused_by_name_and_claims_nothing() -> None:
+def test_an_invalid_transaction_is_rejected_with_its_reason_and_claims_nothing() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await three_shards(cluster)
         old = (await client.put("z", "1")).revision
         await client.put("z", "2")
         await client.compact(await client.position())
         both = [Put("a", ""), Put("z", "")]
-        refused = [
+        rejected = [
             (TooLarge, "txn_operations_max", client.txn(then=[Put(f"a{n}", "") for n in range(100)] + both * 20)),
             (TooLarge, "value_bytes_max", client.txn(then=[Put("a", bytes(2 << 20)), Put("z", "")])),
             (Fenced, "no lock", client.txn(then=both, fence=("no lock", 7))),
@@ -125,8 +125,8 @@ def test_what_cannot_be_done_is_refused_by_name_and_claims_nothing() -> None:
             (InvalidRequest, "put twice", client.txn(then=[*both, Put("z", "")])),
             (InvalidRequest, "each shard has its own revisions", client.txn([mod_revision("a", "zz") > 5], then=both)),
         ]
-        for error, says, call in refused:
-            with pytest.raises(error, match=says):
+        for error, message, call in rejected:
+            with pytest.raises(error, match=message):
                 await call
             assert await client.get("a") is None
         await nothing_is_left(cluster)
@@ -135,7 +135,7 @@ def test_what_cannot_be_done_is_refused_by_name_and_claims_nothing() -> None:
 
 
 def test_two_of_three_shards_are_not_enough() -> None:
-    """The third has no majority: what the others have staged is never seen, and goes."""
+    """The third shard has no leader. The parts that the others have staged stay invisible, and are removed."""
 
     async def scenario(cluster: Cluster) -> None:
         client = await three_shards(cluster)
@@ -152,7 +152,7 @@ def test_two_of_three_shards_are_not_enough() -> None:
 
 
 async def nothing_is_left(cluster: Cluster) -> None:
-    """No claim and no commit, on any node, after a moment."""
+    """Wait until no node has any claim, staged part or commit record."""
 
     def is_clean() -> bool:
         return not any(
@@ -165,7 +165,7 @@ async def nothing_is_left(cluster: Cluster) -> None:
     await cluster.until(is_clean, 5.0)
 
 
-def test_what_was_just_committed_is_read_from_any_replica_without_waiting_for_a_heartbeat() -> None:
+def test_any_replica_serves_a_fresh_commit_without_waiting_for_a_heartbeat() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, took = cluster.client(), []
         await client.split("m")
@@ -180,7 +180,7 @@ def test_what_was_just_committed_is_read_from_any_replica_without_waiting_for_a_
     run(scenario)
 
 
-def test_a_range_as_of_a_position_is_that_of_the_past_or_refused() -> None:
+def test_a_range_at_a_position_returns_past_data_or_is_rejected() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
         await client.txn(then=[Put("b", "old"), Put("i", "old")])
@@ -200,24 +200,24 @@ def test_a_range_as_of_a_position_is_that_of_the_past_or_refused() -> None:
     run(scenario)
 
 
-def test_a_position_that_a_transaction_would_pass_over_is_refused() -> None:
+def test_a_position_that_a_transaction_would_ignore_is_rejected() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
         position = await client.position()
 
-        class AsOthersSendIt(Range):
+        class RangeWithPosition(Range):
             def put_into(self, operation):
                 super().put_into(operation)
                 operation.range.position.CopyFrom(position.wire)
 
         with pytest.raises(InvalidRequest, match="cannot set position"):
-            await client.txn(then=[Put("a", "1"), Txn([], then=[AsOthersSendIt()])])
+            await client.txn(then=[Put("a", "1"), Txn([], then=[RangeWithPosition()])])
         assert await client.get("a") is None
 
     run(scenario)
 
 
-def test_refusals_of_reads_over_shards_say_what_to_do_instead() -> None:
+def test_rejections_of_cross_shard_reads_name_the_remedy() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await three_shards(cluster)
         for number in range(3):
@@ -226,21 +226,21 @@ def test_refusals_of_reads_over_shards_say_what_to_do_instead() -> None:
         await client.compact(position)
         long_ago = datetime(2001, 1, 1, tzinfo=UTC)
         for read in (client.position(at=long_ago), client.get("a", at=long_ago), client.count("a", "b", at=long_ago)):
-            with pytest.raises(Compacted, match="the history at that time has been compacted") as refused:
+            with pytest.raises(Compacted, match="the history at that time has been compacted") as rejected:
                 await read
-            assert refused.value.compact_revision == written.revision
+            assert rejected.value.compact_revision == written.revision
         with pytest.raises(InvalidRequest, match=r"min_revision applies to one shard only.*linearizable read"):
             await client.count(min_revision=written.revision, serializable=True)
         for call in (lambda: client.compact(str(position)), lambda: client.get("a", revision=str(position))):
             with pytest.raises(TypeError, match=r"Position\.parse"):
                 await call()
 
-        async def read_much(tx):
+        async def read_many_ranges(tx):
             for number in range(43):
                 await tx.range("a", f"z{number}")
 
         with pytest.raises(TooLarge, match="129 compares") as too_large:
-            await client.transact(read_much)
+            await client.transact(read_many_ranges)
         assert "once per shard" in too_large.value.__notes__[0]
 
     run(scenario)

@@ -1,4 +1,4 @@
-"""Transactions over several shards where they meet splits, leases and limits: callers see what one shard would show."""
+"""Cross-shard transactions behave as in a single shard when they interact with splits, leases and limits."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def without_leader_balancing(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.long
 @pytest.mark.usefixtures("without_leader_balancing")
-def test_a_leader_that_has_not_come_to_the_split_yet_answers_a_repeated_transaction_truly() -> None:
+def test_a_leader_that_has_not_applied_the_split_responds_truthfully_to_a_retried_transaction() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, committed = cluster.client(timeout=60.0), []
         await client.txn(then=[Put("a", "0"), Put("i", "0")])
@@ -38,19 +38,19 @@ def test_a_leader_that_has_not_come_to_the_split_yet_answers_a_repeated_transact
         for key in "tph":
             await client.split(key)
         behind.up.group.replica.may_lead = True
-        answer = AttemptRun._reply
+        reply = AttemptRun._reply
 
-        async def first_never(this, commit):
+        async def hang_once(this, commit):
             committed.append(commit)
             if len(committed) == 1:
                 await asyncio.Event().wait()
-            return await answer(this, commit)
+            return await reply(this, commit)
 
         async def add(tx):
             for key in "ai":
                 tx.put(key, str(int((await tx.get(key)).value) + 1))
 
-        with patch.object(AttemptRun, "_reply", first_never):
+        with patch.object(AttemptRun, "_reply", hang_once):
             adding = asyncio.ensure_future(client.transact(add))
             await cluster.until(lambda: committed, 30.0)
             cluster.must_lead.kill()
@@ -64,7 +64,7 @@ def test_a_leader_that_has_not_come_to_the_split_yet_answers_a_repeated_transact
     run(scenario)
 
 
-def test_what_cannot_be_done_is_no_matter_in_the_list_that_is_not_taken() -> None:
+def test_an_invalid_operation_in_the_untaken_branch_is_ignored() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await three_shards(cluster)
         for error, operation in ((NoSuchLease, Put("z", "", lease=7)), (FutureRevision, Get("z", revision=999))):
@@ -82,18 +82,18 @@ def test_what_cannot_be_done_is_no_matter_in_the_list_that_is_not_taken() -> Non
 
 
 @pytest.mark.usefixtures("without_leader_balancing")
-def test_a_commit_is_about_its_anchor_also_where_it_does_nothing_there() -> None:
-    """Else a shard that has just split off the anchor would take it, and the new one would call it dead."""
+def test_a_commit_names_its_anchor_even_if_it_writes_nothing_there() -> None:
+    """Otherwise a shard that has just split off the anchor would accept the commit, and the child would abort it."""
 
     async def scenario(cluster: Cluster) -> None:
-        client, ask, ranges = await three_shards(cluster), ShardClient.request, []
+        client, request, ranges = await three_shards(cluster), ShardClient.request, []
 
-        def noting(shards, command, deadline):
+        def record_commits(shards, command, deadline):
             if command.HasField("commit"):
                 ranges.append((command.commit.start, command.commit.end))
-            return ask(shards, command, deadline)
+            return request(shards, command, deadline)
 
-        with patch.object(ShardClient, "request", noting):
+        with patch.object(ShardClient, "request", record_commits):
             assert not (await client.txn([exists("i", "zz")], then=[Put("c", "")], otherwise=[Put("z", "")])).succeeded
         assert ranges == [(b"c", b"c\0")] * 2
 
@@ -127,7 +127,7 @@ def test_a_range_without_keys_is_not_changed_by_a_split() -> None:
 
 
 @pytest.mark.long
-def test_large_answers_are_read_and_refused_by_name_where_the_log_would_have_to_hold_them() -> None:
+def test_large_results_can_be_read_but_are_rejected_if_the_log_would_have_to_hold_them() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await three_shards(cluster)
         for number in range(100):
@@ -147,7 +147,7 @@ def test_large_answers_are_read_and_refused_by_name_where_the_log_would_have_to_
 
 
 @pytest.mark.long
-def test_a_key_expires_in_time_though_transactions_read_it_all_the_while() -> None:
+def test_a_key_expires_in_time_although_transactions_read_it_continually() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await three_shards(cluster)
         await cluster.sleep(3.0)

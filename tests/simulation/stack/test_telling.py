@@ -1,4 +1,4 @@
-"""What goes over a line is told in words, whatever it is."""
+"""Any network traffic can be described in readable form."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from tests.simulation.stack.telling import CHARACTERS_MAX, describe
 ACCEPTED = Accepted(Ballot(1, 2, 3), (4,))
 
 
-def test_messages_of_replicas_are_told_in_full() -> None:
+def test_replica_messages_are_described_in_full() -> None:
     frame = Frame(messages=[codec.encode(7, 1, 2, ACCEPTED)] * 2)
     assert describe("frame", frames.encode(frame)) == "\n".join([f"{ACCEPTED} of group 7"] * 2)
     hello = Frame(hello=Hello(self=Identity(node="n1")))
     assert describe("frame", frames.encode(hello)) == "Hello n1"
 
 
-def test_calls_and_replies_are_told_by_kind_and_number() -> None:
+def test_calls_and_replies_are_described_by_kind_and_id() -> None:
     request = ExchangeRequest(calls=[Call(id=5, command=Command(get=GetRequest(key=b"k")))], cancel=[3])
     assert describe("calls", request.SerializeToString()) == "get 5\ncancel 3"
     failed = Reply(id=6, error=Error(message="too late"))
@@ -29,12 +29,12 @@ def test_calls_and_replies_are_told_by_kind_and_number() -> None:
     assert describe("replies", response.SerializeToString()) == "reply 5: put\nreply 6: too late\nretire"
 
 
-def test_what_has_no_content_is_told_by_its_name() -> None:
+def test_a_message_without_content_is_described_by_its_name() -> None:
     assert describe("/ostraka.v1.Cluster/Members", b"") == "Members"
     assert describe("frame", b"") == "frame"
 
 
-def test_what_is_malformed_is_told_and_what_is_long_is_cut() -> None:
+def test_malformed_data_is_reported_and_long_descriptions_are_truncated() -> None:
     data = bytearray(frames.encode(Frame(messages=[b"no message"])))
     assert describe("frame", bytes(data)).startswith("malformed: ")
     data[-1] ^= 1

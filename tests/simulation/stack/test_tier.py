@@ -1,4 +1,4 @@
-"""Seeds of the whole-cluster tier: they pass, are repeatable anywhere, and every fault class does something."""
+"""Seeds of the `stack` tier pass and are repeatable in any process, and every fault class takes effect."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.simulation.diagram.recording import Recording
 from tests.simulation.faults import Fault
 from tests.simulation.plan import draw_injections
 from tests.simulation.recorder import State
-from tests.simulation.stack.elsewhere import digest_elsewhere
+from tests.simulation.stack.elsewhere import digest_in_subprocess
 from tests.simulation.stack.plan import LASTING, StackPlan
 from tests.simulation.stack.tier import StackTier
 
@@ -23,7 +23,7 @@ TRIES = 6
 GROUP_COUNT = 12
 
 NEEDS = {Fault.POWER_LOSS: {Fault.CRASH}, Fault.STALE_DISK: {Fault.SHORT_LOG}}
-"""Classes that show only together with others."""
+"""The fault classes that have an effect only together with other classes."""
 
 
 GROUPS = [sorted(TIER.faults)[first::GROUP_COUNT] for first in range(GROUP_COUNT)]
@@ -64,7 +64,7 @@ def test_the_cluster_heals_without_a_node_that_falls_behind_the_truncated_log() 
 
 @cache
 def digest(seed: int) -> str:
-    """The event hash of a run with a bit of everything."""
+    """Return the event hash of a run with all fault classes."""
     outcome = TIER.run(replace(TIER.draw(seed, TIER.faults), members=3, duration_s=6.0))
     assert outcome.failure is None, outcome.failure.detail
     return outcome.digest
@@ -76,7 +76,7 @@ def test_different_seeds_are_different_runs() -> None:
 
 
 @pytest.mark.long
-def test_a_recorded_run_is_the_same_run_and_shows_who_sends_what_and_who_leads() -> None:
+def test_recording_does_not_change_a_run_and_captures_messages_and_leaders() -> None:
     plan = replace(TIER.draw(1, TIER.faults), members=3, duration_s=6.0)
     recording = Recording()
     assert TIER.run(plan, recording).digest == digest(1)
@@ -87,5 +87,5 @@ def test_a_recorded_run_is_the_same_run_and_shows_who_sends_what_and_who_leads()
 
 
 @pytest.mark.long
-def test_another_process_and_another_hash_of_strings_change_nothing() -> None:
-    assert digest_elsewhere(__name__, 1, "4711") == digest(1)
+def test_a_run_is_the_same_in_a_process_with_another_string_hash_seed() -> None:
+    assert digest_in_subprocess(__name__, 1, "4711") == digest(1)

@@ -1,4 +1,4 @@
-"""Disks that have room above their reserve, but not for every copy of a store."""
+"""Disks that have free space above their reserve, but not enough for every copy of a store."""
 
 import pytest
 
@@ -10,7 +10,7 @@ pytestmark = [pytest.mark.simulation, pytest.mark.long]
 SHORT_LOG = Log(segment_bytes=512 * KiB, retain_entries=10)
 
 
-def test_a_node_without_room_for_the_copy_of_a_split_leads_no_shard_until_it_has():
+def test_a_node_without_space_for_the_copy_of_a_split_leads_no_shard_until_it_has_space():
     async def scenario(cluster):
         client = cluster.client()
         for number in range(40):
@@ -31,7 +31,7 @@ def test_a_node_without_room_for_the_copy_of_a_split_leads_no_shard_until_it_has
     run(scenario, log=SHORT_LOG)
 
 
-def test_snapshots_of_several_shards_together_leave_the_reserve_alone():
+def test_concurrent_snapshots_of_several_shards_do_not_use_the_reserve():
     def images_bytes(host):
         hosted = host.up.replicas.hosted.values() if host.serves else ()
         copied = [each.source._snapshot for each in hosted if not each.source._is_pinned]
@@ -48,10 +48,10 @@ def test_snapshots_of_several_shards_together_leave_the_reserve_alone():
             await client.put(f"k{number % 5} {number}", bytes(10 * KiB))
         await cluster.sleep(8)
         replicas = cluster.nodes[0].up.replicas
-        room = max(each._factory.size for each in replicas.hosted.values()) * 3 // 2
+        spare_bytes = max(each._factory.size for each in replicas.hosted.values()) * 3 // 2
         goal = {number: group.machine.applied_slot for number, group in replicas.groups.items()}
         for host in cluster.nodes:
-            host.disk.free_bytes = replicas.reserve.needed_bytes + room
+            host.disk.free_bytes = replicas.reserve.needed_bytes + spare_bytes
         await cluster.sleep(1)
         away.start()
         end = cluster.now + 60
@@ -59,8 +59,8 @@ def test_snapshots_of_several_shards_together_leave_the_reserve_alone():
             assert cluster.now < end
             await cluster.sleep(0.002)
             for host in cluster.nodes:
-                assert images_bytes(host) <= room
-                host.disk.free_bytes = replicas.reserve.needed_bytes + room - images_bytes(host)
+                assert images_bytes(host) <= spare_bytes
+                host.disk.free_bytes = replicas.reserve.needed_bytes + spare_bytes - images_bytes(host)
         assert sum(each.sink.installed for each in away.up.replicas.hosted.values()) == 5
 
     run(scenario, log=SHORT_LOG)

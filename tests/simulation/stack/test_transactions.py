@@ -1,4 +1,4 @@
-"""Transactions of the simulator's callers: drawn, translated, and told serialisable or not."""
+"""The workload's transactions are generated and translated correctly, and checked for serializability."""
 
 from __future__ import annotations
 
@@ -19,37 +19,37 @@ X, Y, *_ = REGISTERS
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_what_is_drawn_stands_in_an_entry_as_it_was_drawn(seed: int) -> None:
+def test_a_generated_transaction_survives_the_translation_to_a_log_entry(seed: int) -> None:
     callers = Transactions()
     callers.know([Row(X, b"1", 2, 3, 2), Row(Y, b"2", 4, 4, 1)])
     drawn = callers.draw(Random(seed), seed)
-    asked = sdk.Txn(
+    requested = sdk.Txn(
         translation.compares(drawn),
         then=translation.operations(drawn.then),
         otherwise=translation.operations(drawn.otherwise),
     )
     command = Command()
-    asked.fill(command.txn)
+    requested.fill(command.txn)
     assert translation.requested(Command.FromString(command.SerializeToString())) == (drawn,)
 
 
-def test_writes_occur_only_once() -> None:
+def test_generated_writes_are_unique() -> None:
     drawn = [Transactions().draw(Random(1), number) for number in range(2)]
     assert drawn[0] != drawn[1]
 
 
 def seen(call: float, *parts: tuple[Get | Put, Answer], outcome: Outcome = Outcome.OK) -> Seen:
-    """One that takes a second."""
-    answer = Done(True, tuple(each for _, each in parts)) if outcome is Outcome.OK else None
+    """Return the observation of a transaction that takes one second."""
+    response = Done(True, tuple(each for _, each in parts)) if outcome is Outcome.OK else None
     returned = None if outcome is Outcome.UNKNOWN else call + 1
-    return Seen(1, call, returned, outcome, Txn((), tuple(part for part, _ in parts)), answer)
+    return Seen(1, call, returned, outcome, Txn((), tuple(part for part, _ in parts)), response)
 
 
 def row(key: bytes, value: bytes, revision: int) -> Row:
     return Row(key, value, 2, revision, revision - 1)
 
 
-def test_one_after_the_other_is_serialisable_with_unknown_and_failed_ones_between() -> None:
+def test_a_serial_history_with_unknown_and_failed_transactions_is_serializable() -> None:
     transactions.check([
         seen(0, (Get(X), None), (Put(X, b"1"), Changed(2)), (Put(Y, b"2"), Changed(2))),
         seen(2, (Put(X, b"3"), None), outcome=Outcome.UNKNOWN),
@@ -58,7 +58,7 @@ def test_one_after_the_other_is_serialisable_with_unknown_and_failed_ones_betwee
     ])  # fmt: skip
 
 
-def test_half_of_a_transaction_is_not() -> None:
+def test_a_read_of_half_a_transaction_is_not_serializable() -> None:
     with pytest.raises(Violation, match="G-single"):
         transactions.check([
             seen(0, (Put(X, b"1"), Changed(2)), (Put(Y, b"1"), Changed(2))),
@@ -67,7 +67,7 @@ def test_half_of_a_transaction_is_not() -> None:
         ])  # fmt: skip
 
 
-def test_neither_is_what_failed_and_is_read_all_the_same() -> None:
+def test_a_read_of_a_failed_write_is_not_serializable() -> None:
     with pytest.raises(Violation, match="G1a"):
         transactions.check([
             seen(0, (Put(X, b"1"), None), outcome=Outcome.FAILED),

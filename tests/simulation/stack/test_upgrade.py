@@ -1,4 +1,4 @@
-"""A cluster whose nodes are replaced by those of a newer release, one by one."""
+"""Rolling upgrades, in which nodes are restarted with a newer release one by one."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.simulation
 
 
 def from_older_releases(scenario: Scenario, *, size: int = 3, placement: Placement | None = None) -> None:
-    """Live through the scenario with nodes that know the first feature level only."""
+    """Run the scenario with nodes that support only the first feature level."""
     timeline = Timeline()
 
     async def live() -> None:
@@ -43,7 +43,7 @@ async def replace(cluster: Cluster, host: Host, *, older: bool = False) -> None:
 
 
 def levels(cluster: Cluster) -> set[int]:
-    """Of all replicas of all groups."""
+    """Return the feature levels of all replicas of all groups."""
     return {group.machine.level for number in SHARDS for group in cluster.groups(number)}
 
 
@@ -54,7 +54,7 @@ def test_a_new_cluster_begins_with_the_highest_level() -> None:
     run(scenario)
 
 
-def test_nodes_are_replaced_and_put_back_until_the_upgrade_is_finished() -> None:
+def test_nodes_can_be_upgraded_and_rolled_back_until_the_upgrade_is_finished() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (one, two, three) = cluster.client(), cluster.nodes
         for host in (one, two, three):
@@ -76,7 +76,7 @@ def test_nodes_are_replaced_and_put_back_until_the_upgrade_is_finished() -> None
     from_older_releases(scenario)
 
 
-def test_a_node_that_went_back_while_the_upgrade_was_finished_finds_nobody_to_talk_to() -> None:
+def test_a_node_that_was_rolled_back_while_the_upgrade_finished_is_rejected_by_its_peers() -> None:
     async def scenario(cluster: Cluster) -> None:
         one, two, late = cluster.nodes
         for host in cluster.nodes:
@@ -102,7 +102,7 @@ def test_a_node_that_went_back_while_the_upgrade_was_finished_finds_nobody_to_ta
     from_older_releases(scenario)
 
 
-def test_a_node_that_hears_of_a_level_that_its_release_does_not_know_stops_and_says_why() -> None:
+def test_a_node_that_learns_of_an_unsupported_level_stops_with_the_reason() -> None:
     async def scenario(cluster: Cluster) -> None:
         newer, old = cluster.nodes[:2]
         newer.up.node.handshake.levels.cluster = HIGHEST + 1

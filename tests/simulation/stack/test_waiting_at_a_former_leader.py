@@ -1,4 +1,4 @@
-"""Who waits for a lock at a leader that is cut off goes to the next one in time."""
+"""A client that waits for a lock at a partitioned leader moves to the new leader in time."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.simulation.stack.cluster import Cluster, run
 pytestmark = pytest.mark.simulation
 
 
-def test_the_place_in_the_queue_is_kept() -> None:
+def test_the_waiter_keeps_its_place_in_the_queue() -> None:
     async def scenario(cluster: Cluster) -> None:
         served, others = [], [node.address for node in cluster.followers]
         await cluster.client().lock("door", timeout=100, renew=False).acquire()

@@ -70,7 +70,7 @@ def withhold_and_check(case: str, *, deliver: bool = False, restart: bool = Fals
     ("case", "ending"),
     [
         *((case, "lost") for case in CASES),
-        # A late reply is dropped in the same way for every kind of request, so one case stands for all.
+        # A late reply is dropped in the same way for every kind of request, so one case covers all.
         *((case, "delivered late") for case in CASES if case == "stage reply" or not case.endswith("reply")),
         *((case, "all nodes restart") for case in ("abort", "resolve", "outcome", "forget")),
     ],

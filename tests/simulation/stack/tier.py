@@ -1,4 +1,4 @@
-"""The whole-cluster tier: nodes, SDK clients and all that is between them, on virtual time. Thorough."""
+"""The `stack` tier and its variants, which run complete nodes, SDK clients and the network on virtual time."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.simulation.stack.injectors.members import with_changes
 from tests.simulation.stack.lease_load import LeaseLoad
 from tests.simulation.stack.live import Run
 from tests.simulation.stack.load import Load
-from tests.simulation.stack.lock_load import BENT, LockLoad
+from tests.simulation.stack.lock_load import CLOCK_FAULTS, LockLoad
 from tests.simulation.stack.outages import with_outages
 from tests.simulation.stack.plan import LASTING, SUDDEN, StackPlan
 from tests.simulation.stack.shard_load import ShardLoad
@@ -44,7 +44,7 @@ class StackTier:
 
 
 class ShardsTier(StackTier):
-    """The same, with shards that are split all the while."""
+    """The `stack` tier with continual shard splits."""
 
     name = "shards"
     load = ShardLoad
@@ -59,34 +59,34 @@ class ShardsTier(StackTier):
 
 
 class TxnsTier(ShardsTier):
-    """The same, under clients of transactions over several shards."""
+    """The `shards` tier with a workload of cross-shard transactions."""
 
     name = "txns"
     load = TxnLoad
 
 
 class LocksTier(StackTier):
-    """The same, under clients that lock."""
+    """The `stack` tier with the lock workload."""
 
     name = "locks"
     load = LockLoad
 
     def draw(self, seed: int, always: frozenset[Fault] = frozenset()) -> StackPlan:
-        """Three of four plans leave clocks as they are: only then all rules are judged."""
+        """Draw a plan. Three in four do not distort clocks, because only then can all rules be checked."""
         plan = super().draw(seed, always)
         if seed % 4 == 0:
             return plan
-        return replace(plan, injections=tuple(each for each in plan.injections if each.fault not in BENT))
+        return replace(plan, injections=tuple(each for each in plan.injections if each.fault not in CLOCK_FAULTS))
 
 
 class LeasesTier(ShardsTier, LocksTier):
-    """Both: shards are split under clients that hold locks and leases."""
+    """Combines `shards` and `locks`: shards are split while clients hold locks and leases."""
 
     name = "leases"
     load = LeaseLoad
 
     def draw(self, seed: int, always: frozenset[Fault] = frozenset()) -> StackPlan:
-        """One of eight plans has nothing but splits: only then no lease may be lost."""
+        """Draw a plan. One in eight has only splits, because only then is the loss of a lease a violation."""
         plan = super().draw(seed, always)
         if seed % 8 != 1 or always:
             return plan

@@ -1,5 +1,8 @@
-"""Callers of transactions, on keys of their own. Registers are written and never deleted: what was read of them can be
-told serialisable without any model. Others come and go, for the witness alone."""
+"""Single-shard transactions on their own keys.
+
+Registers are written but never deleted, so reads of them can be checked for serializability without a model. The other
+keys are created and deleted, and only the witness checks them.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +24,13 @@ OTHERS_END = b"other~"
 
 
 class Transactions:
-    """What is known of the keys, from answers: transactions compare with it, and often in vain."""
+    """Generates transactions whose comparisons use previously read rows, and therefore often fail."""
 
     def __init__(self) -> None:
         self._rows: dict[bytes, Row] = {}
 
     def draw(self, random: Random, number: int) -> Txn:
-        """One that reads, or one that writes as well: it then occurs only once, by its values."""
+        """Return a read-only transaction, or a writing one whose values make it unique."""
         compares = tuple(self._compare(random) for _ in range(random.choice((0, 0, 1, 2))))
         reads: list[Part] = [Get(key) for key in random.sample(REGISTERS, random.randint(1, 3))]
         if random.random() < 0.2:
@@ -60,28 +63,28 @@ class Transactions:
             return Delete(key, OTHERS_END)
         return Range(key, OTHERS_END, 2) if kind == "range" else Count(key, OTHERS_END)
 
-    async def ask(self, client: SimulatedClient, request: Txn, timeout: float) -> Done:
-        """Raises what the SDK raises."""
+    async def execute(self, client: SimulatedClient, request: Txn, timeout: float) -> Done:
+        """Execute a transaction through the SDK, and propagate the SDK's errors."""
         then, otherwise = translation.operations(request.then), translation.operations(request.otherwise)
-        asked = client.txn(translation.compares(request), then=then, otherwise=otherwise, timeout=timeout)
-        done = translation.answer(await asked)
+        call = client.txn(translation.compares(request), then=then, otherwise=otherwise, timeout=timeout)
+        done = translation.model_result(await call)
         self.know(row for row in done.answers if isinstance(row, Row))
         return done
 
     def know(self, rows: Iterable[Row]) -> None:
-        """How keys stood at some time."""
+        """Remember rows for later comparisons."""
         self._rows.update({row.key: row for row in rows})
 
 
 def check(seen: Iterable[Seen]) -> None:
-    """Raise Violation unless the transactions are strictly serialisable, as far as registers tell."""
+    """Raise `Violation` unless the transactions' accesses to the registers are strictly serializable."""
     result = check_registers([_transaction(each, each.request) for each in seen if isinstance(each.request, Txn)])
     if not result.ok:
         raise Violation("C2", str(result))
 
 
 def _transaction(seen: Seen, request: Txn) -> Transaction:
-    """What is of no known outcome has read nothing, and may have written all that it would."""
+    """Convert an observation. A transaction with an unknown outcome has read nothing, and may have made all writes."""
     if isinstance(seen.answer, Done):
         parts = request.then if seen.answer.succeeded else request.otherwise
         steps = tuple(_steps(parts, seen.answer.answers))
@@ -92,10 +95,10 @@ def _transaction(seen: Seen, request: Txn) -> Transaction:
 
 
 def _steps(parts: Sequence[Part], answers: Sequence[Answer]) -> Iterator[Step]:
-    for part, answer in zip(parts, answers, strict=True):
+    for part, response in zip(parts, answers, strict=True):
         if isinstance(part, Get):
             yield ReadValue(
-                part.key, *((answer.value, answer.mod_revision) if isinstance(answer, Row) else (None, None))
+                part.key, *((response.value, response.mod_revision) if isinstance(response, Row) else (None, None))
             )
-        elif isinstance(part, Put) and part.key in REGISTERS and isinstance(answer, Changed):
-            yield Write(part.key, part.value, answer.revision)
+        elif isinstance(part, Put) and part.key in REGISTERS and isinstance(response, Changed):
+            yield Write(part.key, part.value, response.revision)

@@ -1,4 +1,4 @@
-"""A transaction in three shapes: as the model has it, as the SDK is asked for it, as it stands in an entry."""
+"""Converts transactions between their three forms: the model's, the SDK's, and that in a log entry."""
 
 from __future__ import annotations
 
@@ -41,19 +41,19 @@ _WIRE: Final = {
 
 
 def row_of(found: KeyValue | None) -> Row | None:
-    """As the model has it."""
+    """Convert a row of the SDK to the model's form."""
     if found is None:
         return None
     return Row(found.key, found.value, found.create_revision, found.mod_revision, found.version)
 
 
 def compares(request: Txn) -> list[sdk.Compare]:
-    """For the SDK."""
+    """Convert the model's comparisons to the SDK's form."""
     return [_OPERATORS[each.operator](_FIELDS[each.field](each.key), each.operand) for each in request.compares]
 
 
 def operations(parts: Iterable[Part]) -> list[sdk.Operation[Any]]:
-    """For the SDK."""
+    """Convert the model's operations to the SDK's form."""
     return list(map(_operation, parts))
 
 
@@ -71,12 +71,12 @@ def _operation(part: Part) -> sdk.Operation[Any]:
             return sdk.Range(start, end, limit=limit, keys_only=keys_only)
 
 
-def answer(result: TxnResult) -> Done:
-    """What the SDK answered."""
-    return Done(result.succeeded, tuple(map(_answer, result.results)))
+def model_result(result: TxnResult) -> Done:
+    """Convert the SDK's result to the model's form."""
+    return Done(result.succeeded, tuple(map(_result, result.results)))
 
 
-def _answer(result: object) -> Answer:
+def _result(result: object) -> Answer:
     match result:
         case PutResult():
             return Changed(result.revision, row_of(result.prev))
@@ -91,7 +91,7 @@ def _answer(result: object) -> Answer:
 
 
 def requested(command: Command) -> Sequence[Request]:
-    """What a command of an entry asks for, one after the other; nothing where it changes no key."""
+    """Return the requests of a logged command in order. The result is empty if the command changes no key."""
     match command.WhichOneof("request"):
         case "txn":
             return (_txn(command.txn),)
@@ -122,7 +122,7 @@ def _part(of: Command | kv_pb2.Operation) -> Part:
         return Delete(of.delete.key, of.delete.range_end or just_after(of.delete.key))
     if kind == "get":
         return Get(of.get.key)
-    assert kind == "range", f"nobody asks for {kind}"
+    assert kind == "range", f"the workload never sends {kind}"
     if of.range.count_only:
         return Count(of.range.key, of.range.range_end)
     return Range(of.range.key, of.range.range_end, of.range.limit or None, of.range.keys_only)

@@ -1,11 +1,11 @@
-"""Clients of transactions over several shards, which are split all the while; and what has to hold of that.
+"""The workload of cross-shard transactions, for a cluster whose shards are split continually.
 
-C2   Lists that transactions append to are strictly serialisable, single reads beside them.
-C10  Money moves between accounts: nobody ever sees another sum.
-T5   Whoever finds nobody on duty takes it, in a range that is in several shards: two never have it.
+C2   Appends to lists are strictly serializable, together with single reads.
+C10  Transfers between accounts preserve the total in every read.
+T5   A client takes the duty only if a range over several shards is empty. Two clients are never on duty.
 C14  Each increment of a counter takes effect exactly once (`counters.py`).
 
-Keys of each kind stand side by side, so that splits go through all of them. The lists start in three shards, so that
+The keys of each kind are adjacent, so that splits divide all kinds. The lists start in three shards, so that
 transactions have three participants. A request often names one key in several roles: compared, read before and after
 its write, inside a range, leased, and as the name of a lock. Lists are read with every option that promises freshness.
 """
@@ -37,16 +37,19 @@ KINDS = {
     "increment": 25,
     "change_expiry": 4,
 }
-"""Of calls, with their weights. Each has a method."""
+"""The kinds of calls and their weights. Each kind has a method."""
 SEVERAL_CALLS = "append", "append_together", "take", "hold", "read", "read_all"
 HOLD_S = 2.0
-UNDER_WAY = 8
-"""After healing, nobody begins anything while so many calls wait. A node that is slowed down may lead these keys, and
-then has less to give than is asked for: the queue would grow until no call is answered in time, whatever the code."""
+IN_FLIGHT_MAX = 8
+"""After healing, no call starts while this many are in flight.
+
+A slowed node may lead these keys and be unable to keep up with the load. The queue would then grow until every call
+times out, even with correct code.
+"""
 
 
 class TxnLoad:
-    """As `Load`, which the injectors know."""
+    """Runs the transaction workload. It has the interface of `Load`, which the injectors use."""
 
     def __init__(self, plan, cluster):
         self._plan, self._cluster = plan, cluster
@@ -54,28 +57,28 @@ class TxnLoad:
         self._number, self._stopped, self._stamp = 0, False, Stamps(lambda: cluster.now)
         self._seen, self._wrong = [], []
         self._counters = Counters(("key", _key(12), _key(13)), self._stamp)  # They are in the first and last shards.
-        self._healed_at, self._under_way = cluster.now + plan.duration_s, 0
+        self._healed_at, self._in_flight = cluster.now + plan.duration_s, 0
         for number in range(plan.clients):
             self.hire(plan.random(f"client {number}"))
         dividing = cluster.client()
         dividing.process.start(self._divide(dividing))
 
     def hire(self, random):
-        """Another client process, that asks for its share of the load."""
+        """Start another client process, which generates its share of the load."""
         client = self._cluster.client()
         client.process.start(self._live(client, random))
         return client
 
     def stop(self):
-        """Nobody begins anything new."""
+        """Stop starting new calls."""
         self._stopped = True
 
     def burst(self, client, calls, random):
-        """So many at once; some callers give up."""
+        """Start concurrent calls, and cancel some of them."""
         for _ in range(calls):
-            asking = client.process.start(self.call(client, random))
+            task = client.process.start(self.call(client, random))
             if random.random() < 0.03:
-                client.process.clock.call_at(client.process.clock.now() + random.expovariate(10), asking.cancel)
+                client.process.clock.call_at(client.process.clock.now() + random.expovariate(10), task.cancel)
 
     async def _divide(self, client):
         """Put the lists in three shards and the keys of each other kind in two, if the faults allow it."""
@@ -89,14 +92,14 @@ class TxnLoad:
         mean = self._plan.operations_per_s * self._plan.load / self._plan.clients / 2  # each is several calls
         while not self._stopped:
             await client.process.clock.sleep(random.expovariate(mean))
-            if self._cluster.now < self._healed_at or self._under_way < UNDER_WAY:
+            if self._cluster.now < self._healed_at or self._in_flight < IN_FLIGHT_MAX:
                 self.burst(client, random.choice((1, 1, 2, 6)), random)
 
     async def call(self, client, random):
-        """Ask for something; whether that was answered."""
+        """Make a random call, and return whether the cluster responded."""
         kind, timeout = random.choices(list(KINDS), list(KINDS.values()))[0], random.choice(TIMEOUTS_S)
         self._number += 1
-        self._under_way += 1
+        self._in_flight += 1
         try:
             with nullcontext() if kind in SEVERAL_CALLS else prompt(client.process, timeout):
                 await getattr(self, f"_{kind}")(client, random, self._number, timeout)
@@ -104,11 +107,11 @@ class TxnLoad:
             self._cluster.trace.count(f"{kind}: {type(error).__name__}")
             return isinstance(error, Aborted)
         finally:
-            self._under_way -= 1
+            self._in_flight -= 1
         self._cluster.trace.count(kind)
         return True
 
-    # -- lists
+    # Lists
 
     async def _append_together(self, client, random, number, timeout):
         """Append concurrently to the two lists that share a shard, so that the SDK batches the transactions."""
@@ -127,9 +130,9 @@ class TxnLoad:
         try:
             with prompt(client.process, timeout):
                 before = (await client.txn(then=[Get(key) for key in keys], timeout=timeout)).results
-            was = dict(zip(keys, before, strict=True))
-            unchanged = [mod_revision(key) == (kv.mod_revision if kv else 0) for key, kv in was.items()]
-            after = {key: (kv.value if kv else b"") + b"%d," % number for key, kv in was.items()}
+            previous = dict(zip(keys, before, strict=True))
+            unchanged = [mod_revision(key) == (kv.mod_revision if kv else 0) for key, kv in previous.items()]
+            after = {key: (kv.value if kv else b"") + b"%d," % number for key, kv in previous.items()}
             puts = [Put(key, appended) for key, appended in after.items()]
             if random.random() < 0.5:
                 unchanged += [lease(key) == 0 for key in keys if random.random() < 0.3]
@@ -143,8 +146,8 @@ class TxnLoad:
             self._note(begun, None, Outcome.UNKNOWN, steps)
             raise
         if done.succeeded:
-            self._check_own_reads(puts, done.results, {key: kv and kv.value for key, kv in was.items()})
-            read = [ReadList(key, _values(kv)) for key, kv in was.items()]
+            self._check_own_reads(puts, done.results, {key: kv and kv.value for key, kv in previous.items()})
+            read = [ReadList(key, _values(kv)) for key, kv in previous.items()]
             self._note(begun, self._stamp(), Outcome.OK, read + steps)
             await self._read(client, random, number, timeout)  # It checks the deadline of each of its calls.
         self._cluster.trace.count(f"appended to {len(keys)}" if done.succeeded else "came too late")
@@ -195,7 +198,7 @@ class TxnLoad:
     def _note(self, begun, ended, outcome, steps):
         self._seen.append(Transaction(len(self._seen), begun, ended, outcome, tuple(steps)))
 
-    # -- money
+    # Accounts
 
     async def _move(self, client, random, number, timeout):
         source, target = random.sample(self._accounts, 2)
@@ -215,16 +218,17 @@ class TxnLoad:
         else:
             found = await client.transact(lambda tx: tx.range(start, end), timeout=timeout)
         if sum(int(kv.value) for kv in found) != 0:
-            self._wrong.append(("C10", f"somebody saw accounts that are not balanced: {found}"))
+            self._wrong.append(("C10", f"a client saw unbalanced accounts: {found}"))
 
-    # -- duty
+    # Duty
 
     async def _take(self, client, random, number, timeout):
         first, *others = self._duties
         key = random.choice(self._duties)
-        nobody = absent(others[0] if key == first else first, others[-1] + "~")  # who has `first` already may take it
+        # The holder of `first` may take it again.
+        is_vacant = absent(others[0] if key == first else first, others[-1] + "~")
         with prompt(client.process, timeout):
-            await client.txn([nobody], then=[Put(key, str(number))], timeout=timeout)
+            await client.txn([is_vacant], then=[Put(key, str(number))], timeout=timeout)
         with prompt(client.process, timeout):
             await self._look(client, random, number, timeout)
 
@@ -256,9 +260,9 @@ class TxnLoad:
             (await client.txn(then=[Range(self._duties[0], self._duties[-1] + "~")], timeout=timeout)).results[0].kvs
         )
         if len(found) > 1:
-            self._wrong.append(("T5", f"two are on duty: {found}"))
+            self._wrong.append(("T5", f"two clients are on duty: {found}"))
 
-    # -- counters
+    # Counters
 
     async def _increment(self, client, random, number, timeout):
         self._cluster.trace.count(f"incremented {await self._counters.increment(client, random, timeout)}")

@@ -1,6 +1,6 @@
-"""All that watches the nodes of a run: what they write, say and apply is judged by the checkers that the tiers share.
+"""Observes what the nodes write, send and apply, and passes it to the checkers that all tiers share.
 
-It looks in from outside: groups and drivers do not know that they are watched.
+The observer wraps methods from outside, so groups and drivers contain no hooks for it.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from tests.simulation.violation import Violation
 
 @dataclass(frozen=True, slots=True)
 class Written:
-    """What a turn of a group appended to the log."""
+    """The records that one iteration of a group has appended to the log."""
 
     group: Group
     promise: Ballot | None
@@ -39,28 +39,28 @@ class Written:
 
 @dataclass(slots=True)
 class GroupWatch:
-    """One group, on all nodes."""
+    """The checkers of one group, across all nodes."""
 
     agreement: Agreement
     execution: Execution = field(init=False)
     states: dict[int, bytes] = field(default_factory=dict)
-    """The digest of the state after each slot, as the first replica to get there had it."""
+    """The state digest after each slot, as computed by the first replica to apply it."""
 
     def __post_init__(self) -> None:
         self.execution = Execution(self.agreement)
 
 
 class Watch:
-    """One per run."""
+    """The observer of one run."""
 
     def __init__(self, trace: Trace) -> None:
         self._founders: dict[int, set[ReplicaId]] = {group: set() for group in SHARDS}
         self.groups = {group: GroupWatch(Agreement(voters)) for group, voters in self._founders.items()}
-        self.births: dict[int, tuple[int, ChildShard]] = {}
-        """Of each shard that was split off, its parent and what the parent says of it."""
-        self.membership = Membership(self.groups, self.births)
+        self.child_shards: dict[int, tuple[int, ChildShard]] = {}
+        """For each child shard, its parent and the parent's record of the split."""
+        self.membership = Membership(self.groups, self.child_shards)
         self.distrusted: dict[str, None] = {}
-        """Nodes that run, or will, on a disk that has forgotten something. What they say counts for nothing."""
+        """The nodes whose disks have silently lost data. The checkers ignore their messages."""
         self.expects_divergence = False
         """Whether the scenario makes replicas differ on purpose, so that they may be repaired (`repairs.py`)."""
         self._trace = trace
@@ -70,21 +70,21 @@ class Watch:
         self._wiped: dict[str, None] = {}
         self._struck: dict[tuple[str, int], None] = {}
 
-    # What a host tells
+    # Events that a host reports
 
     def ends(self, node: str) -> None:
         """A process has ended. A sync by the next process does not make its unsynced records durable."""
         self._unsynced.setdefault(node, []).extend(self._writing.pop(node, ()))
 
     def begins(self, node: str, replicas: Replicas) -> None:
-        """A process opened what is durable. What its predecessor had appended and not synced is there, or is not."""
+        """Check a process that has opened its durable state. Its predecessor's unsynced records may have survived."""
         for written in self._unsynced.pop(node, ()):
             self._found(replicas, written)
         if node in self._wiped:
-            raise Violation("P12", f"{node} takes part under its old id, on a disk that was wiped")
+            raise Violation("P12", f"{node} participates under its old ID, although its disk was wiped")
         if node not in self.distrusted and (forgotten := self._forgotten(replicas)) is not None:
             if node not in self._may_forget:
-                raise Violation("P12", f"{node} takes part, but has forgotten {forgotten}")
+                raise Violation("P12", f"{node} participates, but has forgotten {forgotten}")
             self.distrust(node)
         if node in self.distrusted:
             return
@@ -122,39 +122,44 @@ class Watch:
         self._follow(node, group)
 
     @property
-    def doubtful(self) -> Collection[str]:
-        """Nodes whose disks may have lost something that nobody has noticed."""
+    def maybe_lossy(self) -> Collection[str]:
+        """The nodes whose disks may have an undetected loss of data."""
         return self._may_forget.keys()
 
     def may_forget(self, node: str) -> None:
-        """Its disk may lose what it was to keep, unnoticed: it has to notice when it starts, or be told."""
+        """Record that a disk may silently lose data.
+
+        The node must detect that when it starts, or learn it from a peer.
+        """
         self._may_forget[node] = None
 
     def distrust(self, node: str, *, wiped: bool = False) -> None:
-        """Its disk has forgotten something: the node is to be refused, or to refuse itself. Where it was `wiped` nobody
-        needs to tell: it must not even begin."""
+        """Record that a disk has lost data, so that the node must be rejected by its peers or stop itself.
+
+        A `wiped` node needs no peer for that: it must not even open its replicas.
+        """
         self.distrusted[node] = None
         if wiped:
             self._wiped[node] = None
         self.forgets(node)
 
     def trust(self, node: str) -> None:
-        """It was refused: its disk is put right."""
+        """Record that the node was rejected and its disk is restored."""
         self.distrusted.pop(node, None)
         self._wiped.pop(node, None)
         self._may_forget.pop(node, None)
 
     def store_struck(self, node: str, group: int) -> None:
-        """Somebody has damaged a store: it may lack what the log does not hold any more."""
+        """Record that a store was damaged, and may lack entries that were truncated from the log."""
         self._struck[node, group] = None
 
     def synced(self, node: str) -> None:
-        """All that it has appended is durable."""
+        """Record that everything the node has appended is durable."""
         writing = self._writing.get(node, deque())
         while writing:
             written = writing.popleft()
             replica, watch = written.group.replica.id, self.groups[written.group.id]
-            for entry in written.entries:  # a turn takes several steps: it may vote first and then promise more
+            for entry in written.entries:  # An iteration may vote first and then promise a higher ballot.
                 watch.agreement.voted(replica, entry.slot, entry.ballot, entry.payload)
             if written.promise is not None:
                 watch.agreement.promised(replica, written.promise)
@@ -162,20 +167,20 @@ class Watch:
                 watch.execution.learned(replica, entry.slot, entry.payload)
 
     def forgets(self, node: str) -> None:
-        """Its disk is about to be replaced: what was not synced is of no account."""
+        """Discard the node's unsynced records, because its disk is about to be replaced."""
         self._writing.pop(node, None)
         self._unsynced.pop(node, None)
 
-    # Following a process
+    # Observing a process
 
     def _follow(self, node: str, group: Group) -> None:
         followed: Any = group
-        followed.step = partial(self._turned, group.step, node, group)
+        followed.step = partial(self._stepped, group.step, node, group)
         followed.applier._apply = partial(self._applied, followed.applier._apply, group)
         followed.install = partial(self._installed, group.install, node, group)
 
-    def _turned(self, turn: Callable[[float], Ready], node: str, group: Group, now: float) -> Ready:
-        ready = turn(now)
+    def _stepped(self, step: Callable[[float], Ready], node: str, group: Group, now: float) -> Ready:
+        ready = step(now)
         entries, learned = tuple(ready.entries), tuple(ready.learned)
         self.membership.observe(group)
         if ready.promise is not None:
@@ -189,7 +194,7 @@ class Watch:
 
     def _posted(self, post: Callable[..., None], group: Group, to: ReplicaId, message: ReplicaMessage) -> None:
         agreement, replica = self.groups[group.id].agreement, group.replica.id
-        check_sent(agreement, replica, message)  # type: ignore[arg-type]  # of snapshots it says nothing
+        check_sent(agreement, replica, message)  # type: ignore[arg-type]  # It ignores snapshots.
         if isinstance(message, Promise):
             agreement.told(replica, message.ballot)
         post(group, to, message)
@@ -205,16 +210,16 @@ class Watch:
         self.membership.observe(group)
         if is_first:
             self.membership.first_applied(group, entry)
-        for birth in machine.key_range.children[-1:]:
-            if birth.slot == entry.slot:
-                self._check_birth(group.id, birth)
+        for child in machine.key_range.children[-1:]:
+            if child.slot == entry.slot:
+                self._check_child(group.id, child)
 
-    def _check_birth(self, parent: int, birth: ChildShard) -> None:
-        """No two shards have one number."""
-        epoch = self.groups[parent].agreement.epoch_of(birth.slot)
-        self.groups.setdefault(birth.group, GroupWatch(Agreement(epoch.voters, birth.slot, epoch.number)))
-        if self.births.setdefault(birth.group, (parent, birth)) != (parent, birth):
-            raise Violation("C1", f"shard {birth.group} was split off twice: {self.births[birth.group]}, {birth}")
+    def _check_child(self, parent: int, child: ChildShard) -> None:
+        """Check that no two shards have the same number."""
+        epoch = self.groups[parent].agreement.epoch_of(child.slot)
+        self.groups.setdefault(child.group, GroupWatch(Agreement(epoch.voters, child.slot, epoch.number)))
+        if self.child_shards.setdefault(child.group, (parent, child)) != (parent, child):
+            raise Violation("C1", f"shard {child.group} was split off twice: {self.child_shards[child.group]}, {child}")
 
     def _installed(
         self, install: Callable[[Machine, float], None], node: str, group: Group, machine: Machine, now: float
@@ -226,7 +231,7 @@ class Watch:
         self._check_state(group, machine)
 
     def _forgotten(self, replicas: Replicas) -> str | None:
-        """What of that which was durable is neither there nor named as damaged."""
+        """Describe durable data that is neither present nor reported as damaged, if there is any."""
         for number, watch in self.groups.items():
             agreement, group = watch.agreement, replicas.groups.get(number)
             replica = _shard_replica(replicas) if group is None else group.replica.id
@@ -243,18 +248,20 @@ class Watch:
         return None
 
     def _check_base(self, node: str, replicas: Replicas, group: Group) -> None:
-        """What the log has let go of, the store holds, whatever of it a power loss has left. That of a new shard may be
-        the parent's."""
+        """Check that the store has everything that was truncated from the log, even after a power loss.
+
+        A new child shard may rely on its parent's store.
+        """
         applied = group.machine.applied_slot
         if not self.membership.must_have_state(group):
             return
-        if group.id in self.births and self.births[group.id][0] not in replicas.groups:
-            if group.applier.base == self.births[group.id][1].slot:  # The parent has moved away before the copy.
+        if group.id in self.child_shards and self.child_shards[group.id][0] not in replicas.groups:
+            if group.applier.base == self.child_shards[group.id][1].slot:  # The parent has moved away before the copy.
                 return
-        elif group.id in self.births:
-            parent, birth = self.births[group.id]
+        elif group.id in self.child_shards:
+            parent, child = self.child_shards[group.id]
             stored = replicas.groups[parent].machine
-            if group.applier.base == birth.slot >= stored.applied_slot - stored.unflushed_entries:
+            if group.applier.base == child.slot >= stored.applied_slot - stored.unflushed_entries:
                 return
         if applied < group.applier.base and (node, group.id) not in self._struck:
             raise Violation(
@@ -265,10 +272,10 @@ class Watch:
         slot = machine.applied_slot
         first = self.groups[group.id].states.setdefault(slot, machine.digest)
         if machine.digest != first:
-            raise Violation("P6", f"group {group.id} at slot {slot}: replica {group.replica.id} is in another state")
+            raise Violation("P6", f"group {group.id} at slot {slot}: replica {group.replica.id} has a different state")
 
     def _found(self, replicas: Replicas, written: Written) -> None:
-        """What of it has survived counts."""
+        """Count the unsynced votes that have survived a restart."""
         agreement, replica = self.groups[written.group.id].agreement, written.group.replica.id
         held = {(each.slot, each.ballot) for each in _entries(replicas, written)}
         for entry in written.entries:

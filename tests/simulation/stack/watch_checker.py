@@ -61,7 +61,7 @@ class Watched:
     """The first has no events, and has the position at the start."""
     error: Exception | None = None
     ended: Stamp = 0
-    """When the watch raised `error` or ended by itself, or 0 if it did neither."""
+    """When the watch raised `error` or ended normally, or 0 if it did neither."""
 
     @property
     def position(self) -> Position | None:
@@ -114,7 +114,7 @@ class WatchChecker:
         for delivery in watched.deliveries:
             undelivered.take(delivery)
         if watched.ended and watched.error is None and (watched.until is None or undelivered.heads):
-            raise _violation("W6", watched, f"it ended by itself, and the next events are {undelivered.heads}")
+            raise _violation("W6", watched, f"it ended normally, and the next events are {undelivered.heads}")
 
     def check_cache(self, look: Look) -> None:
         """Raise Violation if the contents of a cache break W5 or W7."""

@@ -33,7 +33,7 @@ from tests.simulation.trace import Trace
 
 PREFIXES = 6
 SMALL_PAGES = replace(USUAL_LIMITS, key_bytes_max=64, value_bytes_max=KiB // 2, range_response_bytes_max=KiB)
-"""A page has room for one to four events."""
+"""A page holds one to four events."""
 BUFFERS_BYTES = 1, 4 * KiB, 20 * KiB, BUFFERS_BYTES_MAX
 LOWERED: tuple[dict[str, float], ...] = (
     {"ostraka._feed.feed.INITIAL_PAGE_KEYS": 3},

@@ -1,4 +1,4 @@
-"""Everything between the processes of a simulated cluster, and what may happen to it on the way."""
+"""The network between the processes of a simulated cluster, and its faults."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ RESETS_PER_LOSS = 0.1
 
 
 class Host(Protocol):
-    """What is reached at an address."""
+    """The endpoint at an address."""
 
     number: int
     process: Process | None
     listener: SimulatedListener | None
 
     def boundary(self, where: str) -> bool:
-        """Whether its process dies at this moment."""
+        """Pass a crash point, and return whether the process crashed."""
 
     def interrupted(self, end: Interrupted) -> None:
         """End the process, which has crashed within an operation of its disk."""
@@ -42,10 +42,10 @@ class Host(Protocol):
         """Receive a frame from another node outside of its connection. This runs in the host's process."""
 
     def start_exchange(self, context: ExchangeContext) -> asyncio.Task[None]:
-        """A client opened a stream; in the process."""
+        """Start the handler of a new stream. This runs in the host's process."""
 
     def start_unary(self, method: str, request: bytes, context: UnaryContext) -> asyncio.Task[None]:
-        """A client made a unary call; in the process."""
+        """Start the handler of a unary call. This runs in the host's process."""
 
 
 class Vacancy:
@@ -63,11 +63,13 @@ class Breakable(Protocol):
 
 
 class Frames(Network[Letter]):
-    """Replica messages on top of connections: `driver.outbox.Transport` may lose, double and reorder them, so here
-    they are. What is in order goes by its connection; what is late or comes again, past it."""
+    """Loses, duplicates and reorders replica messages, as `driver.outbox.Transport` allows.
+
+    Messages that stay in order use their connection. Late and repeated messages bypass it.
+    """
 
     unheard: frozenset[Link] = frozenset()
-    """Links on which messages are lost, though the connection is as good as any."""
+    """The links on which messages are lost although the connection stays up."""
 
     def send(self, source: int, target: int, message: Letter) -> None:
         conditions, link = self.conditions, (source, target)
@@ -112,7 +114,7 @@ class Frames(Network[Letter]):
 
 
 class Wires:
-    """All of it. Node and client numbers are addresses on it."""
+    """The whole network. Its addresses are the numbers of the nodes and clients."""
 
     def __init__(self, timeline: Timeline, random: Random, trace: Trace) -> None:
         self.lines = Lines(timeline, random, trace)
@@ -126,7 +128,7 @@ class Wires:
         self._calmed = 0
 
     def add(self, host: Host, *names: str) -> None:
-        """Have a host reached by these names."""
+        """Make a host reachable under these names."""
         self._numbered[host.number] = host
         self.hosts.update(dict.fromkeys(names, host))
 
@@ -136,13 +138,13 @@ class Wires:
             del self.hosts[name]
 
     def cut(self, links: Iterable[Link], seconds: float) -> None:
-        """Nothing gets through these links for so long."""
+        """Block these links for `seconds`."""
         links, calmed = tuple(links), self._calmed
         self.lines.block(links)
         self._timeline.after(seconds, lambda: self.lines.unblock(links) if self._calmed == calmed else None)
 
     def calm(self) -> None:
-        """Every fault off; what was to end later has ended."""
+        """End all network faults, including those that were scheduled to end later."""
         self._calmed += 1
         self.frames.unheard = frozenset()
         self.lines.calm()
@@ -154,12 +156,12 @@ class Wires:
         self.cut([link for a in hosts for b in others for link in ((a, b), (b, a))], seconds)
 
     def break_connections(self, process: Process, *, silently: bool = False) -> None:
-        """A process died. The operating system tells those who were connected to it, if it still can."""
+        """Break a dead process's connections. Its operating system resets them, unless `silently` is true."""
         for connection in tuple(self.connections):
             connection.process_died(process, silently=silently)
 
     def host_died(self, number: int) -> None:
-        """Everybody notices that connections to it are dead: it came up again, or had been silent for too long."""
+        """Break all connections to a host that has restarted or has been silent for too long."""
         for connection in tuple(self.connections):
             connection.host_died(number)
 

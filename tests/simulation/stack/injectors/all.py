@@ -1,4 +1,4 @@
-"""All injectors of the whole-cluster tier, and the end of them."""
+"""Combines all fault injectors of the `stack` tiers."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.simulation.stack.load import Load
 
 
 class Injectors:
-    """`by_fault` holds them all. What they begin ends by itself in time, or at once with `calm`."""
+    """Maps each fault to its injector in `by_fault`. A fault ends after its duration, or immediately on `calm`."""
 
     def __init__(self, scene: Scene, load: Load) -> None:
         self._scene = scene
@@ -47,12 +47,12 @@ class Injectors:
             Fault.SPLIT: splits.strike,
         }
         for host in scene.hosts:
-            self._attend(host)
-        scene.cluster.host_listeners.append(self._attend)
+            self._hook(host)
+        scene.cluster.host_listeners.append(self._hook)
         scene.cluster.watch.membership.listeners.append(partial(scene.timeline.after, 0.0, scene.retire_lost))
 
     def calm(self) -> None:
-        """Every fault off. Who is down is started, unless its disk is lost."""
+        """End all faults, and start every host that is down unless its disk is lost."""
         self._network.calm()
         self._messages.withholder.calm()
         self._disks.calm()
@@ -62,7 +62,7 @@ class Injectors:
         for host in self._scene.hosts:
             self._scene.start(host)
 
-    def _attend(self, host: Host) -> None:
+    def _hook(self, host: Host) -> None:
         host.on_end = partial(self._scene.ended, host)
         host.on_serve = partial(self._served, host)
 
@@ -71,7 +71,7 @@ class Injectors:
         self._scene.timeline.after(0.0, partial(self._messages.withholder.tap, host))
 
     def _malformed(self, random: Random) -> None:
-        """What a node sends arrives otherwise, or a client sends what is no frame."""
+        """Corrupt a node's messages, or make a client send an invalid frame."""
         if random.random() < 0.5:
             self._network.garble(random)
         else:

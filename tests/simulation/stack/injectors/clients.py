@@ -1,4 +1,4 @@
-"""F35, F36, F38: what clients do to a cluster, and what befalls them."""
+"""F35, F36, F38: clients that crash or misbehave."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.simulation.stack.load import Load
 
 
 class ClientInjectors:
-    """`by_fault` holds them all."""
+    """The injectors of client faults, listed in `by_fault`."""
 
     def __init__(self, scene: Scene, load: Load) -> None:
         self._scene = scene
@@ -26,15 +26,15 @@ class ClientInjectors:
         }
 
     def calm(self) -> None:
-        """Everybody reads what there is for them."""
+        """Make all clients read their responses again."""
         for client in self._alive():
-            client.wire.read(go_on=True)
+            client.wire.read(is_reading=True)
 
     def _alive(self) -> list[SimulatedClient]:
         return [client for client in self._scene.cluster.clients if client.process.alive]
 
     def _crash(self, random: Random) -> None:
-        """A client process dies with all that it had asked for; another one takes its place."""
+        """Kill a client process with its calls in flight, and start another one."""
         client = random.choice(self._alive())
         self._scene.fired(Fault.CLIENT_CRASH)
         client.process.kill()
@@ -42,20 +42,20 @@ class ClientInjectors:
         self._load.hire(random)
 
     def _overload(self, random: Random) -> None:
-        """More at once than a node likes, all of it persistent."""
+        """Overload the cluster with a burst of concurrent calls, all of which keep retrying."""
         self._scene.fired(Fault.OVERLOAD)
         self._load.burst(random.choice(self._alive()), random.choice((50, 200)), random)
 
     def _stop_reading(self, random: Random) -> None:
-        """A client asks for much, and does not take the answers for a while."""
+        """Make a client send many requests and not read the responses for a while."""
         client = random.choice(self._alive())
         self._scene.fired(Fault.SLOW_READER)
-        client.wire.read(go_on=False)
+        client.wire.read(is_reading=False)
         self._load.burst(client, random.choice((10, 100)), random)
-        self._scene.timeline.after(lasting(random), lambda: client.wire.read(go_on=True))
+        self._scene.timeline.after(lasting(random), lambda: client.wire.read(is_reading=True))
 
     def send_junk(self, random: Random) -> None:
-        """What is no frame, on a stream of its own."""
+        """Send an invalid frame on a new stream."""
         client = random.choice(self._alive())
         client.process.start(self._send_junk(client, random))
 

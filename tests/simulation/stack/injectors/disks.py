@@ -1,5 +1,8 @@
-"""F14 to F23, F31: faults of disks. Each spares what the budget says; who refuses to run on what is left gets its
-disk as it was before, as an operator with a good copy would do."""
+"""F14 to F23, F31: disk faults.
+
+Each stays within the fault budget. If a node rejects its damaged disk, the disk is restored, as an operator with a good
+copy would do.
+"""
 
 from __future__ import annotations
 
@@ -17,21 +20,21 @@ from tests.simulation.stack.injectors.scene import Scene, lasting
 from tests.simulation.stack.storage import Interrupted
 
 MARK_LOST = 0.2
-"""The share of decays that strike one of the log's marks."""
+"""The share of the corruptions that hit one of the log's marks."""
 
 STEPS_MAX = 20
-"""An error comes at one of so many steps of the log's to come."""
+"""An error is injected into one of the log's next `STEPS_MAX` I/O steps."""
 
 HANGING_SLOWNESS, HANG_S = 800, 6.0
 """A disk that is made slower than by this factor also hangs at first, long enough for its node to withdraw."""
 
 
 class DiskInjectors:
-    """`by_fault` holds them all."""
+    """The injectors of disk faults, listed in `by_fault`."""
 
     def __init__(self, scene: Scene) -> None:
         self._scene = scene
-        self._backups: dict[str, tuple[int, Disk]] = {}  # by node: the log's sequence, and all of it
+        self._backups: dict[str, tuple[int, Disk]] = {}  # by node: the log's sequence number and a disk copy
         self.by_fault: Mapping[Fault, Injector] = {
             Fault.DECAY: self._decay,
             Fault.TRUNCATION: self._truncate,
@@ -47,7 +50,7 @@ class DiskInjectors:
         }
 
     def calm(self) -> None:
-        """Disks work again, and are fast. What is damaged stays so."""
+        """End all I/O errors, slowness and lack of space. Damaged data stays damaged."""
         for host in (*self._scene.hosts, *self._scene.cluster.retired):
             host.disk.slowness.clear()
             host.disk.hung_until.clear()
@@ -55,7 +58,7 @@ class DiskInjectors:
             host.disk.log.heal()
 
     def _decay(self, random: Random) -> None:
-        """Somebody goes down, and some bytes of its log come back otherwise."""
+        """Stop a host, and flip some bits in its log."""
         host = self._damage(random)
         if host is not None:
             sectors = host.disk.written()
@@ -67,7 +70,7 @@ class DiskInjectors:
             self._scene.fired(Fault.DECAY, len(lost))
 
     def _truncate(self, random: Random) -> None:
-        """Somebody goes down, and a file of its log ends too early."""
+        """Stop a host, and truncate one of its log files."""
         host = self._damage(random)
         if host is not None:
             name = random.choice(host.disk.log.list())
@@ -76,11 +79,14 @@ class DiskInjectors:
             self._scene.fired(Fault.TRUNCATION)
 
     def _stray(self, random: Random) -> None:
-        """One of the next writes of a log goes elsewhere, or nowhere; the node dies soon after. Only where enough
-        others are up to see how far its log was: a quorum of those who do not know would go on with it."""
+        """Misdirect or lose one of a log's next writes, and crash the node soon afterwards.
+
+        This requires enough running peers to observe the log's position. Otherwise a quorum that is unaware of the loss
+        could continue with the node.
+        """
         host = self._scene.target(random)
         if self._scene.may_damage(host) and self._known_beyond(host, -1):
-            self._scene.doubts(host)
+            self._scene.expect_silent_loss(host)
             self._scene.fired(Fault.STRAY_WRITE)
             by = random.choice((LOST, SECTOR, -SECTOR, 64 * SECTOR))
             host.disk.log.misdirect_write(random.randint(1, 6), by)
@@ -92,14 +98,16 @@ class DiskInjectors:
             host.disk.log.fail(random.randint(1, STEPS_MAX), OSError("I/O error"))
 
     def _tear(self, random: Random) -> None:
-        """The power fails in the middle of some change of the log: of what is not synced any sectors remain. It counts
-        when it does."""
+        """Cut the power during a write to the log, so that any subset of the unsynced sectors survives.
+
+        The fault is counted when it happens.
+        """
         host = self._scene.target(random)
         if self._scene.may_end(host):
             host.disk.log.fail(random.randint(1, STEPS_MAX), Interrupted(power_loss=True, torn=True))
 
     def _fill(self, random: Random) -> None:
-        """A disk fills up, to below the reserve or to the last byte."""
+        """Fill a disk, either completely or until less than the reserve is free."""
         host = self._scene.target(random)
         if self._scene.may_end(host):
             self._scene.fired(Fault.DISK_FULL)
@@ -116,14 +124,14 @@ class DiskInjectors:
         self._scene.timeline.after(lasting(random), lambda: disk.slowness.update({name: 1.0}))
 
     def _lose_store(self, random: Random) -> None:
-        """Somebody goes down and loses a store: where the log is cut short, a snapshot has to replace it."""
+        """Stop a host and delete one of its stores. If the log is truncated, a snapshot must replace the store."""
         host = self._damage(random)
         if host is not None:
             self._scene.fired(Fault.LOST_STORE)
             host.lose_store(self._store(host, random))
 
     def _decay_store(self, random: Random) -> None:
-        """Somebody goes down, and some bytes of a store come back otherwise."""
+        """Stop a host, and corrupt some bytes of one of its stores."""
         host = self._damage(random)
         if host is not None:
             group = self._store(host, random)
@@ -132,7 +140,7 @@ class DiskInjectors:
             self._scene.fired(Fault.STORE_DECAY, flips)
 
     def _wipe(self, random: Random) -> None:
-        """Somebody comes back with an empty disk, or with nothing but its old identity."""
+        """Restart a host with a disk that is empty or has only the node's identity."""
         host = self._damage(random)
         if host is not None:
             self._scene.fired(Fault.WIPED_DISK)
@@ -145,7 +153,7 @@ class DiskInjectors:
             self._scene.restore_once_pending(host)
 
     def _put_back(self, random: Random) -> None:
-        """Somebody comes back with an old copy of its disk, if there is one, and enough others know of a newer."""
+        """Restart a host from an old copy of its disk, if one exists and enough peers have seen a later state."""
         host = self._scene.target(random)
         if not host.serves:
             return
@@ -165,13 +173,13 @@ class DiskInjectors:
         return random.choice(sorted(SHARDS if self._scene.plan.placement is None else host.stores or SHARDS))
 
     def _known_beyond(self, host: Host, sequence: int) -> bool:
-        """Whether every quorum that the host may be part of has somebody who is up and saw its log further."""
+        """Return whether every quorum with the host has a running peer that saw its log beyond `sequence`."""
         others = [other for other in self._scene.hosts if other is not host and not self._scene.is_removed(other)]
         unaware = [other for other in others if not other.serves or other.has_seen(host) <= sequence]
         return len(unaware) + 1 < self._scene.fewest_voters // 2 + 1
 
     def _damage(self, random: Random) -> Host | None:
-        """Somebody that the budget allows to be damaged, down; it comes up again by itself."""
+        """Stop and return a host that the fault budget allows to be damaged. It restarts automatically."""
         host = self._scene.target(random)
         if not self._scene.may_damage(host):
             return None

@@ -81,7 +81,7 @@ class Operators:
     @property
     def may_change(self) -> bool:
         """Whether a change may begin. None does while a loss of data is unnoticed: a new node could not detect it."""
-        return not self._scene.suspects and not self._cluster.watch.doubtful
+        return not self._scene.suspects and not self._cluster.watch.maybe_lossy
 
     @property
     def has_sent_all(self) -> bool:

@@ -104,9 +104,9 @@ class Withholder:
             lose = partial(clock.call_at, clock.now() + LOST_AFTER_S, time_out)
             rule.losses.append(partial(process.happen, "withheld", lose))
 
-        def arrive(answer: Callable[[Reply], None]) -> None:
+        def arrive(respond: Callable[[Reply], None]) -> None:
             now = clock.now()
-            begin(_Released(call.command, call.parsed, now + timeout_s, answer, received_at=now, forwarded=True))
+            begin(_Released(call.command, call.parsed, now + timeout_s, respond, received_at=now, forwarded=True))
 
         def hold_reply(reply: Reply) -> None:
             return hold(partial(call.respond, reply)) if rule in self._rules else call.respond(reply)

@@ -1,4 +1,4 @@
-"""F1, F4 to F8, F38: faults of links and what goes over them. What lasts of F1 to F3 is in the plan's conditions."""
+"""F1, F4 to F8, F38: faults of links and messages. The plan's conditions cover the lasting forms of F1 to F3."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.simulation.stack.injectors.scene import Scene, lasting
 
 
 class NetworkInjectors:
-    """`by_fault` holds them all."""
+    """The injectors of network faults, listed in `by_fault`."""
 
     def __init__(self, scene: Scene) -> None:
         self._scene = scene
@@ -28,29 +28,29 @@ class NetworkInjectors:
         }
 
     def calm(self) -> None:
-        """All links open, nothing lost. Cuts that were to end later end now."""
+        """End all partitions and message loss immediately."""
         self._wires.calm()
 
     def _replay(self, random: Random) -> None:
         self._wires.frames.replay(random.randint(1, 30))
 
     def _partition(self, random: Random) -> None:
-        """A side with the target on it, at most half of all nodes, and the rest; each client is on one of the sides."""
+        """Partition the target and up to half of the nodes from the rest. Each client is on a random side."""
         scene = self._scene
         others = random.sample(scene.numbers, random.randrange((len(scene.hosts) + 1) // 2))
-        everybody = [*scene.numbers, *(client.number for client in scene.cluster.clients)]
+        endpoints = [*scene.numbers, *(client.number for client in scene.cluster.clients)]
         side = {scene.target(random).number, *others}
-        side.update(number for number in everybody if number not in scene.numbers and random.random() < 0.5)
-        links = ((a, b) for a in everybody for b in everybody if (a in side) != (b in side))
+        side.update(number for number in endpoints if number not in scene.numbers and random.random() < 0.5)
+        links = ((a, b) for a in endpoints for b in endpoints if (a in side) != (b in side))
         self._cut(Fault.PARTITION, random, links)
 
     def _asymmetric(self, random: Random) -> None:
-        """Somebody cannot be heard, or cannot hear."""
+        """Block all outgoing or all incoming messages of one node."""
         mute, end = self._scene.target(random).number, random.randrange(2)
         self._cut(Fault.ASYMMETRIC, random, (link for link in self._scene.links() if link[end] == mute))
 
     def _ring(self, random: Random) -> None:
-        """Every node hears only the neighbours in some order; of three, two do not hear each other."""
+        """Connect each node only to its neighbors in a random ring. With three nodes, cut one link."""
         order = self._scene.numbers
         random.shuffle(order)
         near = {frozenset(pair) for pair in pairwise(order)}
@@ -65,7 +65,7 @@ class NetworkInjectors:
             self._wires.cut(cut, lasting(random))
 
     def _flicker(self, random: Random) -> None:
-        """Somebody is badly heard, though its connections are as good as any."""
+        """Drop many of one node's outgoing messages, while its connections stay up."""
         flickering = self._scene.target(random).number
         links = [link for link in self._scene.links() if link[0] == flickering]
         self._wires.frames.flicker(links, self._scene.timeline.now + lasting(random))
@@ -77,5 +77,5 @@ class NetworkInjectors:
             self._wires.lines.clog(links, self._scene.timeline.now + lasting(random))
 
     def garble(self, random: Random) -> None:
-        """Some bit of what replicas send next arrives as another one."""
+        """Flip bits in the next messages between replicas."""
         self._wires.lines.garble(random.randint(1, 3), random)

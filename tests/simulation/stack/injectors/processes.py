@@ -1,4 +1,4 @@
-"""F9 to F13, F24 to F27, F30: faults of processes, and the clocks they look at."""
+"""F9 to F13, F24 to F27, F30: faults of processes and their clocks."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ STROBES = 10
 
 
 class ProcessInjectors:
-    """`by_fault` holds them all."""
+    """The injectors of process and clock faults, listed in `by_fault`."""
 
     def __init__(self, scene: Scene) -> None:
         self._scene = scene
@@ -27,7 +27,7 @@ class ProcessInjectors:
         self.by_fault: Mapping[Fault, Injector] = {
             Fault.CRASH: self._crash,
             Fault.CRASH_ALL: self._crash_all,
-            Fault.CRASH_AT_BOUNDARY: self._doom,
+            Fault.CRASH_AT_BOUNDARY: self._arm_crash,
             Fault.PAUSE: self._pause,
             Fault.SLOW_NODE: self._slow,
             Fault.JUMP: self._jump,
@@ -38,9 +38,9 @@ class ProcessInjectors:
         }
 
     def calm(self) -> None:
-        """Everybody awake and at full speed, with clocks that go right."""
+        """Resume all processes at full speed, and restore the rates of their clocks."""
         for host in self._scene.hosts:
-            host.doom.spare()
+            host.crash_trigger.spare()
             self._set_rate(host, 1.0)
             if host.process is not None:
                 self._resume(host, host.process)
@@ -59,17 +59,17 @@ class ProcessInjectors:
         for host in up:
             self._scene.down(host, random)
 
-    def _doom(self, random: Random) -> None:
-        """It counts when the moment has come."""
+    def _arm_crash(self, random: Random) -> None:
+        """Arm a crash at a crash point. The fault is counted when the crash happens."""
         host = self._scene.target(random)
         if self._scene.may_end(host):
-            host.doom.choose(random, loses_power=self._scene.power_fails)
+            host.crash_trigger.choose(random, loses_power=self._scene.power_fails)
 
     def _pause(self, random: Random) -> None:
         self._stop_for(Fault.PAUSE, lasting(random), random)
 
     def _suspend(self, random: Random) -> None:
-        """Long enough for others to give up its connections."""
+        """Pause a process long enough for its peers to close their connections."""
         self._stop_for(Fault.SUSPEND, random.uniform(4.0, 12.0), random)
 
     def _stop_for(self, fault: Fault, seconds: float, random: Random) -> None:
@@ -95,27 +95,27 @@ class ProcessInjectors:
             self._scene.timeline.after(lasting(random), partial(setattr, process, "busy_s", host.busy_s))
 
     def _jump(self, random: Random) -> None:
-        """A clock jumps ahead, and what it calls the time may go anywhere."""
+        """Advance a monotonic clock, and possibly set the wall clock forwards or backwards."""
         self._scene.fired(Fault.JUMP)
         host = self._scene.target(random)
-        self._leap(host, lasting(random))
+        self._jump_clock(host, lasting(random))
         host.wall.put(random.choice((0, 60)) * random.uniform(-1, 1))
 
     def _drift(self, random: Random) -> None:
-        """A clock runs at another rate from now on."""
+        """Change the rate of a clock."""
         self._scene.fired(Fault.DRIFT)
         self._set_rate(self._scene.target(random), random.choice((0.1, 0.5, 0.9, 1.0, 1.1, 2.0, 10.0)))
 
     def _strobe(self, random: Random) -> None:
-        """A clock jumps ahead again and again, and stands nearly still in between."""
+        """Make a clock jump forwards repeatedly, and almost stop between the jumps."""
         self._scene.fired(Fault.STROBE)
         host, step = self._scene.target(random), random.uniform(0.05, 0.4)
         self._set_rate(host, 0.05)
         for number in range(1, STROBES + 1):
-            self._scene.timeline.after(number * step, partial(self._leap, host, step))
+            self._scene.timeline.after(number * step, partial(self._jump_clock, host, step))
         self._scene.timeline.after((STROBES + 1) * step, partial(self._set_rate, host, 1.0))
 
-    def _leap(self, host: Host, seconds: float) -> None:
+    def _jump_clock(self, host: Host, seconds: float) -> None:
         host.clock.jump(seconds)
         self._reset(host)
 
@@ -125,10 +125,10 @@ class ProcessInjectors:
 
     def _reset(self, host: Host) -> None:
         if host.process is not None and not host.process.paused:
-            host.process.clock.ring()
+            host.process.clock.reschedule()
 
     def _transfer(self, random: Random) -> None:
-        """An operator has another node lead."""
+        """Transfer the leadership of a group, as an operator would."""
         number = self._scene.group(random)
         host = self._scene.cluster.leader_of(number)
         if host is not None and host.process is not None:
@@ -136,10 +136,10 @@ class ProcessInjectors:
             group, clock = host.up.replicas.groups[number], host.process.clock
             target = random.choice(sorted(group.voters))
             moving = transfer(group, target, clock, clock.now() + 2.0)
-            host.process.start(moving).add_done_callback(_forget)
+            host.process.start(moving).add_done_callback(_ignore_result)
 
 
-def _forget(task: asyncio.Task[str | None]) -> None:
-    """Whether it succeeded is nobody's concern."""
+def _ignore_result(task: asyncio.Task[str | None]) -> None:
+    """Retrieve the task's exception, because a failed transfer is harmless."""
     if not task.cancelled():
         task.exception()

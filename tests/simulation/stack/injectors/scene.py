@@ -1,8 +1,9 @@
-"""What all injectors of a run share: whom they hit, how long they last, and how much may be destroyed.
+"""The state that all injectors of a run share: their targets, the durations of faults and the fault budget.
 
-The budget: of one host at a time what is durable may be damaged, so that nothing decided loses its last readable copy;
-the next one's turn comes once the damage is repaired or the node is removed.
-No process is killed while a disk is in use that has lost data unnoticed, because only its peers can detect the loss.
+The budget allows damage to the durable data of only one host at a time, so that no decided entry loses its last
+readable copy. Another host may be damaged once the damage is repaired or the node is removed.
+
+No process is killed while a disk with an undetected loss of data is in use, because only its peers can detect the loss.
 """
 
 from __future__ import annotations
@@ -29,30 +30,30 @@ from tests.simulation.timeline import Timeline
 
 
 def lasting(random: Random) -> float:
-    """How long something lasts, in seconds: from a hiccup to several election timeouts."""
+    """Return the duration of a fault in seconds, from a brief interruption to several election timeouts."""
     return random.choice((0.1, 1.0, 6.0)) * random.uniform(0.5, 1.0)
 
 
 SEEN_WITHIN_S = 0.05
-"""As often is looked whether others have seen how far a log is."""
+"""The interval between checks of whether the peers have seen a log's position."""
 
 PENDING_SEEN_WITHIN_S = 0.5
 """The interval at which the operator looks for a wiped node among the pending ones."""
 
-REFUSALS = (LogCorrupt, LogRefused, EntryDamaged, DirectoryRefused, FormationError, StoreError)
-"""What a node ends by, naming what is wrong with its directory."""
+REJECTIONS = (LogCorrupt, LogRefused, EntryDamaged, DirectoryRefused, FormationError, StoreError)
+"""The errors with which a node rejects its data directory."""
 
 FAILURES = (LogFailed, OSError, sqlite3.OperationalError)
-"""What it ends by because the disk does not do what it should."""
+"""The errors with which a node stops when its disk fails."""
 
 
-def refuses(error: BaseException | None) -> bool:
-    """Whether this is, or has in it, a refusal of what is on the disk."""
-    return _has(error, REFUSALS)
+def rejects_disk(error: BaseException | None) -> bool:
+    """Return whether the error, or every error in the group, is a rejection of the data on the disk."""
+    return _has(error, REJECTIONS)
 
 
 def fails(error: BaseException | None) -> bool:
-    """Whether the disk did not do what it should."""
+    """Return whether the error, or every error in the group, is a disk failure."""
     return _has(error, FAILURES)
 
 
@@ -64,21 +65,21 @@ def _has(error: BaseException | None, kinds: tuple[type[BaseException], ...]) ->
 
 @dataclass(slots=True)
 class Scene:
-    """One per run."""
+    """The shared state of one run's injectors."""
 
     plan: StackPlan
     timeline: Timeline
     cluster: Cluster
     chance: Random
-    """What the operator decides by."""
+    """The random source of the simulated operator."""
     damaged: Host | None = None
-    """Whose disk was damaged last."""
+    """The host whose disk was damaged most recently."""
     lost: dict[str, None] = field(default_factory=dict)
-    """Nodes whose disks nobody can put right: they stay down."""
+    """The hosts whose disks cannot be restored. They stay down."""
     away: Host | None = None
-    """Who stays down, however often it is to be started."""
+    """A host that stays down even when `start` is called for it."""
     spares: dict[str, Disk] = field(default_factory=dict)
-    """By node: the disk as it was before it was damaged, which an operator puts back where the node refuses to run."""
+    """Each host's disk from before it was damaged, which the operator restores if the node rejects the damaged one."""
 
     @property
     def hosts(self) -> list[Host]:
@@ -106,29 +107,29 @@ class Scene:
 
     @property
     def suspects(self) -> bool:
-        """Whether some node is to run on a disk that has forgotten something, and must find out."""
+        """Whether a node has a disk that has silently lost data, and has yet to detect the loss."""
         return bool(self.cluster.watch.distrusted)
 
     @property
     def numbers(self) -> list[int]:
-        """Of the hosts."""
+        """The numbers of the hosts."""
         return [host.number for host in self.hosts]
 
     @property
     def power_fails(self) -> bool:
-        """Whether a crash loses what was not synced."""
+        """Whether a crash loses unsynced data."""
         return Fault.POWER_LOSS in self.plan.lasting
 
     def fired(self, fault: Fault, times: int = 1) -> None:
-        """It did something."""
+        """Count a fault that has taken effect."""
         self.cluster.trace.count(fault, times)
 
     def links(self) -> list[Link]:
-        """Between nodes."""
+        """Return all directed links between nodes."""
         return [(source, target) for source in self.numbers for target in self.numbers if source != target]
 
     def target(self, random: Random) -> Host:
-        """Half the time the one that leads, if any does, since most that can go wrong goes wrong there."""
+        """Choose a host. Half of the time it is a leader, if there is one, because most bugs involve the leader."""
         leader = self.cluster.leader_of(self.group(random))
         return leader if leader is not None and random.random() < 0.5 else random.choice(self.hosts)
 
@@ -141,9 +142,11 @@ class Scene:
         return random.choice([number for number in self.cluster.watch.groups if number != SYSTEM_GROUP])
 
     def may_end(self, host: Host) -> bool:
-        """Whether the host is up, and may be killed. Nobody may where a disk has perhaps forgotten something: see
-        `doubts`."""
-        return host.life is not None and not self.suspects and not self.cluster.watch.doubtful
+        """Return whether the host is up and may be killed.
+
+        No host may be killed while a disk may have silently lost data. See `expect_silent_loss`.
+        """
+        return host.life is not None and not self.suspects and not self.cluster.watch.maybe_lossy
 
     def down(self, host: Host, random: Random) -> None:
         """Kill a host that is up."""
@@ -153,35 +156,35 @@ class Scene:
             self.fired(Fault.POWER_LOSS)
 
     def start_later(self, host: Host, seconds: float) -> None:
-        """Start it, unless somebody else does before."""
+        """Start the host after a delay, unless it has been started by then."""
         self.timeline.after(seconds, partial(self.start, host))
 
     def start(self, host: Host) -> None:
-        """Start it, unless it is up."""
+        """Start the host, unless it is up or must stay down."""
         if host.life is None and host in self.hosts and host.label not in self.lost and host is not self.away:
             host.start()
 
     def served(self, host: Host) -> None:
-        """A process runs on what is on the disk: the spare one grows old."""
+        """Discard the host's spare disk, which becomes outdated once a process serves from the current disk."""
         if host.label not in self.cluster.watch.distrusted:
             self.spares.pop(host.label, None)
 
     def ended(self, host: Host) -> None:
-        """Its process has ended: it is started again, on a disk that it does not refuse."""
-        host.disk.log.cancel_misdirection()  # what starts next is held to what the disk has kept
-        if isinstance(host.ended_by, NodeRemoved) or (refuses(host.ended_by) and self.is_removed(host)):
+        """Handle the exit of a host's process: restart the host, with a disk that the node accepts."""
+        host.disk.log.cancel_misdirection()  # The next process is checked against the data that the disk has kept.
+        if isinstance(host.ended_by, NodeRemoved) or (rejects_disk(host.ended_by) and self.is_removed(host)):
             self.cluster.trace.count("removed node stopped")
             self.cluster.watch.trust(host.label)
             host.disk = self.spares.pop(host.label, host.disk)
             self.cluster.retire(host)
-        elif refuses(host.ended_by):
+        elif rejects_disk(host.ended_by):
             self.cluster.trace.count("refused by name")
             self._replace(host)
         elif host.ended_by is not None:
             if not fails(host.ended_by):
                 raise host.ended_by
             self.cluster.trace.count("ended by its disk")
-            # Else the next process reads from the page cache what a failed sync has lost.
+            # Without a power loss, the next process reads from the page cache the data that a failed sync has lost.
             if self.chance.random() < 0.5:
                 host.disk.lose_power(self.chance)
             host.disk.log.heal()
@@ -206,9 +209,9 @@ class Scene:
             self.timeline.after(PENDING_SEEN_WITHIN_S, partial(self.restore_once_pending, host))
 
     def _replace(self, host: Host) -> None:
-        """Put the disk back as it was. Where nobody has it, the node is lost."""
+        """Restore the host's spare disk. If there is none, the node is lost."""
         if _has(host.ended_by, (EntryDamaged,)):
-            return  # started again, it has it repaired; whether it has forgotten something else is yet to be seen
+            return  # The restarted node repairs the entry. It may still have lost other data.
         self.cluster.watch.trust(host.label)
         if host.label in self.spares:
             host.disk = self.spares.pop(host.label)
@@ -221,14 +224,22 @@ class Scene:
             raise host.ended_by
 
     def may_damage(self, host: Host) -> bool:
-        """Whether the budget has room for damage to what is durable there."""
-        if self.fewest_voters < 3 or self.suspects or self.cluster.watch.doubtful or host not in self.cluster.admitted:
+        """Return whether the fault budget allows damage to the host's durable data."""
+        if (
+            self.fewest_voters < 3
+            or self.suspects
+            or self.cluster.watch.maybe_lossy
+            or host not in self.cluster.admitted
+        ):
             return False
         return host.serves and (self.damaged is None or self.damaged.repaired or self.is_removed(self.damaged))
 
-    def doubts(self, host: Host) -> None:
-        """The host, which is up, is about to forget something. It ends soon, once the others have seen how far its log
-        is, and no other one before: only their memory can tell."""
+    def expect_silent_loss(self, host: Host) -> None:
+        """Record that a running host is about to lose data silently.
+
+        It crashes as soon as its peers have seen its log position. No other host crashes first, because only the peers'
+        memory can reveal the loss.
+        """
         self.damaged = host
         self.cluster.watch.may_forget(host.label)
         self.disarm_crashes()
@@ -237,11 +248,11 @@ class Scene:
     def disarm_crashes(self) -> None:
         """Cancel the crashes and disk errors that are armed, because only the memory of peers can reveal a loss."""
         for host in self.hosts:
-            host.doom.spare()
+            host.crash_trigger.spare()
             host.disk.log.heal()
 
     def _settle(self, host: Host) -> None:
-        if host.label not in self.cluster.watch.doubtful or host.life is None:
+        if host.label not in self.cluster.watch.maybe_lossy or host.life is None:
             return
         others = [other for other in self.cluster.admitted if other is not host and other.serves]
         if host.serves and any(other.has_seen(host) < host.up.replicas.log.sequence for other in others):
@@ -250,6 +261,6 @@ class Scene:
             self.down(host, self.chance)
 
     def damages(self, host: Host) -> None:
-        """The host, which is down, is about to be damaged."""
+        """Save a copy of a stopped host's disk before it is damaged."""
         self.damaged = host
         self.spares[host.label] = host.disk.copy()

@@ -1,4 +1,4 @@
-"""F33: shards are split at any moment, also where the one before is not settled yet."""
+"""F33: splits shards at random times, even while an earlier split is still in progress."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from tests.simulation.stack.injectors.scene import Scene
 
 SHARDS_MAX = 16
 STOPPED = 0.1
-"""Of the splits, in runs with other faults: a node is stopped as by SIGTERM while it copies the store."""
+"""The share of the splits during whose store copy a node is stopped as by SIGTERM, in runs with other faults."""
 
 
 class SplitInjectors:
-    """Somebody asks for a split, of whoever leads the key's shard."""
+    """Requests splits from the leader of a random key's shard."""
 
     def __init__(self, scene: Scene) -> None:
         self._scene = scene
         self._has_faults = any(each.fault is not Fault.SPLIT for each in scene.plan.injections)
         self._ends_at = scene.cluster.now + scene.plan.duration_s - STOP_GRACE_S - 1.0
-        """A stop may take its time, and is to be over when all is healed."""
+        """The latest time for a stop. A stop can be slow, and must finish before the faults end."""
 
     def strike(self, random: Random) -> None:
-        """Mostly at a key that is written to, or between two; sometimes in the middle."""
+        """Split a shard, usually at or between the workload's keys, and sometimes at its midpoint."""
         cluster = self._scene.cluster
         if len(cluster.watch.groups) > SHARDS_MAX:
             return
@@ -39,7 +39,7 @@ class SplitInjectors:
             if group is None or not group.replica.serving:
                 continue
             self._scene.fired(Fault.SPLIT)
-            has_others = not group.machine.key_range.end  # keys of transactions, which the witness wants in one shard
+            has_others = not group.machine.key_range.end  # The witness needs the keys of transactions in one shard.
             key = None if random.random() < 0.1 and not has_others else at
             splitting = host.up.serving.control.splitter.split(
                 group.id, key, host.process.clock.now() + random.choice((0.5, 5.0))
@@ -59,5 +59,5 @@ class SplitInjectors:
 
 
 def split_off(scene: Scene) -> int:
-    """How many shards there are beside the first."""
+    """Return the number of shards other than the first."""
     return len(scene.cluster.watch.groups) - FIRST_GROUP - 1

@@ -1,4 +1,4 @@
-"""F34: nodes of two releases in one cluster, replaced one by one, and back, until somebody finishes the upgrade."""
+"""F34: upgrades and rolls back the nodes of a mixed-release cluster one by one, until the upgrade is finished."""
 
 from __future__ import annotations
 
@@ -9,12 +9,15 @@ from tests.simulation.stack.host import Host
 from tests.simulation.stack.injectors.scene import Scene
 
 SETTLED_S = 6.0
-"""Nobody finishes an upgrade so soon after a node went back to the older release: others may still believe in a
-connection that tells otherwise. An operator who does both at once has to install the newer release again."""
+"""The minimum time between a rollback and finishing the upgrade.
+
+Until then, peers may still rely on an old connection that reports the newer release. An operator who does both
+concurrently must reinstall the newer release.
+"""
 
 
 class UpgradeInjectors:
-    """The operators' doings. They do not take a node back once the upgrade is being finished."""
+    """Simulates the operators of an upgrade. They roll no node back once the upgrade is being finished."""
 
     def __init__(self, scene: Scene) -> None:
         self._scene = scene
@@ -22,7 +25,7 @@ class UpgradeInjectors:
         self._final = False
 
     def strike(self, random: Random) -> None:
-        """Mostly one more node gets the newer release."""
+        """Upgrade one more node or, less often, roll one back or try to finish the upgrade."""
         kind = random.random()
         if kind < 0.3:
             self._finish(random)
@@ -30,7 +33,7 @@ class UpgradeInjectors:
             self._replace(random, back=kind > 0.85 and not self._final)
 
     def complete(self) -> None:
-        """Every node gets the newer release."""
+        """Upgrade every node."""
         for host in self._scene.hosts:
             host.older_release = False
             if host.life is not None and host.life.older_release:
@@ -52,8 +55,8 @@ class UpgradeInjectors:
             host.up.node.stop()
 
     def _finish(self, random: Random) -> None:
-        """It is asked for at any time, and refused while a node is missing."""
-        hosts = [host for host in self._scene.hosts if _can_be_asked(host)]
+        """Try to finish the upgrade at an arbitrary time. This is rejected while a node is missing."""
+        hosts = [host for host in self._scene.hosts if _can_finish_upgrade(host)]
         if not hosts or self._scene.cluster.now < self._back_at + SETTLED_S:
             return
         host = random.choice(hosts)
@@ -66,5 +69,5 @@ class UpgradeInjectors:
         process.start(upgrade.finish(process.clock.now() + 2.0))
 
 
-def _can_be_asked(host: Host) -> bool:
+def _can_finish_upgrade(host: Host) -> bool:
     return host.serves and not host.up.older_release and host.process is not None and not host.process.paused

@@ -44,7 +44,7 @@ class Barriers:
         await self._wait(client, random, random.choice(WAITS_S))
 
     async def finish(self) -> None:
-        """Supply parties until nobody is waiting, and check that every round was complete."""
+        """Supply parties until no party is waiting, and check that every round was complete."""
         cluster, random = self._scene.cluster, self._scene.plan.random("last parties")
         clients, end = [cluster.client() for _ in range(self._size - 1)], cluster.now + FINISHED_WITHIN_S
         while any(each.is_waiting and each.client.process.alive for each in self._parties) and cluster.now < end:

@@ -28,7 +28,7 @@ FINISHED_WITHIN_S = 90.0
 
 @dataclass
 class _History:
-    """What the clients have observed of one job."""
+    """The clients' observations of one job."""
 
     is_added: bool | None = None
     """None while the outcome of the put is unknown."""

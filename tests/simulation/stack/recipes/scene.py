@@ -1,4 +1,4 @@
-"""What the workloads of the `recipes` tier have in common."""
+"""The state and the interface that the workloads of the `recipes` tier share."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from random import Random
 from typing import Protocol
 
 from tests.simulation.stack.cluster import Cluster, SimulatedClient
-from tests.simulation.stack.lock_load import BENT
+from tests.simulation.stack.lock_load import CLOCK_FAULTS
 from tests.simulation.stack.plan import StackPlan
 from tests.simulation.violation import Violation
 
@@ -19,7 +19,7 @@ class Scene:
         self.plan = plan
         self.cluster = cluster
         self.count = cluster.trace.count
-        self.has_true_clocks = not BENT & {injection.fault for injection in plan.injections}
+        self.has_true_clocks = not CLOCK_FAULTS & {injection.fault for injection in plan.injections}
         """Whether a client's own view of the validity of its leases can be relied on."""
         self.is_stopped = False
         """Whether the faults have ended, so that no new step begins."""

@@ -115,7 +115,7 @@ def test_a_waiter_that_loses_its_lease_joins_again_and_a_holder_reports_the_loss
         waiter = cluster.client().semaphore("s", 1, timeout=3, on_lost=lost.append)
         waiting = await started(cluster, waiter.acquire())
         (key,) = {each for each in await keys(client) if b"/line/" in each} - {holder.fence[0]}
-        for name in (key, holder.fence[0]):  # The waiter's next renewal comes too late to tell it.
+        for name in (key, holder.fence[0]):  # The waiter's next renewal is too late to detect the loss.
             await client.lock(name).release_by_force()
         await cluster.sleep(2)
         assert await waiting and waiter.token == 3 and lost == [holder]
