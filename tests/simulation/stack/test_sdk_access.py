@@ -159,7 +159,7 @@ def test_a_loss_of_access_ends_watches_caches_lock_waits_and_renewals(error):
             with pytest.raises(error):
                 await ending
         await cluster.sleep(15.0)
-        assert cache.closed
+        assert not cache.closed and not cache.current
         with pytest.raises(error):
             cache.get("shop/secret")
         assert len(lost) == (error is Unauthenticated)  # Renewing one's own lease needs no permission.
