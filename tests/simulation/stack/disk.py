@@ -1,4 +1,4 @@
-"""A simulated machine's disk: what outlives its processes, and what may go wrong with it."""
+"""A simulated host's disk: the data that outlives its processes, and the faults that can affect it."""
 
 from __future__ import annotations
 
@@ -20,21 +20,21 @@ from ostraka_server.disk.log.format import (
 from ostraka_server.paxos.formation import Announcement
 
 IMAGES_KEPT = 5
-"""A power loss may put a store back to one of so many flushes: flushes do not sync."""
+"""Flushes are not synced, so a power loss can revert a store to any of this many recent flushes."""
 
 PLENTY = 1 << 40
 
 Images = dict[int, bytes]
-"""Of the stores, by group."""
+"""The serialized stores, by group."""
 
 
 class Disk:
-    """`slowness` multiplies what blocking work takes, by the runner's name."""
+    """The disk of one host. `slowness` multiplies the duration of blocking work, by the runner's name."""
 
     def __init__(self) -> None:
         self.log = MemoryDirectory()
         self.record: Announcement | None = None
-        """What the formation has recorded; None in an empty directory."""
+        """The record of cluster formation, or None in an empty directory."""
         self.seen_logs: dict[str, int] = {}
         self.known_peers = self.checks = self.access = ""
         self.free_bytes = PLENTY
@@ -42,29 +42,29 @@ class Disk:
         self.hung_until: dict[str, float] = {}
         """The time before which a runner, given by its name, starts no work."""
         self.transfer_s: Callable[[], float] = lambda: 0.0
-        """Returns the additional time for what the log has just written, if the disk has a limited bandwidth."""
+        """Returns the additional time for the log's latest write, if the disk has a limited bandwidth."""
         self._images: deque[Images] = deque([{}], IMAGES_KEPT)
 
     @property
     def images(self) -> Images:
-        """The stores as they are."""
+        """The current contents of the stores."""
         return self._images[-1]
 
     def flushed(self, images: Mapping[int, bytes]) -> None:
-        """Some stores were written."""
+        """Record an unsynced flush of these stores."""
         self._images.append({**self.images, **images})
 
     def saved(self, group: int, image: bytes) -> None:
-        """This much of a store survives everything from here on."""
+        """Record a store image that survives any later power loss."""
         self._images = deque([{**images, group: image} for images in self._images], IMAGES_KEPT)
 
     def lose_store(self, group: int) -> None:
-        """Somebody removes a store's files."""
+        """Delete a store's files."""
         kept = {number: image for number, image in self.images.items() if number != group}
         self._images = deque([kept], IMAGES_KEPT)
 
     def decay_store(self, group: int, flips: int, random: Random) -> int:
-        """Invert so many bits of a store's file; how many there were to invert."""
+        """Flip `flips` bits in a store's file, and return that number, or 0 if there is no file."""
         image = bytearray(self.images.get(group, b""))
         if not image:
             return 0
@@ -75,7 +75,7 @@ class Disk:
         return flips
 
     def lose_power(self, random: Random) -> None:
-        """What was not synced may be gone. Mere death of a process loses nothing that it wrote."""
+        """Discard a random part of the unsynced data. A crash of the process alone loses no written data."""
         self.log.crash(random)
         kept = random.choice(self._images)
         self._images = deque([kept], IMAGES_KEPT)
@@ -85,26 +85,26 @@ class Disk:
         self._images = deque([self._images[0]], IMAGES_KEPT)
 
     def marks(self) -> list[tuple[str, int]]:
-        """The heads of the newest segment's marks, of which there are two: file and offset."""
+        """Return the file and offset of each of the newest segment's two marks."""
         newest = segment_name(segment_numbers(self.log.list())[-1])
         return [(newest, at) for at in MARKS_AT]
 
     def written(self) -> list[tuple[str, int]]:
-        """The whole sectors of the log that hold something: file and offset."""
+        """Return the file and offset of each complete sector of the log that holds data."""
         found = []
         for name in self.log.list():
             data = self.log.open(name).read(0, 1 << 30)
             empty = (bytes(SECTOR), blank_sector(unpack_manifest(data, START_AT).chain))
-            whole = range(DATA_AT, len(data) - SECTOR + 1, SECTOR)  # a file that was cut may end within one
+            whole = range(DATA_AT, len(data) - SECTOR + 1, SECTOR)  # A truncated file may end within a sector.
             found += [(name, at) for at in whole if data[at : at + SECTOR] not in empty]
         return found
 
     def fill(self, free_bytes: int) -> None:
-        """So much is left: what takes more fails."""
+        """Set the free space. Writes that need more fail."""
         self.free_bytes = self.log.room = free_bytes
 
     def copy(self) -> Disk:
-        """A copy of what is durable on it, as a backup has it."""
+        """Return a copy of the durable data, as a backup would have it."""
         other = Disk()
         other.log, other.record, other.seen_logs = self.log.copy(), self.record, dict(self.seen_logs)
         other.known_peers, other.checks, other.access = self.known_peers, self.checks, self.access

@@ -1,4 +1,4 @@
-"""What leases, locks and elections of the SDK do where nothing fails."""
+"""The behavior of the SDK's leases, locks and elections in a cluster without faults."""
 
 import asyncio
 
@@ -12,7 +12,7 @@ pytestmark = pytest.mark.simulation
 TTL = 2.0
 
 
-def test_a_lock_behaves_as_redis_pys():
+def test_a_lock_behaves_like_that_of_redis_py():
     async def scenario(cluster):
         one, other = cluster.client(), cluster.client()
         lock = one.lock("door", timeout=9.5)
@@ -37,7 +37,7 @@ def test_a_lock_behaves_as_redis_pys():
         assert 9_000 < (await lock.info()).holder.remaining_ms <= 9_500
         assert await lock.extend(0.5, replace_ttl=True)
         await cluster.sleep(2)
-        assert lock and await lock.owned(), "it is renewed by its new time"
+        assert lock and await lock.owned(), "the lock must be renewed according to its new TTL"
         await lock.release()
         assert not await lock.locked()
         with pytest.raises(LockError, match="not held by this thread or task"):
@@ -50,7 +50,7 @@ def test_a_lock_behaves_as_redis_pys():
     run(scenario)
 
 
-def test_without_renewal_it_expires_and_the_next_one_has_it():
+def test_an_unrenewed_lock_expires_and_passes_to_the_next_waiter():
     async def scenario(cluster):
         one, other = cluster.client(), cluster.client()
         lock, began = one.lock("door", timeout=TTL, renew=False), cluster.now
@@ -59,11 +59,11 @@ def test_without_renewal_it_expires_and_the_next_one_has_it():
         await other.put("k", "theirs")
         async with other.lock("door") as theirs:
             assert TTL <= cluster.now - began < TTL + 1
-            assert not lock, "the former holder knows"
+            assert not lock, "the former holder must know that it has lost the lock"
             assert theirs.token > fence[1]
-            with pytest.raises(Fenced) as refused:
+            with pytest.raises(Fenced) as rejected:
                 await one.put("k", "mine", fence=fence)
-            assert refused.value.token == theirs.token
+            assert rejected.value.token == theirs.token
             with pytest.raises(LockNotOwnedError):
                 await lock.extend(1)
             with pytest.raises(LockNotOwnedError):
@@ -73,7 +73,7 @@ def test_without_renewal_it_expires_and_the_next_one_has_it():
     run(scenario)
 
 
-def test_each_task_that_shares_a_lock_is_an_owner_of_its_own():
+def test_each_task_that_shares_a_lock_is_a_separate_owner():
     async def scenario(cluster):
         client, inside = cluster.client(), []
         shared = client.lock("door")
@@ -86,14 +86,14 @@ def test_each_task_that_shares_a_lock_is_an_owner_of_its_own():
                 inside.remove(number)
 
         await asyncio.gather(*(enter(number) for number in range(10)))
-        everybodys = client.lock("door", thread_local=False)
-        await asyncio.create_task(everybodys.acquire())
-        await everybodys.release()
+        not_task_local = client.lock("door", thread_local=False)
+        await asyncio.create_task(not_task_local.acquire())
+        await not_task_local.release()
 
     run(scenario)
 
 
-def test_tasks_may_use_the_lock_of_who_started_them_and_of_who_has_ended():
+def test_a_task_may_use_the_lock_of_its_parent_or_of_a_finished_task():
     async def scenario(cluster):
         client, other = cluster.client(), cluster.client()
         one, two = client.lock("one", timeout=TTL), client.lock("two", timeout=TTL)
@@ -114,7 +114,7 @@ def test_tasks_may_use_the_lock_of_who_started_them_and_of_who_has_ended():
     run(scenario)
 
 
-def test_what_was_extended_is_not_cut_short_by_renewing():
+def test_a_renewal_does_not_shorten_an_extended_lock():
     async def scenario(cluster):
         lock = cluster.client().lock("door", timeout=TTL)
         await lock.acquire()
@@ -125,7 +125,7 @@ def test_what_was_extended_is_not_cut_short_by_renewing():
     run(scenario)
 
 
-def test_keys_go_with_their_lease_and_stay_with_a_plain_put():
+def test_keys_are_deleted_with_their_lease_unless_a_plain_put_has_detached_them():
     async def scenario(cluster):
         client = cluster.client()
         async with client.lease(ttl=TTL) as lease:
@@ -155,7 +155,7 @@ def test_keys_go_with_their_lease_and_stay_with_a_plain_put():
     run(scenario)
 
 
-def test_a_leader_is_elected_shown_and_followed():
+def test_a_leader_is_elected_reported_and_observed():
     async def scenario(cluster):
         one, other = cluster.client(), cluster.client()
         seen = []

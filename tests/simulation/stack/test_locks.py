@@ -1,4 +1,4 @@
-"""Leases and locks, by the SDK, where nodes and clients fail. `test_lock_api.py` has them at peace."""
+"""The SDK's leases and locks while nodes and clients fail. `test_lock_api.py` tests them without faults."""
 
 import asyncio
 from contextlib import suppress
@@ -17,10 +17,10 @@ pytestmark = pytest.mark.simulation
 
 TTL = 2.0
 ELECTION = 2.0
-"""What a change of leader may take, seconds."""
+"""The longest duration of a leader change, in seconds."""
 
 
-def test_a_client_that_closes_leaves_the_queues_before_it_gives_back_what_it_holds():
+def test_a_closing_client_leaves_the_queues_before_it_releases_its_locks():
     async def scenario(cluster):
         leaving, next_one = cluster.client(), cluster.client()
         await leaving.lock("door").acquire()
@@ -39,7 +39,7 @@ def test_a_client_that_closes_leaves_the_queues_before_it_gives_back_what_it_hol
     run(scenario)
 
 
-def test_a_lock_that_falls_to_a_dead_waiter_is_free_soon():
+def test_a_lock_that_is_granted_to_a_dead_waiter_is_soon_free():
     async def scenario(cluster):
         holder, dead, last = (cluster.client().lock("door", timeout=60) for _ in range(3))
         await holder.acquire()
@@ -89,7 +89,7 @@ def _waiters(cluster):
 
 
 @pytest.mark.parametrize("how", ["cancelled", "killed", "killed with the leader"])
-def test_who_waits_no_longer_is_out_of_the_queue(how):
+def test_a_cancelled_or_killed_waiter_is_removed_from_the_queue(how):
     async def scenario(cluster):
         holder, gone, last = (cluster.client().lock("door", timeout=3) for _ in range(3))
         await holder.acquire()
@@ -112,10 +112,10 @@ def test_who_waits_no_longer_is_out_of_the_queue(how):
     run(scenario)
 
 
-def test_a_holder_that_was_stopped_past_its_time_can_write_nothing_fenced():
+def test_fenced_writes_fail_after_the_holder_was_paused_beyond_its_ttl():
     async def scenario(cluster):
-        client, told = cluster.client(), []
-        lock = client.lock("door", timeout=TTL, thread_local=False, on_lost=told.append)
+        client, lost_locks = cluster.client(), []
+        lock = client.lock("door", timeout=TTL, thread_local=False, on_lost=lost_locks.append)
         await client.process.start(lock.acquire())
         client.process.pause()
         async with cluster.client().lock("door") as theirs:
@@ -124,22 +124,24 @@ def test_a_holder_that_was_stopped_past_its_time_can_write_nothing_fenced():
             fence = ("door", lock.token)
             with pytest.raises(Fenced):
                 await client.process.start(client.put("k", "mine", fence=fence))
-            await cluster.until(lambda: told == [lock], 5)
+            await cluster.until(lambda: lost_locks == [lock], 5)
         assert (await client.get("k")).value == b"theirs"
 
     run(scenario)
 
 
 @pytest.mark.long
-def test_only_fences_keep_a_set_whole_when_its_writers_are_stopped():
-    """The lock-set test of Jepsen: read, add, write back, under a lock. Unfenced it loses what was acknowledged, as
-    with every lock that has a time limit: that is why there are fences."""
-    assert not any(_lost_of_a_set(seed, fenced=True) for seed in range(2))
-    assert any(_lost_of_a_set(seed, fenced=False) for seed in range(20))
+def test_only_fencing_prevents_lost_updates_to_a_set_if_writers_are_paused():
+    """Jepsen's lock-set test: read a set, add an element and write it back, under a lock.
+
+    Without fencing it loses acknowledged elements, as it does with any lock that can expire.
+    """
+    assert not any(_lost_elements(seed, fenced=True) for seed in range(2))
+    assert any(_lost_elements(seed, fenced=False) for seed in range(20))
 
 
-def _lost_of_a_set(seed, *, fenced):
-    """Elements whose adding was acknowledged, and that are not there in the end."""
+def _lost_elements(seed, *, fenced):
+    """Return the acknowledged elements that are missing at the end."""
     random, acknowledged, found = Random(seed), set(), set()
 
     async def add(client, element):
@@ -157,8 +159,8 @@ def _lost_of_a_set(seed, *, fenced):
 
     async def scenario(cluster):
         clients = [cluster.client() for _ in range(4)]
-        living = [client.process.start(live(client, number)) for number, client in enumerate(clients)]
-        while not all(each.done() for each in living):
+        tasks = [client.process.start(live(client, number)) for number, client in enumerate(clients)]
+        while not all(each.done() for each in tasks):
             stopped = random.choice(clients).process
             stopped.pause()
             await cluster.sleep(random.uniform(0.5, 1.5))
@@ -171,7 +173,7 @@ def _lost_of_a_set(seed, *, fenced):
 
 
 async def _churn(cluster, random):
-    """Strike the leader, again and again."""
+    """Kill, partition or pause the leader repeatedly."""
     for _ in range(15):
         await cluster.sleep(TTL / 2)
         leader = cluster.leader
@@ -191,11 +193,11 @@ async def _churn(cluster, random):
 
 
 @pytest.mark.parametrize("seed", short_and_long([0], [1, 2, 3]))
-def test_nobody_believes_to_hold_what_another_one_holds(seed):
-    """While leaders are killed, cut off and stopped, every half of a lock's time."""
+def test_two_clients_never_consider_the_same_lock_held(seed):
+    """The leader is killed, partitioned or paused at intervals of half the lock's TTL."""
 
     async def scenario(cluster):
-        random, believing, tokens, waits = Random(seed), [], [], []
+        random, holders, tokens, waits = Random(seed), [], [], []
         stopped = False
 
         async def live(client):
@@ -208,15 +210,15 @@ def test_nobody_believes_to_hold_what_another_one_holds(seed):
                     continue
                 waits.append(cluster.now - began)
                 tokens.append(lock.token)
-                believing.append(lock)
+                holders.append(lock)
                 for _ in range(random.randrange(8)):
                     await client.process.clock.sleep(random.uniform(0.0, TTL / 4))
                     held = [
-                        each for each in believing if each._holds and each._is_valid(next(iter(each._holds.values())))
+                        each for each in holders if each._holds and each._is_valid(next(iter(each._holds.values())))
                     ]
-                    assert len(held) <= 1, "two believe to hold it"
-                believing.remove(lock)
-                if random.random() < 0.2:  # forgets it, as if killed
+                    assert len(held) <= 1, "two clients consider the lock held"
+                holders.remove(lock)
+                if random.random() < 0.2:  # Abandon the lock, as a killed client would.
                     lock._forget(*lock._holds.values())
                     continue
                 try:
@@ -225,12 +227,12 @@ def test_nobody_believes_to_hold_what_another_one_holds(seed):
                     continue
 
         clients = [cluster.client() for _ in range(4)]
-        living = [client.process.start(live(client)) for client in clients]
+        tasks = [client.process.start(live(client)) for client in clients]
         await _churn(cluster, random)
         stopped = True
-        await cluster.until(lambda: all(each.done() for each in living), 40)
+        await cluster.until(lambda: all(each.done() for each in tasks), 40)
         assert len(tokens) > 5
-        assert tokens == sorted(set(tokens)), "tokens rise"
+        assert tokens == sorted(set(tokens)), "tokens must increase"
         await cluster.until(lambda: cluster.leader is not None, 10)
         await cluster.sleep(TTL + ELECTION)
         assert not (await cluster.client().lock("door").locked())
@@ -268,7 +270,7 @@ def test_a_lock_that_was_reported_lost_cannot_be_extended():
         lost = []
         lock = cluster.client().lock("door", on_lost=lost.append)
         await lock.acquire()
-        with without_a_leader(1):  # the time of the shard stands still: it keeps the lock
+        with without_a_leader(1):  # The shard's time stands still, so it keeps the lock.
             await cluster.until(lambda: lost, 15)
         await cluster.sleep(3)
         assert await lock.owned()

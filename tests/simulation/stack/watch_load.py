@@ -36,7 +36,7 @@ WATCHERS = 4
 """The number of watchers in all clients together. Each client also has a cache."""
 LIFETIMES_S = 0.3, 2.0, 6.0, 60.0
 POLL_S = 0.5
-UNDER_WAY = 8
+IN_FLIGHT_MAX = 8
 """No call begins while this many are in flight, apart from injected bursts."""
 CAUGHT_UP_WITHIN_S = 10.0
 
@@ -68,7 +68,7 @@ class WatchLoad:
         self._looks: list[Look] = []
         self._positions: list[Position] = []
         self._consumers: list[_Consumer] = []
-        self._under_way = 0
+        self._in_flight = 0
         self._is_stopped = self._is_closing = False
         for number in range(plan.clients):
             self.hire(plan.random(f"client {number}"))
@@ -94,14 +94,14 @@ class WatchLoad:
     async def call(self, client: SimulatedClient, random: Random) -> bool:
         """Make one call, and return whether it succeeded."""
         kind = random.choices(list(KINDS), list(KINDS.values()))[0]
-        self._under_way += 1
+        self._in_flight += 1
         try:
             await getattr(self, f"_{kind}")(client, random, random.choice(TIMEOUTS_S))
         except OstrakaError as error:
             self._count(f"{kind}: {type(error).__name__}")
             return False
         finally:
-            self._under_way -= 1
+            self._in_flight -= 1
         self._count(kind)
         return True
 
@@ -159,7 +159,7 @@ class WatchLoad:
     async def _keep_writing(self, client: SimulatedClient, random: Random) -> None:
         rate = self._plan.operations_per_s * self._plan.load / self._plan.clients / 2
         while not self._is_stopped:
-            for _ in range(random.choice((1, 1, 4)) if self._under_way < UNDER_WAY else 0):
+            for _ in range(random.choice((1, 1, 4)) if self._in_flight < IN_FLIGHT_MAX else 0):
                 client.process.start(self.call(client, random))
             await client.process.clock.sleep(random.expovariate(rate))
 
@@ -304,7 +304,7 @@ class WatchLoad:
             consumer.source = None
 
     async def _use(self, client: SimulatedClient, cache: Cache, keys: Keys, random: Random) -> None:
-        """Read a cache from time to time, often after a write and `sync()`. In the end it has to catch up by itself."""
+        """Read a cache periodically, often after a write and `sync()`. At the end, it must catch up without a sync."""
         end = self._cluster.now + random.choice(LIFETIMES_S[1:])
         while not self._is_closing and (self._is_stopped or self._cluster.now < end):
             await client.process.clock.sleep(random.uniform(0, 2 * POLL_S))
