@@ -16,14 +16,14 @@ from collections.abc import Coroutine
 from functools import partial
 from pathlib import Path
 
-from tests.e2e.away import comes_back
+from tests.e2e.away import catch_up_from_snapshot
 from tests.e2e.clean_clone import clean_clone
 from tests.e2e.compaction import compacts_under_load
 from tests.e2e.idle import idle
 from tests.e2e.kills import Victims, kill_rounds
 from tests.e2e.many_keys import holds_many_keys
 from tests.e2e.membership import replace_every_node
-from tests.e2e.overload import bear_overload
+from tests.e2e.overload import survives_overload
 from tests.e2e.power_loss import survives_power_losses
 from tests.e2e.real_data import load_kill_dump
 from tests.e2e.scale_out import grow_and_shrink
@@ -47,10 +47,10 @@ PARTS = {
     "real-data": partial(load_kill_dump),
     "idle": partial(idle, settle_seconds=60, window_seconds=30),
     "stop": partial(stops_and_transfers, rounds=10, writes=20_000, timed=True),
-    "away": partial(comes_back, writes=100_000, timed=True),
+    "away": partial(catch_up_from_snapshot, writes=100_000, timed=True),
     "many-keys": partial(holds_many_keys, keys=1_000_000),
     "compaction": partial(compacts_under_load, revisions=1_000_000),
-    "overload": partial(bear_overload, seconds=60),
+    "overload": partial(survives_overload, seconds=60),
     "upgrade": partial(rolls, old_level=releases.RELEASED[-1], rounds=3, callers=100),
     "replace-nodes": partial(replace_every_node, rounds=5, callers=100),
     "grow-shrink": partial(grow_and_shrink, rounds=3, callers=100),

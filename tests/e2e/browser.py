@@ -1,4 +1,4 @@
-"""A real browser without a window."""
+"""A real headless browser."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.e2e.harness import tool
 
 @contextmanager
 def browser(profile: Path, *, width: int = 1280, height: int = 900) -> Iterator[Chrome]:
-    """Chromium, which asks nobody but the pages that a test opens."""
+    """Start Chromium, configured to request only the pages that a test opens."""
     options = ChromeOptions()
     options.binary_location = tool("chromium")
     for argument in (
@@ -28,7 +28,7 @@ def browser(profile: Path, *, width: int = 1280, height: int = 900) -> Iterator[
         "ignore-certificate-errors",
         f"user-data-dir={profile}",
         f"window-size={width},{height}",
-        *(["no-sandbox"] if os.geteuid() == 0 else []),  # without which it does not start as root
+        *(["no-sandbox"] if os.geteuid() == 0 else []),  # As root, Chromium starts only without its sandbox.
     ):
         options.add_argument(f"--{argument}")
     options.set_capability("goog:loggingPrefs", {"browser": "ALL"})

@@ -1,7 +1,7 @@
-"""Recorded callers in a process of their own, so that their SDK may be of another release than the nodes and the test.
+"""Runs recorded callers in a separate process, so that their SDK can be from another release.
 
-Run as `python -m tests.e2e.caller`: keeps asking until its standard input ends, then proves what it saw. Its first line
-of output tells where its SDK is, its last one what came of the calls. Both are JSON.
+Run it as `python -m tests.e2e.caller`. It sends requests until its standard input is closed, and then checks its
+history. The first line of output has the location of its SDK, and the last has the results. Both are JSON.
 """
 
 import argparse
@@ -21,20 +21,23 @@ TIMEOUT_S = 5.0
 
 
 async def call(endpoints, prefix, callers, keep, pause_s):
-    """Ask until told to stop. Returns the figures; AssertionError where something is lost or was never so."""
+    """Send requests until standard input is closed, and return the figures.
+
+    Raises AssertionError if a write is lost or the history is not linearizable.
+    """
     async with Client(endpoints, timeout=TIMEOUT_S) as client, _features(endpoints, prefix, pause_s) as features:
         load = Load(client, prefix, callers=callers, pause_s=pause_s)
         async with load:
-            tell({"sdk": ostraka.__file__})
+            report({"sdk": ostraka.__file__})
             await asyncio.to_thread(sys.stdin.read)
         await prove(load, keep)
     operations = load.history.operations()
-    answered = [each.returned - each.call for each in operations if each.outcome is Outcome.OK]
+    latencies = [each.returned - each.call for each in operations if each.outcome is Outcome.OK]
     return {
         "prefix": prefix,
         "calls": len(operations),
         "errors": load.errors,
-        "slowest s": round(max(answered), 2),
+        "slowest s": round(max(latencies), 2),
         **features,
     }
 
@@ -57,8 +60,8 @@ async def _features(endpoints, prefix, pause_s):
     counts.update(completed=load.completed, rejected=load.rejected)
 
 
-def tell(document):
-    """A line for whoever started this process."""
+def report(document):
+    """Print one line of JSON for the parent process."""
     sys.stdout.write(json.dumps(document) + "\n")
     sys.stdout.flush()
 
@@ -66,9 +69,9 @@ def tell(document):
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(prog="python -m tests.e2e.caller", description=__doc__)
     parser.add_argument("--callers", type=int, required=True)
-    parser.add_argument("--prefix", required=True, help="of the keys, which must be absent")
+    parser.add_argument("--prefix", required=True, help="the prefix of the keys, which must not exist yet")
     parser.add_argument("--keep", type=Path, required=True, help="file for a history that is not linearizable")
     parser.add_argument("--pause", type=float, default=0.0, help="average seconds between the calls of a caller")
     parser.add_argument("endpoints", nargs="+")
     given = parser.parse_args()
-    tell(asyncio.run(call(given.endpoints, given.prefix, given.callers, given.keep, given.pause)))
+    report(asyncio.run(call(given.endpoints, given.prefix, given.callers, given.keep, given.pause)))

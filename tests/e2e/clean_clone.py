@@ -1,4 +1,4 @@
-"""A clean clone in an empty environment: `make run`, and the commands that it prints."""
+"""Runs `make run` and the commands that it prints, in a fresh clone with an empty environment."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ SECONDS_MAX = 1800
 
 
 def install(clone: Path, environment: Mapping[str, str]) -> None:
-    """What `make run` does first, and all that it needs the machine's network for."""
+    """Run the installation step of `make run`, which is the only step that needs network access."""
     subprocess.run(["make", ".venv/.run"], cwd=clone, env=environment, check=True, timeout=SECONDS_MAX)
 
 
 def clean_clone(directory: Path) -> dict[str, object]:
-    """Figures. AssertionError where something fails; to install packages needs the machine's package index."""
+    """Return figures, or raise AssertionError if a step fails. This needs the machine's package index."""
     directory.mkdir()
     clone = directory / "ostraka"
     subprocess.run(["git", "clone", "--quiet", "--no-hardlinks", ROOT, clone], check=True)
@@ -34,20 +34,20 @@ def clean_clone(directory: Path) -> dict[str, object]:
     with private_network() as within, make_run(clone, within, environment) as printed:
         examples = re.findall(r"^  (\S*ostraka .*)$", printed, flags=re.MULTILINE)
         assert len(examples) == EXAMPLES, printed
-        answers = [_shell(example, clone, within, environment) for example in examples]
-    assert "hello" in answers[1], "`get greeting` gives what `put greeting` put"
+        outputs = [_shell(example, clone, within, environment) for example in examples]
+    assert "hello" in outputs[1], "`get greeting` must return the value of `put greeting`"
     return {"examples": len(examples), "install s": round(installed_seconds)}
 
 
 def _shell(command: str, directory: Path, within: list[str], environment: dict[str, str]) -> str:
-    answer = subprocess.run(
+    result = subprocess.run(
         [*within, "sh", "-c", command], cwd=directory, env=environment, capture_output=True, text=True, timeout=60
     )
-    assert answer.returncode == 0, f"{command}\n{answer.stdout}{answer.stderr}"
-    return answer.stdout
+    assert result.returncode == 0, f"{command}\n{result.stdout}{result.stderr}"
+    return result.stdout
 
 
 def _path_without(directory: Path) -> str:
-    """Where programs are, but for those of an environment that this runs in."""
+    """Return PATH without the entries inside `directory`, such as the active virtual environment."""
     entries = os.environ["PATH"].split(os.pathsep)
     return os.pathsep.join(entry for entry in entries if not Path(entry).is_relative_to(directory))

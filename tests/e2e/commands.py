@@ -1,4 +1,4 @@
-"""Programs that a test runs to their end beside a cluster."""
+"""Runs programs to completion while a test's cluster is running."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ SECONDS_MAX = 300
 
 
 def run(*command: str, stdin: str | None = None) -> subprocess.CompletedProcess[str]:
-    """Its exit code and output. subprocess.TimeoutExpired after five minutes."""
+    """Run a command, and return its exit code and output. Raises subprocess.TimeoutExpired after five minutes."""
     return subprocess.run(
         [*DIES_WITH_US, *command],
         env=environment(),
@@ -26,7 +26,7 @@ def run(*command: str, stdin: str | None = None) -> subprocess.CompletedProcess[
 
 
 def output(*command: str, stdin: str | None = None) -> str:
-    """Its standard output. AssertionError, with all that it said, where it fails."""
-    answer = run(*command, stdin=stdin)
-    assert answer.returncode == 0, f"{command} exited with {answer.returncode}:\n{answer.stdout}{answer.stderr}"
-    return answer.stdout
+    """Run a command and return its standard output. Raises AssertionError with all of its output if it fails."""
+    result = run(*command, stdin=stdin)
+    assert result.returncode == 0, f"{command} exited with {result.returncode}:\n{result.stdout}{result.stderr}"
+    return result.stdout

@@ -1,4 +1,4 @@
-"""A million revisions compacted under load: nobody is held up by it, and their space is had again."""
+"""Compacts a million revisions under load. Requests must not stall, and the disk space must be reclaimed."""
 
 from __future__ import annotations
 
@@ -14,18 +14,21 @@ from tests.e2e.harness import GROUP, Cluster, configured, until
 from tests.e2e.outside import load
 
 KEYS = "--keys=10000"
-AS_FAST_AS_CAN_BE = ("--mix=put", "--callers=500", "--processes=2", "--seconds=10", KEYS)
-AT_EASE = ("--mix=put", "--rate=500", "--callers=500", KEYS)
-"""Far fewer puts than a cluster can do."""
-ALONE_SECONDS, MEANWHILE_SECONDS = 10, 30
-SLOWER_AT_MOST = 5.0
-LEFT_SHARE_MAX = 0.25
-"""Of the file: history was most of it, and a part of what is free stays for the next."""
+FULL_LOAD = ("--mix=put", "--callers=500", "--processes=2", "--seconds=10", KEYS)
+LIGHT_LOAD = ("--mix=put", "--rate=500", "--callers=500", KEYS)
+"""A put rate far below the cluster's capacity."""
+BASELINE_SECONDS, COMPACTING_SECONDS = 10, 30
+SLOWDOWN_MAX = 5.0
+REMAINING_SHARE_MAX = 0.25
+"""The share of the file that may remain. Most of it was history, but some free space is kept for reuse."""
 RECLAIMED_SECONDS_MAX = 300.0
 
 
 async def compacts_under_load(directory: Path, revisions: int) -> dict[str, object]:
-    """Figures of giving up so many revisions. AssertionError where puts suffer or the space stays taken."""
+    """Compact `revisions` revisions, and return figures.
+
+    Raises AssertionError if puts slow down too much or the space is not reclaimed.
+    """
     with _keeping_all_history(directory) as cluster:
         cluster.start()
         async with cluster.client() as client:
@@ -35,36 +38,38 @@ async def compacts_under_load(directory: Path, revisions: int) -> dict[str, obje
 
 @contextmanager
 def _keeping_all_history(directory: Path) -> Iterator[Cluster]:
-    """A cluster that never compacts by itself."""
+    """Configure a cluster with automatic compaction disabled."""
     with configured(directory, settings="[history]\nage_ms = 0\nrevisions = 0\n") as cluster:
         yield cluster
 
 
 async def _compact(cluster: Cluster, client: Client, revisions: int) -> dict[str, object]:
-    found = Findings()
+    findings = Findings()
     while await _revision(client) < revisions:
-        await load(cluster, *AS_FAST_AS_CAN_BE)
+        await load(cluster, *FULL_LOAD)
     full = _store_bytes(cluster)
-    alone = await load(cluster, *AT_EASE, f"--seconds={ALONE_SECONDS}")
+    baseline = await load(cluster, *LIGHT_LOAD, f"--seconds={BASELINE_SECONDS}")
     compacted, began = await _revision(client), perf_counter()
 
     async def reclaimed() -> bool:
-        return _store_bytes(cluster) < LEFT_SHARE_MAX * full
+        return _store_bytes(cluster) < REMAINING_SHARE_MAX * full
 
     async def reclaim() -> float:
         await client.compact(compacted)
-        await until(reclaimed, "the space of the history is had again", RECLAIMED_SECONDS_MAX)
+        await until(reclaimed, "the space of the history is reclaimed", RECLAIMED_SECONDS_MAX)
         return perf_counter() - began
 
-    meanwhile, seconds = await asyncio.gather(load(cluster, *AT_EASE, f"--seconds={MEANWHILE_SECONDS}"), reclaim())
-    found.figures = {
+    during, seconds = await asyncio.gather(load(cluster, *LIGHT_LOAD, f"--seconds={COMPACTING_SECONDS}"), reclaim())
+    findings.figures = {
         "revisions compacted": compacted,
         "MiB of all stores, before and after": [round(each / 2**20) for each in (full, _store_bytes(cluster))],
         "reclaimed after s": round(seconds),
-        "p99 ms of puts, alone and meanwhile": [round(each.p99_ms, 1) for each in (alone, meanwhile)],
+        "p99 ms of puts, alone and meanwhile": [round(each.p99_ms, 1) for each in (baseline, during)],
     }
-    found.must(meanwhile.p99_ms < SLOWER_AT_MOST * alone.p99_ms, f"puts {SLOWER_AT_MOST:.0f} times as slow meanwhile")
-    return found.judged()
+    findings.require(
+        during.p99_ms < SLOWDOWN_MAX * baseline.p99_ms, f"puts were at least {SLOWDOWN_MAX:.0f} times as slow"
+    )
+    return findings.checked_figures()
 
 
 async def _revision(client: Client) -> int:

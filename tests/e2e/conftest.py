@@ -1,4 +1,4 @@
-"""The cluster of the tests that leave it as they find it: one for all of them."""
+"""The cluster that is shared by the tests which do not change its nodes."""
 
 from __future__ import annotations
 

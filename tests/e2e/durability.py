@@ -1,7 +1,7 @@
-"""Whether nodes say "accepted" only of what is on disk, judged from what strace saw them do.
+"""Checks, from strace output, that nodes acknowledge a record only after it is durable.
 
-A record is durable from the moment when an `fdatasync` returned 0 that was entered after the `pwrite64` of the whole
-record into the same file had returned.
+A record is durable once an `fdatasync` of its file has returned 0, provided that the sync started after the `pwrite64`
+of the whole record had returned.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from tests.e2e.strace import Syscall
 
 
 class RecordName(NamedTuple):
-    """What a node accepts, it accepts under this name."""
+    """The identity of an accepted record."""
 
     group: int
     slot: int
@@ -29,7 +29,7 @@ class RecordName(NamedTuple):
 
 
 class Moment(NamedTuple):
-    """A point in one node's trace, and what the machine's clock said."""
+    """A point in one node's trace, with the machine's time at that point."""
 
     order: int
     time: float
@@ -42,19 +42,19 @@ class Written:
     name: RecordName
     payload: bytes
     durable: Moment | None
-    """None: never, as far as the trace goes."""
+    """When the record became durable, or None if that did not happen within the trace."""
 
 
 @dataclass(frozen=True)
 class NodeTrace:
-    """What one node did."""
+    """The system calls of one node."""
 
     node: str
     syscalls: Sequence[Syscall]
     replica_ports: frozenset[int]
-    """Where the other nodes listen for replicas."""
+    """The replica ports of the other nodes."""
     client_port: int
-    """Where this node listens for clients."""
+    """The client port of this node."""
 
     @cached_property
     def written(self) -> list[Written]:
@@ -68,7 +68,7 @@ class NodeTrace:
 
     @cached_property
     def durable(self) -> dict[RecordName, Moment]:
-        """When each record that became durable first was."""
+        """The time at which each durable record first became durable."""
         found: dict[RecordName, Moment] = {}
         for record in self.written:
             if record.durable is not None:
@@ -76,7 +76,7 @@ class NodeTrace:
         return found
 
     def accepted(self) -> Iterator[tuple[RecordName, Moment]]:
-        """Every slot that was told to another node to be accepted, and when the telling began."""
+        """Yield each record that the node reported to a peer as accepted, and when it started to send that."""
         readers: dict[str, FrameReader] = {}
         for call in self.syscalls:
             if _port(call.target.rpartition("->")[2]) not in self.replica_ports:
@@ -86,7 +86,7 @@ class NodeTrace:
                     yield from _accepts(data, Moment(call.entered, call.entered_at))
 
     def reply_with(self, marker: bytes) -> Moment | None:
-        """When the first answer to a client began that holds these bytes."""
+        """Return when the node started to send the first client response that contains `marker`."""
         for call in self.syscalls:
             if _port(call.target.partition("->")[0]) == self.client_port and marker in call.data:
                 return Moment(call.entered, call.entered_at)
@@ -99,7 +99,7 @@ class NodeTrace:
 
     @cached_property
     def _syncs(self) -> defaultdict[str, list[Syscall]]:
-        """Those that succeeded, by file. One after the other: a log is used by one thread at a time."""
+        """The successful syncs of each file. They never overlap, because one thread at a time uses a log."""
         by_file: defaultdict[str, list[Syscall]] = defaultdict(list)
         for call in self.syscalls:
             if call.name == "fdatasync" and call.result == 0:
@@ -108,34 +108,34 @@ class NodeTrace:
 
 
 def too_early_accepts(trace: NodeTrace) -> tuple[int, list[str]]:
-    """How many slots the node told others to be accepted, and those that were not durable by then."""
-    told, early = 0, []
+    """Return the number of slots that the node reported as accepted, and those that were not durable yet."""
+    reported, early = 0, []
     for name, moment in trace.accepted():
-        told += 1
+        reported += 1
         synced = trace.durable.get(name)
         if synced is None or synced.order > moment.order:
-            early.append(f"{trace.node} told that it accepted {name} before that was durable")
-    return told, early
+            early.append(f"{trace.node} reported {name} as accepted before it was durable")
+    return reported, early
 
 
 def too_early_replies(traces: Mapping[str, NodeTrace], leader: str, writes: Mapping[bytes, bytes]) -> list[str]:
-    """The writes that the leader acknowledged before they were durable on itself and on a majority.
+    """Return the writes that the leader acknowledged before they were durable on itself and on a majority.
 
-    `writes` maps bytes that occur only in the command of one write to bytes that occur only in its answer.
+    `writes` maps bytes that occur only in the command of one write to bytes that occur only in its response.
     """
     names = _names_by_marker(traces[leader], writes)
     early = []
     for value, marker in writes.items():
         name, reply = names.get(value), traces[leader].reply_with(marker)
         if name is None or reply is None:
-            early.append(f"{value!r} was acknowledged, but its {'answer' if name else 'record'} is not in the trace")
+            early.append(f"{value!r} was acknowledged, but its {'response' if name else 'record'} is not in the trace")
             continue
         own = traces[leader].durable.get(name)
         if own is None or own.order > reply.order:
-            early.append(f"{leader} answered {value!r} before its own sync of {name} had returned")
+            early.append(f"{leader} acknowledged {value!r} before its own sync of {name} had returned")
         holders = [node for node, trace in traces.items() if _held(trace, name, reply.time)]
         if len(holders) <= len(traces) // 2:
-            early.append(f"{leader} answered {value!r} when {name} was durable on {holders} only")
+            early.append(f"{leader} acknowledged {value!r} when {name} was durable on {holders} only")
     return early
 
 
@@ -145,7 +145,7 @@ def _held(trace: NodeTrace, name: RecordName, time: float) -> bool:
 
 
 def _names_by_marker(trace: NodeTrace, writes: Mapping[bytes, bytes]) -> dict[bytes, RecordName]:
-    """The record that holds each write's command. One entry holds many commands."""
+    """Return the record that holds each write's command. One entry can hold many commands."""
     found: dict[bytes, RecordName] = {}
     for record in trace.written:
         found |= {value: record.name for value in writes if value not in found and value in record.payload}
@@ -153,9 +153,10 @@ def _names_by_marker(trace: NodeTrace, writes: Mapping[bytes, bytes]) -> dict[by
 
 
 def _records(data: bytes) -> Iterator[tuple[RecordName, bytes]]:
-    """The records at the beginning of what was written: a batch, or none where it is something else.
+    """Yield the batch of records at the start of a write, or nothing if the write is not a batch.
 
-    A first byte does not tell: blank sectors are noise, and that of one segment in 256 begins as a record does.
+    The first byte is not enough to decide. Blank sectors are filled with noise, which in 1 of 256 segments starts with
+    the same byte as a record.
     """
     at = 0
     while data[at : at + 1] == bytes((ENTRY,)):
@@ -176,6 +177,6 @@ def _accepts(data: bytes, moment: Moment) -> Iterator[tuple[RecordName, Moment]]
 
 
 def _port(address: str) -> int | None:
-    """Of `TCP:[host:port` or `host:port]`."""
+    """Return the port in `TCP:[host:port` or `host:port]`."""
     digits = address.rstrip("]").rpartition(":")[2]
     return int(digits) if digits.isdecimal() else None

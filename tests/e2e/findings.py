@@ -1,21 +1,21 @@
-"""Figures that have to hold something: all are had before any is judged, so that a failure tells them all."""
+"""Collects all figures of a scenario before checking any, so that a failure reports all of them."""
 
 from __future__ import annotations
 
 
 class Findings:
-    """Figures, and what about them is not as it must be."""
+    """The figures of a scenario, and the requirements that they violate."""
 
     def __init__(self) -> None:
         self.figures: dict[str, object] = {}
         self._problems: list[str] = []
 
-    def must(self, holds: bool, otherwise: str) -> None:
-        """Note the problem unless it `holds`."""
+    def require(self, holds: bool, otherwise: str) -> None:
+        """Record the problem `otherwise` unless the condition holds."""
         if not holds:
             self._problems.append(otherwise)
 
-    def judged(self) -> dict[str, object]:
-        """The figures. AssertionError where something is not as it must be."""
+    def checked_figures(self) -> dict[str, object]:
+        """Return the figures. Raises AssertionError if any problem was recorded."""
         assert not self._problems, f"{self._problems}: {self.figures}"
         return self.figures

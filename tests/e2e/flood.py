@@ -1,9 +1,9 @@
-"""An open loop that can offer many times what a cluster does: raw Exchange streams, without the SDK.
+"""An open-loop load that can offer many times a cluster's capacity, through raw Exchange streams.
 
-The frames are made beforehand and sent again and again, each one command of many puts as the SDK makes them; so a call
-costs this side next to nothing. A stream's frame is due at its time, whatever became of the ones before. Where the
-stream still waits for the node to take the last one, its calls are counted as held back: the node's flow control has
-refused them. Latencies count from when a frame was due.
+The frames are built in advance and sent repeatedly, so a call costs the sender almost nothing. Each frame has one
+command with many puts, like those of the SDK. A frame is due at a fixed time, regardless of earlier responses. If the
+stream is still waiting for the node to accept the previous frame, the calls count as held back by the node's flow
+control. Latency is measured from the time at which a frame was due.
 """
 
 from __future__ import annotations
@@ -21,16 +21,19 @@ from ostraka.v1.exchange_pb2 import ExchangeRequest, ExchangeResponse
 
 EXCHANGE = "/ostraka.v1.Exchange/Exchange"
 TIMEOUT_MS = 5000
-ANSWERS_SECONDS_MAX = 2 * TIMEOUT_MS / 1000
+RESPONSES_SECONDS_MAX = 2 * TIMEOUT_MS / 1000
 FRAMES = 64
-"""Made for each stream. A frame comes again once it is answered; until then the stream is held back."""
+"""The number of frames built for each stream.
+
+A frame is reused only after its response has arrived, and the stream is held back until then.
+"""
 
 OPTIONS = (("grpc.use_local_subchannel_pool", 1), ("grpc.max_send_message_length", -1))
 
 
 @dataclass(frozen=True, slots=True)
 class Offer:
-    """Puts at one rate, in frames, through some streams. A frame is small enough for one command."""
+    """A load of puts at a fixed rate, sent in frames over several streams. Each frame fits into one command."""
 
     calls_per_s: float
     value_bytes: int
@@ -39,35 +42,35 @@ class Offer:
 
     @property
     def frame_interval_s(self) -> float:
-        """Between two frames of one stream."""
+        """The time between two frames of one stream."""
         return self.frame_calls * self.streams / self.calls_per_s
 
 
 @dataclass(slots=True)
 class Outcome:
-    """What became of an offer."""
+    """The results of an offered load."""
 
     seconds: float = 0.0
     offered: int = 0
     held_back: int = 0
     refused: int = 0
     failed: Counter[str] = field(default_factory=Counter)
-    """Calls that ended otherwise, by reason."""
+    """The number of calls that failed for another reason than overload, by error message."""
     done: Histogram = field(default_factory=Histogram)
     stall_s: float = 0.0
-    """The longest time by which this side was late itself, for want of a processor. Latencies below it tell nothing."""
+    """The longest time by which the sender itself was late for lack of CPU. Shorter latencies are meaningless."""
 
     @property
     def done_per_s(self) -> float:
         return self.done.count / self.seconds
 
     def milliseconds(self, share: float) -> float:
-        """Within which this share of what was done was answered."""
+        """Return the latency at the given quantile of the completed calls."""
         return 1000 * self.done.at(share)
 
 
 async def flood(endpoint: str, offer: Offer, seconds: float) -> Outcome:
-    """Offer it to a node for so long, then wait for the last answers."""
+    """Offer a load to a node for `seconds`, and then wait for the remaining responses."""
     outcome = Outcome(seconds)
     async with grpc.aio.insecure_channel(endpoint, options=OPTIONS) as channel:
         streams = [_Stream(channel, offer, number, outcome) for number in range(offer.streams)]
@@ -80,7 +83,7 @@ async def flood(endpoint: str, offer: Offer, seconds: float) -> Outcome:
 async def burst(endpoint: str, offer: Offer, commands: int) -> Outcome:
     """Send `commands` commands of the offer's size in a single frame, and wait for their responses.
 
-    A node admits or rejects all commands of a frame before it answers any of them. A frame with more calls than the
+    A node admits or rejects all commands of a frame before it responds to any. A frame with more calls than the
     node's limit therefore overloads it, however fast the machine is.
     """
     outcome = Outcome()
@@ -98,8 +101,8 @@ class _Stream:
         self._outcome = outcome
         self._frames = [self._frame(number) for number in range(FRAMES)]
         self._due: dict[int, float] = {}
-        self._unanswered: set[int] = set()
-        self._answered = asyncio.Event()
+        self._pending: set[int] = set()
+        self._responded = asyncio.Event()
 
     def _frame(self, frame: int) -> bytes:
         calls, value = self._offer.frame_calls, bytes(self._offer.value_bytes)
@@ -119,14 +122,14 @@ class _Stream:
             if (wait := due - perf_counter()) > 0:
                 await asyncio.sleep(wait)
                 self._outcome.stall_s = max(self._outcome.stall_s, perf_counter() - due)
-            if -wait > self._offer.frame_interval_s or sent % FRAMES in self._unanswered:
+            if -wait > self._offer.frame_interval_s or sent % FRAMES in self._pending:
                 self._outcome.held_back += self._offer.frame_calls
                 continue
             self._due[sent % FRAMES] = due
-            self._unanswered.add(sent % FRAMES)
+            self._pending.add(sent % FRAMES)
             await self._call.write(self._frames[sent % FRAMES])
             sent += 1
-        await self._last_answers()
+        await self._await_responses()
         reading.cancel()
         self._call.cancel()
 
@@ -135,17 +138,17 @@ class _Stream:
         reading = asyncio.create_task(self._read())
         self._outcome.offered += commands * self._offer.frame_calls
         self._due = dict.fromkeys(range(commands), perf_counter())
-        self._unanswered.update(self._due)
+        self._pending.update(self._due)
         await self._call.write(b"".join(self._frames[:commands]))  # Concatenated protobuf messages are merged.
-        await self._last_answers()
+        await self._await_responses()
         reading.cancel()
         self._call.cancel()
 
-    async def _last_answers(self) -> None:
-        async with asyncio.timeout(ANSWERS_SECONDS_MAX):
-            while self._unanswered:
-                self._answered.clear()
-                await self._answered.wait()
+    async def _await_responses(self) -> None:
+        async with asyncio.timeout(RESPONSES_SECONDS_MAX):
+            while self._pending:
+                self._responded.clear()
+                await self._responded.wait()
 
     async def _read(self) -> None:
         while True:
@@ -154,11 +157,11 @@ class _Stream:
             replies = ExchangeResponse.FromString(data).replies
             now = perf_counter()
             for reply in replies:
-                self._unanswered.remove(reply.id)
+                self._pending.remove(reply.id)
                 if reply.HasField("put"):
                     self._outcome.done.record(now - self._due[reply.id], self._offer.frame_calls)
                 elif reply.error.detail.reason == Reason.OVERLOADED:
                     self._outcome.refused += self._offer.frame_calls
                 else:
                     self._outcome.failed[reply.error.message] += self._offer.frame_calls
-            self._answered.set()
+            self._responded.set()

@@ -1,4 +1,4 @@
-"""A cluster in the foreground of a terminal, as somebody starts it to try it: `make run`, or `ostraka dev`."""
+"""Runs a cluster in the foreground, as a new user does with `make run` or `ostraka dev`."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ BANNER_ENDS = "Ctrl-C stops the cluster"
 
 
 def make_run(directory: Path, within: Sequence[str], environment: Mapping[str, str]) -> AbstractContextManager[str]:
-    """`make run`, as somebody does who has just cloned the repository."""
+    """Run `make run`, as a user does after cloning the repository."""
     return in_foreground([*within, *DIES_WITH_US, "make", "run"], directory, environment)
 
 
 @contextmanager
 def in_foreground(command: Sequence[str], directory: Path, environment: Mapping[str, str]) -> Iterator[str]:
-    """What it prints once the cluster, in ./data, is ready. Then Ctrl-C's signal stops it, and it must exit with 0.
+    """Start a cluster in ./data, and yield its output once it is ready. It must then exit with 0 on SIGINT.
 
-    Only `ostraka dev` gets the signal: a terminal would send it to make as well, which then dies by it whatever the
-    command came to.
+    Only `ostraka dev` gets the signal. A terminal would also send it to make, which would then die from the signal
+    regardless of the command's exit code.
     """
     printed = directory / "printed.log"
     with printed.open("wb") as log:
@@ -62,7 +62,7 @@ def _banner(process: subprocess.Popen[bytes], printed: Path) -> str:
 
 
 def endpoints(printed: str) -> str:
-    """Where the nodes of a cluster that printed this serve clients, with commas between them."""
+    """Return the comma-separated client addresses from a cluster's output."""
     ready = re.search(r"^ready: (.*)$", printed, re.MULTILINE)
     assert ready, printed
     return ready[1].replace(" ", "")

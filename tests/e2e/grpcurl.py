@@ -9,7 +9,7 @@ from typing import Any
 from tests.e2e.commands import output, run
 from tests.e2e.harness import SHARD, Cluster, tool
 
-Answer = dict[str, Any]
+Response = dict[str, Any]
 
 
 def encoded(text: str) -> str:
@@ -46,7 +46,7 @@ FRAME = {
 CLIENT = str(0x0123456789ABCDEF)
 LEASE = "4711"
 # The RPCs are called in this order. Watch and Observe run until their deadline. Compact gets the revision of the Put.
-REQUESTS: dict[str, Answer] = {
+REQUESTS: dict[str, Response] = {
     "ostraka.v1.KV.Put": PUT,
     "ostraka.v1.KV.Get": {"key": KEY},
     "ostraka.v1.KV.Range": READ,
@@ -104,38 +104,38 @@ def grpcurl(*arguments: str, stdin: str | None = None) -> str:
     return output(tool("grpcurl"), "-plaintext", *arguments, stdin=stdin)
 
 
-def _call_all(endpoint: str, voter: str, voter_endpoint: str) -> dict[str, list[Answer]]:
+def _call_all(endpoint: str, voter: str, voter_endpoint: str) -> dict[str, list[Response]]:
     """Return the responses of each RPC."""
-    answers: dict[str, list[Answer]] = {}
+    responses: dict[str, list[Response]] = {}
     for rpc, request in REQUESTS.items():
         if rpc == "ostraka.v1.KV.Compact":
-            request = {"shard": SHARD, "revision": answers["ostraka.v1.KV.Put"][0]["header"]["revision"]}
+            request = {"shard": SHARD, "revision": responses["ostraka.v1.KV.Put"][0]["header"]["revision"]}
         if rpc in ("ostraka.v1.Lock.Verify", "ostraka.v1.Lock.Proclaim"):
-            request = request | {"token": answers["ostraka.v1.Lock.Acquire"][0]["token"]}
+            request = request | {"token": responses["ostraka.v1.Lock.Acquire"][0]["token"]}
         if rpc == "ostraka.v1.Lock.Write":
-            fence = {"name": KEY, "token": answers["ostraka.v1.Lock.Acquire"][0]["token"]}
+            fence = {"name": KEY, "token": responses["ostraka.v1.Lock.Acquire"][0]["token"]}
             request = request | {"fences": [fence]}
         if rpc == "ostraka.v1.Cluster.TransferLeader":
             request = request | {"node": voter}
         needs_replica = rpc.startswith("ostraka.v1.Backup.ReadReplica")  # These RPCs are never forwarded.
-        answers[rpc] = call(voter_endpoint if needs_replica else endpoint, rpc, json.dumps(request))
-    return answers
+        responses[rpc] = call(voter_endpoint if needs_replica else endpoint, rpc, json.dumps(request))
+    return responses
 
 
-def call(endpoint: str, rpc: str, request: str) -> list[Answer]:
+def call(endpoint: str, rpc: str, request: str) -> list[Response]:
     """Return the responses of one RPC."""
     service, _, method = rpc.rpartition(".")
     arguments = ("-d", "@", endpoint, f"{service}/{method}")
     if method in ("Watch", "Observe"):
-        answer = run(tool("grpcurl"), "-plaintext", "-max-time", WATCH_SECONDS, *arguments, stdin=request)
-        assert "DeadlineExceeded" in answer.stderr
-        return messages(answer.stdout)
+        result = run(tool("grpcurl"), "-plaintext", "-max-time", WATCH_SECONDS, *arguments, stdin=request)
+        assert "DeadlineExceeded" in result.stderr
+        return messages(result.stdout)
     return messages(grpcurl(*arguments, stdin=request))
 
 
-def messages(text: str) -> list[Answer]:
+def messages(text: str) -> list[Response]:
     """Parse consecutive JSON objects."""
-    found: list[Answer] = []
+    found: list[Response] = []
     while text := text.lstrip():
         message, end = json.JSONDecoder().raw_decode(text)
         found.append(message)
@@ -145,52 +145,52 @@ def messages(text: str) -> list[Answer]:
 
 def check_every_rpc(cluster: Cluster, endpoint: str, *, voter: str = "n2", shards: int = 1) -> None:
     """Call every RPC on one node. All keys must be in the first shard, whose leadership is transferred to `voter`."""
-    answers = _call_all(endpoint, voter, cluster[voter].endpoint)
-    assert answers["ostraka.v1.KV.Get"][0]["kv"]["value"] == VALUE
-    assert [kv["key"] for kv in answers["ostraka.v1.KV.Range"][0]["kvs"]] == [KEY]
-    assert [event["kv"]["key"] for event in answers["ostraka.v1.Watch.Watch"][0]["events"]] == [KEY]
-    _check_transaction(answers["ostraka.v1.KV.Txn"][0])
-    assert answers["ostraka.v1.KV.Delete"][0]["deleted"] == "1"
-    _check_update(answers["ostraka.v1.KV.Update"][0], answers["ostraka.v1.KV.Ttl"][0])
-    assert answers["ostraka.v1.Lease.Describe"][0]["leases"][0]["keys"] == [KEY]
-    assert answers["ostraka.v1.Lease.Revoke"][0]["deleted"] == "1"
-    assert answers["ostraka.v1.Lock.Observe"][0]["locks"][0]["holder"]["owner"] == LEASE
-    assert answers["ostraka.v1.Lock.Verify"][0]["held"] is True
-    assert answers["ostraka.v1.Lock.Write"][0]["put"]["header"]["shard"] == SHARD
-    assert answers["ostraka.v1.Lock.Release"][0]["released"] is True
+    responses = _call_all(endpoint, voter, cluster[voter].endpoint)
+    assert responses["ostraka.v1.KV.Get"][0]["kv"]["value"] == VALUE
+    assert [kv["key"] for kv in responses["ostraka.v1.KV.Range"][0]["kvs"]] == [KEY]
+    assert [event["kv"]["key"] for event in responses["ostraka.v1.Watch.Watch"][0]["events"]] == [KEY]
+    _check_transaction(responses["ostraka.v1.KV.Txn"][0])
+    assert responses["ostraka.v1.KV.Delete"][0]["deleted"] == "1"
+    _check_update(responses["ostraka.v1.KV.Update"][0], responses["ostraka.v1.KV.Ttl"][0])
+    assert responses["ostraka.v1.Lease.Describe"][0]["leases"][0]["keys"] == [KEY]
+    assert responses["ostraka.v1.Lease.Revoke"][0]["deleted"] == "1"
+    assert responses["ostraka.v1.Lock.Observe"][0]["locks"][0]["holder"]["owner"] == LEASE
+    assert responses["ostraka.v1.Lock.Verify"][0]["held"] is True
+    assert responses["ostraka.v1.Lock.Write"][0]["put"]["header"]["shard"] == SHARD
+    assert responses["ostraka.v1.Lock.Release"][0]["released"] is True
     for shard_rpc in ("KV.Compact", "Session.Register", "Session.Close"):
-        assert answers[f"ostraka.v1.{shard_rpc}"][0]["header"]["shard"] == SHARD
-    _check_exchange(answers["ostraka.v1.Exchange.Exchange"])
-    assert answers["ostraka.v1.Cluster.Status"][0]["ready"] is True
-    assert len(answers["ostraka.v1.Cluster.Members"][0]["members"]) == len(cluster.endpoints)
-    assert [shard["shard"] for shard in answers["ostraka.v1.Cluster.Shards"][0]["shards"]] == [
+        assert responses[f"ostraka.v1.{shard_rpc}"][0]["header"]["shard"] == SHARD
+    _check_exchange(responses["ostraka.v1.Exchange.Exchange"])
+    assert responses["ostraka.v1.Cluster.Status"][0]["ready"] is True
+    assert len(responses["ostraka.v1.Cluster.Members"][0]["members"]) == len(cluster.endpoints)
+    assert [shard["shard"] for shard in responses["ostraka.v1.Cluster.Shards"][0]["shards"]] == [
         *range(SHARD, SHARD + shards)
     ]
-    active = [node["node"] for node in answers["ostraka.v1.Cluster.Nodes"][0]["nodes"] if node["state"] == "ACTIVE"]
+    active = [node["node"] for node in responses["ostraka.v1.Cluster.Nodes"][0]["nodes"] if node["state"] == "ACTIVE"]
     assert sorted(active) == [member.name for member in cluster]
-    assert answers["grpc.health.v1.Health.Check"] == [{"status": "SERVING"}]
-    assert answers["grpc.health.v1.Health.Watch"] == [{"status": "SERVING"}]
+    assert responses["grpc.health.v1.Health.Check"] == [{"status": "SERVING"}]
+    assert responses["grpc.health.v1.Health.Watch"] == [{"status": "SERVING"}]
 
 
-def _check_update(update: Answer, ttl: Answer) -> None:
+def _check_update(update: Response, ttl: Response) -> None:
     before = int(base64.b64decode(update["prev_kv"]["value"])) if "prev_kv" in update else 0
     assert int(update["number"]) == before - 2
     assert (ttl["exists"], ttl["lease"]) == (True, update["lease"])
     assert 0 < int(ttl["remaining_ms"]) <= 60_000
 
 
-def _check_transaction(answer: Answer) -> None:
-    assert answer["succeeded"] is True
-    get, put, found, nested = answer["responses"]
+def _check_transaction(result: Response) -> None:
+    assert result["succeeded"] is True
+    get, put, found, nested = result["responses"]
     assert get["get"]["kv"]["value"] == VALUE
-    assert put["put"]["header"]["revision"] == answer["header"]["revision"]
+    assert put["put"]["header"]["revision"] == result["header"]["revision"]
     assert [kv["key"] for kv in found["range"]["kvs"]] == [encoded("grpcurl/txn")]
     assert (found["range"]["more"], found["range"]["count"]) == (True, "2")
     assert nested["txn"]["succeeded"] is True
     assert nested["txn"]["responses"][0]["delete"]["deleted"] == "1"
 
 
-def _check_exchange(frames: list[Answer]) -> None:
+def _check_exchange(frames: list[Response]) -> None:
     """Calls of one frame are concurrent: reads may see the key before the put, and after the delete."""
     replies = {reply["id"]: reply for frame in frames for reply in frame["replies"]}
     assert {id_: next(kind for kind in reply if kind != "id") for id_, reply in replies.items()} == {

@@ -1,9 +1,12 @@
-"""A real cluster, for a test to be hard on.
+"""A cluster of real processes, into which a test can inject faults.
 
-Rule 1: nothing here waits blindly. What is awaited is a condition, with a deadline and a message that says what lacked.
-Rule 2: no process outlives its test: the kernel kills the nodes with the process that started them.
-Rule 3: whatever fails while a cluster runs carries the last lines of every node's log as a note.
-Rule 4: a test fails if one of its nodes has logged a traceback, unless it has set `Member.may_log_tracebacks`.
+Rule 1: There are no fixed sleeps. Every wait has a condition, a deadline and a message that names the condition.
+
+Rule 2: No process outlives its test. The kernel kills the nodes when the process that started them exits.
+
+Rule 3: Any exception that is raised while a cluster runs gets the end of each node's log as a note.
+
+Rule 4: A test fails if one of its nodes has logged a traceback, unless it has set `Member.may_log_tracebacks`.
 """
 
 from __future__ import annotations
@@ -45,15 +48,15 @@ _PORT_DISTANCES = {first - second for first in _PORT_OFFSETS for second in _PORT
 def tool(name: str) -> str:
     """Return the path of a program that a test needs. Without it, the test is skipped, which fails in CI."""
     tiers.require_long_tier(name)
-    beside = Path(sys.executable).with_name(name)
-    found = str(beside) if beside.exists() else shutil.which(name)
+    in_venv = Path(sys.executable).with_name(name)
+    found = str(in_venv) if in_venv.exists() else shutil.which(name)
     if found is None:
-        pytest.skip(f"{name} is not here: `make tools`")
+        pytest.skip(f"{name} is not installed: run `make tools`")
     return found
 
 
 async def until(holds: Callable[[], Awaitable[bool]], what: str, seconds: float = READY_SECONDS_MAX) -> None:
-    """Return once `holds()`. AssertionError that names `what` where it does not in time."""
+    """Wait until `holds()` is true. Raises an AssertionError that names `what` if the timeout expires."""
     deadline = perf_counter() + seconds
     while not await holds():
         assert perf_counter() < deadline, f"not within {seconds:.0f} s: {what}"
@@ -74,7 +77,7 @@ async def connection_error(client: Client) -> str:
 
 
 class Cluster:
-    """Nodes that know each other. Made by `running`, or by `configured` where a test starts them itself."""
+    """The nodes of one cluster. Create it with `running`, or with `configured` if the test starts the nodes."""
 
     def __init__(
         self, directory: Path, size: int, wrapper: Wrapper, settings: str, certs: Path | None, etcd: bool
@@ -145,14 +148,14 @@ class Cluster:
             member.start()
 
     def kill(self) -> None:
-        """kill -9 to all at once: no node sees another one die first."""
+        """Send SIGKILL to all nodes before waiting for any, so that no node sees another one die."""
         for member in self:
             member.signal(signal.SIGKILL)
         for member in self:
             member.wait()
 
     def terminate(self) -> dict[str, int]:
-        """SIGTERM to all; their exit codes."""
+        """Send SIGTERM to all nodes, and return their exit codes."""
         for member in self:
             member.signal(signal.SIGTERM)
         return {member.name: member.wait() for member in self}
@@ -167,22 +170,22 @@ class Cluster:
         return Client(self.endpoints, timeout=timeout, ca=self.ca, **options)
 
     async def until_ready(self, client: Client) -> None:
-        """Return once every node is ready and all have the same leader. AssertionError where one ends or time is up."""
+        """Wait until every node is ready and all agree on the leader. Raises AssertionError on an exit or timeout."""
 
         async def agreed() -> bool:
             for member in self:
                 assert not member.ended, f"{member.name} ended with exit code {member.wait()}"
-            leaders = {await self._leader_by(member, client) for member in self}
+            leaders = {await self._leader_seen_by(member, client) for member in self}
             return len(leaders) == 1 and None not in leaders
 
         await until(agreed, "all nodes ready, with one leader")
 
     async def leader(self, client: Client) -> Member:
-        """Who leads the data group, by its own word. AssertionError where nobody does in time."""
+        """Return the node that reports itself as leader of the data group. Raises AssertionError on a timeout."""
         leading: list[Member] = []
 
         async def found() -> bool:
-            leading[:] = [member for member in self if await self._leader_by(member, client) == member.name]
+            leading[:] = [member for member in self if await self._leader_seen_by(member, client) == member.name]
             return len(leading) == 1
 
         await until(found, "one leader")
@@ -193,8 +196,8 @@ class Cluster:
         leader = await self.leader(client)
         return next(member for member in self if member is not leader)
 
-    async def _leader_by(self, member: Member, client: Client) -> str | None:
-        """Whom a node takes for the leader; None where it is not ready or cannot be reached."""
+    async def _leader_seen_by(self, member: Member, client: Client) -> str | None:
+        """Return the leader according to one node, or None if that node is not ready or is unreachable."""
         try:
             status = await client.status(member.endpoint, timeout=1.0)
         except OstrakaError:
@@ -203,7 +206,7 @@ class Cluster:
 
 
 def data_replica(status: StatusResponse) -> ReplicaStatus:
-    """The replica of the data group, of a node that is ready."""
+    """Return the status of the data group's replica on a node that is ready."""
     return next(replica for replica in status.replicas if replica.group == GROUP)
 
 
@@ -217,9 +220,11 @@ def configured(
     certs: Path | None = None,
     etcd: bool = False,
 ) -> Iterator[Cluster]:
-    """A cluster of which nothing runs yet, in an empty directory. What runs at the end is killed. `settings`: TOML that
-    each node's configuration has beside what it needs; it ends in the section [tls] where there are `certs`, which
-    `ostraka certs` made. With `etcd`, the nodes also listen on the ports of etcd's API."""
+    """Configure a cluster in an empty directory, without starting it. Any running node is killed afterwards.
+
+    `settings` is TOML that is appended to each node's configuration. If `certs` names a directory from `ostraka certs`,
+    that configuration ends in the section [tls]. With `etcd`, the nodes also listen on the ports of etcd's API.
+    """
     cluster = Cluster(directory, size, wrapper, settings, certs, etcd)
     try:
         yield cluster
@@ -238,7 +243,7 @@ def configured(
 async def running(
     directory: Path, *, size: int = 3, wrapper: Wrapper = lambda node: (), settings: str = ""
 ) -> AsyncIterator[Cluster]:
-    """A cluster that is ready, in an empty directory. What runs at the end is killed."""
+    """Start a cluster in an empty directory, and yield it once it is ready. Its nodes are killed afterwards."""
     with configured(directory, size=size, wrapper=wrapper, settings=settings) as cluster:
         cluster.start()
         async with cluster.client() as client:
@@ -247,10 +252,11 @@ async def running(
 
 
 def _free_base_port(size: int) -> int:
-    """Ports that nobody takes while one of the nodes is down.
+    """Return a base port for ports that no other process takes while a node is down.
 
-    They lie below those that the kernel gives to outgoing connections. Of tests that run side by side, each worker of
-    pytest-xdist (gw0, gw1, ...) has a tens digit of its own, which the ports of a cluster share."""
+    The ports are below the kernel's ephemeral range. All ports of a cluster have the same tens digit, and each
+    pytest-xdist worker (gw0, gw1, ...) uses a different one.
+    """
     ephemeral, _ = map(int, Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split())
     offsets = [kind + node for kind in _PORT_OFFSETS for node in range(1, size + 1)]
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))

@@ -50,7 +50,10 @@ async def _fill(client: Client) -> None:
 
 
 def _cpu_seconds(cluster: Cluster) -> float:
-    """User and system time of all nodes so far. See proc(5): fields 14 and 15, the name in parentheses before them."""
+    """Return the total user and system time of all nodes.
+
+    These are fields 14 and 15 in proc(5), after the name in parentheses.
+    """
     ticks = 0
     for member in cluster:
         fields = Path(f"/proc/{member.pid}/stat").read_text().rpartition(")")[2].split()

@@ -1,6 +1,6 @@
-"""Rounds of `kill -9` under load: of the leader, of any node, of all at once.
+"""Rounds of `kill -9` under load, aimed at the leader, at a random node or at all nodes together.
 
-Each round writes keys of its own, so that each is checked by itself; the cluster and the client live through all.
+Each round writes its own keys and is checked separately. All rounds use the same cluster and client.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ GAP_SECONDS_MAX = 3.0
 
 
 class Victims(Enum):
-    """Who is killed in a round."""
+    """The nodes that are killed in each round."""
 
     LEADER = "leader"
     RANDOM = "random"
@@ -30,8 +30,8 @@ class Victims(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Survived:
-    """A round that held."""
+class RoundResult:
+    """The figures of a round that passed."""
 
     acknowledged_writes: int
     unknown: int
@@ -46,33 +46,33 @@ async def kill_rounds(
 
     `writes` are acknowledged before each kill, after it, and after the restart. `timed` also limits the pause.
     """
-    chance = random.Random(seed)
-    survived = []
+    rng = random.Random(seed)
+    results = []
     async with running(directory) as cluster, cluster.client() as client:
         for number in range(rounds):
-            load = Load(client, f"round {number}/", seed=chance.randrange(2**32))
-            survived.append(await _round(cluster, client, load, victims, chance, writes))
+            load = Load(client, f"round {number}/", seed=rng.randrange(2**32))
+            results.append(await _round(cluster, client, load, victims, rng, writes))
             await prove(load, directory / f"history-{victims.value}-{number}.jsonl")
-    longest = max(each.gap_seconds for each in survived)
+    longest = max(each.gap_seconds for each in results)
     if timed and victims is Victims.LEADER:
         assert longest <= GAP_SECONDS_MAX, f"{longest:.2f} s without an acknowledged write"
     return {
         "rounds": rounds,
-        "acknowledged writes": sum(each.acknowledged_writes for each in survived),
-        "unknown": sum(each.unknown for each in survived),
+        "acknowledged writes": sum(each.acknowledged_writes for each in results),
+        "unknown": sum(each.unknown for each in results),
         "longest gap s": round(longest, 2),
     }
 
 
 async def _round(
-    cluster: Cluster, client: Client, load: Load, victims: Victims, chance: random.Random, writes: int
-) -> Survived:
+    cluster: Cluster, client: Client, load: Load, victims: Victims, rng: random.Random, writes: int
+) -> RoundResult:
     async with load:
         await load.until_written(writes // 2)
         warm_at = load.now()
         await load.until_written(writes // 2)
-        dead = await _chosen(cluster, client, victims, chance)
-        for member in dead:  # none of them has time to see another one die
+        dead = await _choose_victims(cluster, client, victims, rng)
+        for member in dead:  # Signal all of them first, so that none sees another one die.
             member.signal(signal.SIGKILL)
         for member in dead:
             member.wait()
@@ -85,10 +85,10 @@ async def _round(
         await cluster.until_ready(client)
         await load.until_written(writes)
     gap = load.gap(warm_at, over_at)
-    return Survived(load.acknowledged_writes(), load.unknown(), gap.seconds)
+    return RoundResult(load.acknowledged_writes(), load.unknown(), gap.seconds)
 
 
-async def _chosen(cluster: Cluster, client: Client, victims: Victims, chance: random.Random) -> list[Member]:
+async def _choose_victims(cluster: Cluster, client: Client, victims: Victims, rng: random.Random) -> list[Member]:
     if victims is Victims.LEADER:
         return [await cluster.leader(client)]
-    return list(cluster) if victims is Victims.ALL else [chance.choice(list(cluster))]
+    return list(cluster) if victims is Victims.ALL else [rng.choice(list(cluster))]

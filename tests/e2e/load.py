@@ -1,7 +1,7 @@
-"""Callers that keep asking, each waiting for its answer before it asks again; all that they see is recorded.
+"""A closed-loop load: each caller waits for a response before its next request, and every call is recorded.
 
-Ten callers share a dozen keys, so that they meet often and the history can still be searched. Every value is written
-once, so that a read tells who wrote what it found.
+Each group of 10 callers shares 12 keys, so that calls often conflict but the history can still be checked. Every value
+is written only once, so a read identifies the write that it observed.
 """
 
 from __future__ import annotations
@@ -20,14 +20,17 @@ from tests.recorded_calls import ask, read
 CALLERS_PER_KEY = 10
 KEYS_PER_TEN_CALLERS = 12
 VALUE_BYTES = 128
-PUTS, GETS, DELETES = 50, 40, 10  # per cent
+PUTS, GETS, DELETES = 50, 40, 10  # Percentages.
 BACKGROUND_PAUSE_S = 0.08
 """The pause for a load that accompanies a scenario. Without it, the load uses all CPU time while the test waits."""
 WRITTEN_WITHIN_S = 30.0
 
 
 class Load:
-    """Runs while it is entered. Errors other than those of an unreachable or busy cluster end it, and are raised."""
+    """A context manager that runs the callers.
+
+    Any error stops the load and is raised, except those from an unreachable or busy cluster.
+    """
 
     def __init__(self, client: Client, prefix: str, *, callers: int = 100, seed: int = 0, pause_s: float = 0.0) -> None:
         """The keys begin with `prefix` and must be absent. `pause_s` is a caller's average pause between calls."""
@@ -41,7 +44,7 @@ class Load:
         self._seed = seed
         self._pause_s = pause_s
         self._written = 0
-        self._going = True
+        self._is_running = True
         self._tasks: list[asyncio.Task[None]] = []
 
     async def __aenter__(self) -> Self:
@@ -51,12 +54,12 @@ class Load:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Let every caller have its last answer."""
-        self._going = False
+        """Wait for the last response of every caller."""
+        self._is_running = False
         await asyncio.gather(*self._tasks)
 
     async def run(self, seconds: float) -> None:
-        """Keep asking for so long."""
+        """Let the load run for `seconds`."""
         await asyncio.sleep(seconds)
 
     async def until_written(self, writes: int) -> None:
@@ -67,11 +70,11 @@ class Load:
             await asyncio.sleep(0.02)
 
     def acknowledged_writes(self) -> int:
-        """So far."""
+        """Return the number of writes acknowledged so far."""
         return self._written
 
     def unknown(self) -> int:
-        """Writes of which nobody can say whether they took effect. Ask when the load has ended."""
+        """Return the number of writes whose outcome is unknown. Call this after the load has ended."""
         operations = self.history.operations()
         return sum(o.outcome is Outcome.UNKNOWN and o.kind is not Kind.GET for o in operations)
 
@@ -80,25 +83,25 @@ class Load:
         return longest_gap(self.history.operations(), begin, end)
 
     async def read_all(self) -> dict[bytes, bytes | None]:
-        """Every key as it stands, each read recorded as well. After the load has ended."""
+        """Read every key, and record the reads in the history. Call this after the load has ended."""
         keys = sorted({operation.key for operation in self.history.operations()})
         found = await asyncio.gather(*(read(self._client, self.history, self._callers, key) for key in keys))
         return dict(zip(keys, found, strict=True))
 
     async def _call(self, caller: int) -> None:
-        chance = random.Random(f"{self._seed} {caller}")
+        rng = random.Random(f"{self._seed} {caller}")
         number = 0
-        while self._going:
+        while self._is_running:
             number += 1
-            key = self._key(caller, chance)
-            kind = chance.choices((Kind.PUT, Kind.GET, Kind.DELETE), (PUTS, GETS, DELETES))[0]
+            key = self._key(caller, rng)
+            kind = rng.choices((Kind.PUT, Kind.GET, Kind.DELETE), (PUTS, GETS, DELETES))[0]
             value = f"{caller}:{number}:".ljust(VALUE_BYTES, ".").encode()
             if error := await ask(self._client, self.history, caller, kind, key, value):
                 self.errors.append(f"{datetime.now(UTC).time().isoformat('milliseconds')} {kind.value}: {error!r}")
             elif kind is not Kind.GET:
                 self._written += 1
             if self._pause_s:
-                await asyncio.sleep(chance.uniform(0, 2 * self._pause_s))
+                await asyncio.sleep(rng.uniform(0, 2 * self._pause_s))
 
-    def _key(self, caller: int, chance: random.Random) -> bytes:
-        return f"{self._prefix}{caller // CALLERS_PER_KEY}/{chance.randrange(KEYS_PER_TEN_CALLERS)}".encode()
+    def _key(self, caller: int, rng: random.Random) -> bytes:
+        return f"{self._prefix}{caller // CALLERS_PER_KEY}/{rng.randrange(KEYS_PER_TEN_CALLERS)}".encode()

@@ -1,4 +1,4 @@
-"""One node of a real cluster, as a process that a test starts, kills and stops as it likes."""
+"""One node of a real cluster, as a process that a test can start, kill and stop."""
 
 from __future__ import annotations
 
@@ -18,24 +18,26 @@ from ostraka.cli.dev.ports import HOST
 STOP_SECONDS_MAX = 20.0
 LOG_LINES = 15
 DIES_WITH_US = ("setpriv", "--pdeathsig", "KILL", "--")
-"""Begins the command of a process that the kernel is to kill when the one that started it ends, however it ends."""
+"""A command prefix that makes the kernel kill a process when its parent exits for any reason."""
 
 VARIABLES: dict[str, str] = {}
 """Settings for every node, as environment variables. pytest adds some (`tests/conftest.py`), and `make soak` none."""
 
 Wrapper = Callable[[Node], Sequence[str]]
-"""What begins a node's command: a program that becomes the node, such as a tracer."""
+"""Returns the prefix of a node's command: a program that executes the node, such as a tracer."""
 
 
 def environment() -> dict[str, str]:
-    """This process's, without settings of Ostraka: a test says what it means. In it pip leaves it to Python to compile
-    what is imported."""
+    """Return this process's environment without Ostraka's variables, so that each test sets its own.
+
+    It also disables pip's bytecode compilation, so that Python compiles only the modules that are imported.
+    """
     kept = {name: text for name, text in os.environ.items() if not name.startswith("OSTRAKA_")}
     return {**kept, "PIP_NO_COMPILE": "1"}
 
 
 class Member:
-    """A node: its place in the cluster, and the process while there is one."""
+    """A node's configuration, and its process if it has been started."""
 
     def __init__(self, node: Node, wrapper: Wrapper) -> None:
         self.node = node
@@ -48,28 +50,28 @@ class Member:
 
     @property
     def pid(self) -> int:
-        """Of the process, which was started."""
+        """The process ID. The node must have been started."""
         return self._started().pid
 
     @property
     def peak_mib(self) -> int:
-        """The most memory that its process has had."""
+        """The peak resident memory of the process."""
         status = Path(f"/proc/{self.pid}/status").read_text()
         return int(status.partition("VmHWM:")[2].split()[0]) >> 10
 
     @property
     def runs(self) -> bool:
-        """Whether its process lives."""
+        """Whether the process is running."""
         return self._process is not None and self._process.poll() is None
 
     @property
     def ended(self) -> bool:
-        """Whether it was started and has ended by itself."""
+        """Whether the process has exited and `wait` has not been called yet."""
         return self._process is not None and self._process.poll() is not None
 
     def start(self) -> None:
-        """Begin to run. The files stay as they are."""
-        assert self._process is None, f"{self.name} runs already"
+        """Start the process with the node's existing files."""
+        assert self._process is None, f"{self.name} is already running"
         command = [sys.executable, "-m", "ostraka_server", "--config", str(self.node.config_file)]
         wrapper = self._wrapper(self.node)
         self.may_log_tracebacks |= bool(wrapper)
@@ -84,21 +86,21 @@ class Member:
             )
 
     def signal(self, number: signal.Signals) -> None:
-        """Send a signal; `wait` tells what came of it."""
+        """Send a signal to the process. Use `wait` to get its exit code."""
         self._started().send_signal(number)
 
     def wait(self) -> int:
-        """The exit code, negative for a signal. AssertionError where it does not end in time."""
+        """Wait for the exit code, which is negative for a signal. Raises AssertionError on a timeout."""
         process = self._started()
         try:
             code = process.wait(STOP_SECONDS_MAX)
         except subprocess.TimeoutExpired as error:
-            raise AssertionError(f"{self.name} does not end within {STOP_SECONDS_MAX:.0f} s") from error
+            raise AssertionError(f"{self.name} did not exit within {STOP_SECONDS_MAX:.0f} s") from error
         self._process = None
         return code
 
     def kill(self) -> None:
-        """kill -9, awaited; nothing where it does not run."""
+        """Send SIGKILL and wait for the exit. This does nothing if the node was not started."""
         if self._process is not None:
             self.signal(signal.SIGKILL)
             self.wait()
@@ -113,7 +115,7 @@ class Member:
         return sum(float(value) for found, value in samples if labels in found)
 
     def log_text(self) -> str:
-        """All that it wrote, over all its starts."""
+        """Return the node's whole log, across all restarts."""
         return self.node.log_file.read_text(errors="replace") if self.node.log_file.exists() else ""
 
     def check_log(self) -> None:
@@ -125,7 +127,7 @@ class Member:
             raise AssertionError(f"{self.name} has logged a traceback:\n{found[0]}")
 
     def log_tail(self) -> str:
-        """The last lines that it wrote, for a failure's message."""
+        """Return the last lines of the node's log, for a failure message."""
         return "\n".join(f"{self.name}: {line}" for line in self.log_text().splitlines()[-LOG_LINES:])
 
     def _started(self) -> subprocess.Popen[bytes]:

@@ -69,7 +69,7 @@ class Operator:
 
 
 async def exits_as_removed(member):
-    """Wait until a node has stopped by itself because it was removed."""
+    """Wait until a node has exited because it was removed."""
 
     async def has_exited():
         return member.ended

@@ -1,4 +1,4 @@
-"""Every query that deploy/ and the runbook have for Prometheus: of the dashboard, of rules, and of entries."""
+"""Collects every Prometheus query in the dashboard, the rules and the runbook."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ RULES: list[dict[str, Any]] = [
     rule for group in yaml.safe_load((OFFERED / "ostraka.rules.yml").read_text())["groups"] for rule in group["rules"]
 ]
 ALERTS = {rule["alert"]: rule for rule in RULES if "alert" in rule}
-CHOSEN = {"$job": "ostraka", "$group": ".*", "$__rate_interval": "1m"}
-"""What Grafana puts into the dashboard's queries."""
+GRAFANA_VARIABLES = {"$job": "ostraka", "$group": ".*", "$__rate_interval": "1m"}
+"""The values that Grafana substitutes into the dashboard's queries."""
 
 
 def queries() -> Iterator[tuple[str, str]]:
-    """What each is for, and the query."""
+    """Yield the purpose and the text of each query."""
     for panel in DASHBOARD["panels"]:
         for target in panel.get("targets") or ():
             yield f"panel {panel['title']!r}", _with_values(target["expr"])
@@ -35,17 +35,20 @@ def queries() -> Iterator[tuple[str, str]]:
         if "record" in rule:
             yield f"rule {rule['record']}", rule["expr"]
         else:
-            yield f"alert {rule['alert']}", _compared(rule["expr"])
+            yield f"alert {rule['alert']}", _as_bool_query(rule["expr"])
     for query in re.findall(r"^```promql\n(.*?)^```$", RUNBOOK, flags=re.DOTALL | re.MULTILINE):
         yield "the runbook", query
 
 
 def _with_values(query: str) -> str:
-    for variable, value in CHOSEN.items():
+    for variable, value in GRAFANA_VARIABLES.items():
         query = query.replace(variable, value)
     return query
 
 
-def _compared(condition: str) -> str:
-    """An alert's condition as a query that has data also while it does not hold: 0 then. Of a young cluster, too."""
+def _as_bool_query(condition: str) -> str:
+    """Convert an alert's condition into a query that returns 0 while the condition is false.
+
+    Offsets are removed, so that the query also has data in a new cluster.
+    """
     return re.sub(r" ([<>]=?|==) ", r" \1 bool ", re.sub(r" offset \w+", "", condition))

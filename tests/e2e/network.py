@@ -1,4 +1,4 @@
-"""A network of its own, where the ports that the README names are free whatever else the machine runs."""
+"""A private network namespace, in which the ports that the README uses are always free."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ _HOLD = ("unshare", "--map-root-user", "--net", "--", "sh", "-c", "ip link set l
 
 @contextmanager
 def private_network() -> Iterator[list[str]]:
-    """What begins a command that is to run in it. Nothing where this machine allows none: its own is used then."""
+    """Yield the prefix of a command that runs in a new network namespace.
+
+    If this machine does not allow namespaces, the prefix is empty and the host's network is used.
+    """
     with subprocess.Popen(
         [*_HOLD[:4], *DIES_WITH_US, *_HOLD[4:]],
         stdin=subprocess.DEVNULL,
@@ -22,8 +25,12 @@ def private_network() -> Iterator[list[str]]:
     ) as holder:
         assert holder.stdout is not None
         is_up = holder.stdout.readline() == b"up\n"
-        of = f"/proc/{holder.pid}/ns"
+        namespaces = f"/proc/{holder.pid}/ns"
         try:
-            yield ["nsenter", "--preserve-credentials", f"--user={of}/user", f"--net={of}/net", "--"] if is_up else []
+            yield (
+                ["nsenter", "--preserve-credentials", f"--user={namespaces}/user", f"--net={namespaces}/net", "--"]
+                if is_up
+                else []
+            )
         finally:
             holder.kill()

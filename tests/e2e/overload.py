@@ -1,7 +1,8 @@
-"""Many times what a cluster can do, offered for a while: it does what it can, quickly, and nothing is left of it after.
+"""Offers a cluster many times its capacity. It must serve admitted requests quickly, and then recover fully.
 
-In one run, so that the figures can be compared on a machine that has other work: what the cluster does when it is
-offered too much; a load of SUSTAINABLE times that; TIMES as much as this load; and the load once more.
+All phases are in one run, so that their figures are comparable on a busy machine. The phases are a probe of the
+cluster's capacity, a load of SUSTAINABLE times that capacity, an overload of TIMES that load, and the sustainable load
+again.
 """
 
 from __future__ import annotations
@@ -16,23 +17,35 @@ from tests.e2e.harness import Cluster, data_replica, running
 VALUE_BYTES = (128, 64 << 10, 1_000_000)
 TIMES = 20
 SUSTAINABLE = 0.7
-"""Nearer to what a cluster can do at most, waits in an open loop are long and vary without bound."""
-TOO_MUCH_CALLS, TOO_MUCH_BYTES = 50_000, 200_000_000
-"""A second: no cluster on one machine does as much."""
+"""The share of the capacity that is sustainable. Closer to the capacity, open-loop latency is high and unbounded."""
+PROBE_CALLS_PER_S, PROBE_BYTES_PER_S = 50_000, 200_000_000
+"""Rates per second that exceed the capacity of any cluster on one machine."""
 FRAME_BYTES = 32 << 10
 PROBE_SECONDS, RECOVERY_SECONDS = 10.0, 5.0
 STEADY_SECONDS_MIN, STEADY_SHARE = 8.0, 1 / 3
-"""Of the overload's seconds: large values make the disk stall now and then, and a few stalls are a 99th percentile."""
+"""The length of a steady phase: a minimum, and a share of the overload's length.
 
-SLOWER_MAX = 5.0
+Large values occasionally stall the disk, and in a short phase a few stalls would determine the p99 latency.
+"""
+
+SLOWDOWN_MAX = 5.0
 RECOVERED_MIN, RECOVERED_MAX = 0.95, 2.0
-"""Times the rate and the latency before: room for the noise of a machine, but not for any rest of the overload."""
+"""The minimum rate and the maximum latency after the overload, relative to those before it.
+
+They allow for the machine's noise, but not for any lasting effect of the overload.
+"""
 NODE_MIB_MAX = 859
-"""The sum in docs/limits.md, "Memory of a node", without kept answers and a hanging disk: this load has neither."""
+"""The total in docs/limits.md, "Memory of a node", without stored responses and a hanging disk.
+
+This load has neither.
+"""
 
 
-async def bear_overload(directory: Path, seconds: float, sizes: Sequence[int] = VALUE_BYTES) -> dict[str, object]:
-    """Figures of an overload of so many seconds with values of each size. AssertionError where one is not borne."""
+async def survives_overload(directory: Path, seconds: float, sizes: Sequence[int] = VALUE_BYTES) -> dict[str, object]:
+    """Overload a cluster for `seconds` with values of each size, and return figures.
+
+    Raises AssertionError if a check fails.
+    """
     figures: dict[str, object] = {}
     for value_bytes in sizes:
         async with running(directory / str(value_bytes)) as cluster, cluster.client() as client:
@@ -53,7 +66,7 @@ async def _overload(cluster: Cluster, client: Client, value_bytes: int, seconds:
 
     steady_seconds = max(STEADY_SECONDS_MIN, STEADY_SHARE * seconds)
     first_ballot = await ballot()
-    probe = await offer(min(TOO_MUCH_CALLS, TOO_MUCH_BYTES / value_bytes), PROBE_SECONDS)
+    probe = await offer(min(PROBE_CALLS_PER_S, PROBE_BYTES_PER_S / value_bytes), PROBE_SECONDS)
     rate = SUSTAINABLE * probe.done_per_s
     await offer(rate, RECOVERY_SECONDS)
     steady = await offer(rate, steady_seconds)
@@ -64,18 +77,18 @@ async def _overload(cluster: Cluster, client: Client, value_bytes: int, seconds:
     figures = _figures(steady, over, after) | {"peak MiB": mib}
     problems = {
         "an election": await ballot() != first_ballot,
-        "calls failed otherwise than by a refusal": any(load.failed for load in (steady, over, after)),
+        "calls failed for another reason than overload": any(load.failed for load in (steady, over, after)),
         "over the stated memory": max(mib) > NODE_MIB_MAX,
-        "what is admitted is slow": _times(over, steady) > SLOWER_MAX,
-        "less done after it": after.done_per_s < RECOVERED_MIN * steady.done_per_s,
-        "slow after it": _times(after, steady) > RECOVERED_MAX,
+        "admitted calls are slow": _slowdown(over, steady) > SLOWDOWN_MAX,
+        "lower throughput after the overload": after.done_per_s < RECOVERED_MIN * steady.done_per_s,
+        "higher latency after the overload": _slowdown(after, steady) > RECOVERED_MAX,
     }
     assert not any(problems.values()), f"{[name for name, found in problems.items() if found]}: {figures}"
     return figures
 
 
-def _times(load: Outcome, other: Outcome) -> float:
-    """How many times as slow."""
+def _slowdown(load: Outcome, other: Outcome) -> float:
+    """Return the larger of the p50 and p99 latency ratios between two loads."""
     return max(load.milliseconds(share) / other.milliseconds(share) for share in (0.5, 0.99))
 
 

@@ -1,7 +1,8 @@
-"""What a power loss would have left of a directory at any moment of a trace.
+"""Derives the files that a power loss could leave in a directory at any point of a trace.
 
-The model is that of `MemoryDirectory`: of what was written since a file's last sync any sectors, of the
-names that changed since the last sync of their directory the first few. So a rename counts once that is synced.
+The model is that of `MemoryDirectory`. Any subset of the sectors written since a file's last sync may survive, and so
+may any prefix of the name changes since a directory's last sync. A rename is therefore durable only once its directory
+has been synced.
 """
 
 from __future__ import annotations
@@ -17,39 +18,39 @@ from ostraka_server.disk.log import MemoryDirectory
 from tests.e2e.strace import NAMES, OTHERS, Syscall
 
 SHARED_MEMORY = "-shm"
-"""SQLite's, mapped and never synced: whoever comes after a power loss makes it anew."""
+"""The suffix of SQLite's shared-memory file. It is never synced, and SQLite recreates it after a power loss."""
 
 
 SYNCS = ("fsync", "fdatasync")
 
 
 class Change(NamedTuple):
-    """Something that a process did to files, at its line of the trace."""
+    """A system call that affects files, and its line number in the trace."""
 
     order: int
     call: Syscall
 
     @property
     def syncs(self) -> bool:
-        """Whether it made something durable."""
+        """Whether the call makes data durable."""
         return self.call.name in SYNCS
 
 
 class Disk:
-    """A directory with all that is below it, as a trace tells of it from the first entry on."""
+    """A directory tree, reconstructed by replaying a trace from its start."""
 
     def __init__(self, root: Path) -> None:
         self._root = str(root)
         self._directories = {self._root: MemoryDirectory()}
 
     def changes(self, calls: Iterable[Syscall]) -> list[Change]:
-        """What of a trace concerns it, in order: something is written when the call begins, synced when it returns."""
+        """Return the calls that affect this tree, in order. A write counts at its entry, and a sync at its return."""
         here = [call for call in calls if call.result >= 0 and self._is_here(call)]
         changes = (Change(call.returned if call.name in SYNCS else call.entered, call) for call in here)
         return sorted(changes, key=lambda change: change.order)
 
     def apply(self, call: Syscall) -> None:
-        """It happens. ValueError for what is not understood: a checker must not look away."""
+        """Apply a call. Raises ValueError for an unknown call, because a checker must not ignore any."""
         name, target, options = call.name, call.target, call.options.split(", ")
         if target in self._directories:
             if name in SYNCS:
@@ -84,7 +85,7 @@ class Disk:
                 raise ValueError(f"{name} of {target}")
 
     def write_survivors(self, root: Path, random: Random) -> None:
-        """Put into `root`, which is new, what a power loss now might leave."""
+        """Write one possible state after a power loss into `root`, which must not exist yet."""
         self._write(self._root, root, random)
 
     def _write(self, path: str, to: Path, random: Random) -> None:
@@ -109,11 +110,10 @@ class Disk:
 def power_losses(
     root: Path, calls: Iterable[Syscall], of_a_kind: int, random: Random
 ) -> Iterator[tuple[str, int, Disk]]:
-    """So many random moments of each kind in the life of a directory: the kind, the place in the trace, and the disk,
-    of which the caller may have the survivors written.
+    """Yield up to `of_a_kind` random crash points of each kind, as the kind, the line in the trace and the disk.
 
-    A kind is a call and what it is about: `fdatasync N.segment`. The power fails right before something becomes durable
-    or right after, and right after a name has changed.
+    A kind is a call and its target, such as `fdatasync N.segment`. The power fails just before or just after a sync, or
+    just after a name has changed. The caller can use `Disk.write_survivors` to get the remaining files.
     """
     changes = Disk(root).changes(calls)
     chosen, disk = _choose(changes, of_a_kind, random), Disk(root)

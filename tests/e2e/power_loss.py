@@ -1,9 +1,8 @@
-"""Cut the power of real nodes at every kind of moment at which something becomes durable, and open what is left.
+"""Simulates a power loss of real nodes at every kind of crash point, and opens the files that remain.
 
-The nodes run under strace: their logs grow, are cut behind the stores, and one node has to take a snapshot. From what
-they wrote and synced follows what a power loss would have left at any moment (`power.py`). There this node's own code
-must find a directory that is whole, with a store that holds what the log has let go of, and with all that others were
-told to be accepted.
+The nodes run under strace while their logs grow and are truncated, and one node installs a snapshot. `power.py` derives
+from their writes and syncs what a power loss would have left at any point. The node's own code must then find an intact
+directory, a store that covers the truncated part of the log, and every record that the node reported as accepted.
 """
 
 from __future__ import annotations
@@ -47,12 +46,15 @@ request_bytes_max = 32768
 
 
 async def survives_power_losses(directory: Path, of_a_kind: int) -> dict[str, object]:
-    """Figures of so many power losses of each kind a node. AssertionError for one that a directory does not survive."""
+    """Simulate `of_a_kind` power losses per kind and node, and return figures.
+
+    Raises AssertionError if a directory does not survive one.
+    """
     tool("strace")
     with configured(
         directory / "cluster", wrapper=lambda node: strace.command(trace_file(node)), settings=SETTINGS
     ) as cluster:
-        await _live(cluster)
+        await _run_workload(cluster)
         kinds = Counter[str]()
         for member in cluster:
             kinds.update(_lose_power(cluster, member, of_a_kind, Random(), directory / "left"))
@@ -60,13 +62,13 @@ async def survives_power_losses(directory: Path, of_a_kind: int) -> dict[str, ob
 
 
 def _lose_power(cluster: Cluster, member: Member, of_a_kind: int, random: Random, left: Path) -> Iterator[str]:
-    """The kind of each moment at which that was tried."""
+    """Simulate power losses of one node, and yield the kind of each crash point."""
     trace, config = trace_of(cluster, member.name), Config.from_sources(member.node.config_file, {}, {})
-    told = deque(trace.accepted())
+    reported = deque(trace.accepted())
     accepted: dict[tuple[int, int], RecordName] = {}
     for kind, order, disk in power_losses(member.node.directory / "data", trace.syscalls, of_a_kind, random):
-        while told and told[0][1].order < order:
-            name, _ = told.popleft()
+        while reported and reported[0][1].order < order:
+            name, _ = reported.popleft()
             accepted[name.group, name.slot] = name
         disk.write_survivors(left, random)
         try:
@@ -78,28 +80,28 @@ def _lose_power(cluster: Cluster, member: Member, of_a_kind: int, random: Random
         yield kind
 
 
-async def _live(cluster: Cluster) -> None:
-    """Write until every log was cut, and more while one node is away; then stop."""
+async def _run_workload(cluster: Cluster) -> None:
+    """Write until every log has been truncated, write more while one node is down, and then stop the cluster."""
     cluster.start()
     async with cluster.client() as client:
         await cluster.until_ready(client)
         await _write(client, "before")
-        away = await cluster.follower(client)
-        away.signal(signal.SIGKILL)
-        away.wait()
+        absent = await cluster.follower(client)
+        absent.signal(signal.SIGKILL)
+        absent.wait()
         await _write(client, "meanwhile")
-        away.start()
+        absent.start()
 
-        async def back() -> bool:
-            return SNAPSHOT in away.log_text()
+        async def has_snapshot() -> bool:
+            return SNAPSHOT in absent.log_text()
 
-        await until(back, f"{away.name} has a snapshot")
+        await until(has_snapshot, f"{absent.name} has a snapshot")
         await _write(client, "after")
     assert set(cluster.terminate().values()) == {0}
 
 
 async def _write(client: Client, name: str) -> None:
-    """More than a segment."""
+    """Write more than one log segment."""
     for number in range(100):
         await client.put(f"{name} {number % 30}", bytes(4000))
 
@@ -113,7 +115,7 @@ def _open(config: Config, accepted: Collection[RecordName]) -> None:
     directory.close()
     announcement = directory.announcement
     if announcement.stage is not Stage.STARTED:
-        assert not accepted, "what it accepted is gone"
+        assert not accepted, "the accepted records are lost"
         return
     cluster = cluster_id(announcement.members)
     log = open_log(config, cluster, storage, must_exist=True)
@@ -123,13 +125,13 @@ def _open(config: Config, accepted: Collection[RecordName]) -> None:
         store.close()
         applied = 0 if state is None else state.applied_slot
         assert applied >= log.base(group), f"group {group}: no log through {log.base(group)}, no store above {applied}"
-        _holds(log, [each for each in accepted if each.group == group])
+        _check_accepted(log, [each for each in accepted if each.group == group])
     log.close()
 
 
-def _holds(log: AcceptorLog, accepted: list[RecordName]) -> None:
+def _check_accepted(log: AcceptorLog, accepted: list[RecordName]) -> None:
     for name in accepted:
         if name.slot > log.base(name.group):
             found = [entry.ballot for entry in log.read(name.group, name.slot, name.slot, 1)]
-            assert found, f"{name} was accepted, and is gone"
+            assert found, f"{name} was accepted, but is lost"
             assert found[0] >= name.ballot, f"{name} was accepted, but there is only an older one: {found[0]}"

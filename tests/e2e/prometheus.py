@@ -1,4 +1,4 @@
-"""A real Prometheus with the configuration that deploy/ offers, and its HTTP query API."""
+"""A real Prometheus with the configuration in deploy/, and its HTTP query API."""
 
 from __future__ import annotations
 
@@ -24,54 +24,54 @@ LOG_TAIL_BYTES = 4000
 
 
 class Prometheus:
-    """Its API, while it runs."""
+    """The query API of a running Prometheus."""
 
     def __init__(self, log_file: Path) -> None:
         self._log_file = log_file
         self._address = ""
 
     async def until_ready(self) -> None:
-        """Return once it answers. AssertionError where it does not in time."""
+        """Wait until Prometheus responds. Raises AssertionError on a timeout."""
 
-        async def answers() -> bool:
+        async def responds() -> bool:
             if listening := re.search(r'msg="Listening on" address=(\S+)', self._log_file.read_text()):
                 self._address = listening[1]
             return bool(self._address) and self._get("/-/ready") is not None
 
-        await until(answers, "Prometheus is ready")
+        await until(responds, "Prometheus is ready")
 
     async def until(self, expression: str, value: float) -> None:
-        """Return once the expression has this value. AssertionError where it has not in time."""
+        """Wait until an expression has this value. Raises AssertionError on a timeout."""
 
-        async def has() -> bool:
+        async def has_value() -> bool:
             return self.value(expression) == value
 
-        await until(has, f"{expression} is {value}")
+        await until(has_value, f"{expression} is {value}")
 
     def value(self, expression: str) -> float | None:
-        """Of an expression that gives one sample, now; None where it gives none."""
+        """Return the current value of an expression that has at most one sample, or None if it has none."""
         values = self.values(expression)
         assert len(values) <= 1, f"{expression} gives {values}"
         return values[0] if values else None
 
     def values(self, expression: str) -> list[float]:
-        """Of all samples that an expression gives now; what is not a number does not count."""
-        samples = self._ask("query?" + urlencode({"query": expression}))["result"]
+        """Return the current values of all samples of an expression, except NaN."""
+        samples = self._query("query?" + urlencode({"query": expression}))["result"]
         return [value for sample in samples if not isnan(value := float(sample["value"][1]))]
 
     def rules(self) -> list[Mapping[str, Any]]:
         """Every rule with its state and health."""
-        return [rule for group in self._ask("rules")["groups"] for rule in group["rules"]]
+        return [rule for group in self._query("rules")["groups"] for rule in group["rules"]]
 
-    def _ask(self, query: str) -> Any:
-        answer = self._get(f"/api/v1/{query}")
-        assert answer is not None, "Prometheus does not answer"
-        return json.loads(answer)["data"]
+    def _query(self, query: str) -> Any:
+        response = self._get(f"/api/v1/{query}")
+        assert response is not None, "Prometheus does not respond"
+        return json.loads(response)["data"]
 
     def _get(self, path: str) -> bytes | None:
         try:
-            with urllib.request.urlopen(f"http://{self._address}{path}", timeout=10) as answer:
-                body: bytes = answer.read()
+            with urllib.request.urlopen(f"http://{self._address}{path}", timeout=10) as response:
+                body: bytes = response.read()
         except OSError:
             return None
         return body
@@ -79,14 +79,16 @@ class Prometheus:
 
 @contextmanager
 def prometheus(directory: Path, targets: Iterable[str], ca: Path | None = None) -> Iterator[Prometheus]:
-    """Scrapes `targets` in place of those that the offered configuration names, each second. `ca`: of a cluster with
-    certificates."""
+    """Run Prometheus, scraping `targets` every second instead of the targets in the shipped configuration.
+
+    `ca` is the CA file of a cluster that uses TLS.
+    """
     shutil.copytree(OFFERED, directory)
     config = directory / "prometheus.yml"
-    offered = config.read_text()
-    text = re.sub(r"(_interval): \w+", r"\1: 1s", offered)
+    original = config.read_text()
+    text = re.sub(r"(_interval): \w+", r"\1: 1s", original)
     text = re.sub(r"(targets:)(\n +- \S+)+", rf"\1 {json.dumps(list(targets))}", text)
-    if ca is not None:  # as the comments say
+    if ca is not None:  # Follow the instructions in the file's comments.
         shutil.copy(ca, directory / "ca.crt")
         text, lines = re.subn(r"# (scheme: |tls_config: )", r"\1", text)
         assert lines == 2, text

@@ -1,4 +1,4 @@
-"""What every run under faults must show in the end."""
+"""The final check of every run with faults."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ MAX_STEPS = 20_000_000
 
 
 async def prove(load: Load, keep: Path) -> None:
-    """Read everything back: nothing acknowledged is lost, and the history is linearizable.
+    """Read every key back, and check that no acknowledged write is lost and that the history is linearizable.
 
-    AssertionError else; the history is then in the file `keep`.
+    Otherwise, save the history in the file `keep` and raise AssertionError.
     """
     final = await load.read_all()
     operations = load.history.operations()

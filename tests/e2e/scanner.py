@@ -1,6 +1,6 @@
-"""A client that reads all keys, again and again for some seconds: `python -m tests.e2e.scanner SECONDS HOST:PORT,...`.
+"""Scans all keys repeatedly for a given time: `python -m tests.e2e.scanner SECONDS HOST:PORT,...`.
 
-Prints a line of JSON for each time: how many keys there were and how long it took.
+It prints one line of JSON per scan, with the number of keys and the duration.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from ostraka.aio import Client
 
 
 async def scan_all(client: Client) -> int:
-    """How many keys there are, by reading them and their values."""
+    """Read all keys with their values, and return their number."""
     scan, keys = client.range(prefix=b"", timeout=30.0), 0
     while rows := await scan.page():
         keys += len(rows)

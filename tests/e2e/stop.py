@@ -1,4 +1,4 @@
-"""Leadership that moves by itself: a leader is stopped, or told to hand over, while callers hardly notice."""
+"""Graceful handovers under load: the leader is stopped or asked to transfer leadership, with only a short pause."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def stops_and_transfers(directory: Path, rounds: int, *, writes: int, time
         cluster.start()
         await cluster.until_ready(client)
         await prove(load, directory / "history-after-restart.jsonl")
-    assert unknown == 0, f"{unknown} writes of unknown outcome: what is under way is to be answered first"
+    assert unknown == 0, f"{unknown} writes have an unknown outcome, but a handover must complete those in flight"
     if timed:
         assert max(stop_gaps) < GAP_SECONDS_MAX, f"a stop of the leader held up writes for {max(stop_gaps):.2f} s"
         assert max(transfer_gaps) < GAP_SECONDS_MAX, f"a transfer held up writes for {max(transfer_gaps):.2f} s"
@@ -48,7 +48,7 @@ async def stops_and_transfers(directory: Path, rounds: int, *, writes: int, time
 
 
 async def _stop_leader(cluster: Cluster, client: Client, load: Load, writes: int) -> float:
-    """SIGTERM to the leader; it is started again. The longest time without an acknowledged write, in seconds."""
+    """Stop the leader with SIGTERM and restart it. Return the longest gap between acknowledged writes, in seconds."""
     leader = await cluster.leader(client)
     begin = load.now()
     await load.until_written(writes)
@@ -69,29 +69,29 @@ async def _stop_leader(cluster: Cluster, client: Client, load: Load, writes: int
 
 
 async def _transfer(cluster: Cluster, client: Client, load: Load, writes: int) -> float:
-    """Hand leadership to another node. The longest time without an acknowledged write, in seconds."""
+    """Transfer leadership to another node. Return the longest gap between acknowledged writes, in seconds."""
     leader = await cluster.leader(client)
-    heir = next(member for member in cluster if member is not leader)
+    successor = next(member for member in cluster if member is not leader)
     begin = load.now()
     await load.until_written(writes)
-    await client.transfer_leader(SHARD, heir.name)
+    await client.transfer_leader(SHARD, successor.name)
     await load.until_written(writes)
     gap = load.gap(begin, load.now()).seconds
-    assert await cluster.leader(client) is heir
+    assert await cluster.leader(client) is successor
     return gap
 
 
 async def _stop_all(cluster: Cluster, client: Client) -> None:
-    """SIGTERM to all: each ends well, with all that it applied in its store."""
+    """Send SIGTERM to all nodes. Each must exit with code 0 and have flushed everything that it applied."""
     revisions: set[int] = set()
 
-    async def level() -> bool:
+    async def caught_up() -> bool:
         statuses = [await client.status(member.endpoint) for member in cluster]
         revisions.clear()
         revisions.update(data_replica(status).revision for status in statuses)
         return len(revisions) == 1
 
-    await until(level, "all nodes at one revision")
+    await until(caught_up, "all nodes at one revision")
     assert cluster.terminate() == dict.fromkeys(cluster.members, 0)
     assert {_stored_revision(member) for member in cluster} == revisions
 

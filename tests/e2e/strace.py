@@ -1,7 +1,8 @@
-"""What a process wrote, sent and synced, and what it did to files' names, in order, as strace saw it.
+"""Parses strace output into the ordered writes, sends, syncs and name changes of a process.
 
-The order of the lines is the order of events: strace holds every thread at each end of a call until it has written it
-down. So a call whose return stands before another's entry was really over before the other began.
+The order of the lines is the order of the events, because strace stops a thread at the entry and the return of each
+call until it has logged them. If one call's return precedes another's entry, the first really ended before the second
+began.
 """
 
 from __future__ import annotations
@@ -14,9 +15,9 @@ from pathlib import Path
 CALLS = ("pwrite64", "pwritev", "fdatasync", "fsync", "write", "writev", "sendto", "sendmsg", "sendmmsg")
 SIZES = ("fallocate", "ftruncate")
 NAMES = ("openat", "mkdir", "rename", "unlink")
-"""Calls on a path. Others that do the same are traced, too, so that they are noticed where somebody uses them."""
+"""The calls that take a path. The equivalent calls in OTHERS are traced too, so that any use of them is noticed."""
 OTHERS = ("creat", "link", "linkat", "mkdirat", "open", "renameat", "renameat2", "rmdir", "truncate", "unlinkat")
-STRING_BYTES_MAX = 8 << 20  # longer than anything that a node writes at once
+STRING_BYTES_MAX = 8 << 20  # This exceeds the largest single write of a node.
 
 _LINE = re.compile(r"(?P<thread>\d+) +(?P<time>\d+\.\d+) (?P<rest>.*)")
 _ENTRY = re.compile(r"(?P<name>\w+)\(\d+<(?P<target>(?:->|[^>])*)>(?P<gone>\(deleted\))?(?P<arguments>.*)")
@@ -31,36 +32,38 @@ _UNFINISHED = " <unfinished ...>"
 
 @dataclass(frozen=True, slots=True)
 class Syscall:
-    """One call on one descriptor. Orders are line numbers of the trace, times seconds of the machine's clock."""
+    """One system call. `entered` and `returned` are line numbers in the trace, and the times are in seconds."""
 
     name: str
     target: str
-    """What the descriptor stands for: a path, or `TCP:[local->remote]`."""
+    """The target of the descriptor: a path, or `TCP:[local->remote]`."""
     data: bytes
-    """What was written: only as much as the call says that it took."""
+    """The data that was written, truncated to the number of bytes that the call returned."""
     entered: int
     returned: int
     entered_at: float
     returned_at: float
     result: int
     paths: tuple[str, ...] = ()
-    """What is named, of a call on names."""
+    """The paths of a call that takes paths."""
     options: str = ""
-    """What follows the last buffer or path: flags and numbers, as strace writes them."""
+    """The flags and numbers after the last buffer or path, as strace prints them."""
 
 
 def command(output: Path) -> list[str]:
-    """Begins the command of a process that is to be traced, threads and all. Its process id stays its own (-D).
-    A process that is started again adds to what is there (-A)."""
+    """Return the command prefix that traces a process and all of its threads.
+
+    The process keeps its ID (-D), and a restarted process appends to the existing trace (-A).
+    """
     calls = f"trace={','.join((*CALLS, *SIZES, *NAMES, *OTHERS))}"
     return ["strace", "-A", "-D", "-f", "--seccomp-bpf", "-ttt", "-yy", "-xx", "-s", str(STRING_BYTES_MAX), "-e", calls,
             "-o", str(output)]  # fmt: skip
 
 
 def parse(lines: Iterable[str]) -> list[Syscall]:
-    """The calls that returned, by entry. What was under way when the process ended is left out.
+    """Return the completed calls in order of entry. Calls that were in flight when the process exited are omitted.
 
-    ValueError for a line that is not understood: a checker must not look away.
+    Raises ValueError for an unknown line, because a checker must not ignore any.
     """
     return sorted(_calls(lines), key=lambda call: call.entered)
 
@@ -72,7 +75,7 @@ def _calls(lines: Iterable[str]) -> Iterator[Syscall]:
         if match is None:
             raise ValueError(f"line {order + 1} is not strace's: {line[:200]}")
         thread, time, rest = match["thread"], float(match["time"]), match["rest"]
-        if rest.startswith(("+++", "---")):  # ended; took a signal
+        if rest.startswith(("+++", "---")):  # The process exited or received a signal.
             continue
         if rest.endswith(_UNFINISHED):
             unfinished[thread] = order, time, rest.removesuffix(_UNFINISHED)
@@ -86,8 +89,8 @@ def _calls(lines: Iterable[str]) -> Iterator[Syscall]:
 def _call(text: str, entered: int, returned: int, entered_at: float, returned_at: float) -> Iterator[Syscall]:
     outcome = _RESULT.search(text)
     if outcome is None:
-        raise ValueError(f"line {returned + 1} tells no result: {text[-200:]}")
-    if outcome["result"] is None:  # ended with the process
+        raise ValueError(f"line {returned + 1} has no result: {text[-200:]}")
+    if outcome["result"] is None:  # The process exited during the call.
         return
     result, times = int(outcome["result"]), (entered, returned, entered_at, returned_at)
     if naming := _NAMING.match(text):
@@ -111,5 +114,5 @@ def _buffers(arguments: str) -> Iterator[bytes]:
 
 
 def _text(text: str) -> str:
-    """Paths are written in hexadecimal, sockets are not."""
+    """Decode the hexadecimal escapes, which strace uses for paths but not for sockets."""
     return _HEX.sub(lambda match: chr(int(match[1], 16)), text)

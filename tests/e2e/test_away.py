@@ -1,4 +1,4 @@
-"""A replica that was away too long for the log comes back."""
+"""A replica catches up after the others have truncated the log entries that it lacks."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.away import comes_back
+from tests.e2e.away import catch_up_from_snapshot
 
 
 @pytest.mark.e2e
 @pytest.mark.long
-def test_a_replica_that_was_away_comes_back_by_snapshot_under_load(tmp_path: Path) -> None:
-    figures = asyncio.run(comes_back(tmp_path / "cluster", writes=20_000))
+def test_a_lagging_replica_catches_up_from_a_snapshot_under_load(tmp_path: Path) -> None:
+    figures = asyncio.run(catch_up_from_snapshot(tmp_path / "cluster", writes=20_000))
     assert figures["writes missed"] == 20_000

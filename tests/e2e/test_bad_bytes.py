@@ -1,4 +1,4 @@
-"""Whatever comes in on a port, the node goes on, and says what it refused."""
+"""A node survives any bytes on any port, and logs the connections that it rejects."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ from tests.e2e.undisturbed import undisturbed
 
 pytestmark = pytest.mark.e2e
 
-ANSWER_SECONDS_MAX = 10.0
+RESPONSE_SECONDS_MAX = 10.0
 HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 TLS_CLIENT_HELLO = bytes.fromhex("16030100c8010000c40303") + bytes(189)
 
 
 def _noise(count: int) -> Iterator[bytes]:
-    """Of all lengths up to 64 KiB, short ones as often as long ones; the same each time."""
-    chance = random.Random(7)
+    """Yield reproducible random data of up to 64 KiB. Every power of two is equally likely as a length."""
+    rng = random.Random(7)
     for _ in range(count):
-        yield chance.randbytes(2 ** chance.randrange(17))
+        yield rng.randbytes(2 ** rng.randrange(17))
 
 
 def _hello(**fields: object) -> bytes:
@@ -60,37 +60,37 @@ REPLICA_BYTES = {
 
 
 async def _send(port: int, data: bytes, *, then_end: bool = False) -> bytes:
-    """What the node answers until it closes the connection. TimeoutError where it does not close."""
+    """Send data, and return the node's response. Raises TimeoutError if the node does not close the connection."""
     reader, writer = await asyncio.open_connection(HOST, port)
-    answer = b""
+    response = b""
     try:
-        with suppress(OSError):  # the node may have closed it already
+        with suppress(OSError):  # The node may already have closed the connection.
             writer.write(data)
             if then_end:
                 writer.write_eof()
             await writer.drain()
         with suppress(ConnectionError):
-            answer = await asyncio.wait_for(reader.read(), ANSWER_SECONDS_MAX)
+            response = await asyncio.wait_for(reader.read(), RESPONSE_SECONDS_MAX)
     finally:
         writer.close()
         with suppress(ConnectionError):
             await writer.wait_closed()
-    return answer
+    return response
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", REPLICA_BYTES)
-def test_a_replica_connection_that_makes_no_sense_is_refused(cluster: Cluster, tmp_path: Path, name: str) -> None:
+def test_an_invalid_replica_connection_is_rejected(cluster: Cluster, tmp_path: Path, name: str) -> None:
     data, why = REPLICA_BYTES[name]
     victim = cluster["n1"]
 
-    async def refused() -> None:
+    async def rejected() -> None:
         async with undisturbed(cluster, tmp_path):
             before = victim.metric("ostraka_replica_connections_refused_total")
             assert await _send(victim.node.replica_port, data) == b""
             assert victim.metric("ostraka_replica_connections_refused_total") == before + 1
 
-    asyncio.run(refused())
+    asyncio.run(rejected())
     assert re.search(rf"replica connection refused.*{re.escape(why)}", victim.log_text())
 
 
@@ -125,7 +125,7 @@ def test_an_unknown_node_is_not_accepted_as_a_peer(cluster: Cluster, tmp_path: P
 
 
 @pytest.mark.long
-def test_noise_on_every_port_disturbs_nobody(cluster: Cluster, tmp_path: Path) -> None:
+def test_random_bytes_on_every_port_do_not_affect_clients(cluster: Cluster, tmp_path: Path) -> None:
     async def noise() -> None:
         async with undisturbed(cluster, tmp_path):
             for data in _noise(40):
@@ -145,12 +145,12 @@ def test_noise_on_every_port_disturbs_nobody(cluster: Cluster, tmp_path: Path) -
         pytest.param(HTTP2_PREFACE + b"\xff" * 1000, id="HTTP/2 and nonsense"),
     ],
 )
-def test_another_protocol_on_the_client_port_is_refused(cluster: Cluster, tmp_path: Path, data: bytes) -> None:
-    async def refused() -> None:
+def test_another_protocol_on_the_client_port_is_rejected(cluster: Cluster, tmp_path: Path, data: bytes) -> None:
+    async def rejected() -> None:
         async with undisturbed(cluster, tmp_path):
             await _send(cluster["n1"].node.client_port, data)
 
-    asyncio.run(refused())
+    asyncio.run(rejected())
 
 
 @pytest.mark.parametrize(
@@ -163,6 +163,6 @@ def test_another_protocol_on_the_client_port_is_refused(cluster: Cluster, tmp_pa
     ],
     ids=lambda value: value[:12].decode("latin-1"),
 )
-def test_an_http_request_that_makes_no_sense_is_refused(cluster: Cluster, data: bytes, status: bytes) -> None:
-    answer = asyncio.run(_send(cluster["n1"].node.http_port, data))
-    assert answer.startswith(b"HTTP/1.1 " + status)
+def test_an_invalid_http_request_is_rejected(cluster: Cluster, data: bytes, status: bytes) -> None:
+    response = asyncio.run(_send(cluster["n1"].node.http_port, data))
+    assert response.startswith(b"HTTP/1.1 " + status)

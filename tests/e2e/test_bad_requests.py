@@ -1,4 +1,4 @@
-"""Requests that make no sense: refused by name, with a remedy, and nobody else notices."""
+"""Invalid requests are rejected with a reason and a remedy, and do not affect other clients."""
 
 from __future__ import annotations
 
@@ -37,13 +37,15 @@ TOO_LARGE = bytes(5 << 20)
     ],
     ids=lambda value: " ".join(value)[:30] if isinstance(value, list) else None,
 )
-def test_a_command_says_what_is_wrong_with_it(cluster: Cluster, arguments: list[str], code: Exit, message: str) -> None:
-    answer = run(OSTRAKA, f"--endpoints={cluster.endpoints[0]}", *arguments)
-    assert (answer.returncode, answer.stdout) == (code, "")
-    assert re.search(message, answer.stderr)
+def test_a_command_explains_an_invalid_argument(
+    cluster: Cluster, arguments: list[str], code: Exit, message: str
+) -> None:
+    result = run(OSTRAKA, f"--endpoints={cluster.endpoints[0]}", *arguments)
+    assert (result.returncode, result.stdout) == (code, "")
+    assert re.search(message, result.stderr)
 
 
-def test_bytes_that_are_no_request_are_refused_with_its_name(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_malformed_request_is_rejected_with_its_message_type(cluster: Cluster, tmp_path: Path) -> None:
     async def bad_calls() -> None:
         async with undisturbed(cluster, tmp_path), grpc.aio.insecure_channel(cluster.endpoints[0]) as channel:
             assert "ostraka.v1.PutRequest" in await _unary(channel, "/ostraka.v1.KV/Put", GARBAGE)
@@ -57,15 +59,15 @@ def test_bytes_that_are_no_request_are_refused_with_its_name(cluster: Cluster, t
 
 async def _unary(channel: grpc.aio.Channel, method: str, body: bytes) -> str:
     caller: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(method)
-    return await _refusal(caller(body, timeout=10))
+    return await _error_message(caller(body, timeout=10))
 
 
 async def _exchange(channel: grpc.aio.Channel, body: bytes) -> str:
     call: grpc.aio.StreamStreamCall[bytes, bytes] = channel.stream_stream("/ostraka.v1.Exchange/Exchange")(timeout=10)
     await call.write(body)
-    return await _refusal(call)
+    return await _error_message(call)
 
 
-async def _refusal(call: grpc.aio.Call) -> str:
+async def _error_message(call: grpc.aio.Call) -> str:
     assert await call.code() not in (grpc.StatusCode.OK, grpc.StatusCode.DEADLINE_EXCEEDED)
     return await call.details()

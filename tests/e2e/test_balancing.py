@@ -1,4 +1,4 @@
-"""Reads of a real cluster: spread over its nodes, by what these report, and past one that is dead or hangs."""
+"""Reads are balanced over the nodes of a real cluster by their load reports, and avoid a dead or hung node."""
 
 from __future__ import annotations
 
@@ -40,19 +40,19 @@ def state(client: Client, member: Member) -> EndpointState:
     return next(each for each in client.balancer.snapshot() if each.node == member.name)
 
 
-def test_every_node_answers_and_tells_how_busy_it_is(tmp_path: Path) -> None:
+def test_every_node_serves_reads_and_reports_its_utilization(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster, client: Client, follower: Member) -> None:
         await read(client, 300)
-        told = client.balancer.snapshot()
-        assert len(told) == 3 and all(each.picks > 80 for each in told)
-        assert all(each.utilization is not None and 0 < each.utilization < 1 for each in told)
+        states = client.balancer.snapshot()
+        assert len(states) == 3 and all(each.picks > 80 for each in states)
+        assert all(each.utilization is not None and 0 < each.utilization < 1 for each in states)
 
     with_follower(scenario, tmp_path)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("balancer", ["round_robin", "weighted"])
-def test_a_dead_node_costs_no_read_and_gets_its_share_again(tmp_path: Path, balancer: str) -> None:
+def test_a_dead_node_fails_no_read_and_regains_its_share_after_a_restart(tmp_path: Path, balancer: str) -> None:
     async def scenario(cluster: Cluster, client: Client, follower: Member) -> None:
         await read(client, 30)
         follower.signal(signal.SIGKILL)
@@ -70,8 +70,9 @@ def test_a_dead_node_costs_no_read_and_gets_its_share_again(tmp_path: Path, bala
             await read(client, 300)
             return state(client, follower).picks > before + 50
 
-        await until(is_back, "the node is asked again")
-        await until(has_its_share, "the node has its share")  # by weight: once its start is out of its load reports
+        await until(is_back, "the node receives reads again")
+        # With weights, this happens only once the node's load reports no longer include its startup.
+        await until(has_its_share, "the node has its share")
 
     with_follower(scenario, tmp_path, balancer=balancer)
 

@@ -1,4 +1,4 @@
-"""channelz of a node that was asked for it, looked at with grpcurl as one does when something is wrong."""
+"""Inspects a node's channelz service with grpcurl, as an operator does when troubleshooting."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 
 async def use(cluster: Cluster) -> None:
-    """One call at least, once it is ready."""
+    """Wait until the cluster is ready, and make one call."""
     async with cluster.client() as client:
         await cluster.until_ready(client)
         await client.put("key", "value")

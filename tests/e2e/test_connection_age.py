@@ -1,4 +1,4 @@
-"""Connections that are made anew several times a second, under load."""
+"""Connections are replaced several times per second under load."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ pytestmark = [pytest.mark.e2e, pytest.mark.long]
 AGE_MS = 200
 SECONDS = 3.0
 STREAMS_MIN = 5
-"""What a client of one stream has made by then, on a slow machine."""
+"""The number of streams that a client with one stream at a time opens in that period, even on a slow machine."""
 
 
-def test_a_connection_ends_for_its_age_and_no_call_for_it(tmp_path: Path) -> None:
+def test_no_call_fails_when_connections_reach_their_maximum_age(tmp_path: Path) -> None:
     async def load_through_short_connections() -> None:
         async with cluster.client() as client:
             await cluster.until_ready(client)
@@ -30,7 +30,7 @@ def test_a_connection_ends_for_its_age_and_no_call_for_it(tmp_path: Path) -> Non
             failed = [each for each in load.history.operations() if each.outcome is not Outcome.OK]
             assert not failed, f"{len(failed)} calls did not succeed, such as {failed[:3]}"
             begun = [member.metric("grpc_server_started_total", 'grpc_method="Exchange"') for member in cluster]
-            assert max(begun) >= STREAMS_MIN, "the streams did not retire"
+            assert max(begun) >= STREAMS_MIN, "the streams were not replaced"
             await prove(load, tmp_path / "history.jsonl")
 
     with configured(tmp_path / "cluster", settings=f"[limits]\nconnection_age_ms = {AGE_MS}\n") as cluster:

@@ -1,4 +1,4 @@
-"""`ostraka dev` with real nodes; what it decides is tested in tests/cli."""
+"""`ostraka dev` with real nodes. Its decision logic is tested in tests/cli."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.e2e.member import DIES_WITH_US, STOP_SECONDS_MAX, environment
 
 @asynccontextmanager
 async def _dev(directory: Path, *options: str, **variables: str) -> AsyncIterator[subprocess.Popen[bytes]]:
-    """`ostraka dev`, ready; killed at the end where it still runs."""
+    """Start `ostraka dev`, and yield its process once it is ready. It is killed afterwards."""
     command = [*DIES_WITH_US, OSTRAKA, "dev", "--nodes=3", f"--data-dir={directory}", "--base-port=0", *options]
     printed = directory.with_suffix(".log")
     with printed.open("wb") as log:

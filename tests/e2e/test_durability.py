@@ -1,4 +1,4 @@
-"""The checker of traces against traces in which one thing is wrong: it must find each of them."""
+"""The durability checker detects each kind of violation in hand-made traces."""
 
 from __future__ import annotations
 
@@ -37,16 +37,17 @@ def _syscall(name: str, target: str, entered: int, data: bytes = b"", result: in
 
 
 WRITE, SYNC = _syscall("pwrite64", SEGMENT, 0, _batch()), _syscall("fdatasync", SEGMENT, 2)
-TELL, REPLY = _syscall("write", TO_REPLICA, 4, _accepted()), _syscall("sendmsg", TO_CLIENT, 6, b"..." + MARKER)
-MARK = _syscall("pwrite64", SEGMENT, 1, b"\xf0OSB" + bytes(508))  # not a record
-BLANK = _syscall("pwrite64", SEGMENT, 1, bytes((ENTRY,)) + b"noise" * 102)  # nor this, though it begins like one
+ACCEPTED, REPLY = _syscall("write", TO_REPLICA, 4, _accepted()), _syscall("sendmsg", TO_CLIENT, 6, b"..." + MARKER)
+MARK = _syscall("pwrite64", SEGMENT, 1, b"\xf0OSB" + bytes(508))  # This is not a record.
+# Neither is this, although it starts like one.
+BLANK = _syscall("pwrite64", SEGMENT, 1, bytes((ENTRY,)) + b"noise" * 102)
 
 
 def _trace(*syscalls: Syscall) -> NodeTrace:
     return NodeTrace("n1", syscalls, frozenset({7501}), 7401)
 
 
-WRONG_FOR_ANYONE = [
+NOT_DURABLE = [
     pytest.param((WRITE,), id="never synced"),
     pytest.param((WRITE, replace(SYNC, result=-1)), id="the sync failed"),
     pytest.param((WRITE, replace(SYNC, target="/n/log/0000000002.segment")), id="another file was synced"),
@@ -60,18 +61,18 @@ WRONG_FOR_ANYONE = [
 ]
 
 
-def test_an_accept_that_follows_its_sync_is_right() -> None:
-    assert too_early_accepts(_trace(WRITE, MARK, BLANK, SYNC, TELL, REPLY)) == (1, [])
+def test_an_accept_after_its_sync_passes() -> None:
+    assert too_early_accepts(_trace(WRITE, MARK, BLANK, SYNC, ACCEPTED, REPLY)) == (1, [])
 
 
-@pytest.mark.parametrize("syscalls", WRONG_FOR_ANYONE)
-def test_an_accept_that_does_not_is_found(syscalls: Sequence[Syscall]) -> None:
-    told, early = too_early_accepts(_trace(*syscalls, TELL))
-    assert (told, len(early)) == (1, 1)
+@pytest.mark.parametrize("syscalls", NOT_DURABLE)
+def test_an_accept_before_its_sync_is_detected(syscalls: Sequence[Syscall]) -> None:
+    reported, early = too_early_accepts(_trace(*syscalls, ACCEPTED))
+    assert (reported, len(early)) == (1, 1)
 
 
-def test_an_accept_in_two_pieces_is_read() -> None:
-    pieces = (replace(TELL, data=_accepted()[:9]), replace(TELL, data=_accepted()[9:], entered=5))
+def test_an_accept_that_spans_two_writes_is_parsed() -> None:
+    pieces = (replace(ACCEPTED, data=_accepted()[:9]), replace(ACCEPTED, data=_accepted()[9:], entered=5))
     assert too_early_accepts(_trace(*pieces))[0] == 1
 
 
@@ -80,23 +81,23 @@ def _replies(leader: NodeTrace, *followers: NodeTrace) -> list[str]:
     return too_early_replies(dict(zip(names, (leader, *followers), strict=True)), "leader", {VALUE: MARKER})
 
 
-def test_a_reply_that_follows_the_syncs_of_a_majority_is_right() -> None:
-    assert _replies(_trace(WRITE, SYNC, REPLY), _trace(WRITE, SYNC, TELL), _trace()) == []
+def test_a_reply_after_the_syncs_of_a_majority_passes() -> None:
+    assert _replies(_trace(WRITE, SYNC, REPLY), _trace(WRITE, SYNC, ACCEPTED), _trace()) == []
 
 
-@pytest.mark.parametrize("syscalls", WRONG_FOR_ANYONE)
-def test_a_reply_before_the_leaders_own_sync_is_found(syscalls: Sequence[Syscall]) -> None:
-    good = _trace(WRITE, SYNC, TELL)
+@pytest.mark.parametrize("syscalls", NOT_DURABLE)
+def test_a_reply_before_the_leaders_own_sync_is_detected(syscalls: Sequence[Syscall]) -> None:
+    good = _trace(WRITE, SYNC, ACCEPTED)
     assert len(_replies(_trace(*syscalls, REPLY), good, good)) == 1
 
 
-@pytest.mark.parametrize("syscalls", WRONG_FOR_ANYONE)
-def test_a_reply_before_a_majority_holds_the_write_is_found(syscalls: Sequence[Syscall]) -> None:
-    (problem,) = _replies(_trace(WRITE, SYNC, REPLY), _trace(*syscalls, TELL), _trace())
+@pytest.mark.parametrize("syscalls", NOT_DURABLE)
+def test_a_reply_before_a_majority_has_synced_is_detected(syscalls: Sequence[Syscall]) -> None:
+    (problem,) = _replies(_trace(WRITE, SYNC, REPLY), _trace(*syscalls, ACCEPTED), _trace())
     assert "durable on ['leader'] only" in problem
 
 
-def test_a_write_without_an_answer_in_the_trace_is_found() -> None:
-    good = _trace(WRITE, SYNC, TELL)
+def test_a_write_without_a_response_in_the_trace_is_detected() -> None:
+    good = _trace(WRITE, SYNC, ACCEPTED)
     assert len(_replies(_trace(WRITE, SYNC), good, good)) == 1
     assert len(_replies(_trace(WRITE, SYNC, replace(REPLY, target=TO_REPLICA)), good, good)) == 1

@@ -1,4 +1,4 @@
-"""The programs in examples/, as a reader would run them, against one real cluster."""
+"""Runs the programs in examples/ against one real cluster, as a reader would."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.e2e.harness import Cluster, running, until
 from tests.e2e.member import DIES_WITH_US, environment
 from tests.repo import sources
 
-SAYS = {
+EXPECTED_OUTPUT = {
     "quickstart.py": ["greeting is hello since revision", "users/grace is Grace", "deleted 3 users"],
     "asyncio_quickstart.py": ["greeting is hello", "sum of squares: 328350"],
     "pages.py": ["page: visits/2026-05-01T08=1 ", "page: visits/2026-05-01T16=4 ", "all day: 24"],
@@ -51,20 +51,20 @@ SAYS = {
 
 
 def test_every_example_is_run() -> None:
-    assert {path.name for path in sources.python_files("examples")} == set(SAYS)
+    assert {path.name for path in sources.python_files("examples")} == set(EXPECTED_OUTPUT)
 
 
 @pytest.mark.long
 @pytest.mark.e2e
-def test_the_examples_do_what_they_say(tmp_path: Path) -> None:
+def test_the_examples_print_the_expected_output(tmp_path: Path) -> None:
     async def run_all() -> None:
         async with running(tmp_path / "cluster") as cluster:
             setting = f"OSTRAKA_ENDPOINTS={','.join(cluster.endpoints)}"
             await check_that_the_rate_limiter_leaves_one_lease_per_user(cluster, users=100, requests=2000)
-            for name, expected in SAYS.items():
+            for name, expected in EXPECTED_OUTPUT.items():
                 program = str(sources.ROOT / "examples" / name)
-                said = await asyncio.to_thread(output, "env", setting, sys.executable, "-W", "error", program)
-                assert [text for text in expected if text not in said] == [], f"{name} said:\n{said}"
+                printed = await asyncio.to_thread(output, "env", setting, sys.executable, "-W", "error", program)
+                assert [text for text in expected if text not in printed] == [], f"{name} printed:\n{printed}"
             await check_that_a_candidate_replaces_the_leader(cluster, setting)
             await check_flags_through_a_leader_kill(cluster, setting)
 

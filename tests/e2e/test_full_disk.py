@@ -49,7 +49,7 @@ async def fill(client):
 
 
 def test_a_full_cluster_keeps_its_locks_and_recovers_by_deleting_and_compacting(tmp_path, shrink):
-    async def story(cluster):
+    async def scenario(cluster):
         async with cluster.client(timeout=30.0) as admin, cluster.client(timeout=2.0) as client:
             await cluster.until_ready(admin)
             async with admin.lock("primary", timeout=10) as lock:
@@ -75,14 +75,14 @@ def test_a_full_cluster_keeps_its_locks_and_recovers_by_deleting_and_compacting(
         for member in cluster:
             shrink(member)
         cluster.start()
-        asyncio.run(story(cluster))
+        asyncio.run(scenario(cluster))
 
 
 def test_a_node_without_a_free_byte_stops_with_a_short_message(tmp_path, shrink):
     async def has_stopped():
         return member.ended
 
-    async def story(cluster):
+    async def scenario(cluster):
         async with cluster.client(timeout=1.0) as client:
             await cluster.until_ready(client)
             await client.put("key", "value")
@@ -101,4 +101,4 @@ def test_a_node_without_a_free_byte_stops_with_a_short_message(tmp_path, shrink)
         (member,) = cluster
         shrink(member)
         cluster.start()
-        asyncio.run(story(cluster))
+        asyncio.run(scenario(cluster))

@@ -1,4 +1,4 @@
-"""Every RPC by hand, as somebody would who has grpcurl and no .proto file."""
+"""Calls every RPC as a user would who has grpcurl but no .proto file."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.commands import run
-from tests.e2e.grpcurl import REQUESTS, VALUE, Answer, call, check_every_rpc, encoded, grpcurl, messages
+from tests.e2e.grpcurl import REQUESTS, VALUE, Response, call, check_every_rpc, encoded, grpcurl, messages
 from tests.e2e.harness import Cluster, running, tool
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 # Each RPC that cannot succeed in this cluster, with a request, its status, and a part of its message.
-CHANGES: dict[str, tuple[Answer, str, str]] = {
+CHANGES: dict[str, tuple[Response, str, str]] = {
     "ostraka.v1.Cluster.AddNode": ({"node": "n8"}, "FailedPrecondition", "no node named 'n8' is waiting"),
     "ostraka.v1.Cluster.ReplaceNode": (
         {"oldNode": "n2", "newNode": "n8"},
@@ -36,23 +36,23 @@ CHANGES: dict[str, tuple[Answer, str, str]] = {
 SPLIT = "ostraka.v1.Cluster.Split"
 
 
-def test_every_rpc_that_the_nodes_list_is_called_here(cluster: Cluster) -> None:
+def test_every_listed_rpc_is_covered(cluster: Cluster) -> None:
     endpoint = cluster.endpoints[0]
     services = grpcurl(endpoint, "list").split()
     reflection = [service for service in services if service.startswith("grpc.reflection.")]
-    assert reflection, "grpcurl itself works by it"
+    assert reflection, "grpcurl itself depends on reflection"
     rpcs = [rpc for service in set(services) - set(reflection) for rpc in grpcurl(endpoint, "list", service).split()]
     assert sorted(rpcs) == sorted((*REQUESTS, *CHANGES, SPLIT))
 
 
 def test_a_shard_is_split(tmp_path: Path) -> None:
-    """On a cluster of its own: others count on one shard."""
+    """This test needs its own cluster, because the other tests expect a single shard."""
 
     async def split() -> None:
         async with running(tmp_path / "cluster") as cluster:
             request = json.dumps({"key": encoded("m")})
-            answer = await asyncio.to_thread(grpcurl, "-d", request, cluster.endpoints[0], SPLIT)
-            assert json.loads(answer)["key"] == encoded("m")
+            response = await asyncio.to_thread(grpcurl, "-d", request, cluster.endpoints[0], SPLIT)
+            assert json.loads(response)["key"] == encoded("m")
 
     asyncio.run(split())
 
@@ -77,7 +77,7 @@ def test_an_rpc_and_its_messages_are_described(cluster: Cluster, rpc: str) -> No
         assert f"message {name.rpartition('.')[2]} {{" in grpcurl(endpoint, "describe", name)
 
 
-def test_every_rpc_answers_on_every_node(cluster: Cluster) -> None:
+def test_every_rpc_works_on_every_node(cluster: Cluster) -> None:
     for endpoint in cluster.endpoints:
         check_every_rpc(cluster, endpoint)
 
@@ -92,8 +92,8 @@ def test_a_watch_replays_the_changes_between_two_revisions_and_ends(cluster: Clu
     assert [each["position"]["parts"][0]["revision"] for each in (started, last)] == [put, deleted]
 
 
-def test_a_refusal_says_why(cluster: Cluster) -> None:
-    refused = run(tool("grpcurl"), "-plaintext", "-d", "{}", cluster.endpoints[0], "ostraka.v1.KV/Put")
-    assert refused.returncode != 0
-    assert "InvalidArgument" in refused.stderr
-    assert "key is empty" in refused.stderr
+def test_a_rejection_has_a_reason(cluster: Cluster) -> None:
+    rejected = run(tool("grpcurl"), "-plaintext", "-d", "{}", cluster.endpoints[0], "ostraka.v1.KV/Put")
+    assert rejected.returncode != 0
+    assert "InvalidArgument" in rejected.stderr
+    assert "key is empty" in rejected.stderr

@@ -1,4 +1,4 @@
-"""What the HTTP port tells Prometheus and those who look after nodes."""
+"""The metrics and health checks on the HTTP port."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ pytestmark = pytest.mark.e2e
 
 
 def _page(member: Member, path: str) -> str:
-    with urllib.request.urlopen(f"http://127.0.0.1:{member.node.http_port}{path}", timeout=10) as answer:
-        assert answer.status == 200
-        text = answer.read().decode()
+    with urllib.request.urlopen(f"http://127.0.0.1:{member.node.http_port}{path}", timeout=10) as response:
+        assert response.status == 200
+        text = response.read().decode()
     assert isinstance(text, str)
     return text
 
 
 @pytest.mark.long
-def test_metrics_are_as_promtool_wants_them(cluster: Cluster) -> None:
+def test_promtool_accepts_the_metrics(cluster: Cluster) -> None:
     for member in cluster:
         metrics = _page(member, "/metrics")
         checked = run(tool("promtool"), "check", "metrics", stdin=metrics)
         assert (checked.returncode, checked.stdout, checked.stderr) == (0, "", "")
 
 
-def test_exactly_one_node_leads_each_group_by_its_metrics(cluster: Cluster) -> None:
+def test_the_metrics_show_exactly_one_leader_per_group(cluster: Cluster) -> None:
     leading = [
         group
         for member in cluster

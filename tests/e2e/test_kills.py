@@ -13,6 +13,6 @@ from tests.tiers import short_and_long
 @pytest.mark.parametrize(
     "victims", short_and_long([Victims.LEADER], [Victims.RANDOM, Victims.ALL]), ids=lambda each: each.value
 )
-def test_nothing_acknowledged_is_lost_by_kill_9(victims: Victims, tmp_path: Path) -> None:
+def test_no_acknowledged_write_is_lost_after_sigkill(victims: Victims, tmp_path: Path) -> None:
     figures = asyncio.run(kill_rounds(tmp_path / "cluster", victims, rounds=1, writes=2000))
     assert figures["acknowledged writes"]

@@ -21,7 +21,7 @@ EXCHANGE = "/ostraka.v1.Exchange/Exchange"
 
 
 async def status_of_a_get(stream):
-    """OK where it is answered, and the stream stays open."""
+    """Send a get, and return OK if it gets a response. The stream then stays open."""
     frame = ExchangeRequest(calls=[{"id": 1, "command": {"get": {"key": b"any"}}}])
     with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
         await stream.write(frame.SerializeToString())
@@ -30,7 +30,9 @@ async def status_of_a_get(stream):
     return await stream.code()
 
 
-def test_streams_beyond_the_limit_are_refused_and_disturb_nobody(cluster: Cluster, tmp_path: Path) -> None:
+def test_streams_beyond_the_limit_are_rejected_without_affecting_other_clients(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     async def flood() -> None:
         async with undisturbed(cluster, tmp_path), grpc.aio.insecure_channel(cluster.endpoints[0]) as channel:
             streams = [channel.stream_stream(EXCHANGE)() for _ in range(1000)]

@@ -61,7 +61,7 @@ sys.exit(count)
 def started(
     cluster: Cluster, *arguments: str, before: Sequence[str] = (), terminal: int | None = None
 ) -> Iterator[subprocess.Popen[str]]:
-    """`ostraka` with these arguments, in a process group of its own that is killed at the end."""
+    """Start `ostraka` with these arguments in its own process group, which is killed afterwards."""
     in_terminal = () if terminal is None else ("setsid", "--ctty")
     process = subprocess.Popen(
         [*DIES_WITH_US, *in_terminal, *before, OSTRAKA, "--endpoints", ",".join(cluster.endpoints), *arguments],
@@ -70,12 +70,12 @@ def started(
         stdin=subprocess.DEVNULL if terminal is None else terminal,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
-        process_group=0 if terminal is None else None,  # setsid makes one
+        process_group=0 if terminal is None else None,  # In a terminal, setsid creates the group.
     )
     try:
         yield process
     finally:
-        with suppress(ProcessLookupError):  # all have ended
+        with suppress(ProcessLookupError):  # All processes have already exited.
             os.killpg(process.pid, signal.SIGKILL)
         process.communicate()
 
@@ -86,7 +86,7 @@ def line(process: subprocess.Popen[str]) -> str:
 
 
 def runs(pid: str) -> bool:
-    """Whether there is such a process that has not ended."""
+    """Return whether the process exists and is not a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except OSError:
@@ -309,7 +309,7 @@ def test_a_waiter_that_receives_a_signal_leaves_the_queue(
             with started(cluster, *(word.format(name) for word in waiting)) as process:
                 await until(waits, "the command waits for the lock")
                 process.send_signal(number)
-                process.send_signal(number)  # as `timeout` does
+                process.send_signal(number)  # `timeout` also sends the signal twice.
                 out, err = await asyncio.to_thread(process.communicate, timeout=SECONDS_MAX)
             assert (process.returncode, out, err) == (128 + number, "", "")
             assert not await waits()
@@ -319,9 +319,9 @@ def test_a_waiter_that_receives_a_signal_leaves_the_queue(
 
 @pytest.mark.long
 def test_an_interrupted_process_group_ends_silently_with_130(cluster: Cluster) -> None:
-    with ExitStack() as all_of_them:
+    with ExitStack() as stack:
         processes = [
-            all_of_them.enter_context(started(cluster, "lock", f"interrupted/{number}", "--", *SLEEPS))
+            stack.enter_context(started(cluster, "lock", f"interrupted/{number}", "--", *SLEEPS))
             for number in range(INTERRUPTED)
         ]
         for process in processes:
@@ -332,7 +332,7 @@ def test_an_interrupted_process_group_ends_silently_with_130(cluster: Cluster) -
 
 
 @pytest.mark.long
-def test_in_a_terminal_the_command_is_in_front_and_ctrl_c_reaches_it_once(cluster: Cluster) -> None:
+def test_in_a_terminal_the_command_is_in_the_foreground_and_gets_ctrl_c_once(cluster: Cluster) -> None:
     keyboard, terminal = pty.openpty()
     command = ("lock", "typed", "--", sys.executable, "-c", COUNTS)
     try:

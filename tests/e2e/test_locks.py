@@ -1,4 +1,4 @@
-"""Locks among real processes: holders that were stopped, leaders that are killed, and a program as people write it."""
+"""Locks between real processes: suspended holders, killed leaders and a typical user program."""
 
 from __future__ import annotations
 
@@ -44,14 +44,16 @@ for each in (lock, fence):
     except ostraka.OstrakaError as refusal:
         print(type(refusal).__name__, flush=True)
 """
-"""Once told to, it writes on: with the lock, of which it can know that it is lost, and with the bare token."""
+"""Waits for a line of input, and then writes twice: fenced by the lock, which can detect its loss, and by the bare
+token.
+"""
 
 WAITERS = 6
 KILLS = 3
 
 
 def start(cluster: Cluster, program: str) -> subprocess.Popen[str]:
-    """A Python program of its own, which ends with this one at the latest."""
+    """Start a Python program that is killed when this process exits."""
     port = cluster.endpoints[0].rpartition(":")[2]
     command = [*DIES_WITH_US, sys.executable, "-c", program.format(port=port)]
     return subprocess.Popen(
@@ -59,9 +61,9 @@ def start(cluster: Cluster, program: str) -> subprocess.Popen[str]:
     )
 
 
-def output(process: subprocess.Popen[str], said: str = "") -> str:
-    told, _ = process.communicate(said, timeout=30)
-    return told
+def output(process: subprocess.Popen[str], stdin: str = "") -> str:
+    printed, _ = process.communicate(stdin, timeout=30)
+    return printed
 
 
 async def until_waiting(lock: Lock, count: int) -> None:
@@ -85,7 +87,7 @@ def test_the_program_gets_a_free_lock_and_waits_for_one_that_is_held(cluster: Cl
     assert asyncio.run(held_elsewhere()) == "in\n"
 
 
-def test_a_holder_that_was_stopped_past_its_time_is_refused(cluster: Cluster) -> None:
+def test_a_holder_that_was_suspended_past_its_timeout_is_fenced(cluster: Cluster) -> None:
     async def scenario() -> None:
         async with cluster.client() as client:
             stopped = start(cluster, HOLDER)
@@ -95,9 +97,9 @@ def test_a_holder_that_was_stopped_past_its_time_is_refused(cluster: Cluster) ->
             async with client.lock("door") as lock:
                 await client.put("room", "theirs", fence=lock)
                 stopped.send_signal(signal.SIGCONT)
-                told = await asyncio.to_thread(output, stopped, "\n")
+                printed = await asyncio.to_thread(output, stopped, "\n")
                 logged = "lock 'door' was lost and is no longer renewed"
-                assert told.replace(logged, "").split() == ["LockNotOwnedError", Fenced.__name__]
+                assert printed.replace(logged, "").split() == ["LockNotOwnedError", Fenced.__name__]
                 found = await client.get("room")
                 assert found is not None and found.value == b"theirs"
 

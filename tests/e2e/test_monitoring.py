@@ -1,4 +1,4 @@
-"""Dashboard, rules and runbook ask for what a cluster in use shows, with certificates and several shards."""
+"""Every query of the dashboard, the rules and the runbook finds data in a busy cluster with TLS and two shards."""
 
 from __future__ import annotations
 
@@ -16,23 +16,23 @@ from tests.certificates import made
 from tests.e2e.harness import configured, until
 from tests.e2e.monitored import queries
 from tests.e2e.prometheus import Prometheus, prometheus
-from tests.e2e.splits import until_whole
+from tests.e2e.splits import until_shards_ready
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 CALLERS = 4
 KEYS = 20
 SPLIT_AT = "m"
-NOT_YET = 10**9
-"""A revision that no shard comes to."""
+FUTURE_REVISION = 10**9
+"""A revision that no shard reaches."""
 SETTINGS = "\n[store]\nflush_interval_ms = 1000\n[check]\ninterval_ms = 2000\n"
 SECONDS_MAX = 90.0
 NO_DATA = {"panel 'Alert history'": "none fires while all is well"}
-"""What rightly has none here, and why."""
+"""The queries that are expected to have no data in this test, each with the reason."""
 
 
 async def call(client: Client) -> None:
-    """Everything that the dashboard has panels for, over and over."""
+    """Repeatedly perform every operation for which the dashboard has a panel."""
     while True:
         await asyncio.gather(*(client.put(f"{shard}/{key}", "") for shard in "az" for key in range(KEYS)))
         await asyncio.gather(*(client.get(f"{shard}/{key}") for shard in "az" for key in range(KEYS)))
@@ -40,29 +40,29 @@ async def call(client: Client) -> None:
         async with client.lock("door"), client.lease() as lease:
             await client.put("a/leased", "", lease=lease)
         with pytest.raises(FutureRevision):
-            await client.get("a/0", revision=NOT_YET)
+            await client.get("a/0", revision=FUTURE_REVISION)
 
 
-def lacking(server: Prometheus) -> list[str]:
-    """The queries without data, with what they are for."""
-    asked = [(purpose, query) for purpose, query in queries() if purpose not in NO_DATA]
-    assert asked
-    return [f"{purpose}: {query}" for purpose, query in asked if not server.values(query)]
+def queries_without_data(server: Prometheus) -> list[str]:
+    """Return the queries that have no data, each with its purpose."""
+    expected = [(purpose, query) for purpose, query in queries() if purpose not in NO_DATA]
+    assert expected
+    return [f"{purpose}: {query}" for purpose, query in expected if not server.values(query)]
 
 
 def test_every_query_finds_data(tmp_path: Path) -> None:
     certs = made(tmp_path / "certs", "n1", "n2", "n3")
     without: list[str] = []
 
-    async def answered() -> bool:
-        without[:] = await asyncio.to_thread(lacking, server)
+    async def all_have_data() -> bool:
+        without[:] = await asyncio.to_thread(queries_without_data, server)
         return not without
 
-    async def use_and_ask() -> None:
+    async def load_and_query() -> None:
         async with cluster.client() as client:
             await cluster.until_ready(client)
             await client.split(SPLIT_AT, timeout=20.0)
-            await until_whole(cluster, client, shards=2)
+            await until_shards_ready(cluster, client, shards=2)
             await client.access.add_user("shop")
             await client.access.create_token("shop", ttl=3600)
             await create_backup(client, tmp_path / "backup.db")
@@ -70,7 +70,7 @@ def test_every_query_finds_data(tmp_path: Path) -> None:
             async with asyncio.TaskGroup() as group:
                 callers = [group.create_task(call(client)) for _ in range(CALLERS)]
                 try:
-                    await until(answered, "all queries have data", SECONDS_MAX)
+                    await until(all_have_data, "all queries have data", SECONDS_MAX)
                 except AssertionError as error:
                     error.add_note("\n".join(without))
                     raise
@@ -81,4 +81,4 @@ def test_every_query_finds_data(tmp_path: Path) -> None:
         cluster.start()
         targets = [f"{HOST}:{member.node.http_port}" for member in cluster]
         with prometheus(tmp_path / "prometheus", targets, cluster.ca) as server:
-            asyncio.run(use_and_ask())
+            asyncio.run(load_and_query())

@@ -114,7 +114,7 @@ def test_the_node_recovers_or_names_the_problem(
         await until(scene.has_all, "n3 has recovered all keys")
         await scene.write_and_kill()
 
-    if pattern == "sightings.json":  # only a clean stop is sure to write this file
+    if pattern == "sightings.json":  # Only a clean stop is guaranteed to write this file.
         scene.node.start()
         asyncio.run(until(scene.has_all, "n3 has all keys"))
         scene.node.signal(signal.SIGTERM)

@@ -19,8 +19,10 @@ BURSTS = 5
 
 
 @pytest.mark.parametrize(("offer", "commands", "limit"), [(SMALL, 64, 1000), (LARGE, 4, 2)], ids=["small", "large"])
-def test_a_flood_is_refused_and_leaves_nothing_behind(offer: Offer, commands: int, limit: int, tmp_path: Path) -> None:
-    """Each burst exceeds the limit of calls in flight by itself, so the overload does not depend on any rate."""
+def test_a_burst_is_rejected_and_leaves_no_calls_in_flight(
+    offer: Offer, commands: int, limit: int, tmp_path: Path
+) -> None:
+    """A single burst exceeds the limit of calls in flight, so the overload does not depend on any rate."""
 
     async def overload(cluster: Cluster) -> None:
         async with cluster.client() as client:

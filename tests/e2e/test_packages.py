@@ -1,4 +1,4 @@
-"""What users install, as they install it: into empty environments, and used from there."""
+"""Installs the packages into empty environments, as users do, and runs them from there."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def node(directory: Path, built: Built) -> Environment:
 
 @pytest.fixture(scope="module")
 def served(directory: Path, node: Environment) -> Iterator[str]:
-    """Where the nodes of a cluster serve that is run from what is installed: HOST:PORT,..."""
+    """Run a cluster from the installed package, and yield its endpoints as HOST:PORT,..."""
     home = directory / "cluster"
     home.mkdir()
     dev = [*DIES_WITH_US, *node.command("ostraka"), "dev", "--nodes=3", "--base-port=0"]
@@ -88,7 +88,7 @@ def test_the_wheel_holds_the_two_packages_their_licence_and_nothing_else(built: 
     assert set(zipfile.ZipFile(built.wheel).namelist()) == code | about
 
 
-def test_the_sdist_holds_what_the_wheel_is_built_of(built: Built) -> None:
+def test_the_sdist_contains_the_sources_of_the_wheel(built: Built) -> None:
     sources = tracked("client", "server", "proto", "README.md", "CHANGELOG.md", "LICENSE", "pyproject.toml")
     with tarfile.open(built.sdist) as sdist:
         names = {name.partition("/")[2] for name in sdist.getnames()}
@@ -100,7 +100,9 @@ def test_the_sdist_builds_the_same_wheel(built: Built, tmp_path: Path) -> None:
     assert (again.name, again.read_bytes()) == (built.wheel.name, built.wheel.read_bytes())
 
 
-def test_an_environment_holds_only_what_was_asked_for(sdk: Environment, cli: Environment, node: Environment) -> None:
+def test_an_environment_contains_only_the_requested_dependencies(
+    sdk: Environment, cli: Environment, node: Environment
+) -> None:
     assert sdk.distributions() == SDK
     assert cli.distributions() == CLI
     assert node.distributions() == NODE
@@ -116,22 +118,22 @@ def test_an_environment_holds_only_what_was_asked_for(sdk: Environment, cli: Env
         (["serve", "--config", "node.toml"], "server,cli"),
     ],
 )
-def test_with_the_sdk_alone_the_command_says_what_to_install(
+def test_with_only_the_sdk_the_command_names_the_missing_extra(
     sdk: Environment, arguments: list[str], extras: str
 ) -> None:
-    _says_what_to_install(sdk, arguments, extras)
+    _assert_install_hint(sdk, arguments, extras)
 
 
 @pytest.mark.parametrize("command", ["dev", "serve"])
-def test_without_the_server_a_node_says_what_to_install(cli: Environment, command: str) -> None:
-    _says_what_to_install(cli, [command], "server,cli")
+def test_without_the_server_a_node_command_names_the_missing_extra(cli: Environment, command: str) -> None:
+    _assert_install_hint(cli, [command], "server,cli")
     assert "Examples:" in output(*cli.command("ostraka"), command, "--help")
 
 
-def _says_what_to_install(environment: Environment, arguments: list[str], extras: str) -> None:
-    answer = run(*environment.command("ostraka"), *arguments)
-    assert (answer.returncode, answer.stdout) == (6, "")
-    (line,) = answer.stderr.splitlines()
+def _assert_install_hint(environment: Environment, arguments: list[str], extras: str) -> None:
+    result = run(*environment.command("ostraka"), *arguments)
+    assert (result.returncode, result.stdout) == (6, "")
+    (line,) = result.stderr.splitlines()
     assert line.endswith(f": pip install 'ostraka[{extras}]'")
 
 
@@ -146,8 +148,8 @@ def test_the_version_is_the_same_everywhere(built: Built, sdk: Environment, cli:
 @pytest.mark.parametrize("example", ["quickstart.py", "asyncio_quickstart.py"])
 def test_the_sdk_alone_talks_to_the_installed_nodes(sdk: Environment, served: str, example: str) -> None:
     program = ("-W", "error", str(ROOT / "examples" / example))
-    said = output("env", f"OSTRAKA_ENDPOINTS={served}", *sdk.command("python"), *program)
-    assert "greeting is hello" in said
+    printed = output("env", f"OSTRAKA_ENDPOINTS={served}", *sdk.command("python"), *program)
+    assert "greeting is hello" in printed
 
 
 def test_the_command_line_talks_to_the_installed_nodes(cli: Environment, served: str) -> None:
@@ -164,7 +166,7 @@ def test_the_shell_completes_the_installed_command(cli: Environment) -> None:
     assert "_ostraka_completion" in output("bash", "-euc", f"{script}\ncomplete -p ostraka")
 
 
-def test_programs_are_type_checked_against_what_is_installed(sdk: Environment, tmp_path: Path) -> None:
+def test_programs_are_type_checked_against_the_installed_package(sdk: Environment, tmp_path: Path) -> None:
     (tmp_path / "wrong.py").write_text(WRONG_PROGRAM)
     examples = [str(path) for path in (ROOT / "examples").glob("*.py")]
     found = run(*sdk.mypy(), *examples, str(tmp_path / "wrong.py"))

@@ -1,4 +1,4 @@
-"""What a power loss leaves, against traces made by hand."""
+"""Tests the model of power losses on hand-made traces."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ ROOT = Path("/d")
 
 
 def _calls(*calls: tuple[str, str, str, bytes]) -> list[Syscall]:
-    """Name, paths or target, options and data of each."""
+    """Build a trace from the name, the paths or target, the options and the data of each call."""
     return [
         Syscall(name, paths.split()[0], data, order, order, 0.0, 0.0, 0, tuple(paths.split()), options)
         for order, (name, paths, options, data) in enumerate(calls)
@@ -28,8 +28,8 @@ RENAME = ("rename", "/d/new /d/file", "", b"")
 SYNC_NAMES = ("fsync", "/d", "", b"")
 
 
-def _left(tmp_path: Path, *calls: tuple[str, str, str, bytes]) -> set[tuple[tuple[str, bytes], ...]]:
-    """All that power losses after these calls may leave."""
+def _survivors(tmp_path: Path, *calls: tuple[str, str, str, bytes]) -> set[tuple[tuple[str, bytes], ...]]:
+    """Return every directory state that a power loss after these calls can leave."""
     disk = Disk(ROOT)
     for change in disk.changes(_calls(*calls)):
         disk.apply(change.call)
@@ -41,25 +41,25 @@ def _left(tmp_path: Path, *calls: tuple[str, str, str, bytes]) -> set[tuple[tupl
     return found
 
 
-def test_what_is_written_whole_synced_and_renamed_is_there_or_not(tmp_path: Path) -> None:
+def test_a_file_that_is_synced_before_its_rename_is_complete_or_absent(tmp_path: Path) -> None:
     begun = {(), (("new", b"all"),)}
-    assert _left(tmp_path / "a", CREATE, WRITE, SYNC) == begun
-    assert _left(tmp_path / "b", CREATE, WRITE, SYNC, RENAME) == {*begun, (("file", b"all"),)}
-    assert _left(tmp_path / "c", CREATE, WRITE, SYNC, RENAME, SYNC_NAMES) == {(("file", b"all"),)}
+    assert _survivors(tmp_path / "a", CREATE, WRITE, SYNC) == begun
+    assert _survivors(tmp_path / "b", CREATE, WRITE, SYNC, RENAME) == {*begun, (("file", b"all"),)}
+    assert _survivors(tmp_path / "c", CREATE, WRITE, SYNC, RENAME, SYNC_NAMES) == {(("file", b"all"),)}
 
 
-def test_what_is_renamed_before_it_is_synced_may_be_a_name_without_content(tmp_path: Path) -> None:
-    assert _left(tmp_path, CREATE, WRITE, RENAME, SYNC_NAMES) == {(("file", b""),), (("file", b"all"),)}
+def test_a_file_that_is_renamed_before_its_sync_may_be_empty(tmp_path: Path) -> None:
+    assert _survivors(tmp_path, CREATE, WRITE, RENAME, SYNC_NAMES) == {(("file", b""),), (("file", b"all"),)}
 
 
-def test_a_sync_that_failed_or_is_of_something_else_keeps_nothing(tmp_path: Path) -> None:
+def test_a_failed_sync_or_a_sync_of_another_file_is_ignored(tmp_path: Path) -> None:
     disk, calls = Disk(ROOT), _calls(CREATE, WRITE, SYNC, ("fdatasync", "/elsewhere/new", "", b""))
     assert [change.call.name for change in disk.changes(calls)] == ["openat", "pwrite64", "fdatasync"]
     failed = Syscall("fdatasync", "/d/new", b"", 9, 9, 0.0, 0.0, -1)
     assert disk.changes([failed]) == []
 
 
-def test_directories_files_and_sizes_are_followed(tmp_path: Path) -> None:
+def test_directories_files_and_sizes_are_tracked(tmp_path: Path) -> None:
     calls = (
         ("mkdir", "/d/log", "0700", b""),
         SYNC_NAMES,
@@ -77,12 +77,12 @@ def test_directories_files_and_sizes_are_followed(tmp_path: Path) -> None:
     assert (tmp_path / "left" / "log" / "1").read_bytes() == b"\0\0\0\0a"
 
 
-def test_what_is_not_understood_is_an_error() -> None:
+def test_an_unknown_call_is_an_error() -> None:
     with pytest.raises(ValueError, match="link of /d/new"):
         Disk(ROOT).apply(*_calls(("link", "/d/new /d/file", "", b"")))
 
 
-def test_the_power_fails_at_each_kind_of_moment() -> None:
+def test_every_kind_of_crash_point_is_chosen() -> None:
     calls = _calls(CREATE, WRITE, SYNC, RENAME, SYNC_NAMES, CREATE, WRITE, SYNC, RENAME)
     kinds = [kind for kind, _, _ in power_losses(ROOT, calls, 1, Random(0))]
     assert sorted(kinds) == ["fdatasync new", "fsync d", "openat new", "rename new"]

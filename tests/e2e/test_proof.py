@@ -1,4 +1,4 @@
-"""The load and its proof against stores in memory, honest and not: what a cluster did wrong would be seen."""
+"""Runs the load and its check against correct and faulty in-memory stores, to show that faults are detected."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from ostraka.values import DeleteResult, KeyValue, PutResult
 from tests.e2e.load import Load
 from tests.e2e.proof import prove
 
-TURNS = 100
+ITERATIONS = 100
 
 
 class Store:
-    """What a load uses of a client. Every put that `loses` picks is acknowledged and forgotten."""
+    """The part of a client that a load uses. With `loses_every`, every Nth put is acknowledged but not stored."""
 
     def __init__(self, *, loses_every: int = 0) -> None:
         self._loses_every = loses_every
@@ -45,15 +45,15 @@ class Store:
 async def _loaded(store: Store) -> Load:
     load = Load(cast(Client, store), "test/", callers=20)
     async with load:
-        for _ in range(TURNS):
+        for _ in range(ITERATIONS):
             await load.run(0)
     return load
 
 
-def test_an_honest_store_passes(tmp_path: Path) -> None:
+def test_a_correct_store_passes(tmp_path: Path) -> None:
     async def run() -> None:
         load = await _loaded(Store())
-        assert load.acknowledged_writes() > TURNS
+        assert load.acknowledged_writes() > ITERATIONS
         assert load.unknown() == 0
         await prove(load, tmp_path / "history.jsonl")
 
@@ -61,7 +61,7 @@ def test_an_honest_store_passes(tmp_path: Path) -> None:
     assert not (tmp_path / "history.jsonl").exists()
 
 
-def test_a_store_that_forgets_is_found_out_and_the_history_kept(tmp_path: Path) -> None:
+def test_a_store_that_loses_writes_is_detected_and_the_history_is_saved(tmp_path: Path) -> None:
     async def run() -> None:
         await prove(await _loaded(Store(loses_every=50)), tmp_path / "history.jsonl")
 

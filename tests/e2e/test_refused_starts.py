@@ -1,4 +1,4 @@
-"""A node that must not run as it is: it says what is wrong and what to do, and the others go on."""
+"""A misconfigured node exits with the problem and its remedy, and the other nodes keep serving."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ USAGE, REFUSED = 2, 4
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Ready, but for n3: it was part of it, and is stopped."""
+    """A ready cluster whose node n3 has been stopped."""
 
     async def without_n3(cluster: Cluster) -> None:
         async with cluster.client() as client:
@@ -47,7 +47,7 @@ def n3(cluster: Cluster) -> Member:
 
 
 def _with(member: Member, to: Path, **settings: str) -> Path:
-    """A copy of the member's configuration, with these lines changed or added."""
+    """Write a copy of a member's configuration in which these settings are changed or added."""
     text = member.node.config_file.read_text()
     for key, value in settings.items():
         text = re.sub(rf"^{key} = .*\n", "", text, flags=re.MULTILINE)
@@ -61,15 +61,15 @@ def _stop(member: Member) -> None:
     assert member.wait() == 0
 
 
-def _refusal(cluster: Cluster, config: Path, keep: Path, code: int) -> str:
-    """What a node of this configuration says when it refuses to run, while callers use the others."""
+def _startup_error(cluster: Cluster, config: Path, keep: Path, code: int) -> str:
+    """Start a node that must refuse to run, and return its error message. Callers use the other nodes meanwhile."""
 
     async def start() -> str:
         async with undisturbed(cluster, keep):
-            answer = await asyncio.to_thread(run, sys.executable, "-m", "ostraka_server", "--config", str(config))
-        assert answer.returncode == code, answer.stderr
-        assert "Traceback" not in answer.stderr
-        *_, last_line = answer.stderr.splitlines()
+            result = await asyncio.to_thread(run, sys.executable, "-m", "ostraka_server", "--config", str(config))
+        assert result.returncode == code, result.stderr
+        assert "Traceback" not in result.stderr
+        *_, last_line = result.stderr.splitlines()
         assert last_line.startswith("ostraka: ")
         return last_line
 
@@ -78,73 +78,73 @@ def _refusal(cluster: Cluster, config: Path, keep: Path, code: int) -> str:
 
 def test_an_unknown_key(cluster: Cluster, n3: Member, tmp_path: Path) -> None:
     config = _with(n3, tmp_path / "node.toml", lisen_http="127.0.0.1:0")
-    said = _refusal(cluster, config, tmp_path, USAGE)
-    assert f"{config}: unknown key lisen_http; did you mean listen_http?" in said
+    error = _startup_error(cluster, config, tmp_path, USAGE)
+    assert f"{config}: unknown key lisen_http; did you mean listen_http?" in error
 
 
 @pytest.mark.parametrize("kind", ["client", "replica", "http"])
 def test_a_port_in_use(cluster: Cluster, n3: Member, tmp_path: Path, kind: str) -> None:
     port = getattr(n3.node, f"{kind}_port")
     with closing(socket.create_server((HOST, port))):
-        said = _refusal(cluster, n3.node.config_file, tmp_path, REFUSED)
+        error = _startup_error(cluster, n3.node.config_file, tmp_path, REFUSED)
     assert re.search(rf"cannot listen.* on {HOST}:{port}.*in use.*stop what uses it, or set listen_{kind}",
-                     said, re.IGNORECASE)  # fmt: skip
+                     error, re.IGNORECASE)  # fmt: skip
 
 
 def test_the_directory_of_another_node(cluster: Cluster, n3: Member, tmp_path: Path) -> None:
     copy = shutil.copytree(cluster["n2"].node.directory / "data", tmp_path / "copy")
-    said = _refusal(cluster, _with(n3, tmp_path / "node.toml", data_dir=str(copy)), tmp_path, REFUSED)
-    assert f"{copy} belongs to node 'n2' of cluster 'e2e', not to node 'n3' of cluster 'e2e': correct the" in said
+    error = _startup_error(cluster, _with(n3, tmp_path / "node.toml", data_dir=str(copy)), tmp_path, REFUSED)
+    assert f"{copy} belongs to node 'n2' of cluster 'e2e', not to node 'n3' of cluster 'e2e': correct the" in error
 
 
 def test_the_directory_of_another_cluster(cluster: Cluster, n3: Member, tmp_path: Path) -> None:
-    said = _refusal(cluster, _with(n3, tmp_path / "node.toml", cluster="other"), tmp_path, REFUSED)
-    assert "belongs to node 'n3' of cluster 'e2e', not to node 'n3' of cluster 'other': correct the" in said
+    error = _startup_error(cluster, _with(n3, tmp_path / "node.toml", cluster="other"), tmp_path, REFUSED)
+    assert "belongs to node 'n3' of cluster 'e2e', not to node 'n3' of cluster 'other': correct the" in error
 
 
 def test_a_directory_in_use(cluster: Cluster, n3: Member, tmp_path: Path) -> None:
     used = cluster["n2"].node.directory / "data"
-    said = _refusal(cluster, _with(n3, tmp_path / "node.toml", data_dir=str(used)), tmp_path, REFUSED)
-    assert f"{used} is in use by another process: stop that node, or give this node a different data_dir" in said
+    error = _startup_error(cluster, _with(n3, tmp_path / "node.toml", data_dir=str(used)), tmp_path, REFUSED)
+    assert f"{used} is in use by another process: stop that node, or give this node a different data_dir" in error
 
 
-def test_a_directory_that_holds_something_else(cluster: Cluster, n3: Member, tmp_path: Path) -> None:
+def test_a_directory_with_unrelated_files(cluster: Cluster, n3: Member, tmp_path: Path) -> None:
     other = tmp_path / "photos"
     other.mkdir()
     (other / "cat.jpg").touch()
-    said = _refusal(cluster, _with(n3, tmp_path / "node.toml", data_dir=str(other)), tmp_path, REFUSED)
-    assert f"{other} contains cat.jpg but no identity.json" in said
-    assert "Set data_dir to an empty directory" in said
+    error = _startup_error(cluster, _with(n3, tmp_path / "node.toml", data_dir=str(other)), tmp_path, REFUSED)
+    assert f"{other} contains cat.jpg but no identity.json" in error
+    assert "Set data_dir to an empty directory" in error
 
 
-def test_a_log_that_is_gone(cluster: Cluster, n3: Member, tmp_path: Path) -> None:
+def test_a_missing_log(cluster: Cluster, n3: Member, tmp_path: Path) -> None:
     copy = shutil.copytree(n3.node.directory / "data", tmp_path / "copy")
     shutil.rmtree(copy / "log")
-    said = _refusal(cluster, _with(n3, tmp_path / "node.toml", data_dir=str(copy)), tmp_path, REFUSED)
-    assert "the acceptor log is missing" in said
+    error = _startup_error(cluster, _with(n3, tmp_path / "node.toml", data_dir=str(copy)), tmp_path, REFUSED)
+    assert "the acceptor log is missing" in error
 
 
 def test_an_old_copy_of_its_directory(cluster: Cluster, n3: Member, tmp_path: Path) -> None:
-    """It was stopped, copied, and went on after that: the copy has forgotten what it promised since."""
+    """The node ran again after the copy was made, so the copy lacks its later promises."""
 
-    async def go_on() -> None:
+    async def advance_past_the_copy() -> None:
         async with cluster.client() as client:
             n3.start()
             await cluster.until_ready(client)
-            _stop(cluster["n2"])  # so that nothing is acknowledged without n3, and n1 sees it get on
+            _stop(cluster["n2"])  # Every write now needs n3, so n1 sees n3 advance.
             await client.put("after the copy", "value")
             cluster["n2"].start()
             await cluster.until_ready(client)
             _stop(n3)
 
     copy = shutil.copytree(n3.node.directory / "data", tmp_path / "copy")
-    asyncio.run(go_on())
-    said = _refusal(cluster, _with(n3, tmp_path / "node.toml", data_dir=str(copy)), tmp_path, REFUSED)
-    assert f"{copy} is an old copy" in said
-    assert "Replace the entire directory with the newest one" in said
+    asyncio.run(advance_past_the_copy())
+    error = _startup_error(cluster, _with(n3, tmp_path / "node.toml", data_dir=str(copy)), tmp_path, REFUSED)
+    assert f"{copy} is an old copy" in error
+    assert "Replace the entire directory with the newest one" in error
 
 
-def test_after_all_that_the_node_starts_as_it_was(cluster: Cluster, n3: Member) -> None:
+def test_the_node_still_starts_with_its_original_configuration(cluster: Cluster, n3: Member) -> None:
     async def start() -> None:
         async with cluster.client() as client:
             n3.start()

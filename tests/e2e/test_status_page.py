@@ -1,4 +1,4 @@
-"""The status page in a real browser: it shows the cluster, sees a node die, and takes what users named for text."""
+"""The status page in a real browser: it shows the cluster, detects a dead node, and escapes user-provided names."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def address(cluster: Cluster, node: str = "n1") -> str:
 
 
 async def until_shown(page: Chrome, text: str) -> None:
-    """Return once the page has this text."""
+    """Wait until the page contains this text."""
 
     async def is_there() -> bool:
         return text in page.find_element(By.TAG_NAME, "body").text
@@ -42,8 +42,8 @@ async def until_shown(page: Chrome, text: str) -> None:
     await until(is_there, f"the page says {text!r}")
 
 
-def test_the_page_shows_the_cluster_and_sees_a_node_die(tmp_path: Path) -> None:
-    async def look() -> None:
+def test_the_page_shows_the_cluster_and_detects_a_dead_node(tmp_path: Path) -> None:
+    async def scenario() -> None:
         async with running(tmp_path / "cluster") as cluster, cluster.client() as client:
             await client.put(HARMFUL, "value")
             async with client.lock(HARMFUL, timeout=60, label=HARMFUL):
@@ -69,11 +69,11 @@ def test_the_page_shows_the_cluster_and_sees_a_node_die(tmp_path: Path) -> None:
                     await until_shown(page, "This node is not responding.")
                     await until_shown(page, "Outdated: the data below was reported by n1")
 
-    asyncio.run(look())
+    asyncio.run(scenario())
 
 
-def test_the_page_fits_a_phone_and_tells_a_screen_reader_what_is_what(tmp_path: Path) -> None:
-    async def look() -> None:
+def test_the_page_fits_a_phone_and_is_labelled_for_screen_readers(tmp_path: Path) -> None:
+    async def scenario() -> None:
         async with running(tmp_path / "cluster", size=1) as cluster:
             with browser(tmp_path / "narrow", width=PHONE[0], height=PHONE[1]) as page:
                 page.execute_cdp_cmd(
@@ -89,14 +89,14 @@ def test_the_page_fits_a_phone_and_tells_a_screen_reader_what_is_what(tmp_path: 
                 for column in page.find_elements(By.CSS_SELECTOR, ".scroll th"):
                     assert column.get_attribute("scope") == "col"
 
-    asyncio.run(look())
+    asyncio.run(scenario())
 
 
-def test_the_page_asks_for_a_token_and_keeps_it_to_itself(tmp_path: Path) -> None:
+def test_the_page_asks_for_a_token_and_does_not_store_it(tmp_path: Path) -> None:
     def enter(page: Chrome, token: str) -> None:
         page.find_element(By.ID, "token").send_keys(token, Keys.ENTER)
 
-    async def look() -> None:
+    async def scenario() -> None:
         async with running(tmp_path / "cluster", size=1) as cluster, cluster.client(timeout=30) as anonymous:
             await anonymous.access.grant("admins", "admin")
             await anonymous.access.grant("monitors", "monitor")
@@ -126,7 +126,7 @@ def test_the_page_asks_for_a_token_and_keeps_it_to_itself(tmp_path: Path) -> Non
                     await until_shown(page, "has been revoked")
                     assert not page.find_element(By.TAG_NAME, "main").is_displayed()
 
-    asyncio.run(look())
+    asyncio.run(scenario())
 
 
 SCRIPTED = """
@@ -249,14 +249,14 @@ def test_no_table_needs_horizontal_scrolling_on_a_phone(scripted: Chrome) -> Non
     assert scripted.execute_script(overflow) == [0] * 6
 
 
-def test_the_page_is_light_and_asks_nobody_else(tmp_path: Path) -> None:
+def test_the_page_is_small_and_loads_no_external_resources(tmp_path: Path) -> None:
     async def fetch() -> None:
         async with running(tmp_path / "cluster", size=1) as cluster:
             parts = {}
             for path in ("", "status.css", "status.js", "map.js", "status.json"):
-                with urllib.request.urlopen(address(cluster) + path, timeout=10) as answer:
-                    parts[path] = answer.read()
-                    assert "default-src 'self'" in answer.headers["Content-Security-Policy"]
+                with urllib.request.urlopen(address(cluster) + path, timeout=10) as response:
+                    parts[path] = response.read()
+                    assert "default-src 'self'" in response.headers["Content-Security-Policy"]
             assert sum(map(len, parts.values())) < BYTES_MAX
             assert not any(
                 b"//" in part.replace(b"http://www.w3.org/2000/svg", b"") for part in (parts[""], parts["status.css"])
@@ -278,7 +278,7 @@ def show_map(page: Chrome, groups: list[dict[str, object]], **changes: object) -
     respond(page, nodes=nodes, placement=PLACEMENT | {"groups": groups} | changes)
 
 
-def test_the_map_groups_nodes_by_zone_and_marks_the_part_of_each_in_a_shard(scripted: Chrome) -> None:
+def test_the_map_groups_nodes_by_zone_and_marks_their_roles_in_a_shard(scripted: Chrome) -> None:
     show_map(scripted, [GROUP | {"shard": 1, "state": "under-replicated", "down": ["n2"], "learners": ["n4", "n5"]}])
     rows = """return [...document.querySelectorAll('#map tr')]
         .map((row) => [row.firstChild.textContent, row.querySelector('i')?.className])"""
@@ -304,12 +304,12 @@ def test_a_map_of_the_largest_number_of_shards_fits_a_phone(scripted: Chrome) ->
     assert scripted.execute_script("const m = byId('map'); return m.scrollWidth - m.clientWidth") == 0
 
 
-def test_the_page_says_if_placement_is_paused(scripted: Chrome) -> None:
+def test_the_page_reports_paused_placement(scripted: Chrome) -> None:
     show_map(scripted, [], paused=True)
     assert "ostraka placement --resume" in scripted.find_element(By.ID, "summary").text
 
 
-def test_counts_that_omit_shards_say_so(scripted: Chrome) -> None:
+def test_counts_that_omit_shards_are_marked(scripted: Chrome) -> None:
     scripted.execute_script("refresh()")
     none = {"held": 0, "waiting": 0, "count": 0, "list": [], "unknown_shards": 2}
     respond(scripted, locks=none, transactions=none)

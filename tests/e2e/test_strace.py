@@ -15,7 +15,7 @@ SEGMENT = _hex("/d/log/1.segment")
 SOCKET = "TCP:[127.0.0.1:5->127.0.0.1:7]"
 
 
-def test_calls_are_told_by_entry_with_both_their_ends() -> None:
+def test_calls_are_ordered_by_entry_and_record_their_entry_and_return() -> None:
     lines = [
         f'8 1.0 pwrite64(3<{SEGMENT}>, "{_hex("record")}", 6, 4096) = 6',
         f"8 1.5 fdatasync(3<{SEGMENT}> <unfinished ...>",
@@ -31,7 +31,7 @@ def test_calls_are_told_by_entry_with_both_their_ends() -> None:
     ]
 
 
-def test_calls_on_names_tell_them() -> None:
+def test_calls_with_paths_record_them() -> None:
     lines = [
         f'8 1.0 openat(AT_FDCWD<{_hex("/")}>, "{_hex("/d/new")}", O_RDWR|O_CREAT, 0600) = 12<{_hex("/d/new")}>',
         f'8 2.0 rename("{_hex("/d/new")}", "{_hex("/d/file")}") = 0',
@@ -46,7 +46,7 @@ def test_calls_on_names_tell_them() -> None:
     ]
 
 
-def test_the_parts_of_a_message_are_put_together_as_far_as_they_were_taken() -> None:
+def test_the_buffers_of_a_message_are_joined_and_truncated_to_the_bytes_sent() -> None:
     parts = f'[{{iov_base="{_hex("abc")}", iov_len=3}}, {{iov_base="{_hex("def")}", iov_len=3}}]'
     line = f"7 1.0 sendmsg(9<{SOCKET}>, {{msg_name=NULL, msg_iov={parts}, msg_iovlen=2, msg_flags=0}}, 0) = 4"
     (call,) = parse([line])
@@ -59,7 +59,7 @@ def test_a_call_that_failed_wrote_nothing(end: str) -> None:
     assert (call.result, call.data) == (-1, b"")
 
 
-def test_what_the_end_of_the_process_cut_off_is_left_out() -> None:
+def test_calls_interrupted_by_the_exit_are_omitted() -> None:
     assert parse([f"7 1.0 fdatasync(3<{SEGMENT}>) = ?", f"8 1.1 fdatasync(3<{SEGMENT}> <unfinished ...>"]) == []
 
 
@@ -67,10 +67,10 @@ def test_what_the_end_of_the_process_cut_off_is_left_out() -> None:
     ("line", "problem"),
     [
         ("strace: Process 7 attached", "line 1 is not strace's"),
-        (f"7 1.0 fdatasync(3<{SEGMENT}>)", "line 1 tells no result"),
+        (f"7 1.0 fdatasync(3<{SEGMENT}>)", "line 1 has no result"),
         (f'7 1.0 write(9<{SOCKET}>, "{_hex("abc")}"..., 900) = 900', "cut a buffer"),
     ],
 )
-def test_what_is_not_understood_is_an_error(line: str, problem: str) -> None:
+def test_an_unknown_line_is_an_error(line: str, problem: str) -> None:
     with pytest.raises(ValueError, match=re.escape(problem)):
         parse([line])

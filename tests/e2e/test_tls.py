@@ -1,4 +1,4 @@
-"""A cluster whose ports all speak TLS: who is let in, what others are told, and certificates that change under load."""
+"""A cluster with TLS on all ports: accepted and rejected peers, their errors, and certificate rotation under load."""
 
 from __future__ import annotations
 
@@ -20,51 +20,51 @@ pytestmark = pytest.mark.e2e
 NODES = ("n1", "n2", "n3")
 ROTATIONS = 10
 AGE_MS = 200
-"""Of connections, so that each rotation meets new ones."""
+"""The maximum age of a connection. It is short, so that new connections are made after each rotation."""
 
 
 def settings(certs: Path, more: str = "") -> str:
-    """Clients need a certificate, too."""
+    """Return settings that also require client certificates."""
     return f'client_ca = "{certs}/client-ca.crt"\n{more}'
 
 
-async def refusal(cluster: Cluster, **files: Path) -> str:
-    """What a client hears that connects with these files."""
+async def error_with(cluster: Cluster, **files: Path) -> str:
+    """Return the error of a client that connects with these files."""
     async with cluster.client(**files) as client:
         return await connection_error(client)
 
 
 @pytest.mark.long
-def test_only_who_shows_a_good_certificate_is_let_in(tmp_path: Path) -> None:
+def test_only_a_client_with_a_valid_certificate_is_accepted(tmp_path: Path) -> None:
     certs = made(tmp_path / "certs", *NODES, clients=("shop",))
     foreign = made(tmp_path / "foreign", *NODES, clients=("shop",))
     late = made(tmp_path / "late", clients=("late",), days=EXPIRED)
     own = {"cert": certs / "shop.crt", "key": certs / "shop.key"}
 
-    async def knock() -> None:
+    async def scenario() -> None:
         async with cluster.client(**own) as client:
             await cluster.until_ready(client)
             await client.put("key", "value")
-            for member in cluster:  # followers forward to the leader, with certificates of theirs
+            for member in cluster:  # Followers forward to the leader with their own certificates.
                 flags = ("--ca", f"{certs}/ca.crt", "--cert", f"{own['cert']}", "--key", f"{own['key']}")
                 assert output(OSTRAKA, "--endpoints", member.endpoint, *flags, "get", "key") == "value\n"
-        assert "requires a client certificate" in await refusal(cluster)
+        assert "requires a client certificate" in await error_with(cluster)
         unknown, expired = "it may not trust the CA that signed it", "certificate has expired"
         for directory, name, why in ((foreign, "shop", unknown), (late, "late", expired)):
-            said = await refusal(cluster, cert=directory / f"{name}.crt", key=directory / f"{name}.key")
-            assert f"it rejected the certificate in {directory}/{name}.crt" in said
-            assert why in said
+            error = await error_with(cluster, cert=directory / f"{name}.crt", key=directory / f"{name}.key")
+            assert f"it rejected the certificate in {directory}/{name}.crt" in error
+            assert why in error
         cluster.ca = foreign / "ca.crt"
-        assert f"the node's certificate is not signed by a CA in {foreign}/ca.crt" in await refusal(cluster, **own)
+        assert f"the node's certificate is not signed by a CA in {foreign}/ca.crt" in await error_with(cluster, **own)
         cluster.ca = None
-        assert "it requires TLS" in await refusal(cluster)
+        assert "it requires TLS" in await error_with(cluster)
 
     with configured(tmp_path / "cluster", settings=settings(certs), certs=certs) as cluster:
         cluster.start()
-        asyncio.run(knock())
+        asyncio.run(scenario())
         files = ("-cacert", f"{certs}/ca.crt", "-cert", f"{own['cert']}", "-key", f"{own['key']}")
-        told = output(tool("grpcurl"), *files, cluster.endpoints[0], "ostraka.v1.Cluster/Members")
-        assert len(json.loads(told)["members"]) == 3
+        members = output(tool("grpcurl"), *files, cluster.endpoints[0], "ostraka.v1.Cluster/Members")
+        assert len(json.loads(members)["members"]) == 3
 
 
 @pytest.mark.long
@@ -76,7 +76,7 @@ def test_only_who_shows_a_good_certificate_is_let_in(tmp_path: Path) -> None:
         (None, 1, "the peer's certificate was rejected: unable to get local issuer certificate"),
     ],
 )
-def test_a_node_without_its_own_good_certificate_is_refused_by_name_of_the_cause(
+def test_a_node_with_an_invalid_certificate_is_rejected_with_the_reason(
     stranger: str | None, days: float, why: str, tmp_path: Path
 ) -> None:
     certs = made(tmp_path / "certs", "n1", "n2")
@@ -84,23 +84,23 @@ def test_a_node_without_its_own_good_certificate_is_refused_by_name_of_the_cause
     for suffix in ("crt", "key"):
         (certs / f"n3.{suffix}").write_bytes((bad / f"{stranger or 'n3'}.{suffix}").read_bytes())
 
-    async def told() -> bool:
+    async def is_logged() -> bool:
         return all(why in cluster[node].log_text() for node in ("n1", "n2"))
 
     with configured(tmp_path / "cluster", certs=certs) as cluster:
         cluster.start()
-        asyncio.run(until(told, f"n1 and n2 say: {why}"))
+        asyncio.run(until(is_logged, f"n1 and n2 log: {why}"))
         assert "serving" not in cluster["n3"].log_text()
 
 
 @pytest.mark.long
-def test_a_node_with_the_wrong_files_does_not_start_and_says_why(tmp_path: Path) -> None:
+def test_a_node_with_a_mismatched_key_reports_it_and_does_not_start(tmp_path: Path) -> None:
     certs = made(tmp_path / "certs", *NODES)
     with configured(tmp_path / "cluster", certs=certs) as cluster:
         (certs / "n1.key").write_bytes((certs / "n2.key").read_bytes())
-        answer = run(OSTRAKA, "serve", "--config", str(cluster["n1"].node.config_file))
-    assert answer.returncode == 4
-    assert "n1.key is not the key of the certificate in" in answer.stderr
+        result = run(OSTRAKA, "serve", "--config", str(cluster["n1"].node.config_file))
+    assert result.returncode == 4
+    assert "n1.key is not the key of the certificate in" in result.stderr
 
 
 def test_certificates_are_replaced_under_load_and_no_call_is_lost(tmp_path: Path) -> None:

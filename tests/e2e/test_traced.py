@@ -12,12 +12,12 @@ pytestmark = pytest.mark.long
 
 
 @pytest.mark.e2e
-def test_what_is_said_to_be_accepted_was_synced_before(tmp_path: Path) -> None:
+def test_every_accepted_record_was_synced_first(tmp_path: Path) -> None:
     figures = asyncio.run(traced_writes(tmp_path / "cluster", writes=1000))
     assert figures["acknowledged writes"] == 1000
 
 
 @pytest.mark.e2e
-def test_a_node_goes_on_from_what_a_power_loss_leaves_of_its_files(tmp_path: Path) -> None:
+def test_a_node_recovers_from_the_files_that_a_power_loss_leaves(tmp_path: Path) -> None:
     figures = asyncio.run(survives_power_losses(tmp_path, of_a_kind=1))
     assert int(str(figures["kinds of moments"])) >= 30

@@ -1,4 +1,4 @@
-"""Transactions over several shards, whose coordinators are killed between any two of their steps."""
+"""Cross-shard transactions whose coordinators are killed between any two steps."""
 
 import asyncio
 
@@ -11,6 +11,6 @@ pytestmark = pytest.mark.e2e
 
 
 @pytest.mark.parametrize(("deaths", "transfers"), [(2, 2), pytest.param(len(MOMENTS), 10, marks=pytest.mark.long)])
-def test_whoever_dies_between_two_steps_leaves_all_of_a_transaction_or_nothing(tmp_path, deaths, transfers):
+def test_a_transaction_is_atomic_if_its_coordinator_crashes_between_two_steps(tmp_path, deaths, transfers):
     figures = asyncio.run(die_between_steps(tmp_path, callers=10, deaths=deaths))
     assert figures["transfers"] > transfers

@@ -22,23 +22,26 @@ def test_the_latest_release_is_upgraded_node_by_node_under_load(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize("level", releases.RELEASED)
-def test_nodes_of_the_old_release_become_todays_and_back_under_load(tmp_path, level):
+def test_nodes_are_upgraded_and_downgraded_under_load(tmp_path, level):
     figures = asyncio.run(rolls(tmp_path / "upgrade", level, rounds=1, short_log=True, **LOAD))
     assert figures["calls"]
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("level", releases.RELEASED)
-def test_programs_of_the_old_release_say_the_same_with_its_sdk_and_with_todays(cluster, tmp_path, level):
+def test_the_examples_of_an_old_release_print_the_same_with_both_sdks(cluster, tmp_path, level):
     old = releases.install(releases.wheel(level), tmp_path / "old")
     zipfile.ZipFile(releases.folder(level) / "examples.zip").extractall(tmp_path)
     programs = sorted((tmp_path / "examples").glob("*.py"))
     assert programs
     for program in programs:
-        assert _said(cluster, program, TODAY) == _said(cluster, program, old), program.name
+        assert _output_shape(cluster, program, TODAY) == _output_shape(cluster, program, old), program.name
 
 
-def _said(cluster, program, begins):
-    """How its lines begin, without numbers: these depend on what was before, and errors may be worded otherwise."""
-    said = output(*begins, "env", f"OSTRAKA_ENDPOINTS={','.join(cluster.endpoints)}", sys.executable, str(program))
-    return [re.sub(r"\d+", "N", line).split()[:3] for line in said.splitlines()]
+def _output_shape(cluster, program, prefix):
+    """Run a program, and return the first words of each line with numbers masked.
+
+    Numbers depend on earlier runs, and the wording of errors may differ between releases.
+    """
+    printed = output(*prefix, "env", f"OSTRAKA_ENDPOINTS={','.join(cluster.endpoints)}", sys.executable, str(program))
+    return [re.sub(r"\d+", "N", line).split()[:3] for line in printed.splitlines()]

@@ -22,7 +22,7 @@ def test_many_watchers_of_one_key_receive_every_event_in_order(cluster):
 
 
 @pytest.mark.long
-def test_stopped_consumers_are_sent_nothing_delay_nobody_and_then_catch_up(cluster):
+def test_stopped_consumers_receive_nothing_delay_no_others_and_then_catch_up(cluster):
     assert asyncio.run(stopped_consumers(cluster, puts=128, seconds=0))["MiB missed by each"] == 2
 
 

@@ -1,4 +1,4 @@
-"""Nodes under strace while writes are acknowledged: `kill -9` alone would not tell a synced write from a cached one."""
+"""Runs nodes under strace while they acknowledge writes. `kill -9` cannot distinguish synced from cached writes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ CALLERS = 10
 
 
 async def traced_writes(directory: Path, writes: int) -> dict[str, object]:
-    """Figures of so many acknowledged writes. AssertionError for each that was acknowledged before it was durable."""
+    """Trace `writes` writes, and return figures.
+
+    Raises AssertionError if one was acknowledged before it was durable.
+    """
     tool("strace")
     async with running(directory, wrapper=lambda node: strace.command(trace_file(node))) as cluster:
         async with cluster.client() as client:
@@ -24,19 +27,19 @@ async def traced_writes(directory: Path, writes: int) -> dict[str, object]:
             markers = await _write(client, writes)
         assert set(cluster.terminate().values()) == {0}
         traces = {member.name: trace_of(cluster, member.name) for member in cluster}
-    told = 0
+    reported = 0
     early = too_early_replies(traces, leader.name, markers)
     for trace in traces.values():
         count, too_early = too_early_accepts(trace)
-        told += count
+        reported += count
         early += too_early
     assert not early, "\n".join([f"{len(early)} too early", *early[:10]])
-    assert told, "no accepted message in any trace"
-    return {"acknowledged writes": len(markers), "accepted messages": told}
+    assert reported, "no accepted message in any trace"
+    return {"acknowledged writes": len(markers), "accepted messages": reported}
 
 
 async def _write(client: Client, writes: int) -> dict[bytes, bytes]:
-    """Put every key twice. The second answer holds the value before, and so tells which write it acknowledges."""
+    """Put every key twice. The second response has the previous value, which identifies the write in the trace."""
     markers = {f"<new {number}>".encode(): f"<old {number}>".encode() for number in range(writes)}
 
     async def call(values: Sequence[bytes], first: int) -> None:
@@ -49,7 +52,7 @@ async def _write(client: Client, writes: int) -> dict[bytes, bytes]:
 
 
 def trace_of(cluster: Cluster, name: str) -> NodeTrace:
-    """What a node did that was started by `strace.command(trace_file(...))`."""
+    """Return the trace of a node that was started with `strace.command(trace_file(...))`."""
     node = cluster[name].node
     with trace_file(node).open() as file:
         syscalls = strace.parse(file)
@@ -58,5 +61,5 @@ def trace_of(cluster: Cluster, name: str) -> NodeTrace:
 
 
 def trace_file(node: Node) -> Path:
-    """Where its trace is written."""
+    """Return the path of a node's trace."""
     return node.directory / "trace"

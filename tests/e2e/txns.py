@@ -26,24 +26,24 @@ from tests.e2e.harness import Cluster, running, until
 SHARDS = "f", "p"
 ACCOUNTS = [f"{letter} account {number}" for letter in "akz" for number in range(3)]
 ENDED_WITHIN_S = 5.0
-"""Once all nodes are up, nothing may be staged for longer."""
+"""The longest time for which a transaction may stay staged once all nodes are up."""
 
 
 class Bank:
-    """Callers who move money, and what became of each transfer."""
+    """Transfers money between accounts, and records the outcome of each transfer."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
         self._numbers = count()
         self.done: set[str] = set()
         self.failed: set[str] = set()
-        self.told = Counter[str]()
+        self.counts = Counter[str]()
 
-    async def call(self, chance: random.Random) -> None:
-        """One transfer, with a receipt in a third place; or a look at all accounts."""
-        if chance.random() < 0.1:
-            return await self._look()
-        receipt, (source, target) = f"m receipt {next(self._numbers):06}", chance.sample(ACCOUNTS, 2)
+    async def call(self, rng: random.Random) -> None:
+        """Make one transfer with a receipt under a third key, or check the total of all accounts."""
+        if rng.random() < 0.1:
+            return await self._check_total()
+        receipt, (source, target) = f"m receipt {next(self._numbers):06}", rng.sample(ACCOUNTS, 2)
 
         async def transfer(tx: Transaction) -> None:
             for account, change in ((source, -1), (target, 1)):
@@ -54,38 +54,39 @@ class Bank:
         try:
             await self._client.transact(transfer, timeout=5.0)
         except OutcomeUnknown:
-            self.told["unknown"] += 1
+            self.counts["unknown"] += 1
         except OstrakaError:
             self.failed.add(receipt)
         else:
             self.done.add(receipt)
 
-    async def _look(self) -> None:
+    async def _check_total(self) -> None:
         try:
             found = (await self._client.txn(then=[Range("a", "zz")], timeout=5.0)).results[0].kvs
         except (Aborted, OstrakaError):
             return
-        self.told["looks"] += 1
-        assert sum(int(kv.value) for kv in found if b"account" in kv.key) == 0, f"money was made or lost: {found}"
+        self.counts["looks"] += 1
+        assert sum(int(kv.value) for kv in found if b"account" in kv.key) == 0, f"the total has changed: {found}"
 
     async def prove(self) -> None:
-        """What is there in the end is what callers were told."""
-        await self._look()
+        """Check that the final state matches the outcomes that the callers received."""
+        await self._check_total()
         receipts = {kv.key.decode() async for kv in self._client.range(prefix="m receipt ")}
-        assert not self.done - receipts, f"acknowledged, and not there: {self.done - receipts}"
-        assert not self.failed & receipts, f"told to have failed, and there: {self.failed & receipts}"
+        assert not self.done - receipts, f"acknowledged, but missing: {self.done - receipts}"
+        assert not self.failed & receipts, f"reported as failed, but applied: {self.failed & receipts}"
 
 
 async def die_between_steps(directory: Path, *, callers: int, deaths: int, seed: int = 0) -> dict[str, object]:
-    """Figures of a cluster whose nodes have died so many times, at each of the moments in turn.
+    """Crash nodes `deaths` times, at each crash point in turn, and return figures.
 
-    AssertionError where a transaction was done in part, or something is left of one."""
-    chance, moments = random.Random(seed), count()
+    Raises AssertionError if a transaction was partially applied or remains unresolved.
+    """
+    rng, moments = random.Random(seed), count()
     names = [MOMENTS[number % len(MOMENTS)] for number in range(deaths + 3)]
 
     def wrapper(_: object) -> tuple[str, ...]:
         moment = names[next(moments) % len(names)]
-        return sys.executable, "-m", "tests.e2e.dying", moment, str(chance.randint(5, 40))
+        return sys.executable, "-m", "tests.e2e.dying", moment, str(rng.randint(5, 40))
 
     died = 0
     async with running(directory / "cluster", wrapper=wrapper) as cluster, cluster.client() as client:
@@ -95,7 +96,7 @@ async def die_between_steps(directory: Path, *, callers: int, deaths: int, seed:
 
         async def caller() -> None:
             while not is_over.is_set():
-                await bank.call(chance)
+                await bank.call(rng)
 
         calling = [asyncio.create_task(caller()) for _ in range(callers)]
         while died < deaths:
@@ -104,17 +105,17 @@ async def die_between_steps(directory: Path, *, callers: int, deaths: int, seed:
                     died += 1
                     member.wait()
                     member.start()
-            assert not any(task.done() for task in calling), "a caller has found something wrong"
+            assert not any(task.done() for task in calling), "a caller has failed"
             await asyncio.sleep(0.05)
         is_over.set()
         await asyncio.gather(*calling)
         ended_s = await _until_ended(cluster)
         await bank.prove()
-    return {"deaths": died, "transfers": len(bank.done), "failed": len(bank.failed), **bank.told, "ended s": ended_s}
+    return {"deaths": died, "transfers": len(bank.done), "failed": len(bank.failed), **bank.counts, "ended s": ended_s}
 
 
 async def _until_ended(cluster: Cluster) -> float:
-    """How long it took until nothing was left of any transaction."""
+    """Wait until all transactions are resolved, and return the number of seconds that this took."""
     began = perf_counter()
 
     async def ended() -> bool:
@@ -125,5 +126,5 @@ async def _until_ended(cluster: Cluster) -> float:
         listed = await asyncio.to_thread(output, OSTRAKA, "--endpoints", ",".join(cluster.endpoints), "txns", "--json")
         return json.loads(listed)["transactions"] == []
 
-    await until(ended, "nothing is left of any transaction", 30.0)
+    await until(ended, "all transactions are resolved", 30.0)
     return round(perf_counter() - began, 1)

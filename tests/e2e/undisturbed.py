@@ -1,4 +1,4 @@
-"""Callers in the background of a test that must not hurt them."""
+"""A background load that a test must not affect."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ WRITES = 8
 
 @asynccontextmanager
 async def undisturbed(cluster: Cluster, keep: Path) -> AsyncIterator[None]:
-    """AssertionError where a node that runs at the beginning ends, a call fails, or something is lost meanwhile."""
+    """Run callers during the block. Raises AssertionError if a running node exits, a call fails or a write is lost."""
     pids = {member.name: member.pid for member in cluster if member.runs}
     async with cluster.client() as client:
         load = Load(client, f"undisturbed {uuid4()}/", callers=CALLERS, pause_s=BACKGROUND_PAUSE_S)

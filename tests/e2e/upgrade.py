@@ -25,54 +25,56 @@ from tests.e2e.real_data import write_cities
 from tests.upgrade import releases
 
 TODAY = ()
-"""Begins a command that is to run today's code."""
+"""The command prefix that runs today's code."""
 REFUSED = 4
 SHORT_LOG = "\n[log]\nretain_entries = 20\n[store]\nflush_interval_ms = 500\n"
 FEATURES = {"append", "transfer", "lease", "lock", "read_position", "split"}
 
 
 async def rolls(directory, old_level, rounds, callers, records_max=None, *, short_log=False, pause_s=0.0):
-    """Figures of so many upgrades and downgrades. AssertionError where something is lost, or a call not answered.
+    """Run `rounds` upgrades and downgrades, and return figures. Raises AssertionError if a write is lost or a call gets
+    no response.
 
-    With a short log, nodes that were away take snapshots of those of the other release."""
+    With `short_log`, a restarted node installs a snapshot from a node of the other release.
+    """
     directory.mkdir()
     old = releases.install(releases.wheel(old_level), directory / "old")
     records = write_cities(directory / "cities.jsonl", records_max)
     runs = dict.fromkeys(("n1", "n2", "n3"), old)
-    told = []
+    reports = []
     settings = SHORT_LOG * short_log
     with configured(directory / "cluster", wrapper=lambda node: runs[node.name], settings=settings) as cluster:
         cluster.start()
         async with cluster.client() as client:
             await cluster.until_ready(client)
-            mixed = _Mixed(cluster, client, runs, directory)
+            mixed = _MixedCluster(cluster, client, runs, directory)
             assert await mixed.releases() == {RELEASES[old_level]}
             await mixed.ostraka(old, "load", str(directory / "cities.jsonl"))
             for number, release in enumerate((TODAY, old) * rounds):
                 before = mixed.snapshots()
-                async with callers_of_both_releases(cluster, str(number), callers, old, told, pause_s):
-                    await mixed.become(release, by_snapshot=short_log)
-                    await mixed.hold_the_cities(release)
+                async with callers_of_both_releases(cluster, str(number), callers, old, reports, pause_s):
+                    await mixed.switch_to(release, by_snapshot=short_log)
+                    await mixed.check_cities(release)
                 await replicas_agree(cluster, client)
-                assert mixed.snapshots() > before or not short_log, "nobody took a snapshot"
-            async with callers_of_both_releases(cluster, "last", callers, old, told, pause_s):
-                await mixed.become(TODAY)
+                assert mixed.snapshots() > before or not short_log, "no node installed a snapshot"
+            async with callers_of_both_releases(cluster, "last", callers, old, reports, pause_s):
+                await mixed.switch_to(TODAY)
                 await mixed.finish(old, old_level)
-                await mixed.hold_the_cities(old)
+                await mixed.check_cities(old)
             await replicas_agree(cluster, client)
-    assert set(told[-1]["completed"]) == FEATURES
+    assert set(reports[-1]["completed"]) == FEATURES
     if old_level > Level.FIRST:
-        assert all(set(each["completed"]) == FEATURES and not each["rejected"] for each in told)
+        assert all(set(each["completed"]) == FEATURES and not each["rejected"] for each in reports)
     return {
         "records": records,
         "rounds": rounds,
-        "calls": sum(each["calls"] for each in told),
-        "slowest call s": max(each["slowest s"] for each in told),
+        "calls": sum(each["calls"] for each in reports),
+        "slowest call s": max(each["slowest s"] for each in reports),
     }
 
 
-class _Mixed:
-    """A cluster whose nodes run different releases, as `runs` says. It holds the cities."""
+class _MixedCluster:
+    """A cluster that stores the cities, and whose nodes run the releases given in `runs`."""
 
     def __init__(self, cluster, client, runs, directory):
         self._cluster = cluster
@@ -80,7 +82,7 @@ class _Mixed:
         self._runs = runs
         self._directory = directory
 
-    async def become(self, release, *, by_snapshot=False):
+    async def switch_to(self, release, *, by_snapshot=False):
         """Restart the nodes one by one with a release, the leader last. The first is killed, the others are stopped.
 
         With `by_snapshot`, the first node stays down until the others have truncated the entries that it lacks.
@@ -103,7 +105,7 @@ class _Mixed:
         await until(is_truncated, "the running nodes have truncated their logs")
 
     async def finish(self, old, old_level):
-        """From here on the old release refuses the stores of a node, by name, and leaves them as they are."""
+        """Finish the upgrade. The old release must then reject a node's stores with a reason, and not modify them."""
         member = self._cluster["n3"]
 
         async def raised():
@@ -117,9 +119,9 @@ class _Mixed:
         await end_node(member, signal.SIGTERM)
         before = _stores(member)
         command = (*old, sys.executable, "-m", "ostraka_server", "--config", str(member.node.config_file))
-        refusal = await asyncio.to_thread(run, *command)
-        assert refusal.returncode == REFUSED, refusal.stderr
-        assert re.search(rf"has (store format|feature level) {HIGHEST}\b", refusal.stderr)
+        result = await asyncio.to_thread(run, *command)
+        assert result.returncode == REFUSED, result.stderr
+        assert re.search(rf"has (store format|feature level) {HIGHEST}\b", result.stderr)
         assert _stores(member) == before
         await self._start(member, TODAY)
 
@@ -147,7 +149,7 @@ class _Mixed:
         await until(has_caught_up, f"{member.name} has caught up")
 
     def snapshots(self):
-        """How many were installed so far."""
+        """Return the number of snapshots installed so far."""
         return sum(member.log_text().count("snapshot installed") for member in self._cluster)
 
     async def ostraka(self, release, *arguments):
@@ -159,8 +161,8 @@ class _Mixed:
         """Return the releases of the nodes, as today's command line names them."""
         return {node["release"] for node in json.loads(await self.ostraka(TODAY, "upgrade", "--json"))["nodes"]}
 
-    async def hold_the_cities(self, release):
-        """As the release's command line dumps them."""
+    async def check_cities(self, release):
+        """Check that a dump by the release's command line equals the loaded cities."""
         loaded, dumped = self._directory / "cities.jsonl", self._directory / "dump.jsonl"
         await self.ostraka(release, "dump", "--prefix=city/", str(dumped))
         assert filecmp.cmp(loaded, dumped, shallow=False), f"{dumped} differs from {loaded}"
@@ -190,14 +192,14 @@ async def end_node(member, how):
 
 
 def _stores(member):
-    """What the stores of a node hold that does not run."""
+    """Return the hash of each store of a stopped node."""
     stores = (member.node.directory / "data").glob("*.db")
     return {store.name: sha256(store.read_bytes()).hexdigest() for store in stores}
 
 
 @asynccontextmanager
-async def callers_of_both_releases(cluster, name, count, old, told, pause_s):
-    """Callers with the SDKs of both releases, while this is entered. What came of their calls is added to `told`."""
+async def callers_of_both_releases(cluster, name, count, old, reports, pause_s):
+    """Run callers with the SDKs of both releases during the block, and append their figures to `reports`."""
     sdks = {f"{name} old": old, f"{name} today": TODAY}
     started = [await _start_callers(cluster, each, count // 2, release, pause_s) for each, release in sdks.items()]
     try:
@@ -211,23 +213,25 @@ async def callers_of_both_releases(cluster, name, count, old, told, pause_s):
     for figures in ended:
         assert not figures["errors"], "\n".join((f"calls under {figures['prefix']!r} failed:", *figures["errors"]))
         assert figures["slowest s"] <= TIMEOUT_S, f"{name}: {figures}"
-        told.append(figures)
+        reports.append(figures)
 
 
 async def _start_callers(cluster, name, callers, release, pause_s):
-    """Callers in a process of their own, once they ask."""
+    """Start callers in a separate process, and return it once they are sending requests."""
     options = (f"--callers={callers}", f"--prefix={name}/", f"--keep={cluster.directory / name}.jsonl")
     options += (f"--pause={pause_s}",)
     command = (*DIES_WITH_US, *release, sys.executable, "-m", "tests.e2e.caller", *options, *cluster.endpoints)
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(*command, env=environment(), stdin=pipe, stdout=pipe)
     sdk = json.loads(await process.stdout.readline())["sdk"]
-    assert (str(cluster.directory.parent) in sdk) == bool(release), f"callers that {release} begins have the SDK {sdk}"
+    assert (str(cluster.directory.parent) in sdk) == bool(release), (
+        f"the callers started with the prefix {release} use the SDK {sdk}"
+    )
     return process
 
 
 async def _end_callers(process):
-    """What came of their calls."""
-    printed, _ = await process.communicate(b"")  # which ends its standard input
-    assert process.returncode == 0, "callers found something lost or wrong: see what they wrote"
+    """Stop the callers, and return their figures."""
+    printed, _ = await process.communicate(b"")  # This closes its standard input.
+    assert process.returncode == 0, "the callers found a lost write or a wrong result: see their output"
     return json.loads(printed)

@@ -56,7 +56,7 @@ class CommittedHistory:
 
 @dataclass
 class WriterResults:
-    """The outcomes that the writers were told. Each write has its own value, which it puts into one or more keys."""
+    """The outcomes that the writers received. Each write has its own value, which it puts into one or more keys."""
 
     applied: dict = field(default_factory=dict)
     """The keys of each acknowledged value."""

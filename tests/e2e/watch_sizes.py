@@ -119,7 +119,7 @@ async def stopped_consumers(cluster, puts, seconds):
     for name, received in caught_up.items():
         assert received == first + second, f"{name} did not deliver exactly the puts that it had missed"
     extra = int(sent) - len(watches) * len(second)
-    figures = _judge_cost(puts, extra, growth_mib, peer_growth_mib, baseline_ms, first_ms + second_ms)
+    figures = _check_cost(puts, extra, growth_mib, peer_growth_mib, baseline_ms, first_ms + second_ms)
     return {"stopped s": round(stopped_s), **figures}
 
 
@@ -141,7 +141,7 @@ async def _put_and_receive(client, watches, puts, seconds):
     return revisions, delays_ms
 
 
-def _judge_cost(puts, extra, growth_mib, peer_growth_mib, baseline_ms, delays_ms):
+def _check_cost(puts, extra, growth_mib, peer_growth_mib, baseline_ms, delays_ms):
     """Check and return the cost of the stopped consumers. `extra` counts the events that were sent to them."""
     findings, before_ms, meanwhile_ms = Findings(), statistics.median(baseline_ms), statistics.median(delays_ms)
     findings.figures = {
@@ -152,10 +152,10 @@ def _judge_cost(puts, extra, growth_mib, peer_growth_mib, baseline_ms, delays_ms
         "longest delay ms": round(max(delays_ms)),
     }
     # A running watcher that repeats a request is sent its event twice, so a few extra events are not a failure.
-    findings.must(0 <= extra <= puts // 20, "the nodes kept sending events to a stopped consumer")
-    findings.must(growth_mib - peer_growth_mib <= GROWTH_MIB_MAX, "the node of the stopped consumers kept growing")
-    findings.must(meanwhile_ms <= before_ms + DELAY_MS_MAX, "the running watchers were delayed")
-    return findings.judged()
+    findings.require(0 <= extra <= puts // 20, "the nodes kept sending events to a stopped consumer")
+    findings.require(growth_mib - peer_growth_mib <= GROWTH_MIB_MAX, "the node of the stopped consumers kept growing")
+    findings.require(meanwhile_ms <= before_ms + DELAY_MS_MAX, "the running watchers were delayed")
+    return findings.checked_figures()
 
 
 async def large_delete(cluster, keys, value_bytes):

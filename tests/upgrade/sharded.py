@@ -54,7 +54,7 @@ async def verify(client, contents):
     bank = Bank(client)
     bank.done = set(contents["transfers"])
     await bank.prove()
-    assert bank.told["looks"] == 1
+    assert bank.counts["looks"] == 1
 
     for key in LEASED_KEYS:
         assert (await client.read(key)).lease == contents["lease"]
