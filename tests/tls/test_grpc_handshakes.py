@@ -1,4 +1,4 @@
-"""Which key types and CA files work with gRPC, checked by real handshakes with a local server."""
+"""Checks which key types and CA files work with gRPC, through real handshakes with a local server."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def test_every_accepted_key_type_works_for_nodes_and_clients(tmp_path: Path, of_
 
 @pytest.mark.long
 @pytest.mark.parametrize("key_type", TYPES[len(FOR_HANDSHAKES) :])
-def test_other_key_types_are_rejected_by_name_at_startup_and_on_renewal(
+def test_other_key_types_are_rejected_at_startup_and_on_renewal(
     certs: Path, key_type: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     running = node(certs)

@@ -1,4 +1,4 @@
-"""Connections that become TLS ones after they were taken, on each event loop that nodes run on."""
+"""Accepted connections are upgraded to TLS, on each event loop that nodes use."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from ostraka_server.tls.listening import HANDSHAKES_MAX, listen
 from tests.certificates import EXPIRED, made
 
 LOOPS = pytest.mark.parametrize("loop", [asyncio.new_event_loop, uvloop.new_event_loop])
-PATIENCE_S = 10.0
+TIMEOUT_S = 10.0
 
 
 class Echo(asyncio.Protocol):
-    """Says back what comes, and then no more."""
+    """A protocol that only echoes the data that it receives."""
 
     def __init__(self) -> None:
         self.transport: Any = None
@@ -41,7 +41,7 @@ class Echo(asyncio.Protocol):
 def run(loop: Callable[[], asyncio.AbstractEventLoop], test: Coroutine[Any, Any, None]) -> None:
     async def bounded() -> None:
         clock = BootClock()
-        assert await within(clock, clock.now() + PATIENCE_S, test), "it hangs"
+        assert await within(clock, clock.now() + TIMEOUT_S, test), "the test timed out"
 
     with asyncio.Runner(loop_factory=loop) as runner:
         runner.run(bounded())
@@ -56,39 +56,39 @@ async def listening(certificates: Certificates) -> AsyncIterator[tuple[str, int]
         server.close()
 
 
-def of(certs: Path, node: str) -> Certificates:
+def certificates_of(certs: Path, node: str) -> Certificates:
     return Certificates(Tls(ca=certs / "ca.crt", cert=certs / f"{node}.crt", key=certs / f"{node}.key"))
 
 
 async def echoed(address: tuple[str, int], context: ssl.SSLContext | None) -> bytes:
-    """What the port says to a connection with this context; nothing where it ends it."""
+    """Connect with this context and return the echo, or empty bytes if the server closes the connection."""
     try:
         reader, writer = await asyncio.open_connection(*address, ssl=context)
-        writer.write(b"hello")  # at once: it may arrive with the end of the handshake
-        answer = await reader.read(5)
+        writer.write(b"hello")  # This may arrive together with the end of the handshake.
+        response = await reader.read(5)
         writer.close()
     except (OSError, ssl.SSLError):
         return b""
-    return answer
+    return response
 
 
 @LOOPS
-def test_who_has_a_certificate_is_heard_and_others_are_told_of(
+def test_a_peer_with_a_valid_certificate_is_served_and_other_peers_are_logged(
     loop: Callable[[], asyncio.AbstractEventLoop], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     ours, foreign = made(tmp_path / "ours", "n1", "n2"), made(tmp_path / "foreign", "n2")
     made(ours, "late", days=EXPIRED)
-    nobody = ssl.create_default_context(cafile=ours / "ca.crt")
-    nobody.check_hostname = False
-    stranger = of(foreign, "n2").to_replicas.get()
+    anonymous = ssl.create_default_context(cafile=ours / "ca.crt")
+    anonymous.check_hostname = False
+    stranger = certificates_of(foreign, "n2").to_replicas.get()
     stranger.verify_mode = ssl.CERT_NONE
 
     async def connect() -> None:
-        async with listening(of(ours, "n1")) as address:
-            assert await echoed(address, of(ours, "n2").to_replicas.get()) == b"hello"
-            assert await echoed(address, nobody) == b""
+        async with listening(certificates_of(ours, "n1")) as address:
+            assert await echoed(address, certificates_of(ours, "n2").to_replicas.get()) == b"hello"
+            assert await echoed(address, anonymous) == b""
             assert await echoed(address, stranger) == b""
-            assert await echoed(address, of(ours, "late").to_replicas.get()) == b""
+            assert await echoed(address, certificates_of(ours, "late").to_replicas.get()) == b""
             assert await echoed(address, None) == b""
 
     with caplog.at_level(logging.WARNING, "ostraka.tls"):
@@ -101,34 +101,36 @@ def test_who_has_a_certificate_is_heard_and_others_are_told_of(
 
 
 @LOOPS
-def test_new_files_hold_for_the_next_connection(loop: Callable[[], asyncio.AbstractEventLoop], tmp_path: Path) -> None:
-    certs = made(tmp_path, "n1", "n2")
-
-    async def connect() -> None:
-        async with listening(of(certs, "n1")) as address:
-            shown = []
-            for _ in range(2):
-                _, writer = await asyncio.open_connection(*address, ssl=of(certs, "n2").to_replicas.get())
-                shown.append(writer.get_extra_info("peercert")["serialNumber"])
-                writer.close()
-                made(certs, "n1")
-            assert len(set(shown)) == 2
-
-    run(loop, connect())
-
-
-@LOOPS
-def test_connections_that_never_begin_do_not_add_up(
+def test_renewed_files_apply_to_the_next_connection(
     loop: Callable[[], asyncio.AbstractEventLoop], tmp_path: Path
 ) -> None:
     certs = made(tmp_path, "n1", "n2")
 
     async def connect() -> None:
-        async with listening(of(certs, "n1")) as address:
+        async with listening(certificates_of(certs, "n1")) as address:
+            serial_numbers = []
+            for _ in range(2):
+                _, writer = await asyncio.open_connection(*address, ssl=certificates_of(certs, "n2").to_replicas.get())
+                serial_numbers.append(writer.get_extra_info("peercert")["serialNumber"])
+                writer.close()
+                made(certs, "n1")
+            assert len(set(serial_numbers)) == 2
+
+    run(loop, connect())
+
+
+@LOOPS
+def test_the_number_of_unfinished_handshakes_is_limited(
+    loop: Callable[[], asyncio.AbstractEventLoop], tmp_path: Path
+) -> None:
+    certs = made(tmp_path, "n1", "n2")
+
+    async def connect() -> None:
+        async with listening(certificates_of(certs, "n1")) as address:
             silent = [await asyncio.open_connection(*address) for _ in range(HANDSHAKES_MAX + 1)]
             ended = [asyncio.ensure_future(reader.read(1)) for reader, _ in silent]
             done, waiting = await asyncio.wait(ended, return_when=asyncio.FIRST_COMPLETED)
-            assert len(done) == 1, "one more than may be in their handshake"
+            assert len(done) == 1, "only the connection beyond the limit may be closed"
             for each in waiting:
                 each.cancel()
             for _, writer in silent:
@@ -143,7 +145,7 @@ def test_connections_that_never_begin_do_not_add_up(
 def test_a_wildcard_address_accepts_ipv4_and_ipv6(
     loop: Callable[[], asyncio.AbstractEventLoop], wildcard: str, secure: bool, tmp_path: Path
 ) -> None:
-    certificates = of(made(tmp_path, "n1"), "n1")
+    certificates = certificates_of(made(tmp_path, "n1"), "n1")
     accepting, connecting = (certificates.replicas, certificates.to_replicas.get()) if secure else (None, None)
 
     async def connect() -> None:

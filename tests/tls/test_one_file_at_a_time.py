@@ -29,7 +29,7 @@ HOST = "127.0.0.1"
 METHOD = "/test.Echo/Echo"
 PORTS = "replica", "http", "client"
 CA_OF = {"replica": "ca.crt", "http": "http-ca.crt", "client": "client-ca.crt"}
-"""The file that says whose certificates each port accepts."""
+"""The CA file that decides which certificates each port accepts."""
 
 
 @pytest.fixture
@@ -120,7 +120,9 @@ async def connects(port: str, number: int, ca: Path, own: Path) -> bool:
 
 
 @pytest.mark.parametrize("port", PORTS)
-def test_a_port_shows_a_certificate_that_was_renewed_with_the_same_key(port: str, certs: Path, tmp_path: Path) -> None:
+def test_a_port_presents_a_certificate_that_was_renewed_with_the_same_key(
+    port: str, certs: Path, tmp_path: Path
+) -> None:
     other, certificates = made(tmp_path / "other", "n2"), node(certs)
 
     async def check() -> None:
@@ -155,7 +157,9 @@ def test_a_port_keeps_the_old_pair_until_both_files_are_new(
 
 @pytest.mark.parametrize("changed", CA_OF.values())
 @pytest.mark.parametrize("port", PORTS)
-def test_a_ca_file_changes_whom_its_ports_accept(port: str, changed: str, certs: Path, tmp_path: Path) -> None:
+def test_a_ca_file_changes_which_certificates_its_ports_accept(
+    port: str, changed: str, certs: Path, tmp_path: Path
+) -> None:
     other, before = made(tmp_path / "other", "n2"), (certs / changed).read_bytes()
     trusted = shutil.copytree(certs, tmp_path / "trusted")
 
@@ -204,7 +208,7 @@ def test_a_caller_uses_its_one_changed_file(port: str, changed: str, certs: Path
         transport = GrpcTransport(tls=caller.as_client)
 
         async def is_served() -> bool:
-            async with serving(port, node(certs)) as number:  # a new port, so that the caller makes a new connection
+            async with serving(port, node(certs)) as number:  # A new port forces the caller to make a new connection.
                 return await (
                     calls(transport, number) if port == "client" else echoes(caller.to_replicas.get(), number)
                 )

@@ -1,4 +1,4 @@
-"""The configurations in which somebody other than a node could use the replica port."""
+"""Detects the configurations in which a peer that is not a node could use the replica port."""
 
 from __future__ import annotations
 
