@@ -17,7 +17,7 @@ def client() -> FakeClient:
 
 @pytest.fixture
 def ostraka(capfdbinary: pytest.CaptureFixture[bytes], client: FakeClient, monkeypatch: pytest.MonkeyPatch) -> Runner:
-    """`ostraka("get", "k")` runs the command against `client`, without variables of the environment around."""
+    """`ostraka("get", "k")` runs the command against `client`, ignoring Ostraka's environment variables."""
     for variable in ("OSTRAKA_ENDPOINTS", "OSTRAKA_TIMEOUT", "OSTRAKA_CONFIG"):
         monkeypatch.delenv(variable, raising=False)
     return Runner(capfdbinary, client)

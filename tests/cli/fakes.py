@@ -1,4 +1,4 @@
-"""An SDK client over a dict, and a way to run commands against it."""
+"""A fake SDK client that stores keys in a dict, and a runner that executes commands against it."""
 
 from __future__ import annotations
 
@@ -26,9 +26,11 @@ from tests.shard.asking import Asked
 from tests.shard.script import ANSWERS
 
 
-def given(how: dict[str, object]) -> dict[str, object]:
-    """The options that say something."""
-    return {name: value for name, value in how.items() if value is not None and value is not False and value != "key"}
+def given(options: dict[str, object]) -> dict[str, object]:
+    """Return the options that differ from their defaults."""
+    return {
+        name: value for name, value in options.items() if value is not None and value is not False and value != "key"
+    }
 
 
 class CallerWithoutHolds:
@@ -40,7 +42,7 @@ class CallerWithoutHolds:
 
 @dataclass
 class FakeClient:
-    """Keys in memory. `failures` are raised by the calls to come, one each, before they do anything."""
+    """An in-memory client. Each of the next calls raises one of `failures` before it has any effect."""
 
     rows: dict[bytes, KeyValue] = field(default_factory=dict)
     revision: int = 1
@@ -51,9 +53,9 @@ class FakeClient:
     nodes_response: cluster_pb2.NodesResponse | None = None
     locks_response: list[lock_pb2.LockInfo] = field(default_factory=list)
     machine: Machine = field(default_factory=empty)
-    """What transactions work on; nothing else does."""
+    """The state machine for transactions. No other call uses it."""
     statuses: dict[str, cluster_pb2.StatusResponse] = field(default_factory=dict)
-    """By address; nodes that are not in it do not answer."""
+    """The status of each node by address. A node that is missing here does not respond."""
     _caller = CallerWithoutHolds()
     _ids = Random(0)
     _timeout = 1.0
@@ -69,8 +71,8 @@ class FakeClient:
         if self.failures:
             raise self.failures.pop(0)
 
-    async def get(self, key: bytes, **how: object) -> KeyValue | None:
-        self._called("get", key, given(how))
+    async def get(self, key: bytes, **options: object) -> KeyValue | None:
+        self._called("get", key, given(options))
         return self.rows.get(key)
 
     async def put(
@@ -102,10 +104,10 @@ class FakeClient:
     ) -> DeleteResult:
         self._called("delete", key, end, prefix)
         only = key is not None and end is None
-        doomed = [each for each in self._between(key, end, prefix) if not only or each == key]
-        self.revision += bool(doomed)
-        gone = tuple(self.rows.pop(each) for each in doomed)
-        return DeleteResult(self.revision, len(gone), gone if prev else ())
+        selected = [each for each in self._between(key, end, prefix) if not only or each == key]
+        self.revision += bool(selected)
+        deleted = tuple(self.rows.pop(each) for each in selected)
+        return DeleteResult(self.revision, len(deleted), deleted if prev else ())
 
     async def range(
         self,
@@ -115,17 +117,17 @@ class FakeClient:
         prefix: bytes | None = None,
         limit: int | None = None,
         keys_only: bool = False,
-        **how: object,
+        **options: object,
     ) -> AsyncIterator[KeyValue]:
-        self._called("range", start, end, prefix, limit, keys_only, given(how))
+        self._called("range", start, end, prefix, limit, keys_only, given(options))
         for key in self._between(start, end, prefix)[:limit]:
             row = self.rows[key]
             yield KeyValue(key, b"" if keys_only else row.value, row.create_revision, row.mod_revision, row.version)
 
     async def count(
-        self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None, **how: object
+        self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None, **options: object
     ) -> int:
-        self._called("count", start, end, prefix, given(how))
+        self._called("count", start, end, prefix, given(options))
         return len(self._between(start, end, prefix))
 
     def _between(self, start: bytes | None, end: bytes | None, prefix: bytes | None) -> list[bytes]:
@@ -198,7 +200,7 @@ class FakeClient:
 
 
 class Outcome(NamedTuple):
-    """What a command left behind."""
+    """The exit code and the output of a command."""
 
     code: int
     out: bytes

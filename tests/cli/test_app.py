@@ -1,4 +1,4 @@
-"""Global options, exit codes, and that every command explains itself."""
+"""Global options, exit codes, and the help of every command."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def test_endpoints_and_timeout_come_from_flags_on_either_side_of_the_command_or_
 
 
 @pytest.mark.parametrize("text", ["http://a:1/,b:2,", "a:1 b:2", "a:1;\nb:2", "grpc://a:1, b:2/"])
-def test_endpoints_and_timeout_take_every_spelling_with_one_meaning(
+def test_endpoints_and_timeout_accept_every_unambiguous_format(
     ostraka: Runner, monkeypatch: pytest.MonkeyPatch, text: str
 ) -> None:
     ostraka("get", "k", "--endpoints", text, "--timeout", "1 min")
@@ -86,7 +86,7 @@ def test_endpoints_and_timeout_take_every_spelling_with_one_meaning(
     assert ostraka.connected_to == [(["a:1", "b:2"], 60.0)] * 2
 
 
-def test_json_may_stand_on_either_side(ostraka: Runner) -> None:
+def test_json_may_come_before_or_after_the_command(ostraka: Runner) -> None:
     assert ostraka("--json", "put", "k", "v").out == b'{"revision":2}\n'
     assert ostraka("put", "k", "v", "--json").out == b'{"revision":3}\n'
 
@@ -106,14 +106,14 @@ def test_json_may_stand_on_either_side(ostraka: Runner) -> None:
         ("completion", "tcsh"),
     ],
 )
-def test_wrong_use_exits_2(ostraka: Runner, client: FakeClient, arguments: tuple[str, ...]) -> None:
+def test_a_usage_error_exits_with_2(ostraka: Runner, client: FakeClient, arguments: tuple[str, ...]) -> None:
     outcome = ostraka(*arguments)
     assert outcome.code == 2
     assert outcome.out == b"" and b"Error: " in outcome.err
     assert client.calls == []
 
 
-def test_an_endpoint_that_the_sdk_refuses_is_wrong_use(capfd: pytest.CaptureFixture[str]) -> None:
+def test_an_endpoint_that_the_sdk_rejects_is_a_usage_error(capfd: pytest.CaptureFixture[str]) -> None:
     from ostraka.cli.app import run
 
     assert run(["get", "k", "--endpoints", "nowhere:"]) == 2
@@ -146,7 +146,7 @@ def test_interruption(ostraka: Runner, client: FakeClient) -> None:
     assert ostraka("get", "k").code == 130
 
 
-def test_a_reader_that_goes_away_ends_the_output_quietly() -> None:
+def test_a_closed_pipe_ends_the_output_silently() -> None:
     reading, writing = os.pipe()
     os.close(reading)
     with os.fdopen(writing, "wb") as out:
@@ -164,30 +164,32 @@ def test_a_reader_that_goes_away_ends_the_output_quietly() -> None:
         ("<&- >&- 2>&-", ""),
     ],
 )
-def test_closed_standard_streams_are_empty_ones(closed: str, out: str) -> None:
+def test_closed_standard_streams_are_treated_as_empty(closed: str, out: str) -> None:
     command = f"{sys.executable} -m ostraka.cli version {closed}"
     done = subprocess.run(["sh", "-c", command], capture_output=True, text=True)
     assert (done.returncode, done.stdout, done.stderr) == (0, out, "")
 
 
-@pytest.mark.parametrize("asked", ["version", "--version"])
-def test_version(ostraka: Runner, asked: str) -> None:
-    outcome = ostraka(asked)
+@pytest.mark.parametrize("argument", ["version", "--version"])
+def test_version(ostraka: Runner, argument: str) -> None:
+    outcome = ostraka(argument)
     assert (outcome.code, outcome.out) == (0, f"ostraka {sdk.__version__}\n".encode())
 
 
-@pytest.mark.parametrize(("typed", "meant"), [("delete", "del"), ("ranges", "range"), ("transfer", "transfer-leader")])
-def test_a_command_that_is_nearly_named_is_suggested(ostraka: Runner, typed: str, meant: str) -> None:
+@pytest.mark.parametrize(
+    ("typed", "suggested"), [("delete", "del"), ("ranges", "range"), ("transfer", "transfer-leader")]
+)
+def test_a_similar_command_is_suggested(ostraka: Runner, typed: str, suggested: str) -> None:
     outcome = ostraka(typed, "k")
     assert outcome.code == 2
-    assert outcome.err.endswith(f"No such command '{typed}'. Did you mean '{meant}'?\n".encode())
+    assert outcome.err.endswith(f"No such command '{typed}'. Did you mean '{suggested}'?\n".encode())
 
 
 @pytest.mark.parametrize(
     ("arguments", "written"),
     [(("range", "\u2013prefix", "a/"), "--prefix"), (("get", "k", "\u2014max-staleness=5s"), "--max-staleness")],
 )
-def test_an_option_with_a_typographic_dash_is_no_key(
+def test_an_option_with_a_typographic_dash_is_not_taken_as_a_key(
     ostraka: Runner, client: FakeClient, arguments: tuple[str, ...], written: str
 ) -> None:
     outcome = ostraka(*arguments)
@@ -197,7 +199,7 @@ def test_an_option_with_a_typographic_dash_is_no_key(
     assert ostraka("put", "\u2013", "\u2013 a thought").code == 0
 
 
-def test_typographic_quotes_are_pointed_out_to_people(
+def test_typographic_quotes_cause_a_warning_on_a_terminal(
     ostraka: Runner, client: FakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert ostraka("put", "“lock”", "ada").err == b""
@@ -214,7 +216,7 @@ def test_completion(ostraka: Runner, shell: str) -> None:
     assert b"_OSTRAKA_COMPLETE" in outcome.out
 
 
-def test_completion_knows_the_commands(monkeypatch: pytest.MonkeyPatch, ostraka: Runner) -> None:
+def test_completion_lists_the_commands(monkeypatch: pytest.MonkeyPatch, ostraka: Runner) -> None:
     from click.shell_completion import ShellComplete
 
     found = ShellComplete(group, {}, "ostraka", "_OSTRAKA_COMPLETE").get_completions([], "d")
@@ -231,7 +233,7 @@ def test_naming_a_command_imports_neither_grpc_nor_the_server_nor_rich() -> None
     assert done.returncode == 0, done.stderr
 
 
-def test_without_the_extra_the_command_says_how_to_install_it(
+def test_without_the_extra_the_command_explains_how_to_install_it(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     from ostraka.cli import main
@@ -246,7 +248,7 @@ def test_without_the_extra_the_command_says_how_to_install_it(
 
 
 @pytest.mark.parametrize("command", ["serve", "dev"])
-def test_without_the_server_serve_and_dev_say_how_to_install_it(
+def test_without_the_server_serve_and_dev_explain_how_to_install_it(
     ostraka: Runner, monkeypatch: pytest.MonkeyPatch, command: str, tmp_path: Path
 ) -> None:
     monkeypatch.setitem(extras.MODULES, "server", ("no_such_module",))

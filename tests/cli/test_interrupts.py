@@ -1,4 +1,4 @@
-"""Ctrl-C, and `timeout`, which sends its signal twice."""
+"""Interrupts from Ctrl-C, and from `timeout`, which sends its signal twice."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def _usual_handler() -> Iterator[None]:
     signal.signal(signal.SIGINT, usual)
 
 
-def test_further_interrupts_do_not_disturb_the_end_of_a_command() -> None:
+def test_further_interrupts_do_not_abort_the_cleanup_of_a_command() -> None:
     ended = []
 
     async def work(client: Client) -> None:
@@ -36,7 +36,7 @@ def test_further_interrupts_do_not_disturb_the_end_of_a_command() -> None:
     assert len(ended) == 1
 
 
-def test_a_command_that_ends_by_itself_leaves_the_signal_as_it_was() -> None:
+def test_a_completed_command_restores_the_signal_handler() -> None:
     usual = signal.getsignal(signal.SIGINT)
 
     async def work(client: Client) -> None:

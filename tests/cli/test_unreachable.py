@@ -1,4 +1,4 @@
-"""A command without a cluster says soon whom it cannot reach and what starts one, and goes on trying."""
+"""If no node is reachable, a command soon prints the addresses and how to start a cluster, and keeps retrying."""
 
 from __future__ import annotations
 
@@ -21,30 +21,30 @@ def closed() -> str:
 
 
 @pytest.fixture
-def told(monkeypatch: pytest.MonkeyPatch) -> Event:
-    """Set once something is said."""
-    told, text = Event(), unreachable._hint
+def hinted(monkeypatch: pytest.MonkeyPatch) -> Event:
+    """An event that is set when the hint is produced."""
+    hinted, text = Event(), unreachable._hint
 
-    def told_text(*about: object) -> str:
-        told.set()
-        return text(*about)  # type: ignore[arg-type]
+    def recording_hint(*arguments: object) -> str:
+        hinted.set()
+        return text(*arguments)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(unreachable, "_hint", told_text)
-    return told
+    monkeypatch.setattr(unreachable, "_hint", recording_hint)
+    return hinted
 
 
-def test_addresses_that_refuse_are_named_with_what_starts_a_cluster(
-    closed: str, told: Event, capsys: pytest.CaptureFixture[str]
+def test_the_hint_names_the_addresses_and_how_to_start_a_cluster(
+    closed: str, hinted: Event, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with hint_if_unreachable([closed], 0.01):
-        assert told.wait(20)
+        assert hinted.wait(20)
     assert capsys.readouterr().err == (
         f"No node can be reached at {closed} (connection refused); retrying. Start a local cluster "
         "with `ostraka dev`, or select another cluster with --endpoints or OSTRAKA_ENDPOINTS.\n"
     )
 
 
-def test_nothing_is_said_where_one_can_be_reached(closed: str, told: Event) -> None:
+def test_there_is_no_hint_if_one_address_is_reachable(closed: str, hinted: Event) -> None:
     before = threading.enumerate()
     with (
         socket.create_server(("127.0.0.1", 0)) as server,
@@ -52,14 +52,14 @@ def test_nothing_is_said_where_one_can_be_reached(closed: str, told: Event) -> N
     ):
         for watching in set(threading.enumerate()) - set(before):
             watching.join(20)
-    assert not told.is_set()
+    assert not hinted.is_set()
 
 
-def test_a_command_says_it_while_it_tries(
-    ostraka: Runner, client: FakeClient, closed: str, told: Event, monkeypatch: pytest.MonkeyPatch
+def test_a_command_prints_the_hint_while_it_retries(
+    ostraka: Runner, client: FakeClient, closed: str, hinted: Event, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def get(key: bytes, **how: object) -> None:
-        assert told.wait(20)
+    async def get(key: bytes, **options: object) -> None:
+        assert hinted.wait(20)
 
     monkeypatch.setattr(client, "get", get)
     outcome = ostraka("get", "k", "--endpoints", closed, "--timeout", "0.01")

@@ -224,7 +224,7 @@ def test_invalid_arguments_are_rejected_before_anything_is_sent(capfdbinary, lin
 
 
 @pytest.mark.e2e
-def test_a_revoke_says_what_remains_and_rejects_a_mistaken_prefix(command):
+def test_a_revoke_reports_what_remains_and_rejects_a_mistaken_prefix(command):
     command("role grant shop read,write --prefix shop/")
     for keys in ("--prefix 'shop/*'", "'shop/*'", "shop/"):
         assert "--prefix 'shop/'" in command(f"role revoke shop write {keys}", 2)[1]

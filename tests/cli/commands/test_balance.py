@@ -1,4 +1,4 @@
-"""`ostraka balance`: what it shows of a cluster in memory."""
+"""The output of `ostraka balance` for an in-memory cluster."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from tests.client.fake_cluster import FakeCluster
 
 
 def balance(cluster: FakeCluster, *options: str) -> int:
-    def connect(endpoints: list[str], timeout: float, **made_with: Any) -> Client:
-        return Client(endpoints, timeout=timeout, _transport=cluster, **made_with)
+    def connect(endpoints: list[str], timeout: float, **client_options: Any) -> Client:
+        return Client(endpoints, timeout=timeout, _transport=cluster, **client_options)
 
     return run(["balance", "--endpoints=a1:1", "--seconds=0.2", "--rate=1000", *options], Session(connect=connect))
 
 
-def test_it_shows_where_reads_go(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_table_shows_each_endpoints_share_of_the_reads(capsys: pytest.CaptureFixture[str]) -> None:
     cluster = FakeCluster()
     cluster.nodes[2].up = False
     assert balance(cluster, "--balancer=round_robin") == Exit.OK
@@ -33,13 +33,13 @@ def test_it_shows_where_reads_go(capsys: pytest.CaptureFixture[str]) -> None:
     assert "connection refused" in rows[2]
 
 
-def test_programs_get_json(capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_lists_every_endpoint(capsys: pytest.CaptureFixture[str]) -> None:
     assert balance(FakeCluster(), "--json") == Exit.OK
     endpoints = json.loads(capsys.readouterr().out)["endpoints"]
     assert [each["node"] for each in endpoints] == ["n1", "n2", "n3"] and all(each["picks"] for each in endpoints)
 
 
-def test_a_cluster_out_of_reach_is_told(capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_unreachable_cluster_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
     cluster = FakeCluster()
     for node in cluster.nodes:
         node.up = False

@@ -1,4 +1,4 @@
-"""`certs`: authorities are made once, certificates anew each time."""
+"""`ostraka certs` creates each CA once, and issues new certificates on every run."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def names(file: Path) -> list[str]:
     return [str(each.value) for each in found]
 
 
-def test_each_certificate_is_signed_by_the_authority_of_its_kind(ostraka: Runner, tmp_path: Path) -> None:
+def test_each_certificate_is_signed_by_the_ca_for_its_kind(ostraka: Runner, tmp_path: Path) -> None:
     made = ostraka(
         "certs", str(tmp_path / "new" / "certs"), "--node", "n1=db1,10.0.0.1", "--node", "n2", "--client", "shop"
     )
@@ -38,25 +38,27 @@ def test_each_certificate_is_signed_by_the_authority_of_its_kind(ostraka: Runner
         "::1",
     ]
     assert names(certs / "shop.crt") == ["shop"]
-    for name, authority in (("n1", "ca"), ("n2", "ca"), ("shop", "client-ca")):
-        certificate(certs / f"{name}.crt").verify_directly_issued_by(certificate(certs / f"{authority}.crt"))
-        assert Tls(certs / f"{authority}.crt", certs / f"{name}.crt", certs / f"{name}.key").read()
+    for name, ca in (("n1", "ca"), ("n2", "ca"), ("shop", "client-ca")):
+        certificate(certs / f"{name}.crt").verify_directly_issued_by(certificate(certs / f"{ca}.crt"))
+        assert Tls(certs / f"{ca}.crt", certs / f"{name}.crt", certs / f"{name}.key").read()
     keys = [stat.S_IMODE(file.stat().st_mode) for file in certs.glob("*.key")]
     assert keys == [0o600] * 5
 
 
-def test_a_second_run_keeps_the_authority_and_renews_what_it_names(ostraka: Runner, tmp_path: Path) -> None:
+def test_a_second_run_keeps_the_ca_and_renews_only_the_named_certificates(ostraka: Runner, tmp_path: Path) -> None:
     ostraka("certs", str(tmp_path), "--node", "n1", "--node", "n2")
     before = {file.name: file.read_bytes() for file in tmp_path.iterdir()}
     again = ostraka("certs", str(tmp_path), "--node", "n1", "--days", "7", "--json")
     changed = {file.name for file in tmp_path.iterdir() if before[file.name] != file.read_bytes()}
     assert changed == {"n1.crt", "n1.key"}
-    (told,) = json.loads(again.out)
-    assert told["name"] == "n1" and told["expires"] == certificate(tmp_path / "n1.crt").not_valid_after_utc.isoformat()
+    (issued,) = json.loads(again.out)
+    assert (
+        issued["name"] == "n1" and issued["expires"] == certificate(tmp_path / "n1.crt").not_valid_after_utc.isoformat()
+    )
 
 
 @pytest.mark.parametrize(
-    ("arguments", "says"),
+    ("arguments", "message"),
     [
         ((), "specify at least one --node or --client"),
         (("--node", "a/b"), "'a/b' is not a valid name"),
@@ -69,42 +71,44 @@ def test_a_second_run_keeps_the_authority_and_renews_what_it_names(ostraka: Runn
         (("--node", "n1", "--days", "0"), "0 is not in the range"),
     ],
 )
-def test_what_makes_no_sense_is_refused(arguments: tuple[str, ...], says: str, ostraka: Runner, tmp_path: Path) -> None:
-    refused = ostraka("certs", str(tmp_path), *arguments)
-    assert refused.code != 0 and says in refused.err.decode()
+def test_invalid_arguments_are_rejected(
+    arguments: tuple[str, ...], message: str, ostraka: Runner, tmp_path: Path
+) -> None:
+    rejected = ostraka("certs", str(tmp_path), *arguments)
+    assert rejected.code != 0 and message in rejected.err.decode()
 
 
-def test_files_of_somebody_else_are_not_written_over(ostraka: Runner, tmp_path: Path) -> None:
+def test_foreign_files_are_not_overwritten(ostraka: Runner, tmp_path: Path) -> None:
     (tmp_path / "ca.crt").write_text("not a certificate")
-    refused = ostraka("certs", str(tmp_path), "--node", "n1")
-    assert refused.code != 0 and b"ca.key" in refused.err
+    rejected = ostraka("certs", str(tmp_path), "--node", "n1")
+    assert rejected.code != 0 and b"ca.key" in rejected.err
     (tmp_path / "ca.key").write_text("not a key")
-    refused = ostraka("certs", str(tmp_path), "--node", "n1")
-    assert refused.code == 4 and b"are not a CA created by `ostraka certs`" in refused.err
+    rejected = ostraka("certs", str(tmp_path), "--node", "n1")
+    assert rejected.code == 4 and b"are not a CA created by `ostraka certs`" in rejected.err
     assert (tmp_path / "ca.crt").read_text() == "not a certificate"
 
 
-def test_a_certificate_of_another_authority_stays(ostraka: Runner, tmp_path: Path) -> None:
+def test_a_certificate_from_another_ca_is_not_overwritten(ostraka: Runner, tmp_path: Path) -> None:
     ostraka("certs", str(tmp_path / "other"), "--node", "web")
     ours = tmp_path / "ours"
     ostraka("certs", str(ours), "--node", "n1")
     for file in ("web.crt", "web.key"):
         (ours / file).write_bytes((tmp_path / "other" / file).read_bytes())
     before = (ours / "web.key").read_bytes()
-    refused = ostraka("certs", str(ours), "--node", "web")
-    assert refused.code == 4 and b"were not issued by the CA in this directory" in refused.err
+    rejected = ostraka("certs", str(ours), "--node", "web")
+    assert rejected.code == 4 and b"were not issued by the CA in this directory" in rejected.err
     assert (ours / "web.key").read_bytes() == before
-    assert ostraka("certs", str(ours), "--client", "n1").code == 4, "it is a node's"
+    assert ostraka("certs", str(ours), "--client", "n1").code == 4, "n1 already has a node certificate"
 
 
-def test_only_the_authority_that_signs_is_needed(ostraka: Runner, tmp_path: Path) -> None:
+def test_only_the_signing_ca_is_needed(ostraka: Runner, tmp_path: Path) -> None:
     ostraka("certs", str(tmp_path), "--client", "shop")
     assert not (tmp_path / "ca.crt").exists()
     (tmp_path / "client-ca.key").unlink()
     assert ostraka("certs", str(tmp_path), "--node", "n1").code == 0
 
 
-def test_nothing_is_valid_for_longer_than_what_signs_it(ostraka: Runner, tmp_path: Path) -> None:
+def test_no_certificate_outlives_its_ca(ostraka: Runner, tmp_path: Path) -> None:
     ostraka("certs", str(tmp_path), "--node", "n1", "--days", "3650")
     assert certificate(tmp_path / "n1.crt").not_valid_after_utc <= certificate(tmp_path / "ca.crt").not_valid_after_utc
 

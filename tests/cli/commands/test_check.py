@@ -1,4 +1,4 @@
-"""`ostraka check` says which replica differs and what is being done, and exits accordingly."""
+"""`ostraka check` reports which replica differs and the state of its repair, and sets its exit code accordingly."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""status, members, shards, transfer-leader."""
+"""The commands `status`, `members`, `shards`, `split`, `transfer-leader`, `upgrade`, `txns` and `txn-status`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.cli.fakes import FakeClient, Runner
 
 @pytest.fixture
 def cluster(client: FakeClient, ostraka: Runner) -> Runner:
-    """Three nodes, n1 leads shard 1, n3 is down."""
+    """Three nodes, of which n1 leads shard 1 and n3 is down."""
     for i in (1, 2, 3):
         client.members_response.members.append(
             Member(
@@ -53,7 +53,7 @@ def cluster(client: FakeClient, ostraka: Runner) -> Runner:
     return ostraka
 
 
-def test_status_shows_every_node_and_says_which_is_down(cluster: Runner) -> None:
+def test_status_shows_every_node_and_marks_those_that_are_down(cluster: Runner) -> None:
     outcome = cluster("status", "--replicas")
     assert outcome.code == 0
     rows = {line.split()[0]: line for line in outcome.out.decode().splitlines()[-3:]}
@@ -139,7 +139,7 @@ def test_shards(cluster: Runner, client: FakeClient) -> None:
     }
 
 
-def test_shards_without_a_leader_are_shown_all_the_same(cluster: Runner, client: FakeClient) -> None:
+def test_a_shard_is_listed_even_if_no_node_responds(cluster: Runner, client: FakeClient) -> None:
     client.statuses.clear()
     assert cluster("shards").out.decode().splitlines()[1].split() == ["1", "first", "key", "no", "end", "n1", "h:7401"]
 
@@ -157,7 +157,7 @@ def test_transfer_leader(ostraka: Runner, client: FakeClient) -> None:
     assert ostraka("transfer-leader", "one", "n2").code == 2
 
 
-def test_messages_of_the_cluster_are_whole_in_json() -> None:
+def test_json_includes_every_field_of_a_message() -> None:
     assert as_json(MembersResponse()) == {"members": []}
     assert as_json(LeaseInfo(keys=[b"a", b"b"]))["keys"] == ["a", "b"]
     assert as_json(LeaseInfo(keys=[b"a", b"\xff"]))["keys_base64"] == ["YQ==", "/w=="]
@@ -173,8 +173,10 @@ def test_messages_of_the_cluster_are_whole_in_json() -> None:
     }
 
 
-def test_upgrade_shows_what_each_node_knows_and_what_groups_wait_for(cluster: Runner, client: FakeClient) -> None:
-    """n1, which leads, runs a release that tells nothing of levels."""
+def test_upgrade_shows_the_level_of_each_node_and_what_each_group_waits_for(
+    cluster: Runner, client: FakeClient
+) -> None:
+    """The leader n1 runs a release that does not report feature levels."""
     status = client.statuses["h:7402"]
     status.feature_level = 5
     status.replicas[0].feature_level = 4
@@ -218,15 +220,15 @@ def test_upgrade_finish(ostraka: Runner, client: FakeClient) -> None:
 def test_a_transaction_is_listed_until_it_has_ended(cluster: Runner, client: FakeClient) -> None:
     assert cluster("txn-status", "1-4-6e-33").code == 1
     client.statuses["h:7401"].transactions.add(id="1-4-6e-33", shard=1, anchor=b"a", age_ms=1500)
-    listed, told = cluster("txns"), cluster("txn-status", " 1-4-6E-33")
+    listed, shown = cluster("txns"), cluster("txn-status", " 1-4-6E-33")
     assert (listed.out.splitlines()[1].split()[:2], listed.err) == ([b"1-4-6e-33", b"staged"], b"")
-    assert (told.code, told.out) == (0, b"staged in shard 1 for 1.5 s, waits for its anchor\n")
+    assert (shown.code, shown.out) == (0, b"staged in shard 1 for 1.5 s, waits for its anchor\n")
     assert cluster("txn-status", "nonsense").code == 2
 
 
-def test_without_a_leader_no_transaction_is_said_to_have_ended(cluster: Runner, client: FakeClient) -> None:
+def test_without_a_leader_no_transaction_is_reported_as_ended(cluster: Runner, client: FakeClient) -> None:
     del client.statuses["h:7401"]
-    told = cluster("txn-status", "1-4-6e-33")
-    assert (told.code, told.out) == (3, b"")
-    assert b"no leader responded for shard 1" in told.err
+    shown = cluster("txn-status", "1-4-6e-33")
+    assert (shown.code, shown.out) == (3, b"")
+    assert b"no leader responded for shard 1" in shown.err
     assert b"no leader responded for shard 1" in cluster("txns").err

@@ -1,4 +1,4 @@
-"""put, get, del."""
+"""The commands `put`, `get` and `del`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_put_prints_the_revision(ostraka: Runner) -> None:
     assert json.loads(ostraka("put", "k", "w", "--json").out) == {"revision": 3}
 
 
-def test_put_prev_prints_what_was_there(ostraka: Runner) -> None:
+def test_put_prev_prints_the_previous_value(ostraka: Runner) -> None:
     assert ostraka("put", "k", "v", "--prev").out == b"revision 2\nthe key is new\n"
     assert ostraka("put", "k", "w", "--prev").out == b"revision 3\nbefore: v\n"
     assert json.loads(ostraka("put", "k", "x", "--prev", "--json").out) == {
@@ -38,14 +38,14 @@ def test_put_prev_prints_what_was_there(ostraka: Runner) -> None:
     assert json.loads(ostraka("put", "new", "x", "--prev", "--json").out) == {"revision": 5, "prev": None}
 
 
-def test_put_takes_a_value_from_a_file_to_the_last_byte(ostraka: Runner, client: FakeClient, tmp_path: Path) -> None:
+def test_put_reads_a_value_from_a_file_unchanged(ostraka: Runner, client: FakeClient, tmp_path: Path) -> None:
     file = tmp_path / "value"
     file.write_bytes(b"\x00\xff\n")
     assert ostraka("put", "k", "--file", str(file)).code == 0
     assert client.rows[b"k"].value == b"\x00\xff\n"
 
 
-def test_of_a_value_that_no_node_takes_only_the_beginning_is_read(ostraka: Runner, client: FakeClient) -> None:
+def test_put_stops_reading_a_value_that_exceeds_the_size_limit(ostraka: Runner, client: FakeClient) -> None:
     outcome = ostraka("put", "k", "--file", "/dev/zero")
     assert outcome.code == 2 and b"the value is larger than 8 MiB" in outcome.err
     assert client.calls == []
@@ -61,7 +61,7 @@ def test_put_takes_a_value_from_standard_input(
     assert client.rows[b"k"].value == b"\xff\n"
 
 
-def test_an_empty_value_is_a_value(ostraka: Runner) -> None:
+def test_a_value_may_be_empty(ostraka: Runner) -> None:
     ostraka("put", "k", "")
     assert ostraka("get", "k") == (0, b"\n", b"")
 
@@ -73,7 +73,7 @@ def test_keys_and_values_are_bytes(ostraka: Runner, client: FakeClient) -> None:
     assert json.loads(ostraka("get", NOT_UTF8, "--json").out)["value_base64"] == "/y1r"
 
 
-def test_a_value_may_begin_with_a_dash_behind_two(ostraka: Runner, client: FakeClient) -> None:
+def test_a_value_may_start_with_a_dash_after_a_double_dash(ostraka: Runner, client: FakeClient) -> None:
     assert ostraka("put", "k", "--", "-5").code == 0
     assert client.rows[b"k"].value == b"-5"
 
@@ -85,7 +85,7 @@ def test_put_needs_one_value(ostraka: Runner, arguments: tuple[str, ...]) -> Non
     assert b"specify either VALUE or --file" in outcome.err
 
 
-def test_get_may_ask_any_node(ostraka: Runner, client: FakeClient) -> None:
+def test_get_may_be_serializable(ostraka: Runner, client: FakeClient) -> None:
     ostraka("get", "k", "--serializable")
     assert client.calls[0] == ("get", b"k", {"serializable": True})
 
@@ -99,7 +99,7 @@ def test_get_may_ask_any_node(ostraka: Runner, client: FakeClient) -> None:
         (("a2", "--range-end", "b"), ["a1", "b"]),
     ],
 )
-def test_del_prints_how_many_it_deleted(
+def test_del_prints_the_number_of_deleted_keys(
     ostraka: Runner, client: FakeClient, arguments: tuple[str, ...], left: list[str]
 ) -> None:
     for key in ("a1", "a2", "a3", "b"):
@@ -113,7 +113,7 @@ def test_del_as_json(ostraka: Runner) -> None:
     assert ostraka("del", "k", "--json").out == b'{"deleted":0,"revision":1}\n'
 
 
-def test_del_shows_what_was_there_when_asked(ostraka: Runner) -> None:
+def test_del_prev_prints_the_deleted_rows(ostraka: Runner) -> None:
     for key in ("a1", "a2", "b"):
         ostraka("put", key, f"{key}'s")
     count, head, *rows = ostraka("del", "--prefix", "a", "--prev").out.decode().splitlines()
@@ -127,7 +127,9 @@ def test_del_shows_what_was_there_when_asked(ostraka: Runner) -> None:
 @pytest.mark.parametrize(
     "arguments", [(), ("k", "--prefix", "p"), ("--range-end", "z"), ("--prefix", ""), ("k", "--range-end", "")]
 )
-def test_del_never_deletes_what_was_not_named(ostraka: Runner, client: FakeClient, arguments: tuple[str, ...]) -> None:
+def test_del_rejects_a_missing_or_ambiguous_range(
+    ostraka: Runner, client: FakeClient, arguments: tuple[str, ...]
+) -> None:
     assert ostraka("del", *arguments).code == 2
     assert client.calls == []
 

@@ -1,4 +1,4 @@
-"""load, dump, and both together."""
+"""The commands `load` and `dump`, separately and as a round trip."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.cli.fakes import FakeClient, Runner
 
 
 class InstantClock:
-    """Its sleeps take no time, but are noted, and let others run."""
+    """A clock whose sleeps are recorded and yield to other tasks, but take no time."""
 
     def __init__(self) -> None:
         self.slept: list[float] = []
@@ -42,7 +42,7 @@ def records(count: int) -> bytes:
     return b"".join(encode_record(*pair) for pair in pairs)
 
 
-def test_a_canonical_file_comes_back_bit_for_bit(ostraka: Runner, client: FakeClient, tmp_path: Path) -> None:
+def test_a_canonical_file_survives_a_round_trip_unchanged(ostraka: Runner, client: FakeClient, tmp_path: Path) -> None:
     source, copy = tmp_path / "a.jsonl", tmp_path / "b.jsonl"
     source.write_bytes(records(2500) + encode_record("ü".encode(), b'"\n') + encode_record(b"\xff", b""))
     loaded = ostraka("load", str(source))
@@ -56,7 +56,7 @@ def test_a_canonical_file_comes_back_bit_for_bit(ostraka: Runner, client: FakeCl
     assert [path.name for path in tmp_path.iterdir() if "partial" in path.name] == []
 
 
-def test_load_takes_what_dump_gives_by_a_pipe(ostraka: Runner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_load_reads_a_dump_from_a_pipe(ostraka: Runner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ostraka("put", "a", "1")
     dumped = ostraka("dump")
     assert dumped.err == b"1 record\n"
@@ -74,7 +74,7 @@ def test_dump_of_a_prefix(ostraka: Runner) -> None:
     assert ostraka("dump", "--prefix", "a").out == encode_record(b"a1", b"v") + encode_record(b"a2", b"v")
 
 
-def test_a_dump_that_fails_leaves_the_file_as_it_was(ostraka: Runner, client: FakeClient, tmp_path: Path) -> None:
+def test_a_failed_dump_leaves_the_file_unchanged(ostraka: Runner, client: FakeClient, tmp_path: Path) -> None:
     file = tmp_path / "dump.jsonl"
     file.write_bytes(b"yesterday's")
     client.failures = [NoLeader("election")]
@@ -83,13 +83,13 @@ def test_a_dump_that_fails_leaves_the_file_as_it_was(ostraka: Runner, client: Fa
     assert file.read_bytes() == b"yesterday's"
 
 
-def test_a_dump_that_cannot_be_written_is_named(ostraka: Runner, tmp_path: Path) -> None:
+def test_an_unwritable_dump_file_is_reported(ostraka: Runner, tmp_path: Path) -> None:
     outcome = ostraka("dump", str(tmp_path / "no" / "dump.jsonl"))
     assert outcome.code == 2
     assert b"No such file or directory" in outcome.err
 
 
-def test_of_several_records_of_one_key_the_last_stays(ostraka: Runner, client: FakeClient, tmp_path: Path) -> None:
+def test_the_last_record_of_a_key_wins(ostraka: Runner, client: FakeClient, tmp_path: Path) -> None:
     file = tmp_path / "many.jsonl"
     file.write_bytes(b"".join(encode_record(b"k%d" % (i % 7), b"%d" % i) for i in range(700)))
     client.failures = [NoLeader("x"), OutcomeUnknown("y")] * 5
@@ -98,7 +98,7 @@ def test_of_several_records_of_one_key_the_last_stays(ostraka: Runner, client: F
 
 
 @pytest.mark.parametrize("end", [b"\n", b""])
-def test_a_malformed_line_is_named_and_the_lines_before_it_are_loaded(
+def test_a_malformed_line_is_reported_and_the_lines_before_it_are_loaded(
     ostraka: Runner, client: FakeClient, tmp_path: Path, end: bytes
 ) -> None:
     file = tmp_path / "bad.jsonl"
@@ -112,7 +112,7 @@ def test_a_malformed_line_is_named_and_the_lines_before_it_are_loaded(
     assert len(client.rows) == 5
 
 
-def test_a_record_that_is_refused_is_named(ostraka: Runner, client: FakeClient, tmp_path: Path) -> None:
+def test_a_rejected_record_is_reported_with_its_line(ostraka: Runner, client: FakeClient, tmp_path: Path) -> None:
     file = tmp_path / "one.jsonl"
     file.write_bytes(records(1))
     client.failures = [InvalidRequest("the key is too long")]
@@ -136,7 +136,7 @@ def test_load_of_a_missing_file(ostraka: Runner) -> None:
     assert ostraka("load", "/no/such/file").code == 2
 
 
-def test_a_put_is_tried_again_with_growing_pauses_until_its_tries_are_used_up() -> None:
+def test_a_put_is_retried_with_backoff_up_to_the_limit_of_attempts() -> None:
     client, clock = FakeClient(), InstantClock()
     client.failures = [OutcomeUnknown("stream broke") for _ in range(ATTEMPTS)]
     with pytest.raises(OutcomeUnknown) as caught:
@@ -161,21 +161,21 @@ def test_repeated_puts_are_counted_and_progress_ends_at_the_size_of_the_file() -
 
 
 class SlowClient(FakeClient):
-    """Answers a put only once so many are in flight."""
+    """Responds to a put only once `callers` puts are in flight."""
 
     def __init__(self, callers: int) -> None:
         super().__init__()
         self.in_flight = asyncio.Barrier(callers)
-        self.most = 0
+        self.peak = 0
 
     async def put(self, key: bytes, value: bytes, *, fence: object = None):  # type: ignore[no-untyped-def]
-        self.most = max(self.most, self.in_flight.n_waiting + 1)
+        self.peak = max(self.peak, self.in_flight.n_waiting + 1)
         await self.in_flight.wait()
         return await super().put(key, value)
 
 
-def test_as_many_puts_are_in_flight_as_there_are_callers() -> None:
-    # Keys that fall on different callers, as often on each.
+def test_each_caller_has_one_put_in_flight() -> None:
+    # Choose one key for each caller.
     import zlib
 
     chosen = {zlib.crc32(b"%d" % i) % 4: b"%d" % i for i in range(100)}
@@ -184,42 +184,42 @@ def test_as_many_puts_are_in_flight_as_there_are_callers() -> None:
     async def scenario() -> int:
         client = SlowClient(4)
         await load_records(cast(Client, client), io.BytesIO(source), 4, InstantClock(), lambda done: None)
-        return client.most
+        return client.peak
 
     assert asyncio.run(scenario()) == 4
 
 
 class HoldingClient(FakeClient):
-    """Answers a put once the others have had several turns, and tells how many bytes were in flight at most."""
+    """Delays each put by several event loop iterations, and records the peak number of bytes in flight."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.bytes = self.most = 0
+        self.bytes = self.peak = 0
 
     async def put(self, key: bytes, value: bytes, *, fence: object = None):  # type: ignore[no-untyped-def]
         self.bytes += len(value)
-        self.most = max(self.most, self.bytes)
+        self.peak = max(self.peak, self.bytes)
         for _ in range(20):
-            await asyncio.sleep(0)  # noqa: TID251 - gives way, and takes no time
+            await asyncio.sleep(0)  # noqa: TID251 - this only yields to the event loop
         self.bytes -= len(value)
         return await super().put(key, value)
 
 
-def test_of_large_values_fewer_are_in_flight_than_there_are_callers() -> None:
+def test_large_values_are_limited_by_the_bytes_in_flight() -> None:
     source = b"".join(encode_record(b"%d" % i, b"x" * 1_000_000) for i in range(20))
     client = HoldingClient()
     loaded = asyncio.run(load_records(cast(Client, client), io.BytesIO(source), 256, InstantClock(), lambda done: None))
     assert (loaded.records, loaded.retries) == (20, 0)
-    assert 2_000_000 <= client.most <= PENDING_BYTES_MAX
+    assert 2_000_000 <= client.peak <= PENDING_BYTES_MAX
 
 
-def test_a_value_larger_than_all_that_may_be_in_flight_is_put_alone(client: FakeClient) -> None:
+def test_a_value_above_the_limit_of_bytes_in_flight_is_still_loaded(client: FakeClient) -> None:
     source = b"".join(encode_record(b"%d" % i, b"x" * (PENDING_BYTES_MAX + 1)) for i in range(3))
     loaded = asyncio.run(load_records(cast(Client, client), io.BytesIO(source), 256, InstantClock(), lambda done: None))
     assert loaded.records == 3
 
 
-def test_load_takes_what_range_prints_and_what_others_export(
+def test_load_accepts_the_output_of_range_and_the_exports_of_other_stores(
     ostraka: Runner, client: FakeClient, tmp_path: Path
 ) -> None:
     ostraka("put", "a", "1")
@@ -235,15 +235,15 @@ def test_load_takes_what_range_prints_and_what_others_export(
         assert {key: row.value for key, row in client.rows.items()} == {b"a": b"1"}
 
 
-def test_a_format_that_is_named_is_not_guessed(ostraka: Runner, tmp_path: Path) -> None:
+def test_an_explicit_format_disables_detection(ostraka: Runner, tmp_path: Path) -> None:
     (tmp_path / "consul").write_bytes(b'[{"key":"a","flags":0,"value":"MQ=="}]')
     assert ostraka("load", "--format", "Consul", str(tmp_path / "consul")).code == 0
-    refused = ostraka("load", "--format", "json", str(tmp_path / "consul"))
-    assert refused.code == 2 and b"line 1: unknown field 'flags'" in refused.err
+    rejected = ostraka("load", "--format", "json", str(tmp_path / "consul"))
+    assert rejected.code == 2 and b"line 1: unknown field 'flags'" in rejected.err
     assert ostraka("load", "--format", "yaml", str(tmp_path / "consul")).code == 2
 
 
-def test_a_load_that_fails_ends_though_its_pipe_stays_open() -> None:
+def test_a_failed_load_exits_although_its_pipe_stays_open() -> None:
     script = (
         "import sys; from ostraka.cli.app import run; from ostraka.cli.session import Session;"
         "from ostraka.errors import InvalidRequest; from tests.cli.fakes import FakeClient;"

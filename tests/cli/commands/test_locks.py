@@ -26,7 +26,7 @@ HELD = LockInfo(
 
 @dataclass
 class FakeLock:
-    """What the cluster tells of a lock."""
+    """A lock that returns a fixed description."""
 
     described: LockInfo
 
@@ -36,7 +36,7 @@ class FakeLock:
 
 @dataclass
 class ClientWithLocks(FakeClient):
-    """Has one lock, which is held; all others never were."""
+    """A client with one held lock. No other lock has ever been held."""
 
     held: LockInfo = field(default_factory=lambda: HELD)
 
@@ -64,7 +64,7 @@ def test_a_lock_as_json_has_its_holder_and_waiters(ostraka: Runner) -> None:
     assert [waiter["value"] for waiter in document["waiters"]] == ["für"]
 
 
-def test_of_a_lock_that_was_never_held_json_says_so(ostraka: Runner) -> None:
+def test_json_shows_no_holder_for_a_lock_that_was_never_held(ostraka: Runner) -> None:
     outcome = ostraka("lock-info", "other", "--json")
     assert (outcome.code, outcome.err) == (1, b"")
     document = json.loads(outcome.out)
@@ -72,7 +72,7 @@ def test_of_a_lock_that_was_never_held_json_says_so(ostraka: Runner) -> None:
 
 
 @pytest.mark.parametrize("arguments", [("locks",), ("lock-info", "\udcff-backup")])
-def test_a_label_does_not_act_on_the_terminal(ostraka: Runner, arguments: tuple[str, ...]) -> None:
+def test_control_characters_in_a_label_are_escaped(ostraka: Runner, arguments: tuple[str, ...]) -> None:
     assert b"nightly\\x1b[2J" in ostraka(*arguments).out
 
 
@@ -100,7 +100,9 @@ def test_a_label_does_not_act_on_the_terminal(ostraka: Runner, arguments: tuple[
         (("put", "k", "v", "--ttl", "400d"), "--ttl"),
     ],
 )
-def test_wrong_arguments_are_named(ostraka: Runner, client: FakeClient, arguments: tuple[str, ...], named: str) -> None:
+def test_the_error_names_the_invalid_argument(
+    ostraka: Runner, client: FakeClient, arguments: tuple[str, ...], named: str
+) -> None:
     outcome = ostraka(*arguments)
     assert (outcome.code, outcome.out, client.calls) == (2, b"", [])
     assert named in outcome.err.decode().splitlines()[-1]

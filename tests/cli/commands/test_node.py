@@ -64,7 +64,7 @@ def test_several_nodes_are_checked_and_then_added(node: NodeCommand, cluster: Ch
 
 
 @pytest.mark.parametrize(("fails_at", "code", "nodes"), [(2, 4, 4), (4, 5, 5)])
-def test_the_exit_code_says_whether_some_of_several_nodes_were_added(
+def test_the_exit_code_shows_whether_some_of_several_nodes_were_added(
     node: NodeCommand, cluster: ChangingCluster, monkeypatch: pytest.MonkeyPatch, fails_at: int, code: int, nodes: int
 ) -> None:
     async def unary(address: str, method: str, request: bytes, timeout: float) -> bytes:
@@ -78,7 +78,7 @@ def test_the_exit_code_says_whether_some_of_several_nodes_were_added(
     assert b"n6 is not pending" in outcome.err
 
 
-def test_json_has_the_ids_as_text_and_says_whether_the_change_is_complete(node: NodeCommand) -> None:
+def test_json_has_the_ids_as_text_and_shows_whether_the_change_is_complete(node: NodeCommand) -> None:
     added = json.loads(node("add", "n5", "--json").out)
     assert (added["joining"], added["changed"], added["complete"]) == (["0000000000000005"], True, True)
     removed = json.loads(node("remove", "n4", "n5", "--no-wait", "--json").out)
@@ -105,7 +105,7 @@ def test_a_wait_that_times_out_exits_with_5(node: NodeCommand, cluster: Changing
     assert b"Repeating the request resumes the change" in outcome.err
 
 
-def test_ctrl_c_says_how_to_resume(
+def test_ctrl_c_explains_how_to_resume(
     node: NodeCommand, cluster: ChangingCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cluster, "_advance", lambda: signal.raise_signal(signal.SIGINT))
@@ -128,7 +128,7 @@ def test_invalid_arguments_send_nothing(node: NodeCommand, cluster: ChangingClus
     assert not cluster.requests
 
 
-def test_list_says_what_each_node_waits_for(node: NodeCommand, cluster: ChangingCluster) -> None:
+def test_list_shows_what_each_node_waits_for(node: NodeCommand, cluster: ChangingCluster) -> None:
     cluster.is_blocked = True
     node("replace", "n2", "n5", "--no-wait")
     cluster.entry("n2").successor = cluster.entry("n5").id
@@ -151,7 +151,7 @@ def test_list_says_what_each_node_waits_for(node: NodeCommand, cluster: Changing
     assert [(each["state"], each["successor"]) for each in listed[:2]] == [("active", None), ("leaving", f"{5:016x}")]
 
 
-def test_a_drain_waits_for_the_leaders_and_says_when_it_ends(node: NodeCommand, cluster: ChangingCluster) -> None:
+def test_a_drain_waits_for_the_leaders_and_reports_when_it_ends(node: NodeCommand, cluster: ChangingCluster) -> None:
     outcome = node("drain", "n1", "--for", "20min")
     ending = b"the drain ends in 20 min, or with `ostraka node undrain n1`\n"
     assert outcome == (0, b"n1 leads no shard and can be stopped; " + ending, b"")

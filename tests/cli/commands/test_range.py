@@ -1,4 +1,4 @@
-"""range."""
+"""The `range` command."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ def test_a_table_lists_the_keys_in_order(filled: Runner) -> None:
         (("--prefix", "x"), ""),
     ],
 )
-def test_what_is_listed(filled: Runner, arguments: tuple[str, ...], keys: str) -> None:
+def test_the_arguments_select_the_keys(filled: Runner, arguments: tuple[str, ...], keys: str) -> None:
     assert filled("range", *arguments, "--keys-only").out.decode().split() == keys.split()
     assert [json.loads(line)["key"] for line in filled("range", *arguments, "--json").out.splitlines()] == keys.split()
 
 
-def test_json_lines_tell_everything(filled: Runner) -> None:
+def test_json_lines_have_every_field(filled: Runner) -> None:
     assert json.loads(filled("range", "c", "--json").out) == {
         "key": "c",
         "value": "value of c",
@@ -56,7 +56,7 @@ def test_count(filled: Runner) -> None:
     assert filled("range", "--count", "--json").out == b'{"count":4}\n'
 
 
-def test_a_long_range_is_shown_piece_by_piece(filled: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_long_range_is_printed_as_several_tables(filled: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(keys_commands, "TABLE_ROWS", 3)
     lines = filled("range").out.decode().splitlines()
     assert [line.split()[0] for line in lines] == ["KEY", "a1", "a2", "b1", "KEY", "c"]
@@ -69,6 +69,6 @@ def test_an_empty_range_prints_nothing(ostraka: Runner) -> None:
 @pytest.mark.parametrize(
     "arguments", [("a", "--prefix", "b"), ("--count", "--limit", "1"), ("--count", "--keys-only"), ("--limit", "0")]
 )
-def test_contradictions_are_refused(ostraka: Runner, client: FakeClient, arguments: tuple[str, ...]) -> None:
+def test_contradictory_options_are_rejected(ostraka: Runner, client: FakeClient, arguments: tuple[str, ...]) -> None:
     assert ostraka("range", *arguments).code == 2
     assert client.calls == []

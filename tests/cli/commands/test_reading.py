@@ -1,4 +1,4 @@
-"""get and compact; what get, range and count say about how to read."""
+"""The commands `get` and `compact`, and the read options of `get`, `range` and `--count`."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ def filled(ostraka: Runner, client: FakeClient) -> Runner:
     return ostraka
 
 
-def test_a_moment_is_so_long_ago_or_a_date_and_time() -> None:
+def test_a_time_is_relative_or_absolute() -> None:
     before = datetime.now(UTC)
     assert before - timedelta(minutes=10) <= moment("10m") <= datetime.now(UTC) - timedelta(minutes=10)
     assert moment("2024-03-01T12:00+01:00") == datetime(2024, 3, 1, 11, tzinfo=UTC)
 
 
 @pytest.mark.parametrize("text", ["10", "2024", "01/02/2024", "9999-01-01"])
-def test_a_moment_that_is_none_or_ahead_is_wrong_use(filled: Runner, client: FakeClient, text: str) -> None:
+def test_an_invalid_or_future_time_is_a_usage_error(filled: Runner, client: FakeClient, text: str) -> None:
     for command in ("get", "range"):
         outcome = filled(command, "a1", "--at", text)
         assert outcome.code == Exit.USAGE
@@ -52,7 +52,7 @@ def test_a_moment_that_is_none_or_ahead_is_wrong_use(filled: Runner, client: Fak
     ],
 )
 @pytest.mark.parametrize("command", [("get", "a1"), ("get", "--prefix", "a"), ("range",), ("range", "--count")])
-def test_every_read_says_how(
+def test_every_read_passes_its_options_to_the_sdk(
     filled: Runner, client: FakeClient, command: tuple[str, ...], options: tuple[str, ...], given: dict[str, object]
 ) -> None:
     assert filled(*command, *options).code == 0
@@ -69,14 +69,14 @@ def test_every_read_says_how(
     ],
 )
 @pytest.mark.parametrize("command", ["get", "range"])
-def test_what_contradicts_is_refused(
+def test_contradictory_or_invalid_options_are_rejected(
     filled: Runner, client: FakeClient, command: str, options: tuple[str, ...]
 ) -> None:
     assert filled(command, "a1", *options).code == Exit.USAGE
     assert client.calls == []
 
 
-def test_get_lists_what_range_lists(filled: Runner) -> None:
+def test_get_of_a_range_prints_the_same_as_range(filled: Runner) -> None:
     assert filled("get", "--prefix", "a") == filled("range", "--prefix", "a")
     assert filled("get", "a2", "--range-end", "c", "--json") == filled("range", "a2", "c", "--json")
     assert filled("get", "--prefix", "a", "--limit", "1", "--keys-only").out == b"a1\n"
@@ -106,7 +106,7 @@ def test_get_of_one_key_may_print_the_key(filled: Runner) -> None:
         ("--prefix", "a", "--limit", str(1 << 64)),
     ],
 )
-def test_get_refuses_what_it_cannot_mean(filled: Runner, client: FakeClient, arguments: tuple[str, ...]) -> None:
+def test_get_rejects_invalid_arguments(filled: Runner, client: FakeClient, arguments: tuple[str, ...]) -> None:
     assert filled("get", *arguments).code == Exit.USAGE
     assert client.calls == []
 
@@ -116,12 +116,12 @@ def test_a_range_may_be_sorted(filled: Runner, client: FakeClient) -> None:
     assert client.calls[0][-1] == {"sort_by": "mod", "descending": True}
 
 
-def test_compact_says_what_can_still_be_read(ostraka: Runner, client: FakeClient) -> None:
+def test_compact_prints_the_oldest_readable_revision(ostraka: Runner, client: FakeClient) -> None:
     assert ostraka("compact", "41").out == b"compacted: the oldest revision that can be read is 41\n"
     assert json.loads(ostraka("compact", "42", "--json").out) == {"compact_revision": 42}
     assert client.calls[0] == ("compact", 41)
-    for senseless in ("0", str(1 << 64)):
-        assert ostraka("compact", senseless).code == Exit.USAGE
+    for invalid in ("0", str(1 << 64)):
+        assert ostraka("compact", invalid).code == Exit.USAGE
 
 
 def test_a_position_stands_for_the_revisions_of_all_shards(ostraka: Runner, client: FakeClient) -> None:
@@ -136,7 +136,7 @@ def test_a_position_stands_for_the_revisions_of_all_shards(ostraka: Runner, clie
     assert client.calls[-2][-1] == {"revision": Position.parse(text)}
 
 
-def test_what_is_compacted_is_refused(ostraka: Runner, client: FakeClient) -> None:
+def test_a_read_of_a_compacted_revision_is_rejected(ostraka: Runner, client: FakeClient) -> None:
     detail = common_pb2.ErrorDetail(reason=common_pb2.COMPACTED, compact_revision=9)
     client.failures.append(errors.Compacted("revision 7 is older than 9", detail=detail))
     outcome = ostraka("get", "k", "--revision", "7")

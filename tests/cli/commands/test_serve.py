@@ -1,4 +1,4 @@
-"""serve: options, variables and file become the configuration that the node is run with."""
+"""`ostraka serve` builds the node's configuration from options, environment variables and a file."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def ran(monkeypatch: pytest.MonkeyPatch) -> list[Config]:
     return ran
 
 
-def test_flags_go_before_variables_before_the_file(
+def test_a_flag_overrides_a_variable_which_overrides_the_file(
     ostraka: Runner, ran: list[Config], tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path_factory.mktemp("d") / "node.toml"
@@ -43,11 +43,11 @@ def test_flags_go_before_variables_before_the_file(
     assert (config.node, paxos.heartbeat_ms, paxos.window_entries, paxos.election_timeout_ms) == ("n1", 30, 20, 910)
 
 
-def test_the_exit_code_is_the_nodes(ostraka: Runner, ran: list[Config]) -> None:
+def test_the_command_returns_the_exit_code_of_the_node(ostraka: Runner, ran: list[Config]) -> None:
     assert ostraka("serve", *ARGUMENTS).code == 4
 
 
-def test_a_wrong_setting_is_wrong_use(ostraka: Runner, ran: list[Config]) -> None:
+def test_an_invalid_setting_is_a_usage_error(ostraka: Runner, ran: list[Config]) -> None:
     outcome = ostraka("serve", *ARGUMENTS, "--paxos-heartbeat-ms", "0")
     assert outcome.code == 2
     assert b"--paxos-heartbeat-ms must be an integer from 1 to 60000, not 0" in outcome.err

@@ -1,4 +1,4 @@
-"""`ostraka shards` and `ostraka split`: what they show, and how they fail."""
+"""The output and the errors of `ostraka shards` and `ostraka split`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ LONG = b"k" * 4096
 
 
 def serve(client: FakeClient, *starts: bytes) -> None:
-    """Shards 1, 2, ... that begin with these keys, led by n1 and n2 in turns."""
+    """Set up shards 1, 2, ... that start at these keys and are led alternately by n1 and n2."""
     for i in (1, 2):
         client.members_response.members.add(node=f"n{i}", client_address=f"h:740{i}")
         client.statuses[f"h:740{i}"] = StatusResponse()
@@ -45,7 +45,7 @@ def serve(client: FakeClient, *starts: bytes) -> None:
             )
 
 
-def test_each_shard_has_a_line_with_what_its_leader_says_of_it(ostraka: Runner, client: FakeClient) -> None:
+def test_each_shard_has_a_line_with_the_statistics_from_its_leader(ostraka: Runner, client: FakeClient) -> None:
     serve(client, b"", b"m", b"orders/")
     _, *lines = ostraka("shards").out.decode().splitlines()
     assert [line.split() for line in lines] == [
@@ -55,7 +55,7 @@ def test_each_shard_has_a_line_with_what_its_leader_says_of_it(ostraka: Runner, 
     ]
 
 
-def test_keys_that_are_no_text_are_shown_so_and_told_whole(ostraka: Runner, client: FakeClient) -> None:
+def test_binary_and_long_keys_are_escaped_and_not_truncated(ostraka: Runner, client: FakeClient) -> None:
     serve(client, b"", LONG, BINARY)
     shown = ostraka("shards").out
     assert b"\x1b" not in shown and shown.count(b"\n") == 4
@@ -66,7 +66,7 @@ def test_keys_that_are_no_text_are_shown_so_and_told_whole(ostraka: Runner, clie
     assert "start" not in third
 
 
-def test_a_shard_whose_leader_does_not_answer_is_shown_without_numbers(ostraka: Runner, client: FakeClient) -> None:
+def test_a_shard_whose_leader_does_not_respond_is_shown_without_statistics(ostraka: Runner, client: FakeClient) -> None:
     serve(client, b"", b"m")
     del client.statuses["h:7402"]
     outcome = ostraka("shards")
@@ -86,7 +86,7 @@ def test_a_shard_whose_leader_does_not_answer_is_shown_without_numbers(ostraka: 
         (OutcomeUnknown("it may have been done"), Exit.UNKNOWN),
     ],
 )
-def test_a_split_that_fails_says_why_and_what_has_become_of_it(
+def test_a_failed_split_reports_its_cause_and_its_outcome(
     error: OstrakaError, code: Exit, ostraka: Runner, client: FakeClient
 ) -> None:
     client.failures.append(error)
@@ -98,16 +98,14 @@ def test_a_split_that_fails_says_why_and_what_has_become_of_it(
 @pytest.mark.parametrize(
     "arguments", [(), ("k", "--shard", "1"), ("k", "l"), ("--shard", "0"), ("--shard", "-1"), ("--shard", "one")]
 )
-def test_a_split_that_makes_no_sense_asks_nobody(
-    arguments: tuple[str, ...], ostraka: Runner, client: FakeClient
-) -> None:
+def test_invalid_split_arguments_send_nothing(arguments: tuple[str, ...], ostraka: Runner, client: FakeClient) -> None:
     outcome = ostraka("split", *arguments)
     assert (outcome.code, outcome.out) == (Exit.USAGE, b"")
     assert b"Usage: ostraka split" in outcome.err
     assert not client.calls
 
 
-def test_a_key_that_is_no_text_arrives_as_it_was_typed(ostraka: Runner, client: FakeClient) -> None:
+def test_a_binary_key_is_sent_unchanged(ostraka: Runner, client: FakeClient) -> None:
     outcome = ostraka("split", b"\xff\n".decode("utf-8", "surrogateescape"))
     assert outcome == (0, b"shard 2 begins with \\xff\\x0a\n", b"")
     assert client.calls[0] == ("split", b"\xff\n", None)

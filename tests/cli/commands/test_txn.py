@@ -35,13 +35,13 @@ def shop(ostraka: Runner, tmp_path: Path) -> Runner:
     return ostraka
 
 
-def written(ostraka: Runner, tmp_path: Path, text: str, *arguments: str) -> Outcome:
+def run_txn(ostraka: Runner, tmp_path: Path, text: str, *arguments: str) -> Outcome:
     (tmp_path / "order").write_text(text)
     return ostraka("txn", str(tmp_path / "order"), *arguments)
 
 
-def test_what_was_done_is_told_line_by_line(shop: Runner, tmp_path: Path) -> None:
-    outcome = written(shop, tmp_path, ORDER)
+def test_each_operation_is_printed_with_its_result(shop: Runner, tmp_path: Path) -> None:
+    outcome = run_txn(shop, tmp_path, ORDER)
     assert (outcome.code, outcome.err) == (0, b"")
     first, head, *rows = outcome.out.decode().splitlines()
     assert (first, head.split()) == ("succeeded, revision 3", ["OPERATION", "RESULT"])
@@ -55,14 +55,14 @@ def test_what_was_done_is_told_line_by_line(shop: Runner, tmp_path: Path) -> Non
         ("range --count", "3 keys"),
         ("del none", "0 deleted"),
     ]
-    again = written(shop, tmp_path, ORDER).out.decode().splitlines()
+    again = run_txn(shop, tmp_path, ORDER).out.decode().splitlines()
     assert again[0] == "failed: not all compares held, revision 3"
     assert len(again) == 3 and again[2].endswith(r'ada "lovelace"\x0a')
 
 
 def test_json_has_a_result_for_each_operation(shop: Runner, tmp_path: Path) -> None:
     lines = "\nput b 3 --prev\nget none\nget b --revision 2\nrange a c --keys-only\nrange --count\ndel apples --prev\n"
-    assert json.loads(written(shop, tmp_path, lines, "--json").out) == {
+    assert json.loads(run_txn(shop, tmp_path, lines, "--json").out) == {
         "succeeded": True,
         "revision": 3,
         "results": [
@@ -93,18 +93,18 @@ def test_json_has_a_result_for_each_operation(shop: Runner, tmp_path: Path) -> N
     }
 
 
-def test_an_empty_transaction_is_one(ostraka: Runner, tmp_path: Path) -> None:
-    assert written(ostraka, tmp_path, "") == (0, b"succeeded, revision 1\n", b"")
+def test_an_empty_transaction_succeeds(ostraka: Runner, tmp_path: Path) -> None:
+    assert run_txn(ostraka, tmp_path, "") == (0, b"succeeded, revision 1\n", b"")
 
 
 class Terminal(io.BytesIO):
-    """Somebody who types this."""
+    """A terminal on which a user types the given bytes."""
 
     def isatty(self) -> bool:
         return True
 
 
-def test_by_hand_each_paragraph_is_asked_for_and_a_bad_line_once_more(
+def test_a_terminal_prompts_for_each_section_and_reports_invalid_lines(
     ostraka: Runner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     typed = Terminal(b'absent("a")\nabsent\n\nput a\nput a 1\n\n\ny\n')
@@ -112,8 +112,8 @@ def test_by_hand_each_paragraph_is_asked_for_and_a_bad_line_once_more(
     outcome = ostraka("txn")
     assert outcome.code == 0
     assert outcome.out.startswith(b"succeeded, revision 2\n")
-    asked = outcome.err.decode().splitlines()
-    assert asked == [
+    prompts = outcome.err.decode().splitlines()
+    assert prompts == [
         "Enter the compares (finish with an empty line):",
         '  absent needs a key in parentheses: absent("key")',
         "Enter the operations to run if all compares are true (finish with an empty line):",
@@ -124,7 +124,7 @@ def test_by_hand_each_paragraph_is_asked_for_and_a_bad_line_once_more(
     ]
 
 
-def test_a_pasted_text_with_a_bad_compare_is_not_done_without_it(
+def test_pasted_text_with_an_invalid_compare_is_not_run_without_it(
     ostraka: Runner, client: FakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pasted = "absent(“lock”)\n\nput lock ada\n\n\n".encode()
@@ -138,7 +138,7 @@ ABOVE = "write `then:` or `otherwise:` on a line above it"
 
 
 @pytest.mark.parametrize(
-    ("text", "line", "says"),
+    ("text", "line", "message"),
     [
         ("absent(a)\n\n\nput a 1\n", 4, f"when the compares succeed or when they fail: {ABOVE}\n  put a 1"),
         ("absent(a)\n\n# then: take it\n\nput a 1\n", 5, f"when the compares succeed or when they fail: {ABOVE}"),
@@ -163,24 +163,24 @@ ABOVE = "write `then:` or `otherwise:` on a line above it"
         ("\nrange \u2013prefix a/\n", 2, "starts with a typographic dash: write --prefix"),
     ],
 )
-def test_what_might_do_the_opposite_is_refused_with_line_text_and_remedy(
-    ostraka: Runner, client: FakeClient, tmp_path: Path, text: str, line: int, says: str
+def test_ambiguous_input_is_rejected_with_its_line_and_a_remedy(
+    ostraka: Runner, client: FakeClient, tmp_path: Path, text: str, line: int, message: str
 ) -> None:
-    outcome = written(ostraka, tmp_path, text)
+    outcome = run_txn(ostraka, tmp_path, text)
     assert (outcome.code, client.calls) == (Exit.USAGE, [])
-    said = outcome.err.decode()
-    assert f"line {line}: " in said and says in said
-    assert said.endswith(f"\n  {text.splitlines()[line - 1].strip()}\n")
+    printed = outcome.err.decode()
+    assert f"line {line}: " in printed and message in printed
+    assert printed.endswith(f"\n  {text.splitlines()[line - 1].strip()}\n")
 
 
-def test_a_list_that_can_never_be_done_is_pointed_out(ostraka: Runner, tmp_path: Path) -> None:
-    outcome = written(ostraka, tmp_path, "\nput a 1\n\nput b 1\n")
+def test_an_unreachable_branch_causes_a_warning(ostraka: Runner, tmp_path: Path) -> None:
+    outcome = run_txn(ostraka, tmp_path, "\nput a 1\n\nput b 1\n")
     assert outcome.code == 0
     assert b"the `otherwise` operations will never run" in outcome.err
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "message"),
     [
         ("put a 1\n", 'line 1: expected a compare, not \'put\'. Examples: value("a") = "1"'),
         ("absent(a)\n\nput a\n", "line 3: expected put KEY VALUE [--prev] [--ttl SECONDS] [--keep-ttl]"),
@@ -188,22 +188,22 @@ def test_a_list_that_can_never_be_done_is_pointed_out(ostraka: Runner, tmp_path:
         ('\nput a "1\n', "line 2: syntax error at '\"1': check for a missing quote"),
     ],
 )
-def test_a_bad_line_is_named_and_nothing_is_sent(
-    ostraka: Runner, client: FakeClient, tmp_path: Path, text: str, says: str
+def test_an_invalid_line_is_reported_and_nothing_is_sent(
+    ostraka: Runner, client: FakeClient, tmp_path: Path, text: str, message: str
 ) -> None:
-    outcome = written(ostraka, tmp_path, text)
+    outcome = run_txn(ostraka, tmp_path, text)
     assert (outcome.code, outcome.out) == (Exit.USAGE, b"")
-    assert says in outcome.err.decode()
+    assert message in outcome.err.decode()
     assert client.calls == []
 
 
 def test_an_unknown_outcome_has_its_exit_code(ostraka: Runner, client: FakeClient, tmp_path: Path) -> None:
     client.failures.append(OutcomeUnknown("the connection broke"))
-    assert written(ostraka, tmp_path, "\nput a 1\n").code == Exit.UNKNOWN
+    assert run_txn(ostraka, tmp_path, "\nput a 1\n").code == Exit.UNKNOWN
 
 
 def test_the_help_shows_every_operation(ostraka: Runner) -> None:
-    said = " ".join(ostraka("txn", "--help").out.decode().split())
+    printed = " ".join(ostraka("txn", "--help").out.decode().split())
     for usage in USAGES:
         for part in usage.replace("[", " ").replace("]", " ").split():
-            assert part in said
+            assert part in printed

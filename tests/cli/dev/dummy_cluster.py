@@ -1,6 +1,7 @@
-"""Run by the tests as a process: `ostraka dev` with children that only answer /readyz.
+"""Runs `ostraka dev` as a process, with dummy children that only serve /readyz.
 
-Arguments: the data directory, and what the children do: `serve`, `ignore` SIGTERM, or exit with a `code`.
+The arguments are the data directory and the children's behavior: `serve`, `ignore` to ignore SIGTERM, or a number to
+exit with that code.
 """
 
 from __future__ import annotations

@@ -23,14 +23,14 @@ def test_ports_follow_from_the_base_port(nodes: list[Node], tmp_path: Path) -> N
     assert nodes[2] == Node("n3", tmp_path / "n3", 7403, 7503, 9403)
 
 
-def test_base_port_0_takes_free_ports_each_another(tmp_path: Path) -> None:
+def test_base_port_0_picks_distinct_free_ports(tmp_path: Path) -> None:
     free = plan(5, tmp_path, 0)
     ports = [port for node in free for port in (node.client_port, node.replica_port, node.http_port)]
     assert len(set(ports)) == 15
     assert all(1024 <= port <= 65535 for port in ports)
 
 
-def test_the_nodes_take_their_configurations_and_agree_on_the_members(nodes: list[Node]) -> None:
+def test_the_generated_configurations_are_valid_and_agree_on_the_members(nodes: list[Node]) -> None:
     configs = []
     for node in nodes:
         node.directory.mkdir()
@@ -43,7 +43,7 @@ def test_the_nodes_take_their_configurations_and_agree_on_the_members(nodes: lis
     assert (second.listen_client.port, second.listen_replica.port, second.listen_http.port) == (7402, 7502, 9402)
 
 
-def test_a_path_with_quotes_and_umlauts_arrives(tmp_path: Path) -> None:
+def test_a_path_with_quotes_and_umlauts_is_preserved(tmp_path: Path) -> None:
     directory = tmp_path / 'a "b" \\ ü'
     (node,) = plan(1, directory, 7400)
     node.directory.mkdir(parents=True)
@@ -51,7 +51,7 @@ def test_a_path_with_quotes_and_umlauts_arrives(tmp_path: Path) -> None:
     assert Config.from_sources(node.config_file, {}, {}).data_dir == directory / "n1" / "data"
 
 
-def test_cluster_json_tells_addresses_and_processes(nodes: list[Node], tmp_path: Path) -> None:
+def test_cluster_json_lists_addresses_and_processes(nodes: list[Node], tmp_path: Path) -> None:
     file = tmp_path / "cluster.json"
     assert nodes_in(file) is None
     write_cluster_json(file, nodes, {"n1": 11, "n2": None, "n3": 13}, supervisor=10)
@@ -64,26 +64,26 @@ def test_cluster_json_tells_addresses_and_processes(nodes: list[Node], tmp_path:
 
 
 @pytest.mark.parametrize("content", [b"", b"{}", b"[]", b'{"nodes": 3}', b"\xff", b"[" * 100_000])
-def test_a_cluster_json_that_is_none_is_named(content: bytes, tmp_path: Path) -> None:
+def test_an_invalid_cluster_json_is_reported(content: bytes, tmp_path: Path) -> None:
     file = tmp_path / "cluster.json"
     file.write_bytes(content)
     with pytest.raises(ValueError, match=r"cluster\.json is damaged or was not written by `ostraka dev`"):
         nodes_in(file)
 
 
-def test_variables_tune_the_nodes_but_never_mix_them_up(nodes: list[Node]) -> None:
+def test_variables_may_tune_the_nodes_but_not_change_their_identity(nodes: list[Node]) -> None:
     kept = {"OSTRAKA_LOGGING_LEVEL": "debug", "PATH": "/bin"}
     mixed = {"OSTRAKA_NODE": "x", "OSTRAKA_MEMBERS": "x", "OSTRAKA_LISTEN_HTTP": "h:1", "OSTRAKA_DATA_DIR": "/x"}
     mixed |= {"OSTRAKA_TLS_CERT": "/x.crt", "OSTRAKA_TLS_HTTP_CA": "/x.crt"}
     assert environment(kept | mixed, nodes) == kept
 
 
-def test_the_banner_names_the_endpoint_only_where_it_is_not_the_default(nodes: list[Node], tmp_path: Path) -> None:
+def test_the_banner_names_the_endpoint_only_if_it_is_not_the_default(nodes: list[Node], tmp_path: Path) -> None:
     assert "--endpoints" not in banner([node.endpoint for node in nodes], tmp_path)
     assert "--endpoints 127.0.0.1:8001 put greeting hello" in banner(["127.0.0.1:8001"], tmp_path)
 
 
-def test_another_number_of_nodes_than_before_is_refused(ostraka: Runner, nodes: list[Node], tmp_path: Path) -> None:
+def test_a_different_number_of_nodes_is_rejected(ostraka: Runner, nodes: list[Node], tmp_path: Path) -> None:
     write_cluster_json(tmp_path / "cluster.json", nodes, {node.name: None for node in nodes}, supervisor=1)
     outcome = ostraka("dev", "--nodes", "5", "--data-dir", str(tmp_path))
     assert outcome.code == 2

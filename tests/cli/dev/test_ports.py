@@ -14,7 +14,7 @@ from ostraka.cli.exits import Exit
 from tests.cli.fakes import Runner
 
 
-def test_ports_that_others_have_are_named_with_their_program_and_the_remedy(ostraka: Runner, tmp_path: Path) -> None:
+def test_a_port_in_use_is_reported_with_its_program_and_the_remedy(ostraka: Runner, tmp_path: Path) -> None:
     (free,) = plan(1, tmp_path, 0)
     with socket.create_server(("127.0.0.1", free.client_port)):
         assert in_use(free.ports) == [free.client_port]
@@ -23,15 +23,15 @@ def test_ports_that_others_have_are_named_with_their_program_and_the_remedy(ostr
             "dev", "--data-dir", str(tmp_path / "d"), "--nodes", "1", "--base-port", str(free.client_port - 1)
         )
     assert outcome.code == Exit.REFUSED
-    said = outcome.err.decode()
-    assert str(free.client_port) in said and f"\n  process {os.getpid()}: " in said
-    assert "--base-port 0 to pick free ports" in said
+    error = outcome.err.decode()
+    assert str(free.client_port) in error and f"\n  process {os.getpid()}: " in error
+    assert "--base-port 0 to pick free ports" in error
     assert outcome.out == b""
     assert not (tmp_path / "d" / "n1").exists()
     assert in_use(free.ports) == []
 
 
-def test_programs_that_cannot_be_seen_are_left_out(tmp_path: Path) -> None:
+def test_programs_that_cannot_be_inspected_are_omitted(tmp_path: Path) -> None:
     (tmp_path / "net").mkdir()
     (tmp_path / "1").mkdir()
     assert listeners([7401], tmp_path) == []

@@ -1,4 +1,4 @@
-"""Real processes under the supervisor: started again when killed, stopped with it, never left behind."""
+"""Real processes under the supervisor are restarted when killed, stop with it, and are never orphaned."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 SCRIPT = Path(__file__).with_name("dummy_cluster.py")
-PATIENCE_S = 20
+TIMEOUT_S = 20
 
 
 class Cluster:
@@ -27,21 +27,21 @@ class Cluster:
         )
 
     def read_until(self, text: str) -> str:
-        """What it says, up to the line with `text`."""
+        """Return the output up to and including the line that contains `text`."""
         assert self.process.stdout
         lines = []
         for line in self.process.stdout:
             lines.append(line)
             if text in line:
                 return "".join(lines)
-        raise AssertionError(f"never said {text!r}: {lines}")
+        raise AssertionError(f"never printed {text!r}: {lines}")
 
     def pids(self) -> list[int]:
         document = json.loads((self.data_dir / "cluster.json").read_text())
         return [node["pid"] for node in document["nodes"]]
 
     def end(self) -> int:
-        code = self.process.wait(PATIENCE_S)
+        code = self.process.wait(TIMEOUT_S)
         assert self.process.stdout
         self.process.stdout.close()
         return code
@@ -64,11 +64,11 @@ def cluster(tmp_path: Path, started: list[Cluster]) -> Cluster:
 
 
 def ended(pid_file: int) -> bool:
-    """Whether the process behind a pidfd has ended, waiting for it."""
-    return bool(select.select([pid_file], [], [], PATIENCE_S)[0])
+    """Wait for the process behind a pidfd to exit, and return whether it did so in time."""
+    return bool(select.select([pid_file], [], [], TIMEOUT_S)[0])
 
 
-def test_a_killed_child_comes_back_under_another_pid(cluster: Cluster) -> None:
+def test_a_killed_child_is_restarted(cluster: Cluster) -> None:
     before = cluster.pids()
     os.kill(before[1], signal.SIGKILL)
     assert "n2 was killed by SIGKILL; restarting it" in cluster.read_until("n2")
@@ -78,7 +78,7 @@ def test_a_killed_child_comes_back_under_another_pid(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
-def test_a_signal_stops_the_children_and_ends_with_0(cluster: Cluster, number: signal.Signals) -> None:
+def test_a_signal_stops_the_children_and_exits_with_0(cluster: Cluster, number: signal.Signals) -> None:
     children = [os.pidfd_open(pid) for pid in cluster.pids()]
     os.kill(cluster.process.pid, number)
     assert cluster.end() == 0
@@ -117,16 +117,14 @@ def test_children_that_ignore_sigterm_are_killed_at_the_second_request(tmp_path:
     started.append(cluster)
     cluster.read_until("status")
     os.kill(cluster.process.pid, signal.SIGTERM)
-    # Signals of one kind merge while they wait: the second is another one.
+    # Pending signals of the same kind are merged, so the second request uses a different signal.
     os.kill(cluster.process.pid, signal.SIGINT)
     assert cluster.end() == 0
 
 
-def test_a_refusal_is_shown_with_the_end_of_the_log_and_stops_everything(
-    tmp_path: Path, started: list[Cluster]
-) -> None:
+def test_a_failed_start_shows_the_end_of_the_log_and_stops_the_cluster(tmp_path: Path, started: list[Cluster]) -> None:
     cluster = Cluster(tmp_path, "4")
     started.append(cluster)
-    said = cluster.read_until("the directory belongs to another node")
-    assert "exited with code 4: restarting it would not help, so the cluster is stopping" in said
+    printed = cluster.read_until("the directory belongs to another node")
+    assert "exited with code 4: restarting it would not help, so the cluster is stopping" in printed
     assert cluster.end() == 4

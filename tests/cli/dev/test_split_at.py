@@ -1,4 +1,4 @@
-"""`ostraka dev --split-at`: from what is typed to the keys at which the nodes have shards begin."""
+"""`ostraka dev --split-at` passes its keys to the nodes as shard boundaries."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from ostraka_server.config.settings import ConfigError
 
 
 def configured(tmp_path: Path, *split_at: str) -> tuple[bytes, ...]:
-    """What each node takes these options for; all take them for the same."""
+    """Return the split keys in the nodes' configurations, which must all agree."""
     nodes, found = plan(2, tmp_path, 7400), set()
     for node in nodes:
         node.directory.mkdir()
@@ -22,7 +22,7 @@ def configured(tmp_path: Path, *split_at: str) -> tuple[bytes, ...]:
     return keys
 
 
-def test_without_it_there_is_one_shard(tmp_path: Path) -> None:
+def test_there_is_one_shard_by_default(tmp_path: Path) -> None:
     assert configured(tmp_path) == ()
 
 
@@ -30,17 +30,17 @@ def test_keys_may_be_given_in_any_order_and_twice(tmp_path: Path) -> None:
     assert configured(tmp_path, "users/", "b", "users/", "orders/", "b") == (b"b", b"orders/", b"users/")
 
 
-def test_keys_are_taken_as_they_are(tmp_path: Path) -> None:
+def test_keys_are_passed_unchanged(tmp_path: Path) -> None:
     keys = ["a,b", ' "x" ', "größe", "\\", "[1]", "\t"]
     assert configured(tmp_path, *keys) == tuple(sorted(key.encode() for key in keys))
 
 
-def test_an_empty_key_is_refused_by_name(tmp_path: Path) -> None:
+def test_an_empty_key_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"split_at: expected KEY,\.\.\. or a list of non-empty strings"):
         configured(tmp_path, "b", "")
 
 
-def test_a_node_that_is_run_by_itself_takes_them_from_its_environment_too(tmp_path: Path) -> None:
+def test_a_standalone_node_reads_the_keys_from_its_environment(tmp_path: Path) -> None:
     (node,) = plan(1, tmp_path, 7400)
     node.directory.mkdir()
     node.config_file.write_text(node_toml(node, [node], "dev"), "utf-8")

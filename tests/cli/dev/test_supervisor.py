@@ -1,4 +1,4 @@
-"""What the supervisor decides, with a table of processes that exist only here."""
+"""The supervisor's decisions, tested with a simulated process table."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from ostraka.cli.dev.supervisor import (
 
 
 class Table:
-    """Carries out actions on imaginary processes, at once, and keeps the time."""
+    """Applies the supervisor's actions immediately to simulated processes, and keeps the virtual time."""
 
     def __init__(self, *nodes: str) -> None:
         self.supervisor = Supervisor(nodes)
@@ -32,7 +32,7 @@ class Table:
         self.done: list[tuple[float, Action]] = []
 
     def advance(self, seconds: float) -> list[Action]:
-        """Lets so much time pass and gives what was done in it, probes left out."""
+        """Advance the time by `seconds`, and return the actions in that period, except probes."""
         end, before = self.now + seconds, len(self.done)
         while (deadline := self.supervisor.deadline()) <= end:
             self.now = max(self.now, deadline)
@@ -64,7 +64,7 @@ class Table:
 
 @pytest.fixture
 def table() -> Table:
-    """Three nodes that are up and ready since one second."""
+    """Three nodes that started one second ago and are ready."""
     table = Table("n1", "n2", "n3")
     table.advance(0)
     table.ready = set(table.running)
@@ -72,7 +72,7 @@ def table() -> Table:
     return table
 
 
-def test_all_start_at_once_and_ready_comes_when_the_last_one_is() -> None:
+def test_all_nodes_start_together_and_the_cluster_is_ready_with_the_last_one() -> None:
     table = Table("n1", "n2")
     assert table.advance(0) == [Start("n1"), Start("n2")]
     table.ready = {"n1"}
@@ -82,12 +82,12 @@ def test_all_start_at_once_and_ready_comes_when_the_last_one_is() -> None:
     assert table.supervisor.deadline() == math.inf
 
 
-def test_a_dead_child_starts_again_at_once(table: Table) -> None:
+def test_a_dead_child_is_restarted_immediately(table: Table) -> None:
     table.die("n2", -9)
     assert table.advance(0) == [Log("n2", "was killed by SIGKILL; restarting it"), Start("n2")]
 
 
-def test_ready_is_announced_one_time(table: Table) -> None:
+def test_ready_is_announced_only_once(table: Table) -> None:
     table.die("n2", -9)
     assert Ready() not in table.advance(5)
 
@@ -101,7 +101,7 @@ def test_a_child_that_keeps_dying_is_started_about_once_a_second(table: Table) -
     assert 9 <= starts <= 13
 
 
-def test_every_dead_child_is_back_within_a_second(table: Table) -> None:
+def test_every_dead_child_is_restarted_within_a_second(table: Table) -> None:
     for node in ("n1", "n2", "n3"):
         table.die(node, -9)
     table.advance(0)
@@ -111,18 +111,18 @@ def test_every_dead_child_is_back_within_a_second(table: Table) -> None:
     assert table.running == {"n1", "n2", "n3"}
 
 
-def test_the_end_of_the_log_is_shown_where_it_explains_the_death(table: Table) -> None:
+def test_the_end_of_the_log_is_shown_only_after_an_error_exit(table: Table) -> None:
     table.die("n1", 1)
     table.die("n2", 0)
-    said = [action for action in table.advance(0) if isinstance(action, Log)]
-    assert [(say.node, say.with_log) for say in said] == [("n1", True), ("n2", False)]
+    logged = [action for action in table.advance(0) if isinstance(action, Log)]
+    assert [(log.node, log.with_log) for log in logged] == [("n1", True), ("n2", False)]
 
 
 @pytest.mark.parametrize("code", [2, 4])
-def test_a_refusal_stops_everything_with_its_code(table: Table, code: int) -> None:
+def test_a_failed_start_stops_the_cluster_with_its_exit_code(table: Table, code: int) -> None:
     table.die("n2", code)
-    say, *sent = table.advance(1)
-    assert isinstance(say, Log) and say.with_log
+    log, *sent = table.advance(1)
+    assert isinstance(log, Log) and log.with_log
     assert sent == [Send("n1", signal.SIGTERM), Send("n3", signal.SIGTERM)]
     table.die("n1", 0)
     assert table.supervisor.exit_code is None
@@ -130,15 +130,15 @@ def test_a_refusal_stops_everything_with_its_code(table: Table, code: int) -> No
     assert table.supervisor.exit_code == code
 
 
-def test_a_refusal_is_told_also_where_all_end_at_the_same_time() -> None:
+def test_a_failed_start_is_reported_even_if_all_nodes_exit_together() -> None:
     supervisor = Supervisor(("n1", "n2"))
     supervisor.actions(0.0)
     for node in ("n1", "n2"):
         supervisor.started(node, 0.0)
     for node in ("n1", "n2"):
         supervisor.exited(node, 2, 0.5)
-    (told,) = supervisor.actions(0.5)
-    assert isinstance(told, Log) and told.node == "n1" and told.with_log
+    (log,) = supervisor.actions(0.5)
+    assert isinstance(log, Log) and log.node == "n1" and log.with_log
     assert supervisor.exit_code == 2
 
 
@@ -151,7 +151,7 @@ def test_stopping_ends_the_children_gracefully_and_starts_none(table: Table) -> 
     assert table.supervisor.exit_code == 0
 
 
-def test_a_child_that_does_not_end_is_killed_after_the_grace(table: Table) -> None:
+def test_a_child_that_does_not_exit_is_killed_after_the_grace_period(table: Table) -> None:
     table.supervisor.stop(table.now)
     table.advance(1)
     table.die("n1", 0)
@@ -161,7 +161,7 @@ def test_a_child_that_does_not_end_is_killed_after_the_grace(table: Table) -> No
     assert table.supervisor.exit_code == 0
 
 
-def test_a_second_request_to_stop_kills_at_once(table: Table) -> None:
+def test_a_second_request_to_stop_kills_immediately(table: Table) -> None:
     table.supervisor.stop(table.now)
     table.advance(1)
     table.supervisor.stop(table.now)
@@ -169,7 +169,7 @@ def test_a_second_request_to_stop_kills_at_once(table: Table) -> None:
     assert table.supervisor.exit_code == 0
 
 
-def test_a_stop_while_a_child_waits_to_be_started_again(table: Table) -> None:
+def test_a_stop_cancels_a_pending_restart(table: Table) -> None:
     table.die("n1", -9)
     table.advance(0)
     table.die("n1", -9)
@@ -181,8 +181,8 @@ def test_a_stop_while_a_child_waits_to_be_started_again(table: Table) -> None:
     assert table.supervisor.exit_code == 0
 
 
-def test_a_node_that_does_not_become_ready_is_pointed_out_once() -> None:
+def test_a_node_that_does_not_become_ready_is_reported_once() -> None:
     table = Table("n1")
     table.advance(SLOW_S - 1)
-    said = table.advance(100)
-    assert said == [Log("n1", "is not ready after 15 s", with_log=True)]
+    logged = table.advance(100)
+    assert logged == [Log("n1", "is not ready after 15 s", with_log=True)]

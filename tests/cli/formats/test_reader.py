@@ -1,4 +1,4 @@
-"""Files as people have them, and what other stores export."""
+"""Reads the files that users have, including the exports of other stores."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ PAIRS = [
 ]
 
 
-def read(data: bytes, format: Format | None = None, told: list[str] | None = None) -> list[tuple[bytes, bytes]]:
-    tell = (told if told is not None else []).append
-    return [(record.key, record.value) for record in read_records(io.BytesIO(data), format, tell)]
+def read(data: bytes, format: Format | None = None, warnings: list[str] | None = None) -> list[tuple[bytes, bytes]]:
+    warn = (warnings if warnings is not None else []).append
+    return [(record.key, record.value) for record in read_records(io.BytesIO(data), format, warn)]
 
 
-def coded(data: bytes) -> str:
+def encoded(data: bytes) -> str:
     return base64.b64encode(data).decode()
 
 
@@ -38,23 +38,30 @@ def texts() -> list[dict[str, object]]:
 
 
 OWN = b"".join(encode_record(*pair) for pair in PAIRS)
-TOLD = [record | {"create_revision": 2, "mod_revision": 3, "version": 1} for record in texts()]
+RANGE_OUTPUT = [record | {"create_revision": 2, "mod_revision": 3, "version": 1} for record in texts()]
 CSV = 'key,value\nprices/bread,12.50\nprices/größe,"1,250"\nnote,"say ""hi""\r\nbye; "\nnone,\n'
-CONSUL = [{"key": key.decode(), "flags": 42, "value": coded(value)} for key, value in PAIRS]
+CONSUL = [{"key": key.decode(), "flags": 42, "value": encoded(value)} for key, value in PAIRS]
 CONSUL_HTTP = [
-    {"LockIndex": 0, "Key": key.decode(), "Flags": 0, "Value": coded(value) or None, "CreateIndex": 7, "ModifyIndex": 7}
+    {
+        "LockIndex": 0,
+        "Key": key.decode(),
+        "Flags": 0,
+        "Value": encoded(value) or None,
+        "CreateIndex": 7,
+        "ModifyIndex": 7,
+    }
     for key, value in PAIRS
 ]
 ETCD_KEYS = [
-    {"key": coded(key), "create_revision": 2, "mod_revision": 3, "version": 1}
-    | ({"value": coded(value)} if value else {})
+    {"key": encoded(key), "create_revision": 2, "mod_revision": 3, "version": 1}
+    | ({"value": encoded(value)} if value else {})
     for key, value in PAIRS
 ]
 ETCD = {"header": {"cluster_id": 14841639068965178418, "revision": 5}, "kvs": ETCD_KEYS, "count": len(PAIRS)}
 
 SAMPLES = {
     "a line each": OWN.decode(),
-    "what range --json prints": "\n".join(map(json.dumps, TOLD)),
+    "what range --json prints": "\n".join(map(json.dumps, RANGE_OUTPUT)),
     "an array": json.dumps(texts()),
     "indented": json.dumps(texts(), indent=4),
     "indented, one after the other": "\n".join(json.dumps(each, indent="\t") for each in texts()),
@@ -63,7 +70,7 @@ SAMPLES = {
     "Consul over HTTP": json.dumps(CONSUL_HTTP),
     "etcd": json.dumps(ETCD) + "\n",
     "etcd, fields sorted": json.dumps(ETCD, sort_keys=True, indent=2),
-    "etcd, several answers": json.dumps(ETCD | {"kvs": ETCD_KEYS[:1]}) + json.dumps(ETCD | {"kvs": ETCD_KEYS[1:]}),
+    "etcd, several responses": json.dumps(ETCD | {"kvs": ETCD_KEYS[:1]}) + json.dumps(ETCD | {"kvs": ETCD_KEYS[1:]}),
 }
 
 
@@ -74,7 +81,7 @@ def test_each_format_is_recognised_in_each_encoding(sample: str, encoding: str) 
 
 
 @pytest.mark.parametrize("sample", [name for name in SAMPLES if "Consul" not in name and "etcd" not in name])
-def test_blanks_and_marks_between_records_mean_nothing(sample: str) -> None:
+def test_whitespace_and_byte_order_marks_between_records_are_ignored(sample: str) -> None:
     between = b"\xef\xbb\xbf\r\n  \r\n"
     data = SAMPLES[sample].encode()
     assert read(between + data + between) == PAIRS
@@ -85,7 +92,7 @@ def test_blanks_and_marks_between_records_mean_nothing(sample: str) -> None:
 @pytest.mark.parametrize(
     ("sample", "format"), [("Consul", "consul"), ("etcd", "etcd"), ("CSV", "csv"), ("an array", "json")]
 )
-def test_a_format_may_be_named(sample: str, format: Format) -> None:
+def test_a_format_may_be_given_explicitly(sample: str, format: Format) -> None:
     assert read(SAMPLES[sample].encode(), format) == PAIRS
     others = {"consul", "etcd", "json"} - {format}
     for other in others if sample != "CSV" else ():
@@ -103,7 +110,7 @@ def test_exports_without_keys() -> None:
     assert read(b"[]\n") == read(b'{"header":{"revision":1}}\n') == read(b"key,value\n") == []
 
 
-def test_keys_taken_out_of_an_answer_of_etcd_are_not_guessed() -> None:
+def test_bare_etcd_records_need_an_explicit_format() -> None:
     lines = "\n".join(map(json.dumps, ETCD_KEYS)).encode()
     assert read(lines, "etcd") == PAIRS
     with pytest.raises(
@@ -113,7 +120,7 @@ def test_keys_taken_out_of_an_answer_of_etcd_are_not_guessed() -> None:
 
 
 @pytest.mark.parametrize(
-    ("changed", "told"),
+    ("changed", "warnings"),
     [
         (CSV.replace("key,value", "Key , VALUE"), []),
         (CSV.replace("\n", "\r\n").replace("\r\r", "\r"), []),
@@ -131,11 +138,11 @@ def test_keys_taken_out_of_an_answer_of_etcd_are_not_guessed() -> None:
         ("key,value,Remarks\nprices/bread,12.50,checked\n", ["ignoring columns other than key and value: Remarks"]),
     ],
 )
-def test_tables_as_spreadsheets_save_them(changed: str, told: list[str]) -> None:
-    heard: list[str] = []
-    found = read(changed.encode(), told=heard)
+def test_csv_variants_from_spreadsheets_are_read(changed: str, warnings: list[str]) -> None:
+    reported: list[str] = []
+    found = read(changed.encode(), warnings=reported)
     assert found in (PAIRS, PAIRS[:1])
-    assert heard == told
+    assert reported == warnings
 
 
 @pytest.mark.parametrize(
@@ -178,7 +185,7 @@ def test_tables_as_spreadsheets_save_them(changed: str, told: list[str]) -> None
         ("{}".encode("utf-16") + b"x", "line 1: "),
     ],
 )
-def test_what_cannot_be_read_is_named_with_its_line(data: bytes, problem: str) -> None:
+def test_an_unreadable_file_is_reported_with_its_line(data: bytes, problem: str) -> None:
     with pytest.raises(BadFile) as caught:
         read(data)
     assert problem in str(caught.value)
@@ -189,7 +196,7 @@ def test_what_cannot_be_read_is_named_with_its_line(data: bytes, problem: str) -
     st.lists(st.tuples(st.binary(min_size=1, max_size=9), st.binary() | st.text().map(str.encode)), max_size=9),
     st.data(),
 )
-def test_every_record_comes_back_wherever_the_text_is_cut(
+def test_every_record_is_read_wherever_the_input_is_split(
     pairs: list[tuple[bytes, bytes]], data: st.DataObject
 ) -> None:
     text = b"".join(encode_record(*pair) for pair in pairs).decode()
@@ -211,7 +218,7 @@ def test_every_record_comes_back_wherever_the_text_is_cut(
 
 
 class Endless(io.RawIOBase):
-    """A file that never ends: `head`, then `piece` again and again. Counts what was read."""
+    """An endless file that has `head` and then repeats `piece`. It counts the bytes that are read."""
 
     def __init__(self, head: bytes, piece: bytes) -> None:
         self.head, self.piece = head, piece
@@ -226,7 +233,7 @@ class Endless(io.RawIOBase):
 @pytest.mark.parametrize(
     "head", [b'{"key":"a","value":"', b'[{"key":"a","value":"', b'key,value\na,"', b"key,value\na,"]
 )
-def test_a_record_without_end_is_refused_before_it_fills_the_memory(head: bytes) -> None:
+def test_an_endless_record_is_rejected_before_it_exhausts_memory(head: bytes) -> None:
     file = Endless(head, b"y" * 8192)
     with pytest.raises(BadFile, match=r"line [12]: "):
         list(read_records(file, None, print))  # type: ignore[arg-type]

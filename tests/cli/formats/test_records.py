@@ -10,7 +10,7 @@ from ostraka.cli.formats.records import BadRecord, decode_record, encode_record
 
 
 @given(st.binary(), st.binary() | st.text().map(str.encode))
-def test_every_record_comes_back(key: bytes, value: bytes) -> None:
+def test_every_record_survives_a_round_trip(key: bytes, value: bytes) -> None:
     line = encode_record(key, value)
     assert decode_record(line) == (key, value)
     assert line.count(b"\n") == 1 and line.endswith(b"\n")
@@ -29,7 +29,7 @@ def test_canonical_lines(record: tuple[bytes, bytes], line: str) -> None:
     assert encode_record(*record) == line.encode() + b"\n"
 
 
-def test_other_spellings_are_read_too() -> None:
+def test_non_canonical_forms_are_read_too() -> None:
     assert decode_record(b' { "value_base64" : "dg==", "key" : "\\u006b" } \r\n') == (b"k", b"v")
 
 
@@ -49,7 +49,7 @@ def test_other_spellings_are_read_too() -> None:
         (b'{"key":"k","value":"v","ttl":3}', "unknown field 'ttl'"),
     ],
 )
-def test_what_is_not_a_record_says_why(line: bytes, problem: str) -> None:
+def test_an_invalid_record_is_rejected_with_the_reason(line: bytes, problem: str) -> None:
     with pytest.raises(BadRecord) as caught:
         decode_record(line)
     assert problem in str(caught.value)

@@ -1,4 +1,4 @@
-"""Output that is safe to look at, whole in a pipe, and fits a terminal."""
+"""Output is safe to display, is never truncated in a pipe, and fits a terminal."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from ostraka.cli.output.console import printable, write_json, write_table
 from tests.cli.fakes import Runner
 
-ACTS = "\x1b[2J\x07\x7f\x9b\u202e\u2028\ufeff\U000e0041"
+CONTROL_CHARACTERS = "\x1b[2J\x07\x7f\x9b\u202e\u2028\ufeff\U000e0041"
 
 
 class TerminalBytes(io.BytesIO):
@@ -32,7 +32,7 @@ class Screen(io.TextIOWrapper):
 
 @pytest.fixture
 def screen(monkeypatch: pytest.MonkeyPatch) -> Screen:
-    """A terminal of 80 columns that knows no bold letters, for `redirect_stdout`."""
+    """A terminal with 80 columns and no bold text, for `redirect_stdout`."""
     monkeypatch.setenv("COLUMNS", "80")
     monkeypatch.setenv("TERM", "dumb")
     return Screen()
@@ -52,11 +52,11 @@ def screen(monkeypatch: pytest.MonkeyPatch) -> Screen:
         ("\N{WOMAN}\u200d\N{GIRL}".encode(), "\N{WOMAN}\u200d\N{GIRL}"),
     ],
 )
-def test_nothing_reaches_the_terminal_that_could_act_on_it(data: bytes, shown: str) -> None:
+def test_control_characters_are_escaped(data: bytes, shown: str) -> None:
     assert printable(data) == shown
 
 
-def test_cells_are_aligned_and_never_cut_or_taken_for_markup(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
+def test_cells_are_aligned_and_never_truncated_or_parsed_as_markup(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
     long = "x" * 3000
     write_table(("KEY", "N"), [("[bold]", 5), (long, 1234)])
     lines = capfdbinary.readouterr().out.decode().splitlines()
@@ -69,19 +69,19 @@ def test_cells_are_aligned_and_never_cut_or_taken_for_markup(capfdbinary: pytest
 def test_one_long_cell_does_not_widen_every_line(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
     write_table(("KEY", "N"), [("k" * (1 + i % 20), i) for i in range(300)] + [("x" * 100_000, 300)])
     lines = capfdbinary.readouterr().out.decode().splitlines()
-    assert set(map(len, lines[1:-1])) == {len("k" * 20 + "  300")}, "the others line up"
+    assert set(map(len, lines[1:-1])) == {len("k" * 20 + "  300")}, "the other rows must be aligned"
     assert lines[-1] == "x" * 100_000 + "  300"
 
 
-def test_json_is_the_same_without_characters_that_act(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
-    write_json({"größe": ACTS})
+def test_json_escapes_control_characters_without_changing_the_value(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
+    write_json({"größe": CONTROL_CHARACTERS})
     line = capfdbinary.readouterr().out.decode()
-    assert json.loads(line) == {"größe": ACTS}
+    assert json.loads(line) == {"größe": CONTROL_CHARACTERS}
     assert line.removesuffix("\n").isprintable() and "größe" in line
 
 
-def test_a_value_on_a_terminal_is_text_of_its_lines(ostraka: Runner, screen: Screen) -> None:
-    ostraka("put", "k\n1", f"one\n\ttwo\r\n{ACTS}")
+def test_a_value_on_a_terminal_keeps_its_lines_but_escapes_control_characters(ostraka: Runner, screen: Screen) -> None:
+    ostraka("put", "k\n1", f"one\n\ttwo\r\n{CONTROL_CHARACTERS}")
     with redirect_stdout(screen):
         ostraka("get", "k\n1")
         ostraka("get", "k\n1", "--keys-only")
@@ -91,15 +91,15 @@ def test_a_value_on_a_terminal_is_text_of_its_lines(ostraka: Runner, screen: Scr
 
 
 def test_a_dump_on_a_terminal_is_the_same_json(ostraka: Runner, screen: Screen) -> None:
-    ostraka("put", "k", ACTS)
+    ostraka("put", "k", CONTROL_CHARACTERS)
     with redirect_stdout(screen):
         assert ostraka("dump").code == 0
     record = screen.shown().removesuffix("\n")
-    assert record.isprintable() and json.loads(record) == {"key": "k", "value": ACTS}
+    assert record.isprintable() and json.loads(record) == {"key": "k", "value": CONTROL_CHARACTERS}
 
 
 @pytest.mark.parametrize("encoding", ["latin-1", "ascii", "cp1252", "utf-16"])
-def test_what_an_encoding_lacks_is_escaped_and_aligned(encoding: str) -> None:
+def test_characters_outside_the_encoding_are_escaped_and_aligned(encoding: str) -> None:
     screen = Screen(encoding, terminal=False)
     with redirect_stdout(screen):
         write_table(("KEY", "N"), [("größe", 1), ("k \N{EURO SIGN}", 22)])
@@ -113,7 +113,7 @@ STATUS = ("NODE", "ADDRESS", "STATE", "GROUP", "ROLE", "LEADER", "BALLOT", "DECI
 
 
 @pytest.mark.parametrize("columns", [20, 40, 60, 80, 100, 200])
-def test_no_address_and_no_number_is_broken_however_narrow(
+def test_addresses_and_numbers_are_not_wrapped_at_any_width(
     screen: Screen, monkeypatch: pytest.MonkeyPatch, columns: int
 ) -> None:
     monkeypatch.setenv("COLUMNS", str(columns))
@@ -132,7 +132,7 @@ def test_a_table_that_fits_has_a_line_for_each_row(screen: Screen) -> None:
     assert screen.shown() == "NODE  ADDRESS        STATE\nn1    10.0.0.1:7401  ready\n"
 
 
-def test_long_values_go_on_below_in_their_column(screen: Screen, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_values_wrap_within_their_column(screen: Screen, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "30")
     with redirect_stdout(screen):
         write_table(("KEY", "VALUE", "VERSION"), [("a", "x" * 25, 1), ("b", "two words, and some more", 2)])

@@ -1,4 +1,4 @@
-"""Where `dump` writes: files that are replaced whole, pipes, devices, links."""
+"""The targets of `dump`: files, which are replaced atomically, and pipes, devices and links."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def mode(path: Path) -> int:
     return stat.S_IMODE(path.stat().st_mode)
 
 
-def test_a_pipe_is_written_into_and_stays_one(filled: Runner, tmp_path: Path) -> None:
+def test_a_pipe_is_written_to_and_not_replaced(filled: Runner, tmp_path: Path) -> None:
     pipe, got = tmp_path / "pipe", []
     os.mkfifo(pipe)
     reader = threading.Thread(target=lambda: got.append(pipe.read_bytes()))
@@ -41,7 +41,7 @@ def test_a_pipe_is_written_into_and_stays_one(filled: Runner, tmp_path: Path) ->
     assert os.listdir(tmp_path) == ["pipe"]
 
 
-def test_a_terminal_is_a_device_that_is_written_into(filled: Runner) -> None:
+def test_a_terminal_is_written_to_and_not_replaced(filled: Runner) -> None:
     ours, theirs = os.openpty()
     name = os.ttyname(theirs)
     assert filled("dump", name).code == 0
@@ -51,7 +51,7 @@ def test_a_terminal_is_a_device_that_is_written_into(filled: Runner) -> None:
     os.close(theirs)
 
 
-def test_what_the_shell_has_opened_is_appended_to(filled: Runner, tmp_path: Path) -> None:
+def test_a_descriptor_from_the_shell_is_appended_to(filled: Runner, tmp_path: Path) -> None:
     log = tmp_path / "log"
     log.write_bytes(b"before\n")
     with log.open("ab") as out:
@@ -59,7 +59,7 @@ def test_what_the_shell_has_opened_is_appended_to(filled: Runner, tmp_path: Path
     assert log.read_bytes() == b"before\n" + DUMPED
 
 
-def test_links_go_on_leading_to_the_file(filled: Runner, tmp_path: Path) -> None:
+def test_symbolic_links_are_followed_and_kept(filled: Runner, tmp_path: Path) -> None:
     (tmp_path / "there").mkdir()
     link, dangling = tmp_path / "link", tmp_path / "dangling"
     (tmp_path / "there" / "real").write_bytes(b"yesterday's")
@@ -70,7 +70,7 @@ def test_links_go_on_leading_to_the_file(filled: Runner, tmp_path: Path) -> None
     assert {path.name: path.read_bytes() for path in (tmp_path / "there").iterdir()} == {"real": DUMPED, "new": DUMPED}
 
 
-def test_a_file_keeps_its_mode_and_a_new_one_has_that_of_any_new_file(filled: Runner, tmp_path: Path) -> None:
+def test_a_file_keeps_its_mode_and_a_new_file_gets_the_default_mode(filled: Runner, tmp_path: Path) -> None:
     private, new, other = tmp_path / "private", tmp_path / "new", tmp_path / "other"
     private.touch()
     private.chmod(0o600)
@@ -80,7 +80,7 @@ def test_a_file_keeps_its_mode_and_a_new_one_has_that_of_any_new_file(filled: Ru
     assert (mode(private), mode(new)) == (0o600, mode(other))
 
 
-def test_two_that_write_one_file_at_once_leave_it_whole(tmp_path: Path) -> None:
+def test_concurrent_writers_leave_a_complete_file(tmp_path: Path) -> None:
     file = tmp_path / "backup"
     with opened(file) as slow:
         slow.write(b"the first begins ")
@@ -92,7 +92,7 @@ def test_two_that_write_one_file_at_once_leave_it_whole(tmp_path: Path) -> None:
     assert os.listdir(tmp_path) == ["backup"]
 
 
-def test_what_a_killed_dump_left_behind_is_used_again(filled: Runner, tmp_path: Path) -> None:
+def test_the_partial_file_of_a_killed_dump_is_reused(filled: Runner, tmp_path: Path) -> None:
     (tmp_path / "backup.partial").write_bytes(b"half a dump, which is longer than the whole one will be")
     assert filled("dump", str(tmp_path / "backup")).code == 0
     assert sorted(os.listdir(tmp_path)) == ["backup", "backup.token-floor"]
@@ -100,7 +100,7 @@ def test_what_a_killed_dump_left_behind_is_used_again(filled: Runner, tmp_path: 
 
 
 @pytest.mark.parametrize("where", ["/dev/full", "-"])
-def test_a_full_disk_is_told_before_success(where: str) -> None:
+def test_a_full_disk_is_reported_instead_of_success(where: str) -> None:
     script = (
         "import sys; from ostraka.cli.app import run; from ostraka.cli.session import Session;"
         "from tests.cli.fakes import FakeClient; from ostraka.values import KeyValue;"
@@ -114,11 +114,12 @@ def test_a_full_disk_is_told_before_success(where: str) -> None:
     assert b"record" not in done.stderr
 
 
-def test_a_file_that_cannot_be_replaced_may_be_written_into(
+def test_the_error_for_a_file_that_cannot_be_replaced_suggests_a_redirect(
     filled: Runner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def busy(self: Path, target: Path) -> None:
-        raise OSError(errno.EBUSY, "Device or resource busy")  # as of a file that is mounted into a container
+        # This happens to a file that is mounted into a container.
+        raise OSError(errno.EBUSY, "Device or resource busy")
 
     monkeypatch.setattr(Path, "replace", busy)
     outcome = filled("dump", str(tmp_path / "mounted"))

@@ -30,7 +30,7 @@ from ostraka.v1 import kv_pb2
         ("exists(a)\n\nget a\n\n\notherwise:\nput a 1", ["get a"], ["put a 1"]),
     ],
 )
-def test_each_operation_belongs_to_the_list_that_is_meant(text: str, then: list[str], otherwise: list[str]) -> None:
+def test_each_operation_is_assigned_to_the_intended_branch(text: str, then: list[str], otherwise: list[str]) -> None:
     parser = TxnParser()
     for line in as_utf8(text.encode()).split(b"\n"):
         parser.add(as_text(line))
@@ -78,7 +78,7 @@ def test_compares(
 
 
 @pytest.mark.parametrize(
-    ("line", "says"),
+    ("line", "message"),
     [
         ("values(a) = 1", "expected a compare"),
         ("= 1", "expected a compare"),
@@ -99,14 +99,14 @@ def test_compares(
         ('value("\\q") = 1', "unknown escape \\q"),
     ],
 )
-def test_bad_compares(line: str, says: str) -> None:
+def test_bad_compares(line: str, message: str) -> None:
     with pytest.raises(BadLine) as problem:
         compare(line)
-    assert says in str(problem.value)
+    assert message in str(problem.value)
 
 
 @pytest.mark.parametrize(
-    ("line", "says"),
+    ("line", "message"),
     [
         ("putt a 1", "unknown operation 'putt': use one of put, get, del, range"),
         ("put a 1 2", "expected put KEY VALUE"),
@@ -129,10 +129,10 @@ def test_bad_compares(line: str, says: str) -> None:
         ('get "a"b', "check for a missing quote"),
     ],
 )
-def test_bad_operations(line: str, says: str) -> None:
+def test_bad_operations(line: str, message: str) -> None:
     with pytest.raises(BadLine) as problem:
         operation(line)
-    assert says in str(problem.value)
+    assert message in str(problem.value)
 
 
 @pytest.mark.parametrize(
@@ -178,5 +178,5 @@ def test_operations(line: str, wire: dict[str, kv_pb2.PutRequest]) -> None:
     assert made.WhichOneof("request") == kind and getattr(made, kind) == request
 
 
-def test_words_keep_bytes_that_are_no_text() -> None:
+def test_words_preserve_bytes_that_are_not_utf8() -> None:
     assert [word.text for word in tokenize("\udcff 'a b' \"\\xff\\\\\\t\"")] == [b"\xff", b"a b", b"\xff\\\t"]
