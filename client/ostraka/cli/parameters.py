@@ -64,6 +64,10 @@ class Seconds(click.FloatRange):
             value = duration(value).total_seconds()
         return float(super().convert(value, param, ctx))
 
+    def _describe_range(self) -> str:
+        """Describe the bounds for --help. Without any bound, click would show `x<=None`."""
+        return "" if self.min is None and self.max is None else super()._describe_range()
+
 
 class TimeToLive(Seconds):
     """A parameter type that converts a duration to seconds and checks that it is a valid TTL."""

@@ -81,6 +81,7 @@ def write_table(
     """Write an aligned table. Cells are formatted with `str`, and numeric columns are right-aligned.
 
     In a narrow terminal, cells wrap between words. Words are broken only in the `breakable` columns, by default all.
+    An address that fits the terminal is never broken.
     """
     from ostraka.cli.output.table import Column, aligned, fitted
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import zip_longest
@@ -13,6 +14,9 @@ INDENT = "    "  # Indents the columns that move to a second line because the te
 BREAKABLE_WIDTH_MIN = 10  # The minimum width of a column whose words may be broken.
 ALIGNED_WIDTH_MAX = 4000  # Alignment after a cell that is wider than this would not help a reader.
 
+_ADDRESS = re.compile(r"[^\s:]:\d{1,5}\W?$")
+"""Matches a word that ends in a port, with or without a punctuation mark after it."""
+
 
 @dataclass(frozen=True, slots=True)
 class Column:
@@ -22,13 +26,18 @@ class Column:
     right: bool = False
     """Whether the column is right-aligned, as numbers are."""
     breakable: bool = False
-    """Whether a long word may be broken across lines. Otherwise lines break only between words."""
+    """Whether a long word may be broken across lines, unless it is an address. Otherwise lines break between words."""
     width: int = 0
 
-    def narrowest(self) -> int:
+    def narrowest(self, terminal_width: int) -> int:
         """Return the smallest width in which the column can be shown."""
-        longest = max(cell_len(word) for cell in self.cells for word in cell.split(" "))
-        return min(longest, BREAKABLE_WIDTH_MIN) if self.breakable else longest
+        words = [word for cell in self.cells for word in cell.split(" ")]
+        longest = max(map(cell_len, words))
+        if not self.breakable:
+            return longest
+        addresses = (cell_len(word) for word in words if _ADDRESS.search(word))
+        fitting = [each for each in addresses if each <= terminal_width - len(INDENT)]
+        return max([min(longest, BREAKABLE_WIDTH_MIN), *fitting])
 
 
 def aligned(columns: Sequence[Column]) -> Iterator[str]:
@@ -78,7 +87,7 @@ def _total(columns: Sequence[Column]) -> int:
 
 def _narrowed(columns: Sequence[Column], width: int) -> list[Column]:
     """Narrow the widest columns just enough to fit `width`, but not below their minimum widths."""
-    minimums = [min(column.width, column.narrowest()) for column in columns]
+    minimums = [min(column.width, column.narrowest(width)) for column in columns]
     low, high = 0, width
     while low < high:
         cap = (low + high + 1) // 2
