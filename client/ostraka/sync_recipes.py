@@ -11,6 +11,8 @@ from ostraka.sync_locks import BaseLock, cancelling
 @documented_like(permit.Permit)
 class Permit(BaseLock[permit.Permit]):
     locked = blocking_method(permit.Permit.locked)
+    holders = blocking_method(permit.Permit.holders)
+    contenders = blocking_method(permit.Permit.contenders)
 
 
 @documented_like(semaphore.Semaphore)
@@ -25,6 +27,8 @@ class Semaphore(Permit):
 
 @documented_like(rwlock.ReadWriteLock)
 class ReadWriteLock(Wrapper[rwlock.ReadWriteLock]):
+    holders = blocking_method(rwlock.ReadWriteLock.holders)
+    contenders = blocking_method(rwlock.ReadWriteLock.contenders)
     cancel = cancelling(rwlock.ReadWriteLock.cancel)
 
     def __init__(self, portal: Portal, inner: rwlock.ReadWriteLock) -> None:

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
+import heapq
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Collection, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from typing import Any, Literal, Protocol, TypeVar
 
-from ostraka._codec import Bytes, Fence, as_bytes
+from ostraka._codec import Bytes, Fence, as_bytes, owner_name
 from ostraka._leases.acquisition import Acquisition
-from ostraka._leases.lease import RETRY_PAUSE_S, Leasing
+from ostraka._leases.lease import RETRY_PAUSE_S, Leasing, describe
 from ostraka._leases.validity import HeldLease
 from ostraka._leases.waits import interruptible
 from ostraka.errors import AnswerLost, Compacted, Fenced, LockError, NoSuchLease, Retryable
 from ostraka.recipes.keys import recipe_prefix
 from ostraka.txn import Compare, Increment, Operation, Put, Range, value
+from ostraka.v1.lock_pb2 import LockInfo
 from ostraka.values import KeyValue, TxnResult
 from ostraka.watches import Watch
 
@@ -71,6 +74,25 @@ class Line:
     def contenders(self) -> bytes:
         """The prefix of the contenders' keys."""
         return self.prefix + b"line/"
+
+    async def read(self, timeout: float | None = None) -> Collection[KeyValue]:
+        """Return the keys and values of all contenders, from one snapshot."""
+        result: Any = await self.store.txn(then=[Range(prefix=self.contenders)], timeout=timeout)
+        found: Collection[KeyValue] = result.results[0].kvs
+        return found
+
+    async def labels(self) -> dict[bytes, str]:
+        """Return the label of each contender by its key, in the order of joining.
+
+        Revisions order the contenders of one shard. Those of different shards are merged by the ages of their locks.
+        """
+        leasing, rows = self.store._leasing, sorted(await self.read(), key=lambda row: row.create_revision)
+        shards: dict[int, list[LockInfo]] = {}
+        for info in await asyncio.gather(*(describe(leasing, row.key) for row in rows)):
+            if info.HasField("holder"):  # Otherwise the contender has left since the read.
+                shards.setdefault(leasing.caller.router.shard_of(info.name), []).append(info)
+        ordered = heapq.merge(*shards.values(), key=lambda info: -info.holder.held_ms)
+        return {info.name: owner_name(info.holder.by) for info in ordered}
 
     def disagreement(self, theirs: bytes) -> LockError:
         """Return the error for a contender whose terms differ from those of the contenders in the line."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from ostraka._codec import Bytes
@@ -12,8 +12,6 @@ from ostraka._leases.call_site import CallSite
 from ostraka._leases.lease import Hold
 from ostraka.locks import BaseLock, Grant, LockHold
 from ostraka.recipes.line import Contention, Line
-from ostraka.txn import Range
-from ostraka.values import KeyValue
 
 
 class Permit(BaseLock):
@@ -41,12 +39,29 @@ class Permit(BaseLock):
         Raises:
             Retryable: The cluster did not respond within the client's timeout.
         """
-        return not self._admits([each.key for each in await self._contenders()])
+        return not self._admits([each.key for each in await self._line.read()])
 
-    async def _contenders(self, timeout: float | None = None) -> Collection[KeyValue]:
-        result: Any = await self._line.store.txn(then=[Range(prefix=self._line.contenders)], timeout=timeout)
-        found: Collection[KeyValue] = result.results[0].kvs
-        return found
+    async def holders(self) -> list[str]:
+        """List the holders of the semaphore, or of this side of the read-write lock. Available since 0.4.
+
+        Returns:
+            The label of each one, or its `host:pid`, in the order of their requests.
+
+        Raises:
+            Retryable: The cluster did not respond within the client's timeout.
+        """
+        return self._holders_among(await self._line.labels())
+
+    async def contenders(self) -> list[str]:
+        """List the holders as `holders` does, followed by the waiters in their order. Available since 0.4."""
+        return [label for key, label in (await self._line.labels()).items() if self._is_own_kind(key)]
+
+    def _holders_among(self, labels: Mapping[bytes, str]) -> list[str]:
+        keys = list(labels)
+        return [labels[key] for place, key in enumerate(keys) if self._is_own_kind(key) and self._admits(keys[:place])]
+
+    def _is_own_kind(self, key: bytes) -> bool:
+        return key.startswith(self._line.contenders + self._role)
 
     @abstractmethod
     def _admits(self, ahead: Collection[bytes]) -> bool:
@@ -104,7 +119,7 @@ class _Admission(Contention[Grant]):
 
     async def _is_full(self) -> bool:
         """Check the line without joining it, so that failing attempts do not keep each other out."""
-        contenders = await self._permit._contenders(self._request_s())
+        contenders = await self._line.read(self._request_s())
         for each in contenders:
             if each.value != self._line.terms:
                 raise self._line.disagreement(each.value)

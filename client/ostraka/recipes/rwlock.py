@@ -32,7 +32,9 @@ class ReadWriteLock:
     """A named lock that is held by any number of readers or by one writer. Get one from `Client.rwlock`.
 
     Waiters are admitted in the order of their requests, so a reader waits behind a waiting writer, and neither side
-    starves. The lock is not reentrant, and a holder cannot upgrade or downgrade it.
+    starves. A holder cannot upgrade or downgrade the lock, and gets `LockError` if it waits for either side without a
+    time limit. A reader's further attempt that has a time limit or does not block can succeed, and then counts as
+    another reader, which must be released too.
 
     Example:
         catalog = client.rwlock("catalog")
@@ -63,6 +65,22 @@ class ReadWriteLock:
     def write(self) -> Permit:
         """Return the exclusive side of the lock, without acquiring it. Every call returns the same object."""
         return self._write
+
+    async def holders(self) -> list[str]:
+        """List the writer or the readers that hold the lock. Available since 0.4.
+
+        Returns:
+            The label of each one, or its `host:pid`. `read().holders()` and `write().holders()` list only one side.
+
+        Raises:
+            Retryable: The cluster did not respond within the client's timeout.
+        """
+        labels = await self._read._line.labels()
+        return self._write._holders_among(labels) or self._read._holders_among(labels)
+
+    async def contenders(self) -> list[str]:
+        """List the holders as `holders` does, followed by the waiters of both sides in order. Available since 0.4."""
+        return list((await self._read._line.labels()).values())
 
     def cancel(self) -> None:
         """End the waits for both sides of this object, as `Lock.cancel` does."""
