@@ -15,26 +15,30 @@ from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
 from ostraka import aio
-from ostraka._codec import Fencing, Leased, as_bytes
+from ostraka._codec import Fence, Leased, as_bytes
 from ostraka.cli.dev import plan
 from ostraka.cli.dev.launcher import Launcher
-from ostraka.cli.dev.ports import in_use, reserved
+from ostraka.cli.dev.ports import HOST, in_use, reserved
 from ostraka.cli.extras import missing, unable_to_run_nodes
 from ostraka.clock import BootClock
 from ostraka.errors import OstrakaError
 from ostraka.etcd_prefix import DEFAULT_PREFIX, is_inside
 from ostraka.sync import Client
+from ostraka.sync_recipes import ReadWriteLock
 from ostraka.testing._cleanup import remove_some, reset_access
+from ostraka.testing._holds import fences_of, lease_of
 from ostraka.testing.errors import ClusterError
 from ostraka.testing.node import Node
 from ostraka.v1.cluster_pb2 import Shard, StatusResponse
 
 Result = TypeVar("Result")
+Holdable = Fence | Leased | ReadWriteLock | aio.ReadWriteLock | int
 
 NODES_MAX: Final = 9
 START_ATTEMPTS: Final = 3
 POLL_S: Final = 0.03
 STATUS_TIMEOUT_S: Final = 1.0
+BROKEN: Final = "broken by a test"
 
 SETTINGS: Final = {
     "paxos.heartbeat_ms": 75,
@@ -157,6 +161,7 @@ class Cluster:
         self._admin = undo.enter_context(
             Client(self.endpoints, timeout=self._timeout, token_file=self._admin_token_file)
         )
+        self._id = self._wait("the cluster did not start", lambda: self._identify(planned))
         if self._has_etcd:
             self._wait("the cluster did not start", self._healthy_shards)
             self._wait("etcd's API could not be enabled", self._enable_etcd)
@@ -275,35 +280,49 @@ class Cluster:
 
         return self._wait(f"the shard of {key!r} has no leader", find)
 
-    def expire_lease(self, lease: Leased | int) -> None:
+    def expire_lease(self, lease: Holdable) -> None:
         """End a lease now, as if its TTL had passed. Its keys are deleted, and its owner notices at the next renewal.
 
         Args:
-            lease: A lease of any client, or its id.
+            lease: A lease of any client, or its id. Any other object that `break_lock` accepts is taken away too.
 
         Raises:
             ClusterError: The lease does not exist, or no majority of the nodes is running.
         """
-        lease_id = lease if isinstance(lease, int) else lease.id
-        self._check_available(f"lease {lease_id} cannot be expired")
-        if not (lease_id and self._admin.lease(id=lease_id).revoke()):
-            raise ClusterError(f"lease {lease_id} cannot be expired, because it was not granted or has already ended")
+        self._take_away(lease)
 
-    def break_lock(self, lock: Fencing | bytes | str) -> None:
+    def break_lock(self, lock: Holdable | bytes | str) -> None:
         """Take a lock away from its holder, as if the holder had stalled for longer than the lock's timeout.
 
         The next waiter gets the lock, and the holder's fenced writes fail. The holder notices at its next renewal.
+        A job is delivered again, and its `ack` raises `JobLost`.
 
         Args:
-            lock: The name of a lock or an election, or a held lock, or anything else that `fence=` accepts as one.
+            lock: The name of a lock or an election, or a held lock, semaphore, read-write lock, election, job or
+                lease, or a `fence` tuple. If the caller does not hold the object itself, every thread and task that
+                holds it through this object loses it.
 
         Raises:
             ClusterError: Nobody holds the lock, or no majority of the nodes is running.
         """
-        name = lock if isinstance(lock, bytes | str) else lock.fence[0]
-        self._check_available(f"lock {name!r} cannot be broken")
-        if not self._admin.lock(name).release_by_force("broken by a test"):
-            raise ClusterError(f"lock {name!r} cannot be broken, because nobody holds it")
+        if not isinstance(lock, bytes | str):
+            return self._take_away(lock)
+        self._check_available(f"lock {lock!r} cannot be broken")
+        if not self._admin.lock(lock).release_by_force(BROKEN):
+            raise ClusterError(f"lock {lock!r} cannot be broken, because nobody holds it")
+
+    def _take_away(self, held: Holdable) -> None:
+        if (fences := fences_of(held)) is None:
+            lease = lease_of(held)
+            failure = f"{f'lease {held}' if isinstance(held, int) else repr(held)} cannot be expired"
+            self._check_available(failure)
+            if not (lease and self._admin.lease(id=lease).revoke()):
+                raise ClusterError(f"{failure}, because it was not granted or has already ended")
+            return
+        self._check_available(f"{held!r} cannot be broken")
+        locks = [(self._admin.lock(name), token) for name, token in fences]
+        if not sum(lock.release_by_force(BROKEN) for lock, token in locks if lock.info().holder.token == token):
+            raise ClusterError(f"{held!r} cannot be broken, because nobody holds it, or another holder has it now")
 
     # -- recovery
 
@@ -316,7 +335,11 @@ class Cluster:
         self._wait("the cluster is not healthy", self._healthy_shards)
 
     def heal(self) -> None:
-        """Resume the paused nodes, restart the dead ones, and call `wait_until_healthy`."""
+        """Resume the paused nodes, restart the dead ones, and call `wait_until_healthy`.
+
+        Raises:
+            ClusterError: A node cannot be restarted or exits again, or the cluster is not healthy in time.
+        """
         for node in self._nodes:
             if node.state == "paused":
                 node.resume()
@@ -354,10 +377,13 @@ class Cluster:
         while True:
             self._check_available(failure)
             try:
-                return attempt()
+                result = attempt()
             except (_NotYet, OstrakaError) as reason:
                 if self._clock.now() >= deadline:
                     raise self._add_logs(ClusterError(f"{failure} after {self._timeout:g} s: {reason}")) from None
+            else:
+                self._check_available(failure)  # The attempt has ignored any node that exited while it ran.
+                return result
             Event().wait(POLL_S)
 
     def _check_open(self) -> None:
@@ -380,7 +406,19 @@ class Cluster:
 
     def _statuses(self) -> dict[Node, StatusResponse]:
         running = (node for node in self._nodes if node.state == "running")
-        return {node: self._admin.status(node.endpoint, timeout=STATUS_TIMEOUT_S) for node in running}
+        statuses = {node: self._admin.status(node.endpoint, timeout=STATUS_TIMEOUT_S) for node in running}
+        for node, status in statuses.items():
+            if status.header.node != node.name or status.header.cluster not in (0, self._id):
+                raise _NotYet(f"another program responds at the address of {node.name}")
+        return statuses
+
+    def _identify(self, planned: Iterable[plan.Node]) -> int:
+        """Return the id of this cluster, and not that of another one whose node has taken a port."""
+        response = self._admin.members(timeout=STATUS_TIMEOUT_S)
+        addresses = {member.replica_address for member in response.members}
+        if not response.header.cluster or addresses != {f"{HOST}:{each.replica_port}" for each in planned}:
+            raise _NotYet("the nodes have not formed this cluster")
+        return response.header.cluster
 
     def _shards(self) -> list[Shard]:
         shards = list(self._admin.shards(timeout=STATUS_TIMEOUT_S).shards)

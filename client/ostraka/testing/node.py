@@ -10,6 +10,7 @@ from typing import Literal
 
 from ostraka.cli.dev import plan
 from ostraka.cli.dev.launcher import Launcher, log_tail
+from ostraka.cli.dev.ports import in_use, listeners
 from ostraka.testing.errors import ClusterError
 
 State = Literal["running", "paused", "killed", "crashed"]
@@ -109,11 +110,14 @@ class Node:
         `Cluster.wait_until_healthy` for that.
 
         Raises:
-            ClusterError: The cluster is closed.
+            ClusterError: The cluster is closed, or another program has taken one of the node's ports.
         """
         if self._is_closed:
             raise ClusterError(f"{self.name} cannot be restarted, because its cluster is closed")
         self.kill()
+        if taken := in_use(self._planned.ports):
+            owner = "; ".join(listeners(taken)) or "another program"
+            raise ClusterError(f"{self.name} cannot be restarted, because its port {taken[0]} is in use by {owner}")
         self._process = self._launch()
         self._enter("running")
 
