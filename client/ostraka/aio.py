@@ -37,6 +37,7 @@ from ostraka._routing.endpoints import (
     DEFAULT_TIMEOUT_S,
     ClientFactories,
     File,
+    announce_if_ambient,
     endpoints_of,
     tls_of,
 )
@@ -155,18 +156,18 @@ class Client(KeyClient, RecipeFactories, ClientFactories):
         """
         endpoints = endpoints if endpoints is None or isinstance(endpoints, str) else tuple(endpoints)
         seeds, (named, by_address) = endpoints_of(endpoints, host, port), with_weights(balancer, weights)
-        self._name = ", ".join(seeds)
-        clock = BootClock() if _clock is None else _clock
+        self._name, clock = ", ".join(seeds), BootClock() if _clock is None else _clock
         token = Secret(token) if isinstance(token, str) else token
         transport = GrpcTransport(tls=tls_of(endpoints, ca, cert, key)) if _transport is None else _transport
         transport = with_token(transport, token, token_file)
         # `_rng` would generate the same ids in every process that is forked before the first call.
         self._rng, self._ids = (random.Random(), random.SystemRandom()) if _random is None else (_random, _random)
-        nodes = partial(Nodes, seeds, weights=by_address, zone=zone, stay_in_zone=stay_in_zone)
-        self._new_caller = partial(_new_caller, nodes, named, zone, self._rng, transport, clock, hedge, bool(cert))
+        new_caller = partial(_new_caller, named, zone, stay_in_zone, self._rng, clock, hedge, bool(cert))
+        self._new_caller = partial(new_caller, seeds=seeds, weights=by_address, transport=transport)
         self._start(clock, seconds_of(timeout))
         self._leasing = Leasing(self._caller, self._batcher, clock, self._ids, self._timeout)
         process.restart_after_fork(self)
+        announce_if_ambient(self, seeds, is_default=(endpoints, host, port) == (None, None, None))
 
     def _start(self, clock: Clock, timeout: float) -> None:
         """Create the parts that belong to one process."""
@@ -448,16 +449,20 @@ class Client(KeyClient, RecipeFactories, ClientFactories):
 
 
 def _new_caller(
-    nodes: Callable[[Policy, random.Random], Nodes],
     balancer: Name | Policy,
     zone: str,
+    stay_in_zone: bool,
     rng: random.Random,
-    transport: Transport,
     clock: Clock,
     hedge: bool,
     has_certificate: bool,
+    *,
+    seeds: list[str],
+    weights: Mapping[str, float],
+    transport: Transport,
 ) -> Caller:
     """Create the object that routes and sends a client's calls in one process."""
-    router, is_builtin = Router(nodes(policy(balancer, rng, zone), rng), rng), isinstance(balancer, str)
+    nodes = Nodes(seeds, policy(balancer, rng, zone), rng, weights=weights, zone=zone, stay_in_zone=stay_in_zone)
+    router, is_builtin = Router(nodes, rng), isinstance(balancer, str)
     has_credentials = has_certificate or isinstance(transport, WithToken)
     return Caller(router, transport, clock, hedge=hedge, reads_directly=is_builtin, has_credentials=has_credentials)

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple, Self, TypeAlias
 from urllib.parse import parse_qsl
 
 from ostraka import tokens
+from ostraka._routing import ambient
 from ostraka.parsing.addresses import host_and_port, several, written
 from ostraka.parsing.durations import duration
 from ostraka.parsing.paths import path
@@ -66,7 +67,9 @@ class ClientFactories:
         settings = _settings_from_env(timeout)
         if not options.keys() & _TOKEN_OPTIONS:
             settings.options.update(token_from_env())
-        return cls._from_settings(settings, options)
+        client = cls._from_settings(settings, options)
+        ambient.clients.add(getattr(client, "_inner", client))
+        return client
 
     @classmethod
     def from_url(cls, url: str, *, timeout: float | timedelta | None = None, **options: Any) -> Self:
@@ -118,6 +121,20 @@ def endpoints_of(endpoints: str | Iterable[str] | None, host: str | None, port: 
     if not given:
         raise ValueError("no endpoints given: pass at least one")
     return [checked(endpoint) for endpoint in given]
+
+
+def environment_endpoints() -> list[str]:
+    """Return the addresses in OSTRAKA_ENDPOINTS. There are none if the variable is unset or invalid."""
+    try:
+        return endpoints_of(os.environ.get("OSTRAKA_ENDPOINTS", ""), None, None)
+    except ValueError:
+        return []
+
+
+def announce_if_ambient(client: object, seeds: Iterable[str], *, is_default: bool) -> None:
+    """Record a new client for the test kit if it was given no endpoints, or the usual ones during an import."""
+    if is_default or (not {*LOCAL_ENDPOINTS, *environment_endpoints()}.isdisjoint(seeds) and ambient.is_importing()):
+        ambient.announce(client)
 
 
 def asks_for_tls(endpoints: Iterable[str]) -> bool:

@@ -7,8 +7,9 @@ import secrets
 import shutil
 import sys
 import tempfile
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import ExitStack
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from threading import Event
 from types import TracebackType
@@ -27,6 +28,7 @@ from ostraka.sync import Client
 from ostraka.sync_recipes import ReadWriteLock
 from ostraka.testing._cleanup import remove_some, reset_access
 from ostraka.testing._holds import fences_of, lease_of
+from ostraka.testing._redirection import redirected
 from ostraka.testing.errors import ClusterError
 from ostraka.testing.node import Node
 from ostraka.v1.cluster_pb2 import Shard, StatusResponse
@@ -61,6 +63,9 @@ _FIXED_SETTINGS: Final = (
     "access.admin_token_file",
 )
 """The prefixes of the settings that a test cannot change."""
+
+_private: Final = weakref.WeakSet["Cluster"]()
+"""The open clusters that have never redirected clients. A client of such a cluster is meant to stay with it."""
 
 
 class _NotYet(Exception):
@@ -137,6 +142,7 @@ class Cluster:
                     ports = undo.enter_context(reserved(len(plan.port_offsets(etcd=etcd)) * nodes))
                     self._start(nodes, ports, environment, undo)
                     self._undo = undo.pop_all()
+                    _private.add(self)
                     return
             except ClusterError:
                 if not (attempts_left and in_use(ports)):  # Another program may have bound a port before the node did.
@@ -187,6 +193,7 @@ class Cluster:
         """Close the blocking clients, kill the nodes and delete their data. In a forked process, do nothing."""
         if self._pid == os.getpid() and not self._is_closed:
             self._is_closed = True
+            _private.discard(self)
             with self._undo:
                 self._clients.close()
 
@@ -220,6 +227,27 @@ class Cluster:
         """
         self._check_open()
         return aio.Client(self.endpoints, **self._with_credentials(options))
+
+    @contextmanager
+    def redirect(self, *clients: Client | aio.Client) -> Iterator[None]:
+        """Make the application use this cluster during a `with` block. The pytest fixtures do this for each test.
+
+        This sets OSTRAKA_ENDPOINTS, and unsets the variables for TLS and tokens. It redirects the clients that took
+        their endpoints from the environment or the default, even if they have already connected. Available since 0.4.
+
+        Args:
+            clients: Further clients to redirect, whose endpoints came from another source.
+
+        Example:
+            with cluster.redirect(shop.client):
+                shop.cancel(17)
+        """
+        self._check_open()
+        _private.discard(self)
+        named = [each._inner if isinstance(each, Client) else each for each in clients]
+        endpoints = [node.endpoint for node in self._nodes]
+        with redirected(endpoints, named, lambda: {node.endpoint for each in _private for node in each.nodes}):
+            yield
 
     def _with_credentials(self, options: dict[str, Any]) -> dict[str, Any]:
         return options if options.keys() & {"token", "token_file"} else options | {"token_file": self._admin_token_file}

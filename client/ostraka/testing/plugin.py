@@ -31,16 +31,26 @@ def ostraka_options() -> Mapping[str, Any]:
     return {}
 
 
+@pytest.fixture(autouse=True)
+def _ostraka_first(request: pytest.FixtureRequest) -> None:
+    """Redirect the application's clients before the other fixtures of a test start, and until they have ended."""
+    if "_ostraka_redirected" in request.fixturenames:
+        request.getfixturevalue("_ostraka_redirected")
+
+
 @pytest.fixture
-def ostraka_cluster(
+def _ostraka_redirected(
     _ostraka_pool: Pool, ostraka_options: Mapping[str, Any], request: pytest.FixtureRequest
 ) -> Iterator[Cluster]:
-    """A healthy `ostraka.testing.Cluster` without keys, leases or locks. OSTRAKA_ENDPOINTS points to it."""
-    with _ostraka_pool.lend(ostraka_options, request.node) as cluster, pytest.MonkeyPatch.context() as patch:
-        patch.setenv("OSTRAKA_ENDPOINTS", cluster.endpoints)
-        for variable in ("OSTRAKA_CA", "OSTRAKA_CERT", "OSTRAKA_KEY", "OSTRAKA_TOKEN", "OSTRAKA_TOKEN_FILE"):
-            patch.delenv(variable, raising=False)
+    with _ostraka_pool.lend(ostraka_options, request.node) as cluster, cluster.redirect():
         yield cluster
+
+
+@pytest.fixture
+def ostraka_cluster(_ostraka_redirected: Cluster) -> Iterator[Cluster]:
+    """A healthy `ostraka.testing.Cluster` without keys, leases or locks. The application's clients use it."""
+    with _ostraka_redirected.redirect():  # An earlier fixture may have changed the environment again.
+        yield _ostraka_redirected
 
 
 @pytest.fixture

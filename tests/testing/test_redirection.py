@@ -1,0 +1,123 @@
+"""A client that an application has created at import uses the test cluster, and leaves the real cluster alone."""
+
+import pytest
+
+from ostraka.testing import Cluster
+from tests.testing.test_plugin import run
+
+__all__ = ["run"]
+
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
+
+SHOP = """
+import os, queue
+from ostraka import Client, aio
+
+client = Client.from_env(timeout=60)
+by_hand = Client(os.environ["OSTRAKA_ENDPOINTS"], timeout=60, token_file=os.environ["OSTRAKA_TOKEN_FILE"])
+default = Client(timeout=60)
+secure = Client("ostrakas://" + os.environ["OSTRAKA_ENDPOINTS"], timeout=60)
+aio_client = aio.Client.from_env(timeout=60)
+assert client.get("order").text == "paid"
+flags = client.cache(prefix="flags/")
+jobs = client.queue("jobs")
+singleton = client.lock("singleton", timeout=600)
+singleton.acquire()
+events = queue.Queue()
+
+@client.on_change(prefix="flags/")
+def record(event):
+    events.put(event.value)
+"""
+
+TESTS = """
+import asyncio, functools, os, pytest, ostraka, shop
+from ostraka.testing import Cluster
+
+REAL, TOKEN_FILE = os.environ["OSTRAKA_ENDPOINTS"], os.environ["OSTRAKA_TOKEN_FILE"]
+lazy = functools.cache(lambda: ostraka.Client.from_env(timeout=60))
+
+@pytest.fixture
+def ostraka_options():
+    return {"nodes": 1}
+
+@pytest.fixture(scope="session")
+def real():
+    with ostraka.Client(REAL, token_file=TOKEN_FILE, timeout=60) as client:
+        yield client
+
+@pytest.fixture
+def seeded():
+    shop.client.put("seed", "1")
+    yield
+    shop.client.delete("order")
+
+@pytest.mark.parametrize("ostraka_options", [{"nodes": 1}, {"nodes": 1}, {"nodes": 1, "zones": 1}])
+def test_clients_follow(real, seeded, ostraka_cluster, ostraka_client):
+    for client in (shop.client, shop.by_hand, shop.default, shop.secure, lazy()):
+        assert ostraka_cluster.endpoints in repr(client)
+        client.increment("count")
+    assert ostraka_cluster.endpoints in repr(ostraka.Client())
+    assert asyncio.run(shop.aio_client.increment("count")) == 6
+    assert (ostraka_client.get("seed").text, real.get("order").text) == ("1", "paid")
+    shop.jobs.put("job")
+    with shop.jobs.take(timeout=60) as job:
+        assert job.text == "job"
+    assert shop.client.lock("singleton").acquire(blocking=False)
+
+@pytest.mark.parametrize("value", [b"1", b"2"])
+def test_caches_and_subscriptions_follow(real, ostraka_client, value):
+    assert dict(shop.flags) == {}
+    real.put("flags/real", "on")
+    ostraka_client.put("flags/test", value)
+    shop.flags.sync()
+    assert dict(shop.flags) == {b"flags/test": value}
+    assert shop.events.get(timeout=60) == value
+
+@pytest.fixture(scope="session")
+def runner():
+    with asyncio.Runner() as runner:
+        runner.run(shop.aio_client.ping())
+        yield runner
+        runner.run(shop.aio_client.close())
+
+def test_a_connected_asyncio_client_follows(runner, ostraka_client):
+    runner.run(shop.aio_client.put("order", "cancelled"))
+    assert ostraka_client.get("order").text == "cancelled"
+
+def test_the_token_is_that_of_the_test(ostraka_cluster, monkeypatch):
+    shop.client.put("other", "1")
+    monkeypatch.setenv("OSTRAKA_TOKEN", ostraka_cluster.add_user("shop", prefix="orders/"))
+    shop.client.put("orders/1", "paid")
+    with pytest.raises(ostraka.PermissionDenied):
+        shop.client.put("other", "2")
+
+def test_an_explicit_client_follows_only_on_request(real, ostraka_cluster):
+    with ostraka_cluster.redirect(real):
+        assert real.get("order") is None
+    assert real.get("order").text == "paid"
+
+def test_a_client_of_another_test_cluster_stays(request, monkeypatch):
+    with Cluster(1) as own:
+        monkeypatch.setenv("OSTRAKA_ENDPOINTS", own.endpoints)
+        client = ostraka.Client.from_env()
+        request.getfixturevalue("ostraka_cluster")
+        assert own.endpoints in repr(client)
+
+def test_without_the_fixtures_everything_is_as_before():
+    assert shop.client.get("order").text == "paid" and shop.singleton.owned()
+    shop.flags.sync()
+    assert dict(shop.flags) == {b"flags/real": b"on"}
+"""
+
+
+def test_the_clients_of_an_application_use_the_test_cluster(run):
+    with Cluster(1) as real:
+        client = real.client(timeout=60)
+        client.put_many({"order": "paid", "flags/real": "on"})
+        real.add_user("someone", prefix="none/")
+        variables = {"OSTRAKA_ENDPOINTS": real.endpoints, "OSTRAKA_TOKEN_FILE": str(real.admin_token_file)}
+        conftest = f"import os\ndel os.environ['OSTRAKA_CA']\nos.environ.update({variables})"
+        output = run(conftest=conftest, shop=SHOP, test_shop=TESTS)
+        assert "\n10 passed in" in output and "Warning" not in output, output
+        assert [row.key for row in client.range(prefix="")] == [b"flags/real", b"order"]
