@@ -208,6 +208,9 @@ class Shard:
     def _compact(self, request: Any) -> Outcome:
         if request.revision > self.revision:
             return Refusal(Reason.FUTURE_REVISION)
+        if request.revision == 0 and self.compact_revision:
+            # A leader proposes this to discard the changes that were kept for watches. Reads are not affected.
+            return Reply(compact={"header": {"revision": self.revision}})
         if request.revision <= self.compact_revision:
             return Refusal(Reason.COMPACTED, self.compact_revision)
         self.compact_revision = request.revision
