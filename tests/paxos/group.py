@@ -1,6 +1,6 @@
-"""A group of replicas in a script's hand: time, messages in flight, partitions and crashes, all moved on demand.
+"""A group of replicas whose time, message delivery, partitions and crashes are controlled by a script.
 
-Whatever a script does, no two replicas may decide differently: checked at every step.
+After every step, the group checks that no two replicas have decided different values.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from tests.paxos import wording
 from tests.paxos.member import Member
 
 Flight = tuple[int, int, Message]
-"""Sender, receiver, message."""
+"""A message in flight, as (sender, receiver, message)."""
 
 DELIVERIES_MAX = 10_000
-"""More in one command means that the replicas never come to rest."""
+"""More deliveries in one command mean that the replicas never become idle."""
 
 
 class Group:
-    """Replicas 1 to n, which vote in epoch 1, and any learners. `out` gathers what happens."""
+    """Replicas 1 to n, which vote in epoch 1, and any learners. `out` collects the output of the transcript."""
 
     def __init__(self, size: int, config: PaxosConfig) -> None:
         self.now = 0.0
@@ -60,12 +60,12 @@ class Group:
         return taken
 
     def take_latest(self, wanted: Callable[[Flight], bool]) -> Flight:
-        """Remove the message that was sent last: it overtakes the others."""
+        """Remove the matching message that was sent last, so that it can overtake the others."""
         latest = max(place for place, flight in enumerate(self.in_flight) if wanted(flight))
         return self.in_flight.pop(latest)
 
     def deliver(self, flight: Flight) -> None:
-        """Bring one message, if its receiver is up and within reach."""
+        """Deliver one message if its receiver is up and reachable."""
         sender, receiver, message = flight
         member = self.members[receiver]
         if member.replica is None or not self._reaches(sender, receiver):
@@ -76,17 +76,17 @@ class Group:
         self._check()
 
     def deliver_all(self) -> None:
-        """Bring messages, and the answers to them, until none is left."""
+        """Deliver messages, including the responses that they cause, until none is left."""
         for _ in range(DELIVERIES_MAX):
             if not self.in_flight:
                 return
             self.deliver(self.in_flight.pop(0))
-        raise AssertionError("the replicas do not come to rest")
+        raise AssertionError("the replicas never become idle")
 
     # Time
 
     def elapse(self, seconds: float, *, delivering: bool = False) -> None:
-        """Let time pass; every replica ticks when it asked to. Messages wait, or arrive at once if `delivering`."""
+        """Advance time and tick each replica when it is due. With `delivering`, messages arrive immediately."""
         end = self.now + seconds
         while (due := min((m for m in self._alive()), key=lambda m: m.up.deadline)).up.deadline <= end:
             self.now = max(self.now, due.up.deadline)
@@ -99,12 +99,12 @@ class Group:
         """Tick one replica now."""
         self.out.append(f"{member.number} ticks at {round(self.now * 1000)} ms")
         member.up.tick(self.now)
-        member.turn(self.now)
-        assert member.up.deadline > self.now, "a tick that leaves something due"
+        member.iterate(self.now)
+        assert member.up.deadline > self.now, "the tick did not advance the deadline"
         self._check()
 
     def time_out(self, member: Member) -> None:
-        """Let time pass until this replica's next deadline, and tick no other: its timer was the shortest."""
+        """Advance time to this replica's next deadline and tick only it, as if its timer had been the shortest."""
         self.now = max(self.now, member.up.deadline)
         self.tick(member)
 

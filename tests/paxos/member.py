@@ -1,6 +1,6 @@
-"""One replica with its disk, as a driver would run it: it obeys each Ready in order, and writes down what it does.
+"""One replica with its disk and a minimal driver, which executes each Ready in order and logs its actions.
 
-A held disk shows the borders: turns queue up behind it, and a crash loses them.
+Holding the disk exposes the persistence boundaries: iterations queue up behind the sync, and a crash loses them.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from ostraka_server.values import NO_BALLOT, Ballot, Entry, Faulty
 from tests.paxos import wording
 
 Outbox = Callable[[int, int, Message], None]
-"""Takes sender, receiver, message."""
+"""Sends a message, given (sender, receiver, message)."""
 
 PIECE_ENTRIES = 4
-"""As many decided entries as fit a message here."""
+"""The maximum number of decided entries in one message."""
 
 
 class SteadyRandom(Random):
-    """Draws the same fraction for ever: the replicas' patience is fixed, and differs."""
+    """Always returns the same fraction, which gives each replica a fixed and distinct election timeout."""
 
     def __init__(self, fraction: float) -> None:
         super().__init__(0)
@@ -35,7 +35,7 @@ class SteadyRandom(Random):
 
 @dataclass
 class Disk:
-    """What survives a crash. The last record of a slot wins; the mark is written with the next sync, not its own."""
+    """The state that survives a crash. The last record of a slot wins, and the mark waits for the next sync."""
 
     promised: Ballot = NO_BALLOT
     records: dict[int, Entry] = field(default_factory=dict)
@@ -58,19 +58,19 @@ class Disk:
         return Durable(self.promised, marked, tuple(above), tuple(sorted(self.faulty.values())), is_sealed, self.marked)
 
     def damage(self, slot: int) -> None:
-        """What was accepted for the slot cannot be read any more."""
+        """Make the slot's accepted entry unreadable."""
         self.faulty[slot] = Faulty(slot, self.records.pop(slot).ballot)
 
 
 class Member:
-    """A replica's lives, one after another, over one disk."""
+    """The successive incarnations of a replica on one disk."""
 
     def __init__(self, number: int, members: tuple[int, ...], config: PaxosConfig, outbox: Outbox) -> None:
         self.number = number
         self.disk = Disk()
         self.held = False
         self.stalled = False
-        """Whether the state machine lags, so that the replica is not told of the seals that it has decided."""
+        """Whether the state machine lags, so that the replica is not configured for the seals that it has decided."""
         self.peers = members
         self.out: list[str] = []
         self.decided: list[Entry] = []
@@ -85,7 +85,7 @@ class Member:
         self.start(now=0.0)
 
     def start(self, now: float) -> None:
-        """Live on from what the disk holds."""
+        """Start a new incarnation from the state on disk."""
         self.replica = Replica(
             replica=self.number,
             configuration=Configuration(1, dict.fromkeys(self._members, "")),
@@ -106,10 +106,10 @@ class Member:
         if not self.stalled and configuration.epoch > self.up.configuration.epoch:
             self.out.append(f"  {self.number} enters epoch {configuration.epoch}")
             self.up.configure(configuration, now)
-            self.turn(now)
+            self.iterate(now)
 
     def crash(self) -> None:
-        """Lose the memory and every turn that was not synced."""
+        """Lose the state in memory and every iteration that was not synced."""
         for ready in self._unsynced:
             self._write_loss(ready)
         self.replica = None
@@ -122,7 +122,7 @@ class Member:
             self.out.append(f"  {self.number} loses {what}")
 
     def standing(self) -> str:
-        """Its role in words."""
+        """Describe the replica's role."""
         replica = self.up
         if replica.leads:
             return "serves as leader" if replica.serving else "leads, its barrier is not decided"
@@ -138,15 +138,15 @@ class Member:
         return self.replica
 
     def step(self, sender: int, message: Message, now: float) -> None:
-        """Step a message and obey; messages to itself follow at once when they are released."""
+        """Step a message and execute the result. Messages to the replica itself arrive as soon as they are released."""
         before = self.up.ignored.copy()
         self.up.step(sender, message, now)
         for reason in self.up.ignored - before:
             self.out.append(f"  {self.number} ignores it: {reason}")
-        self.turn(now)
+        self.iterate(now)
 
-    def turn(self, now: float) -> None:
-        """Take the Ready and obey it, as far as the disk allows."""
+    def iterate(self, now: float) -> None:
+        """Take the Ready and execute it. The part after the sync waits if the disk is held."""
         ready = self.up.ready()
         assert all(send.to != self.number for send in ready.before_sync), "a message to itself before the sync"
         if self.standing() != self._standing:
@@ -159,7 +159,7 @@ class Member:
             self.sync(now)
 
     def sync(self, now: float) -> None:
-        """Make every turn durable that waits for it, and do what it releases."""
+        """Make all waiting iterations durable, and execute the work that this releases."""
         while self._unsynced or self._own:
             if self._unsynced:
                 self._release(ready := self._unsynced.pop(0))

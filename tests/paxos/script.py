@@ -1,12 +1,14 @@
-"""The transcripts' language: a file of blocks, each some remarks, one command, `----`, and what it brought about.
+"""The interpreter for transcripts.
 
-    # Remarks say why.
+A transcript consists of blocks. Each block has comments, one command, `----`, and the command's output:
+
+    # Comments explain the output.
     propose 1 a b
     ----
       1 -> 2 3: Accept 1.1: 2=a 3=b, decided through 1
 
-Times are milliseconds, replicas are numbers. A command that ends in `quietly` shows outcomes only, no messages.
-transcripts/README.md lists the commands.
+Times are in milliseconds, and replicas are numbers. A command that ends in `quietly` shows only outcomes, without
+messages. transcripts/README.md lists the commands.
 """
 
 from __future__ import annotations
@@ -40,31 +42,31 @@ OUTCOMES = (
 
 @dataclass
 class Block:
-    """A command, the remarks above it, and the output below it."""
+    """A command, the comments above it, and the output below it."""
 
-    remarks: list[str]
+    comments: list[str]
     command: str
     output: list[str]
 
     def __str__(self) -> str:
-        return "\n".join([*self.remarks, self.command, RULE, *self.output])
+        return "\n".join([*self.comments, self.command, RULE, *self.output])
 
 
 def parse(text: str) -> list[Block]:
-    """The blocks of a transcript, which empty lines part. Raises ValueError where one has no command."""
+    """Split a transcript into blocks at empty lines. Raises ValueError if a block has no command."""
     return [_parse_block(block.splitlines()) for block in text.strip("\n").split("\n\n")]
 
 
 def _parse_block(lines: list[str]) -> Block:
-    remarks = [line for line in lines if line.startswith("#")]
-    command, *rest = lines[len(remarks) :] or [""]
+    comments = [line for line in lines if line.startswith("#")]
+    command, *rest = lines[len(comments) :] or [""]
     if not command or rest[:1] not in ([], [RULE]):
-        raise ValueError(f"not remarks, one command and {RULE}: {lines}")
-    return Block(remarks, command, rest[1:])
+        raise ValueError(f"expected comments, one command and {RULE}: {lines}")
+    return Block(comments, command, rest[1:])
 
 
 def render(blocks: list[Block]) -> str:
-    """The text of a transcript."""
+    """Return the text of a transcript."""
     return "\n\n".join(map(str, blocks)) + "\n"
 
 
@@ -76,11 +78,11 @@ class Script:
 
     @property
     def group(self) -> Group:
-        assert self._group is not None, "the first command is `group`"
+        assert self._group is not None, "the first command must be `group`"
         return self._group
 
     def run(self, command: str) -> list[str]:
-        """Run a command; the lines that it brings about, NOTHING if none."""
+        """Run a command and return its output lines, or NOTHING if there are none."""
         name, *words = command.split()
         quietly = words[-1:] == ["quietly"]
         shown: list[str] = _COMMANDS[name](self, words[:-1] if quietly else words) or []
@@ -107,7 +109,7 @@ class Script:
         return self._propose(int(words[0]), words[1:])
 
     def fill(self, words: list[str]) -> list[str]:
-        """Propose many payloads, as many at a time as the window takes, and deliver everything in between."""
+        """Propose many payloads in batches that fill the window, and deliver all messages between the batches."""
         number, count = map(int, words)
         payloads = [f"p{i}" for i in range(1, count + 1)]
         while payloads:
@@ -121,7 +123,7 @@ class Script:
         taken = 0
         while taken < len(payloads) and member.up.propose(payloads[taken].encode(), self.group.now):
             taken += 1
-        member.turn(self.group.now)
+        member.iterate(self.group.now)
         return taken
 
     def _propose(self, number: int, payloads: list[str]) -> list[str]:
@@ -135,12 +137,12 @@ class Script:
         member = self.group.members[number]
         for read in reads:
             member.up.read(read, self.group.now)
-        member.turn(self.group.now)
+        member.iterate(self.group.now)
 
     def transfer(self, words: list[str]) -> list[str]:
         member, target = self.group.members[int(words[0])], int(words[2])
         begun = member.up.transfer(target, self.group.now)
-        member.turn(self.group.now)
+        member.iterate(self.group.now)
         return [] if begun else [f"  {words[0]} refuses"]
 
     # Epochs
@@ -154,7 +156,7 @@ class Script:
         member, arrow = self.group.members[int(words[0])], words.index("->")
         epoch = int(_pair(words[1])[1]) if arrow == 2 else member.up.epoch
         slot = member.up.propose(encode_seal(epoch, {int(voter): "" for voter in words[arrow + 1 :]}), self.group.now)
-        member.turn(self.group.now)
+        member.iterate(self.group.now)
         return [] if slot else [f"  {member.number} refuses the seal"]
 
     def pause(self, words: list[str]) -> None:
@@ -198,7 +200,7 @@ class Script:
         self.group.sides = []
 
     def forge(self, words: list[str]) -> None:
-        """Bring a message that nobody sent: `9 -> 1 Prepare 1.7.9 0`, the ballot with its epoch."""
+        """Deliver a message that no replica sent, such as `9 -> 1 Prepare 1.7.9 0`. The ballot includes its epoch."""
         sender, _, receiver, kind, ballot, *numbers = words
         epoch, round_, replica = map(int, ballot.split("."))
         forged = _FORGED[kind](Ballot(epoch, round_, replica), *map(int, numbers))
@@ -243,7 +245,7 @@ class Script:
 
 
 def play(text: str) -> Script:
-    """Run a script of one command a line, `#` begins a remark; the state it leaves."""
+    """Run a script with one command per line, in which `#` starts a comment, and return its final state."""
     script = Script()
     commands = (line.partition("#")[0].strip() for line in text.splitlines())
     play_on(script, *filter(None, commands))
@@ -297,7 +299,7 @@ def _pair(bound: str) -> tuple[str, str]:
 
 
 def _wanted(words: list[str]) -> Callable[[Flight], bool]:
-    """`1 -> 2`, `Accept`, or both; everything without words."""
+    """Return a filter for a link (`1 -> 2`), a kind (`Accept`) or both. Without words, it matches all messages."""
     link = (int(words[0]), int(words[2])) if "->" in words else None
     kinds = words[3:] if link else words
 

@@ -1,4 +1,4 @@
-"""The acceptor's three rules, and what becomes durable with which change."""
+"""Tests of the acceptor's three rules, and of the records that each change makes durable."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_a_promise_is_recorded_once() -> None:
     assert not again
 
 
-def test_a_promise_never_falls() -> None:
+def test_promise_never_decreases() -> None:
     acceptor = Acceptor(Durable(promised=HIGH))
     with pytest.raises(AssertionError, match="must not decrease"):
         acceptor.promise(LOW, Ready())
@@ -50,13 +50,13 @@ def test_accepting_promises_the_ballot() -> None:
     assert ready.promise == HIGH and ready.entries == entries(HIGH, 1, 3) and ready.must_sync()
 
 
-def test_a_repeat_counts_as_accepted_and_is_not_recorded_again() -> None:
+def test_repeated_accept_is_acknowledged_but_not_recorded_again() -> None:
     acceptor, ready = acceptor_of(*entries(LOW, 1)), Ready()
     assert acceptor.accept(LOW, entries(LOW, 1), ready) == [1]
     assert not ready
 
 
-def test_a_higher_ballot_replaces_what_was_accepted() -> None:
+def test_higher_ballot_replaces_the_accepted_entry() -> None:
     acceptor, ready = acceptor_of(*entries(LOW, 1, 2)), Ready()
     new = Entry(1, HIGH, b"new")
     acceptor.accept(HIGH, [new], ready)
@@ -64,7 +64,7 @@ def test_a_higher_ballot_replaces_what_was_accepted() -> None:
     assert acceptor.accepted_from(1) == (new, *entries(LOW, 2))
 
 
-def test_what_is_decided_is_never_accepted_again() -> None:
+def test_decided_slots_are_never_accepted_again() -> None:
     acceptor, ready = Acceptor(Durable(LOW, decided_through=5)), Ready()
     assert acceptor.accept(HIGH, entries(HIGH, 4, 5, 6), ready) == [4, 5, 6]
     assert ready.entries == entries(HIGH, 6)
@@ -82,20 +82,20 @@ def test_what_is_decided_is_never_accepted_again() -> None:
     ],
     ids=["a repeat", "another payload", "another slot", "two payloads at once", "another's ballot", "no slot"],
 )
-def test_what_no_leader_of_a_ballot_proposes(proposed: list[Entry], contradicts: bool) -> None:
+def test_impossible_proposals_are_detected(proposed: list[Entry], contradicts: bool) -> None:
     acceptor = acceptor_of(*entries(LOW, 1, payload=b"one"))
     assert acceptor.contradicts(LOW, proposed) is contradicts
 
 
-def test_a_new_ballot_may_bring_a_new_payload() -> None:
+def test_new_ballot_may_propose_a_new_payload() -> None:
     acceptor = acceptor_of(*entries(LOW, 1, payload=b"one"))
     assert not acceptor.contradicts(HIGH, entries(HIGH, 1, payload=b"other"))
 
 
-# How far ahead
+# Limits on undecided entries
 
 
-def test_slots_far_above_the_decided_prefix_are_left_out() -> None:
+def test_slots_far_above_the_decided_prefix_are_not_accepted() -> None:
     acceptor, ready = Acceptor(Durable(LOW, decided_through=10)), Ready()
     last = 10 + AHEAD_ENTRIES_MAX
     assert acceptor.accept(LOW, entries(LOW, last + 1, last), ready) == [last]
@@ -108,7 +108,7 @@ def test_bytes_above_the_decided_prefix_are_bounded_but_the_next_slot_always_fit
     assert acceptor.accept(LOW, entries(LOW, 1, payload=half), Ready()) == [1]
 
 
-def test_deciding_makes_room() -> None:
+def test_deciding_frees_capacity() -> None:
     acceptor, half = Acceptor(Durable()), b"x" * (AHEAD_BYTES_MAX // 2)
     acceptor.accept(LOW, entries(LOW, 1, 2, payload=half), Ready())
     assert acceptor.accept(LOW, entries(LOW, 3, payload=half), Ready()) == []
@@ -126,7 +126,7 @@ def test_replacing_an_entry_frees_its_bytes() -> None:
 # Deciding
 
 
-def test_believing_decides_in_order_and_each_slot_once() -> None:
+def test_mark_decided_delivers_each_slot_once_and_in_order() -> None:
     acceptor, ready = acceptor_of(*entries(LOW, 1, 2, 3)), Ready()
     assert acceptor.mark_decided(LOW, 2, ready)
     assert acceptor.mark_decided(LOW, 2, ready)
@@ -134,19 +134,19 @@ def test_believing_decides_in_order_and_each_slot_once() -> None:
     assert acceptor.accepted_from(1) == tuple(entries(LOW, 3))
 
 
-def test_a_leader_is_not_believed_about_an_entry_of_another_ballot() -> None:
+def test_mark_decided_stops_at_an_entry_of_another_ballot() -> None:
     acceptor, ready = acceptor_of(*entries(HIGH, 1), *entries(LOW, 2), *entries(HIGH, 3)), Ready()
     assert not acceptor.mark_decided(HIGH, 3, ready)
     assert ready.decided == entries(HIGH, 1)
 
 
-def test_a_leader_is_not_believed_about_a_hole() -> None:
+def test_mark_decided_stops_at_a_hole() -> None:
     acceptor, ready = acceptor_of(*entries(LOW, 2)), Ready()
     assert not acceptor.mark_decided(LOW, 2, ready)
     assert not ready.decided
 
 
-def test_learned_entries_are_recorded_but_are_no_votes() -> None:
+def test_learned_entries_are_recorded_but_are_not_votes() -> None:
     acceptor, ready = acceptor_of(*entries(LOW, 1)), Ready()
     acceptor.promise(HIGH, Ready())
     acceptor.learn(entries(HIGH, 1, 2), ready)
@@ -166,7 +166,7 @@ def test_a_learned_entry_that_was_accepted_already_is_not_recorded_again() -> No
     assert ready.decided == entries(LOW, 1) and not ready.learned
 
 
-def test_learning_passes_over_what_is_known_and_refuses_a_gap() -> None:
+def test_learning_skips_known_slots_and_rejects_a_gap() -> None:
     acceptor, ready = Acceptor(Durable(LOW, decided_through=2)), Ready()
     acceptor.learn(entries(LOW, 1, 2, 3), ready)
     assert ready.decided == entries(LOW, 3)
@@ -177,7 +177,7 @@ def test_learning_passes_over_what_is_known_and_refuses_a_gap() -> None:
 # Starting
 
 
-def test_it_goes_on_from_what_is_durable() -> None:
+def test_acceptor_resumes_from_its_durable_state() -> None:
     acceptor = acceptor_of(*entries(HIGH, 9), *entries(LOW, 7), decided_through=5)
     assert (acceptor.promised, acceptor.decided_through) == (HIGH, 5)
     assert [entry.slot for entry in acceptor.accepted_from(1)] == [7, 9]
@@ -192,6 +192,6 @@ def test_it_goes_on_from_what_is_durable() -> None:
     ],
     ids=["one slot twice", "below the decided prefix"],
 )
-def test_a_log_that_contradicts_itself_is_refused(durable: Durable) -> None:
+def test_inconsistent_log_is_rejected(durable: Durable) -> None:
     with pytest.raises(AssertionError):
         Acceptor(durable)

@@ -1,4 +1,4 @@
-"""What a new leader proposes again. The last test is the theorem: what was chosen stays chosen."""
+"""Tests of the entries that a new leader adopts. The last test checks the theorem that a chosen value stays chosen."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def promise(*accepted: tuple[int, int, bytes], decided: int = 0) -> Promise:
     return Promise(NOW, tuple(Entry(slot, ballot(round_), payload) for slot, round_, payload in accepted), decided)
 
 
-def test_nothing_reported_means_nothing_to_propose_again() -> None:
+def test_empty_promises_adopt_nothing() -> None:
     assert adopt([promise(), promise()], 1) == []
 
 
@@ -44,11 +44,11 @@ def test_an_accepted_no_op_is_a_value_like_any_other() -> None:
     assert adopt([promise((1, 2, NO_OP)), promise((1, 1, b"old"))], 1) == [(1, NO_OP)]
 
 
-def test_slots_decided_meanwhile_are_left_alone() -> None:
+def test_slots_decided_in_the_meantime_are_skipped() -> None:
     assert adopt([promise((1, 1, b"a"), (2, 1, b"b")), promise()], 2) == [(2, b"b")]
 
 
-def test_nothing_may_be_proposed_where_a_promiser_knows_the_decision() -> None:
+def test_adoption_requires_all_slots_that_a_promiser_has_decided() -> None:
     with pytest.raises(AssertionError):
         adopt([promise(decided=4), promise()], 4)
 
@@ -62,34 +62,34 @@ def test_a_faulty_slot_is_neither_empty_nor_accepted() -> None:
     assert open_slots([promise((1, 1, b"older")), faulty(1, 2)], 1, members=3, quorum=2) == [1]
 
 
-def test_a_faulty_slot_is_no_matter_once_a_quorum_knows_what_it_accepted() -> None:
+def test_faulty_slot_is_resolved_by_a_quorum_of_intact_promises() -> None:
     promises = [promise((1, 1, b"a")), promise(), faulty(1, 2)]
     assert open_slots(promises, 1, members=5, quorum=3) == [1]
     assert open_slots([*promises, promise()], 1, members=5, quorum=3) == []
     assert adopt([*promises, promise()], 1) == [(1, b"a")]
 
 
-def test_an_entry_of_its_ballot_or_a_higher_one_tells_what_a_faulty_slot_held() -> None:
+def test_entry_of_the_same_or_a_higher_ballot_resolves_a_faulty_slot() -> None:
     for round_ in (2, 3):
         promises = [promise((1, round_, b"a")), faulty(1, 2)]
         assert open_slots(promises, 1, members=3, quorum=2) == []
         assert adopt(promises, 1) == [(1, b"a")]
 
 
-def test_when_all_have_promised_the_highest_readable_ballot_wins_else_a_no_op() -> None:
+def test_with_all_promises_the_highest_readable_ballot_or_a_no_op_wins() -> None:
     promises = [promise((1, 1, b"a")), faulty(1, 2), faulty(2, 2)]
     assert open_slots(promises, 1, members=3, quorum=2) == []
     assert adopt(promises, 1) == [(1, b"a"), (2, NO_OP)]
 
 
-def test_faulty_slots_that_are_decided_meanwhile_are_left_alone() -> None:
+def test_faulty_slots_decided_in_the_meantime_are_skipped() -> None:
     assert open_slots([promise(), faulty(1, 2)], 2, members=3, quorum=2) == []
     assert adopt([promise(), faulty(1, 2)], 2) == []
 
 
 @dataclass
 class Attempt:
-    """One leader's ballot: what disks lost before it, who promised in turn, and who accepted each slot."""
+    """One ballot: the entries damaged before it, the replicas that promise it, and the acceptors of each slot."""
 
     damage: set[tuple[int, int]]
     promisers: list[int]
@@ -105,14 +105,14 @@ attempts = st.builds(
 
 
 class Disks:
-    """What every replica accepted last of each slot; of what is faulty only the ballot."""
+    """The last entry that each replica accepted for each slot. Of a faulty entry, only the ballot is known."""
 
     def __init__(self) -> None:
         self.accepted: dict[int, dict[int, Entry]] = {replica: {} for replica in REPLICAS}
         self.faulty: dict[int, dict[int, Faulty]] = {replica: {} for replica in REPLICAS}
 
     def damage(self, replica: int, slot: int, *, chosen: bool) -> None:
-        """Unless that was the last copy of something chosen, which is outside of the model."""
+        """Damage an entry, unless it is the last copy of a chosen value, whose loss is outside the fault model."""
         lost = self.accepted[replica].get(slot)
         others = [self.accepted[other].get(slot) for other in REPLICAS if other != replica]
         if lost and (not chosen or any(other and other.ballot >= lost.ballot for other in others)):
@@ -128,7 +128,7 @@ class Disks:
 
 
 @given(st.lists(attempts, max_size=8))
-def test_what_was_chosen_is_proposed_by_every_later_ballot(history: list[Attempt]) -> None:
+def test_chosen_value_is_proposed_by_every_later_ballot(history: list[Attempt]) -> None:
     disks = Disks()
     chosen: dict[int, bytes] = {}
     for round_, attempt in enumerate(history, start=1):

@@ -1,4 +1,4 @@
-"""Counting grants and promises."""
+"""Tests of how a campaign counts pre-votes and promises."""
 
 from __future__ import annotations
 
@@ -15,25 +15,25 @@ def promise(decided_through: int = 0, ballot: Ballot = BALLOT) -> Promise:
     return Promise(ballot, (), decided_through)
 
 
-def test_it_begins_by_asking() -> None:
+def test_campaign_starts_with_a_pre_vote() -> None:
     assert Campaign(BALLOT, quorum=2).phase is Phase.PRE_VOTING
 
 
-def test_a_replica_grants_once_however_often_it_answers() -> None:
+def test_duplicate_grants_count_once() -> None:
     campaign = Campaign(BALLOT, quorum=2)
     assert not campaign.granted(2)
     assert not campaign.granted(2)
     assert campaign.granted(3)
 
 
-def test_a_replica_promises_once_however_often_it_answers() -> None:
+def test_duplicate_promises_count_once() -> None:
     campaign = Campaign(BALLOT, quorum=2)
     assert not campaign.promised(2, promise())
     assert not campaign.promised(2, promise())
     assert campaign.promised(3, promise())
 
 
-def test_a_grant_is_no_promise() -> None:
+def test_grant_does_not_count_as_a_promise() -> None:
     campaign = Campaign(BALLOT, quorum=2)
     campaign.granted(2)
     campaign.granted(3)
@@ -45,7 +45,7 @@ def test_a_promise_of_another_ballot_does_not_count() -> None:
         Campaign(BALLOT, quorum=2).promised(2, promise(ballot=Ballot(1, 4, 1)))
 
 
-def test_the_longest_decided_prefix_is_fetched_from_whoever_knows_it() -> None:
+def test_longest_decided_prefix_is_fetched_from_the_replica_that_has_it() -> None:
     campaign = Campaign(BALLOT, quorum=3)
     for replica, decided_through in [(1, 3), (2, 7), (3, 5)]:
         campaign.promised(replica, promise(decided_through))

@@ -1,4 +1,4 @@
-"""The bounds hold together, and the message says which do not."""
+"""Tests that `PaxosConfig` rejects inconsistent settings and names them in the error."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from ostraka_server.paxos import PaxosConfig
 from ostraka_server.paxos.acceptor import AHEAD_BYTES_MAX, AHEAD_ENTRIES_MAX
 
 
-def test_the_defaults_hold_together() -> None:
+def test_defaults_are_consistent() -> None:
     assert PaxosConfig().election_timeout_s > 2 * PaxosConfig().heartbeat_s
 
 
-def test_the_widest_windows_are_half_of_what_replicas_accept_ahead() -> None:
+def test_largest_windows_are_half_of_the_accept_ahead_limits() -> None:
     PaxosConfig(window_entries=AHEAD_ENTRIES_MAX // 2, window_bytes=AHEAD_BYTES_MAX // 2)
 
 
@@ -29,6 +29,6 @@ def test_the_widest_windows_are_half_of_what_replicas_accept_ahead() -> None:
         ({"election_lag_entries": 0}, "at least 1"),
     ],
 )
-def test_a_bound_that_cannot_work_is_refused(bounds: dict[str, int], named: str) -> None:
+def test_invalid_setting_is_rejected(bounds: dict[str, int], named: str) -> None:
     with pytest.raises(ValueError, match=named):
         PaxosConfig(**bounds)

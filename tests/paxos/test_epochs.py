@@ -106,7 +106,7 @@ def test_a_replica_that_restarts_sealed_neither_campaigns_nor_fetches_until_it_i
     assert Send(2, Fetch(OPENING, 6)) in sent(replica)
 
 
-def test_a_configuration_never_takes_a_replica_back() -> None:
+def test_older_configuration_is_ignored() -> None:
     replica = start(SECOND, Durable(OPENING, 5))
     replica.configure(FIRST, 0.0)
     assert (replica.epoch, replica.configuration, replica.others, replica.peers) == (2, SECOND, (2, 4), (2, 3, 4))
@@ -148,7 +148,7 @@ def test_rounds_start_above_the_previous_epoch_and_ignore_other_epochs() -> None
     assert {send.message.ballot for send in sent(replica)} == {Ballot(2, ROUNDS_PER_EPOCH + 1, 1)}
 
 
-def test_a_leader_of_an_older_epoch_is_told_the_later_promise() -> None:
+def test_leader_of_an_older_epoch_gets_a_nack_with_the_later_promise() -> None:
     replica = start(SECOND, Durable(OPENING, 5))
     replica.step(3, Heartbeat(Ballot(1, 9, 3), 1, 4), 0.0)
     assert sent(replica) == [Send(3, Nack(Ballot(1, 9, 3), OPENING))]
@@ -184,7 +184,7 @@ def test_only_a_copy_that_must_be_the_decided_entry_repairs_a_slot(
     assert replica.decided_through == decided_through
 
 
-def test_the_responses_of_a_learner_count_for_nothing() -> None:
+def test_responses_of_a_learner_are_not_counted() -> None:
     script = led()
     play_on(script, "propose 1 a", "read 1 7", "drop")
     leader, now = script.group.members[1].up, script.group.now

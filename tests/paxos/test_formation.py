@@ -1,4 +1,4 @@
-"""How the first epoch begins, in every order of hearing, with crashes between; and who is refused."""
+"""Tests of how the first epoch forms, under all message orders and crashes, and of which nodes are rejected."""
 
 from __future__ import annotations
 
@@ -32,23 +32,23 @@ def formation(node: str, stage: Stage = Stage.FORMATTED) -> Formation:
 
 
 def emptied(node: str) -> Announcement:
-    """What a node tells whose directory was replaced by an empty one."""
+    """Return the announcement of a node whose data directory was replaced by an empty one."""
     return Announcement(Identity(node, ((1, 99), (2, 98))), Stage.FORMATTED)
 
 
 class Cluster:
-    """Three nodes; what each has recorded, and tells, is on its disk."""
+    """Three nodes. `disks` holds the announcement that each has recorded and sends."""
 
     def __init__(self) -> None:
         self.disks = {node: announcement(node, Stage.FORMATTED) for node in NODES}
         self.nodes = {node: formation(node) for node in NODES}
 
-    def receive(self, hearer: str, speaker: str, *, dies: bool = False) -> None:
-        """One announcement arrives; whoever `dies` does so before it recorded what it made of it."""
-        self.nodes[hearer].receive(self.disks[speaker])
+    def receive(self, receiver: str, sender: str, *, dies: bool = False) -> None:
+        """Deliver one announcement. With `dies`, the receiver crashes before it records the result."""
+        self.nodes[receiver].receive(self.disks[sender])
         if dies:
-            self.nodes[hearer] = Formation(self.disks[hearer], frozenset(NODES))
-        self.disks[hearer] = self.nodes[hearer].announcement
+            self.nodes[receiver] = Formation(self.disks[receiver], frozenset(NODES))
+        self.disks[receiver] = self.nodes[receiver].announcement
         self.check()
 
     def restart(self, node: str) -> None:
@@ -57,12 +57,12 @@ class Cluster:
         self.check()
 
     def check(self) -> None:
-        """Rule 1: nobody has started before all have recorded the same members."""
-        if any(told.stage is Stage.STARTED for told in self.disks.values()):
-            assert {told.members for told in self.disks.values()} == {MEMBERS}
+        """Check rule 1: no node starts before all nodes have recorded the same members."""
+        if any(announced.stage is Stage.STARTED for announced in self.disks.values()):
+            assert {announced.members for announced in self.disks.values()} == {MEMBERS}
 
 
-# Beginning
+# Formation
 
 
 def test_a_formatted_node_waits_for_all_others() -> None:
@@ -84,28 +84,28 @@ def test_a_recorded_node_waits_until_all_others_have_recorded() -> None:
     assert node.announcement == announcement("a", Stage.STARTED) and not node.missing
 
 
-def test_one_that_has_started_is_proof_enough() -> None:
+def test_one_started_peer_is_enough_to_start() -> None:
     node = formation("a", Stage.RECORDED)
     assert node.receive(announcement("b", Stage.STARTED))
     assert node.started
 
 
-def test_a_single_node_begins_alone() -> None:
+def test_single_node_starts_alone() -> None:
     alone = Formation(Announcement(IDENTITIES["a"], Stage.FORMATTED), frozenset("a"))
     assert alone.announcement == Announcement(IDENTITIES["a"], Stage.STARTED, (IDENTITIES["a"],))
 
 
-def test_hearing_the_same_again_changes_nothing() -> None:
+def test_repeated_announcement_changes_nothing() -> None:
     node = formation("a")
     for _ in range(3):
         assert not node.receive(announcement("b", Stage.FORMATTED))
 
 
-def test_in_every_order_of_hearing_all_start_in_the_end() -> None:
+def test_all_nodes_eventually_start_in_any_message_order() -> None:
     for order in permutations(permutations(NODES, 2)):
         cluster = Cluster()
-        for hearer, speaker in order * 3:
-            cluster.receive(hearer, speaker)
+        for receiver, sender in order * 3:
+            cluster.receive(receiver, sender)
         assert all(node.started for node in cluster.nodes.values()), order
 
 
@@ -113,29 +113,29 @@ pairs = st.tuples(st.sampled_from(NODES), st.sampled_from(NODES)).filter(lambda 
 
 
 @given(st.lists(st.tuples(pairs, st.sampled_from(["hears", "dies", "restarts"])), max_size=40))
-def test_crashes_at_any_moment_lose_nothing(history: list[tuple[tuple[str, str], str]]) -> None:
+def test_crashes_at_any_point_lose_nothing(history: list[tuple[tuple[str, str], str]]) -> None:
     cluster = Cluster()
-    for (hearer, speaker), what in history:
+    for (receiver, sender), what in history:
         if what == "restarts":
-            cluster.restart(hearer)
+            cluster.restart(receiver)
         else:
-            cluster.receive(hearer, speaker, dies=what == "dies")
+            cluster.receive(receiver, sender, dies=what == "dies")
     for _ in range(3):
-        for hearer, speaker in permutations(NODES, 2):
-            cluster.receive(hearer, speaker)
+        for receiver, sender in permutations(NODES, 2):
+            cluster.receive(receiver, sender)
     assert all(node.started for node in cluster.nodes.values())
 
 
 @pytest.mark.parametrize("stage", Stage)
-def test_a_restarted_node_tells_what_it_had_told(stage: Stage) -> None:
+def test_restarted_node_repeats_its_announcement(stage: Stage) -> None:
     assert formation("b", stage).announcement == announcement("b", stage)
 
 
-# Refusing
+# Rejection
 
 
 @pytest.mark.parametrize("stage", [Stage.RECORDED, Stage.STARTED])
-def test_an_emptied_directory_is_refused_by_all_and_told_what_to_do(stage: Stage) -> None:
+def test_emptied_directory_is_rejected_with_a_remedy(stage: Stage) -> None:
     member = formation("a", stage)
     with pytest.raises(PeerRejected, match=r"the data directory of node 'b' is not the one recorded for that member"):
         member.receive(emptied("b"))
@@ -147,7 +147,7 @@ def test_an_emptied_directory_is_refused_by_all_and_told_what_to_do(stage: Stage
         newcomer.receive(announcement("a", stage))
 
 
-def test_an_emptied_directory_before_anybody_recorded_it_just_joins() -> None:
+def test_directory_emptied_before_it_was_recorded_can_join() -> None:
     node = formation("a")
     node.receive(announcement("b", Stage.FORMATTED))
     node.receive(emptied("b"))
@@ -156,7 +156,7 @@ def test_an_emptied_directory_before_anybody_recorded_it_just_joins() -> None:
 
 
 def test_members_recorded_differently_are_a_conflict_that_names_the_remedy() -> None:
-    """b was emptied after a, and before c, had recorded the members."""
+    """Node b was emptied after a had recorded the members, and before c did."""
     others = (IDENTITIES["a"], emptied("b").identity, IDENTITIES["c"])
     with pytest.raises(FormationError, match="empty all data directories and start again"):
         formation("a", Stage.RECORDED).receive(announcement("c", Stage.RECORDED, others))
@@ -172,7 +172,7 @@ def test_members_recorded_differently_never_start() -> None:
 
 
 @pytest.mark.parametrize("stage", Stage)
-def test_a_node_of_another_cluster_is_a_stranger(stage: Stage) -> None:
+def test_node_of_another_cluster_is_rejected(stage: Stage) -> None:
     node = formation("a", stage)
     with pytest.raises(PeerRejected, match=r"'z' is not among the other members"):
         node.receive(Announcement(Identity("z", ((1, 99),)), Stage.FORMATTED))
@@ -180,26 +180,26 @@ def test_a_node_of_another_cluster_is_a_stranger(stage: Stage) -> None:
 
 
 @pytest.mark.parametrize("stage", [Stage.RECORDED, Stage.STARTED])
-def test_a_node_of_another_cluster_that_bears_a_members_name_is_a_stranger(stage: Stage) -> None:
+def test_node_of_another_cluster_with_a_members_name_is_rejected(stage: Stage) -> None:
     theirs = Identity("b", ((1, 99),))
     with pytest.raises(PeerRejected):
         formation("a", stage).receive(Announcement(theirs, Stage.STARTED, (theirs,)))
 
 
-def test_another_node_of_ones_own_name_is_a_stranger() -> None:
+def test_another_node_with_the_same_name_is_rejected() -> None:
     with pytest.raises(PeerRejected):
         formation("a").receive(emptied("a"))
 
 
-# After
+# After formation
 
 
-def test_a_groups_members_are_its_replicas_and_their_nodes() -> None:
+def test_members_of_maps_the_replicas_of_a_group_to_their_nodes() -> None:
     assert members_of(MEMBERS, 1) == {10: "a", 11: "b", 12: "c"}
     assert members_of(MEMBERS, 2) == {20: "a", 21: "b", 22: "c"}
 
 
-# Nonsense
+# Invalid announcements
 
 
 @pytest.mark.parametrize(
@@ -208,13 +208,13 @@ def test_a_groups_members_are_its_replicas_and_their_nodes() -> None:
         pytest.param((), id="none"),
         pytest.param(((1, 11),), id="not in every group"),
         pytest.param(((1, 11), (1, 12), (2, 21)), id="two in a group"),
-        pytest.param(((1, 11), (2, 21), (3, 31)), id="in a group that is none"),
+        pytest.param(((1, 11), (2, 21), (3, 31)), id="in an unknown group"),
         pytest.param(((1, 10), (2, 21)), id="this node's"),
         pytest.param(((1, 12), (2, 21)), id="a third node's"),
         pytest.param(((1, 11), (2, 0)), id="no id at all"),
     ],
 )
-def test_replicas_that_make_no_cluster_are_refused_before_they_are_recorded(
+def test_invalid_replicas_are_rejected_before_they_are_recorded(
     replicas: tuple[tuple[int, int], ...],
 ) -> None:
     node = formation("a")
@@ -226,7 +226,7 @@ def test_replicas_that_make_no_cluster_are_refused_before_they_are_recorded(
     assert node.announcement.members == MEMBERS
 
 
-def test_a_node_that_has_started_is_not_stopped_by_whoever_names_other_members() -> None:
+def test_started_node_is_not_stopped_by_a_peer_with_different_members() -> None:
     others = (IDENTITIES["a"], emptied("b").identity, IDENTITIES["c"])
     node = formation("a", Stage.STARTED)
     with pytest.raises(PeerRejected, match="lists different members"):

@@ -1,4 +1,4 @@
-"""Heartbeats of groups at rest, which take no turn: only where there is nothing else to do or to learn."""
+"""Tests of idle heartbeats, which bypass the iteration only if the replica has no other work and learns nothing new."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from ostraka_server.values import Ballot
 from tests.paxos.script import play
 
 
-class AtRest:
-    """Replica 1 leads 2 and 3 with slots 1 and 2 decided, and all of them know it."""
+class IdleGroup:
+    """An idle group. Replica 1 leads 2 and 3, and all of them know that slots 1 and 2 are decided."""
 
     def __init__(self):
         self.group = play("""
@@ -28,14 +28,14 @@ class AtRest:
         self.again_at = self.now + 0.25
 
     @property
-    def beat(self):
-        """Such as the leader would send next."""
+    def heartbeat(self):
+        """The next heartbeat that the leader would send."""
         lead = self.leader.leadership
         return Heartbeat(self.leader.ballot, lead.nonce + 1, self.leader.decided_through)
 
     @property
-    def answer(self):
-        """To the leader's last heartbeat."""
+    def ack(self):
+        """The acknowledgement of the leader's last heartbeat."""
         return HeartbeatAck(self.leader.ballot, self.leader.leadership.nonce, self.leader.decided_through)
 
     def idle_heartbeats(self):
@@ -45,70 +45,70 @@ class AtRest:
 # The leader
 
 
-def test_a_pulse_is_a_heartbeat_to_each_other_replica():
-    rest = AtRest()
-    expected = rest.beat
-    assert [(send.to, send.message) for send in rest.idle_heartbeats()] == [(2, expected), (3, expected)]
-    assert rest.leader.deadline == rest.again_at
-    assert not rest.leader.ready(), "nothing is left to a turn"
+def test_idle_heartbeat_goes_to_every_other_replica():
+    idle = IdleGroup()
+    expected = idle.heartbeat
+    assert [(send.to, send.message) for send in idle.idle_heartbeats()] == [(2, expected), (3, expected)]
+    assert idle.leader.deadline == idle.again_at
+    assert not idle.leader.ready(), "no work must be left for an iteration"
 
 
-def test_pulses_have_nonces_of_their_own_and_come_when_they_are_due():
-    rest = AtRest()
-    first = rest.idle_heartbeats()
-    assert rest.idle_heartbeats() == ()
-    rest.now, rest.again_at = rest.again_at, rest.again_at + 0.25
-    assert rest.idle_heartbeats()[0].message.nonce == first[0].message.nonce + 1
+def test_idle_heartbeats_have_new_nonces_and_are_sent_when_due():
+    idle = IdleGroup()
+    first = idle.idle_heartbeats()
+    assert idle.idle_heartbeats() == ()
+    idle.now, idle.again_at = idle.again_at, idle.again_at + 0.25
+    assert idle.idle_heartbeats()[0].message.nonce == first[0].message.nonce + 1
 
 
-def test_a_pulse_is_not_early():
-    rest = AtRest()
-    rest.now -= 0.001
-    assert rest.idle_heartbeats() == ()
+def test_idle_heartbeat_is_not_sent_early():
+    idle = IdleGroup()
+    idle.now -= 0.001
+    assert idle.idle_heartbeats() == ()
 
 
-def has_proposed(rest):
-    rest.leader.propose(b"b", rest.now)
+def has_proposed(idle):
+    idle.leader.propose(b"b", idle.now)
 
 
-def has_proposed_and_sent(rest):
-    has_proposed(rest)
-    rest.leader.ready()
+def has_proposed_and_sent(idle):
+    has_proposed(idle)
+    idle.leader.ready()
 
 
-def has_a_read(rest):
-    rest.leader.read(7, rest.now)
+def has_a_read(idle):
+    idle.leader.read(7, idle.now)
 
 
-def has_a_read_under_way(rest):
-    has_a_read(rest)
-    rest.leader.ready()
+def has_a_read_in_flight(idle):
+    has_a_read(idle)
+    idle.leader.ready()
 
 
-def hands_over(rest):
-    assert rest.leader.transfer(2, rest.now)
-    rest.leader.ready()
-    rest.now = rest.leader.deadline
+def transfers_leadership(idle):
+    assert idle.leader.transfer(2, idle.now)
+    idle.leader.ready()
+    idle.now = idle.leader.deadline
 
 
-def has_stepped_down(rest):
-    rest.leader.resign(rest.now)
+def has_stepped_down(idle):
+    idle.leader.resign(idle.now)
 
 
-BUSY = [has_proposed, has_proposed_and_sent, has_a_read, has_a_read_under_way, hands_over, has_stepped_down]
+BUSY = [has_proposed, has_proposed_and_sent, has_a_read, has_a_read_in_flight, transfers_leadership, has_stepped_down]
 
 
 @pytest.mark.parametrize("busy", BUSY)
-def test_a_leader_with_anything_else_to_do_takes_a_turn(busy):
-    rest = AtRest()
-    busy(rest)
-    deadline, nonce = rest.leader.deadline, rest.leader.leadership and rest.leader.leadership.nonce
-    assert rest.idle_heartbeats() == ()
-    assert not rest.leader.receive_idle_ack(2, HeartbeatAck(rest.follower.ballot, nonce or 0, 2), rest.now)
-    assert rest.leader.deadline == deadline, "the turn finds it due"
+def test_busy_leader_needs_an_iteration(busy):
+    idle = IdleGroup()
+    busy(idle)
+    deadline, nonce = idle.leader.deadline, idle.leader.leadership and idle.leader.leadership.nonce
+    assert idle.idle_heartbeats() == ()
+    assert not idle.leader.receive_idle_ack(2, HeartbeatAck(idle.follower.ballot, nonce or 0, 2), idle.now)
+    assert idle.leader.deadline == deadline, "the heartbeat must still be due in the iteration"
 
 
-def test_a_leader_whose_barrier_is_not_decided_takes_turns():
+def test_leader_with_an_undecided_barrier_needs_an_iteration():
     candidate = (
         play("""
         group 3
@@ -125,25 +125,25 @@ def test_a_leader_whose_barrier_is_not_decided_takes_turns():
     assert candidate.idle_heartbeats(candidate.deadline, candidate.deadline + 1) == ()
 
 
-def test_a_leader_that_a_quorum_left_unanswered_steps_down_instead():
-    rest = AtRest()
-    rest.now += rest.leader.config.election_timeout_s
-    assert rest.idle_heartbeats() == ()
-    rest.leader.tick(rest.now)
-    assert not rest.leader.leads
+def test_leader_without_an_active_quorum_steps_down_instead():
+    idle = IdleGroup()
+    idle.now += idle.leader.config.election_timeout_s
+    assert idle.idle_heartbeats() == ()
+    idle.leader.tick(idle.now)
+    assert not idle.leader.leads
 
 
-def test_answers_to_pulses_keep_a_leader_leading():
-    rest = AtRest()
+def test_idle_acks_keep_the_leader_in_office():
+    idle = IdleGroup()
     for _ in range(20):
-        (send, _) = rest.idle_heartbeats()
-        answer = rest.follower.receive_idle_heartbeat(1, send.message, rest.now)
-        assert answer is not None and rest.leader.receive_idle_ack(2, answer, rest.now)
-        rest.now, rest.again_at = rest.again_at, rest.again_at + 0.25
-    assert not rest.leader.ready()
+        (send, _) = idle.idle_heartbeats()
+        ack = idle.follower.receive_idle_heartbeat(1, send.message, idle.now)
+        assert ack is not None and idle.leader.receive_idle_ack(2, ack, idle.now)
+        idle.now, idle.again_at = idle.again_at, idle.again_at + 0.25
+    assert not idle.leader.ready()
 
 
-def test_the_leader_is_its_own_quorum_where_it_is_alone():
+def test_sole_leader_is_its_own_quorum():
     alone = (
         play("""
         group 1
@@ -156,131 +156,131 @@ def test_the_leader_is_its_own_quorum_where_it_is_alone():
     assert alone.idle_heartbeats(99.0, 100.0) == [] and alone.deadline == 100.0
 
 
-def test_an_answer_under_another_ballot_or_of_a_stranger_is_left_to_the_turn():
-    rest = AtRest()
-    older = rest.leader.ballot._replace(round=rest.leader.ballot.round - 1)
-    heard = dict(rest.leader.leadership.heard)
-    assert not rest.leader.receive_idle_ack(2, replace(rest.answer, ballot=older), rest.now)
-    assert not rest.leader.receive_idle_ack(9, rest.answer, rest.now)
-    assert not rest.follower.receive_idle_ack(3, rest.answer, rest.now)
-    assert rest.leader.leadership.heard == heard
+def test_ack_of_another_ballot_or_an_unknown_replica_needs_an_iteration():
+    idle = IdleGroup()
+    older = idle.leader.ballot._replace(round=idle.leader.ballot.round - 1)
+    heard = dict(idle.leader.leadership.heard)
+    assert not idle.leader.receive_idle_ack(2, replace(idle.ack, ballot=older), idle.now)
+    assert not idle.leader.receive_idle_ack(9, idle.ack, idle.now)
+    assert not idle.follower.receive_idle_ack(3, idle.ack, idle.now)
+    assert idle.leader.leadership.heard == heard
 
 
-def test_a_read_after_a_pulse_is_not_confirmed_by_the_answer_to_that():
-    """The answer was given before the read came: another leader may have decided more since."""
-    rest = AtRest()
-    (send, _) = rest.idle_heartbeats()
-    answer = rest.follower.receive_idle_heartbeat(1, send.message, rest.now)
-    rest.leader.read(7, rest.now)
-    rest.leader.ready()
-    assert not rest.leader.receive_idle_ack(2, answer, rest.now)
-    rest.leader.step(2, answer, rest.now)
-    assert rest.leader.ready().confirmed == []
+def test_ack_of_an_idle_heartbeat_does_not_confirm_a_later_read():
+    """The ack was sent before the read arrived, and another leader may have decided more since then."""
+    idle = IdleGroup()
+    (send, _) = idle.idle_heartbeats()
+    ack = idle.follower.receive_idle_heartbeat(1, send.message, idle.now)
+    idle.leader.read(7, idle.now)
+    idle.leader.ready()
+    assert not idle.leader.receive_idle_ack(2, ack, idle.now)
+    idle.leader.step(2, ack, idle.now)
+    assert idle.leader.ready().confirmed == []
 
 
 # Followers
 
 
-def test_a_follower_answers_a_pulse_and_waits_anew():
-    rest = AtRest()
-    later = rest.now + 0.5
-    before = rest.follower.deadline
-    assert rest.follower.receive_idle_heartbeat(1, rest.beat, later) == HeartbeatAck(
-        rest.leader.ballot, rest.beat.nonce, 2
+def test_follower_acks_an_idle_heartbeat_and_resets_its_timer():
+    idle = IdleGroup()
+    later = idle.now + 0.5
+    before = idle.follower.deadline
+    assert idle.follower.receive_idle_heartbeat(1, idle.heartbeat, later) == HeartbeatAck(
+        idle.leader.ballot, idle.heartbeat.nonce, 2
     )
-    assert rest.follower.deadline > before
-    assert not rest.follower.ready()
+    assert idle.follower.deadline > before
+    assert not idle.follower.ready()
 
 
-def test_who_has_heard_a_pulse_supports_nobody_else():
-    rest = AtRest()
-    later = rest.now + 5.0
-    rest.follower.receive_idle_heartbeat(1, rest.beat, later)
-    rest.other.tick(later)
-    (ask, _) = rest.other.ready().before_sync
-    rest.follower.step(3, ask.message, later)
-    (answer,) = rest.follower.ready().before_sync
-    assert isinstance(answer.message, PrePromise) and not answer.message.granted
+def test_follower_denies_a_pre_vote_after_an_idle_heartbeat():
+    idle = IdleGroup()
+    later = idle.now + 5.0
+    idle.follower.receive_idle_heartbeat(1, idle.heartbeat, later)
+    idle.other.tick(later)
+    (pre_vote, _) = idle.other.ready().before_sync
+    idle.follower.step(3, pre_vote.message, later)
+    (ack,) = idle.follower.ready().before_sync
+    assert isinstance(ack.message, PrePromise) and not ack.message.granted
 
 
-def more_is_decided(follower, beat, now):
-    return replace(beat, decided_through=beat.decided_through + 1)
+def more_is_decided(follower, heartbeat, now):
+    return replace(heartbeat, decided_through=heartbeat.decided_through + 1)
 
 
-def less_is_decided(follower, beat, now):
-    """One that was under way for long."""
-    return replace(beat, decided_through=beat.decided_through - 1)
+def less_is_decided(follower, heartbeat, now):
+    """Return a heartbeat that was delayed in the network."""
+    return replace(heartbeat, decided_through=heartbeat.decided_through - 1)
 
 
-def a_lower_ballot(follower, beat, now):
-    return replace(beat, ballot=beat.ballot._replace(round=beat.ballot.round - 1))
+def a_lower_ballot(follower, heartbeat, now):
+    return replace(heartbeat, ballot=heartbeat.ballot._replace(round=heartbeat.ballot.round - 1))
 
 
-def a_higher_ballot(follower, beat, now):
-    return replace(beat, ballot=beat.ballot._replace(round=beat.ballot.round + 1))
+def a_higher_ballot(follower, heartbeat, now):
+    return replace(heartbeat, ballot=heartbeat.ballot._replace(round=heartbeat.ballot.round + 1))
 
 
-def another_epoch(follower, beat, now):
-    return replace(beat, ballot=beat.ballot._replace(epoch=2))
+def another_epoch(follower, heartbeat, now):
+    return replace(heartbeat, ballot=heartbeat.ballot._replace(epoch=2))
 
 
-def it_asks_to_lead(follower, beat, now):
+def it_campaigns(follower, heartbeat, now):
     follower.tick(follower.deadline)
-    return beat
+    return heartbeat
 
 
-def it_has_promised_another(follower, beat, now):
-    follower.step(3, Prepare(Ballot(1, beat.ballot.round + 1, 3), 3), now)
-    return beat
+def it_has_promised_another(follower, heartbeat, now):
+    follower.step(3, Prepare(Ballot(1, heartbeat.ballot.round + 1, 3), 3), now)
+    return heartbeat
 
 
-def its_promise_is_not_durable(follower, beat, now):
-    ballot = Ballot(1, beat.ballot.round + 1, 1)
-    follower.step(1, Heartbeat(ballot, 1, beat.decided_through), now)
-    return replace(beat, ballot=ballot)
+def its_promise_is_not_durable(follower, heartbeat, now):
+    ballot = Ballot(1, heartbeat.ballot.round + 1, 1)
+    follower.step(1, Heartbeat(ballot, 1, heartbeat.decided_through), now)
+    return replace(heartbeat, ballot=ballot)
 
 
-NEWS = [
+CHANGES = [
     more_is_decided,
     less_is_decided,
     a_lower_ballot,
     a_higher_ballot,
     another_epoch,
-    it_asks_to_lead,
+    it_campaigns,
     it_has_promised_another,
     its_promise_is_not_durable,
 ]
 
 
-@pytest.mark.parametrize("news", NEWS)
-def test_a_heartbeat_that_tells_anything_new_is_left_to_the_turn(news):
-    rest = AtRest()
-    beat = news(rest.follower, rest.beat, rest.now)
-    deadline = rest.follower.deadline
-    assert rest.follower.receive_idle_heartbeat(1, beat, rest.now) is None
-    assert rest.follower.deadline == deadline
+@pytest.mark.parametrize("change", CHANGES)
+def test_heartbeat_with_new_information_needs_an_iteration(change):
+    idle = IdleGroup()
+    heartbeat = change(idle.follower, idle.heartbeat, idle.now)
+    deadline = idle.follower.deadline
+    assert idle.follower.receive_idle_heartbeat(1, heartbeat, idle.now) is None
+    assert idle.follower.deadline == deadline
 
 
-def test_a_heartbeat_of_who_does_not_lead_is_left_to_the_turn():
-    rest = AtRest()
-    assert rest.follower.receive_idle_heartbeat(3, rest.beat, rest.now) is None
+def test_heartbeat_from_a_non_leader_needs_an_iteration():
+    idle = IdleGroup()
+    assert idle.follower.receive_idle_heartbeat(3, idle.heartbeat, idle.now) is None
 
 
-def test_a_pulse_does_to_a_follower_what_a_heartbeat_in_a_turn_does():
-    pulsed, turned = AtRest(), AtRest()
-    answer = pulsed.follower.receive_idle_heartbeat(1, pulsed.beat, pulsed.now)
-    turned.follower.step(1, turned.beat, turned.now)
-    ready = turned.follower.ready()
-    assert [(send.to, send.message) for send in ready.before_sync] == [(1, answer)]
+def test_idle_heartbeat_has_the_same_effect_as_a_stepped_one():
+    idle, stepped = IdleGroup(), IdleGroup()
+    ack = idle.follower.receive_idle_heartbeat(1, idle.heartbeat, idle.now)
+    stepped.follower.step(1, stepped.heartbeat, stepped.now)
+    ready = stepped.follower.ready()
+    assert [(send.to, send.message) for send in ready.before_sync] == [(1, ack)]
     assert not (ready.after_sync or ready.entries or ready.decided or ready.promise)
-    assert turned.follower.deadline == pulsed.follower.deadline
+    assert stepped.follower.deadline == idle.follower.deadline
 
 
-def test_an_answer_to_a_pulse_does_to_a_leader_what_it_does_in_a_turn():
-    pulsed, turned = AtRest(), AtRest()
-    later = pulsed.now + 0.1
-    assert pulsed.leader.receive_idle_ack(2, pulsed.answer, later)
-    turned.leader.step(2, turned.answer, later)
-    assert not turned.leader.ready()
-    assert turned.leader.leadership.heard == pulsed.leader.leadership.heard
-    assert turned.leader.leadership.heard[2] == later
+def test_idle_ack_has_the_same_effect_as_a_stepped_one():
+    idle, stepped = IdleGroup(), IdleGroup()
+    later = idle.now + 0.1
+    assert idle.leader.receive_idle_ack(2, idle.ack, later)
+    stepped.leader.step(2, stepped.ack, later)
+    assert not stepped.leader.ready()
+    assert stepped.leader.leadership.heard == idle.leader.leadership.heard
+    assert stepped.leader.leadership.heard[2] == later

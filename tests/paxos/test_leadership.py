@@ -1,4 +1,4 @@
-"""A leader's window, votes and hearing."""
+"""Tests of a leader's window, vote counting, retransmission and tracking of active followers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ BARRIER = 1
 
 
 class Leader:
-    """Replica 1 among three, which leads since time 0 and has decided its barrier at slot 1."""
+    """Replica 1 of three, which has led since time 0 and has decided its barrier at slot 1."""
 
     def __init__(self, others: tuple[int, ...] = (2, 3), config: PaxosConfig = CONFIG) -> None:
         self.acceptor = Acceptor(Durable(BALLOT))
@@ -25,9 +25,9 @@ class Leader:
         self.lead.begin((), 0.0, self.ready)
         for replica in (1, *others):
             self.accepted(replica, BARRIER)
-        self.turn()
+        self.iterate()
 
-    def turn(self) -> Ready:
+    def iterate(self) -> Ready:
         self.lead.flush(self.ready)
         ready, self.ready = self.ready, Ready()
         return ready
@@ -38,12 +38,12 @@ class Leader:
     def accepted(self, replica: int, *slots: int, now: float = 0.0) -> None:
         self.lead.accepted(replica, slots, now, self.ready)
 
-    def sent_again(self, replica: int, now: float) -> list[int]:
-        """The slots of what goes to a replica that is heard, at its heartbeat."""
-        self.turn()
+    def retransmitted(self, replica: int, now: float) -> list[int]:
+        """Return the slots that are retransmitted to a responsive replica with the next heartbeat."""
+        self.iterate()
         self.lead.acknowledged(replica, HeartbeatAck(BALLOT, 0, 0), now, self.ready)
         self.lead.tick(now, self.ready)
-        return [entry.slot for accept in accepts(self.turn(), replica) for entry in accept.entries]
+        return [entry.slot for accept in accepts(self.iterate(), replica) for entry in accept.entries]
 
 
 def accepts(ready: Ready, to: int) -> list[Accept]:
@@ -54,7 +54,7 @@ def accepts(ready: Ready, to: int) -> list[Accept]:
 # Proposals
 
 
-def test_slots_are_handed_out_once_and_in_order_above_what_is_decided() -> None:
+def test_slots_are_assigned_in_order_above_the_decided_prefix() -> None:
     acceptor = Acceptor(Durable(BALLOT, decided_through=3))
     lead, ready = Leadership(BALLOT, (2, 3), 2, CONFIG, acceptor, now=0.0), Ready()
     lead.begin([(4, b"a"), (5, b"b")], 0.0, ready)
@@ -62,12 +62,12 @@ def test_slots_are_handed_out_once_and_in_order_above_what_is_decided() -> None:
     assert lead.barrier == 6
 
 
-def test_the_proposals_of_a_turn_are_sent_together_and_once() -> None:
+def test_proposals_of_one_iteration_are_sent_together_and_once() -> None:
     leader = Leader()
     leader.propose(b"a", b"b")
-    [accept] = accepts(leader.turn(), to=2)
+    [accept] = accepts(leader.iterate(), to=2)
     assert [entry.slot for entry in accept.entries] == [2, 3]
-    assert accepts(leader.turn(), to=2) == []
+    assert accepts(leader.iterate(), to=2) == []
 
 
 @pytest.mark.parametrize(
@@ -87,7 +87,7 @@ def test_the_window_is_bounded_in_entries_and_bytes(payloads: list[bytes], room:
     assert leader.lead.has_room is room
 
 
-def test_what_is_chosen_leaves_the_window() -> None:
+def test_chosen_entries_leave_the_window() -> None:
     leader = Leader()
     leader.propose(b"x" * 10)
     leader.accepted(1, 2)
@@ -109,11 +109,11 @@ def test_a_slot_is_chosen_by_a_quorum_of_different_replicas() -> None:
     assert leader.acceptor.decided_through == 2
 
 
-def test_the_leader_itself_counts_only_when_it_says_so() -> None:
+def test_leaders_own_vote_counts_only_once_it_is_durable() -> None:
     leader = Leader()
     leader.propose(b"a")
     leader.accepted(2, 2)
-    assert leader.acceptor.decided_through == BARRIER, "its own disk has not answered"
+    assert leader.acceptor.decided_through == BARRIER, "the leader's own vote is not durable yet"
 
 
 def test_slots_are_chosen_in_order() -> None:
@@ -128,7 +128,7 @@ def test_slots_are_chosen_in_order() -> None:
     assert not leader.lead.pending
 
 
-def test_votes_for_what_was_not_proposed_or_is_chosen_change_nothing() -> None:
+def test_votes_for_unproposed_or_chosen_slots_are_ignored() -> None:
     leader = Leader()
     leader.propose(b"a")
     leader.accepted(2, 0, 2, 99)
@@ -138,82 +138,82 @@ def test_votes_for_what_was_not_proposed_or_is_chosen_change_nothing() -> None:
     assert leader.acceptor.decided_through == 2
 
 
-# Sending again
+# Retransmission
 
 
-def test_only_what_a_replica_did_not_accept_in_time_is_sent_to_it_again() -> None:
+def test_only_overdue_entries_are_retransmitted() -> None:
     leader = Leader()
     leader.propose(b"a", b"b")
     leader.propose(b"c", now=0.5)
     leader.accepted(2, 2)
-    assert leader.sent_again(2, now=1.0) == [3]
-    assert leader.sent_again(3, now=2.0) == [2, 3, 4]
+    assert leader.retransmitted(2, now=1.0) == [3]
+    assert leader.retransmitted(3, now=2.0) == [2, 3, 4]
 
 
-def test_what_is_sent_again_is_bounded_but_never_nothing() -> None:
+def test_retransmission_is_bounded_but_has_at_least_one_entry() -> None:
     leader = Leader()
     leader.propose(b"x" * 6, b"x" * 6, b"x" * 6)
-    assert leader.sent_again(2, now=1.0) == [2, 3]
+    assert leader.retransmitted(2, now=1.0) == [2, 3]
     leader = Leader()
     leader.propose(b"x" * 13, b"x")
-    assert leader.sent_again(2, now=1.0) == [2]
+    assert leader.retransmitted(2, now=1.0) == [2]
 
 
-def test_the_next_piece_leaves_as_soon_as_the_one_before_is_accepted() -> None:
+def test_next_batch_is_sent_when_the_previous_one_is_accepted() -> None:
     leader = Leader()
     leader.propose(*[b"x" * 6] * 5)
-    assert leader.sent_again(2, now=1.0) == [2, 3]
+    assert leader.retransmitted(2, now=1.0) == [2, 3]
     leader.accepted(2, 2, now=1.5)
-    assert accepts(leader.turn(), to=2) == [], "half of it"
+    assert accepts(leader.iterate(), to=2) == [], "only half of the batch is accepted"
     leader.accepted(2, 2, 3, now=1.5)
-    [accept] = accepts(leader.turn(), to=2)
+    [accept] = accepts(leader.iterate(), to=2)
     assert [entry.slot for entry in accept.entries] == [4, 5]
     leader.accepted(2, 2, 3, now=1.6)
-    assert accepts(leader.turn(), to=2) == [], "an answer that came twice"
+    assert accepts(leader.iterate(), to=2) == [], "a duplicate response must have no effect"
 
 
-def test_the_next_piece_for_a_slow_follower_waits_for_the_next_heartbeat() -> None:
+def test_next_batch_for_a_slow_follower_waits_for_the_next_heartbeat() -> None:
     leader = Leader()
     leader.propose(*[b"x" * 6] * 5)
-    assert leader.sent_again(2, now=1.0) == [2, 3]
+    assert leader.retransmitted(2, now=1.0) == [2, 3]
     leader.accepted(2, 2, 3, now=2.1)
-    assert accepts(leader.turn(), to=2) == []
-    assert leader.sent_again(2, now=2.2) == [4, 5]
+    assert accepts(leader.iterate(), to=2) == []
+    assert leader.retransmitted(2, now=2.2) == [4, 5]
 
 
-def test_a_piece_without_an_answer_is_repeated_ever_less_often() -> None:
+def test_unacknowledged_batch_is_retransmitted_with_backoff() -> None:
     leader = Leader()
     leader.propose(b"a")
-    repeated = [now for now in range(1, 17) if leader.sent_again(2, now=float(now))]
-    assert repeated == [1, 2, 4, 7, 10, 13, 16], "at last once in an election timeout"
+    repeated = [now for now in range(1, 17) if leader.retransmitted(2, now=float(now))]
+    assert repeated == [1, 2, 4, 7, 10, 13, 16], "the interval is capped at the election timeout"
 
 
-def test_a_follower_that_was_silent_is_sent_what_it_lacks_as_soon_as_it_is_heard() -> None:
+def test_retransmission_resumes_when_a_silent_follower_responds() -> None:
     leader = Leader()
     leader.propose(b"a")
-    assert [leader.sent_again(2, now=now) for now in (1.0, 2.0)] == [[2], [2]]
+    assert [leader.retransmitted(2, now=now) for now in (1.0, 2.0)] == [[2], [2]]
     for now in (3.0, 5.0):
         leader.lead.tick(now, leader.ready)
-    assert accepts(leader.turn(), to=2) == []
-    assert [leader.sent_again(2, now=now) for now in (6.0, 7.0)] == [[2], [2]]
+    assert accepts(leader.iterate(), to=2) == []
+    assert [leader.retransmitted(2, now=now) for now in (6.0, 7.0)] == [[2], [2]]
 
 
-# Hearing
+# Active followers
 
 
 def test_the_leader_and_one_other_are_a_quorum_of_three() -> None:
     lead = Leader().lead
-    assert lead.has_active_quorum(3.0), "those who have just promised count as heard"
+    assert lead.has_active_quorum(3.0), "replicas that have just promised count as active"
     assert not lead.has_active_quorum(3.1)
     lead.acknowledged(3, HeartbeatAck(BALLOT, 1, 0), 1.0, Ready())
     assert lead.has_active_quorum(4.0)
 
 
-def test_alone_it_is_its_own_quorum() -> None:
+def test_sole_leader_is_its_own_quorum() -> None:
     assert Leader(others=()).lead.has_active_quorum(99.0)
 
 
-def test_nonces_are_never_used_again() -> None:
+def test_nonces_are_never_reused() -> None:
     leader = Leader()
     nonces = [leader.lead.nonce]
     for now in (1.0, 2.0, 3.0):
@@ -222,42 +222,42 @@ def test_nonces_are_never_used_again() -> None:
     assert nonces == sorted(set(nonces)) and nonces[0] > 0
 
 
-def test_whoever_accepts_is_heard() -> None:
+def test_follower_that_accepts_counts_as_active() -> None:
     leader, late = Leader(), 10 * CONFIG.election_timeout_s
     assert not leader.lead.has_active_quorum(late)
     leader.accepted(2, now=late)
     assert leader.lead.has_active_quorum(late + CONFIG.election_timeout_s)
 
 
-# Hand-over
+# Leadership transfer
 
 
-def test_a_target_that_lags_is_asked_again_once_however_often_its_answer_comes() -> None:
+def test_lagging_target_gets_one_more_heartbeat_despite_duplicate_acks() -> None:
     leader = Leader()
     assert leader.lead.begin_transfer(2, 0.0, leader.ready)
-    leader.turn()
+    leader.iterate()
     lagging = HeartbeatAck(BALLOT, leader.lead.nonce, BARRIER - 1)
     sent = []
     for now in (0.1, 0.2, 0.3):
         leader.lead.acknowledged(2, lagging, now, leader.ready)
         leader.lead.tick(now, leader.ready)
-        sent.append([type(send.message) for send in leader.turn().before_sync if send.to == 2])
+        sent.append([type(send.message) for send in leader.iterate().before_sync if send.to == 2])
     assert sent == [[Heartbeat], [], []]
 
 
-def test_an_answer_to_an_earlier_heartbeat_shows_as_well_that_the_target_has_everything() -> None:
+def test_ack_of_an_earlier_heartbeat_shows_that_the_target_is_current() -> None:
     leader = Leader()
     assert leader.lead.begin_transfer(2, 0.0, leader.ready)
-    level = HeartbeatAck(BALLOT, leader.lead.nonce, BARRIER)
+    current = HeartbeatAck(BALLOT, leader.lead.nonce, BARRIER)
     leader.lead.tick(CONFIG.heartbeat_s, leader.ready)
-    leader.turn()
-    leader.lead.acknowledged(2, level, CONFIG.heartbeat_s, leader.ready)
-    assert leader.turn().before_sync == [Send(2, TakeOver(BALLOT))]
+    leader.iterate()
+    leader.lead.acknowledged(2, current, CONFIG.heartbeat_s, leader.ready)
+    assert leader.iterate().before_sync == [Send(2, TakeOver(BALLOT))]
 
 
 def test_announcements_of_the_decided_prefix_do_not_postpone_the_timer() -> None:
     leader = Leader()
     due_at = leader.lead.heartbeat_at
     leader.lead.announce_decided(due_at - 0.1, leader.ready)
-    assert [(send.to, type(send.message)) for send in leader.turn().before_sync] == [(2, Heartbeat), (3, Heartbeat)]
+    assert [(send.to, type(send.message)) for send in leader.iterate().before_sync] == [(2, Heartbeat), (3, Heartbeat)]
     assert leader.lead.heartbeat_at == due_at

@@ -1,4 +1,4 @@
-"""Majorities."""
+"""Tests of the size of a majority."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ def test_any_two_quorums_share_a_member(data: st.DataObject) -> None:
 
 
 @pytest.mark.parametrize("members", range(1, 8))
-def test_no_smaller_number_would_do(members: int) -> None:
+def test_smaller_quorums_need_not_intersect(members: int) -> None:
     smaller = [set(chosen) for chosen in combinations(range(members), majority(members) - 1)]
     assert any(not one & other for one in smaller for other in smaller)
 
 
-def test_nobody_has_no_quorum() -> None:
+def test_empty_group_has_no_quorum() -> None:
     with pytest.raises(AssertionError):
         majority(0)

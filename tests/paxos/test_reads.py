@@ -1,4 +1,4 @@
-"""Which answers confirm which reads."""
+"""Tests of which heartbeat acknowledgements confirm which reads."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def rounds_with(*reads: int, others_needed: int = 1) -> ReadRounds:
     return rounds
 
 
-def test_no_reads_no_round() -> None:
+def test_no_round_starts_without_reads() -> None:
     assert not rounds_with().wants_round
     assert rounds_with().confirmed() is None
 
@@ -31,17 +31,17 @@ def test_a_read_during_a_round_waits_for_the_next() -> None:
     rounds = rounds_with(7)
     rounds.begin(1, 5)
     rounds.add(8)
-    assert not rounds.wants_round, "one round at a time"
+    assert not rounds.wants_round, "only one round may be in flight"
     rounds.record_ack(2, 1)
     assert rounds.confirmed() == Round(1, 5, (7,))
     assert rounds.wants_round
     rounds.begin(2, 6)
-    assert rounds.confirmed() is None, "the answer to the first round is older than the second"
+    assert rounds.confirmed() is None, "the ack of the first round predates the second round"
     rounds.record_ack(2, 2)
     assert rounds.confirmed() == Round(2, 6, (8,))
 
 
-def test_a_replica_counts_once_however_often_it_answers() -> None:
+def test_duplicate_acks_count_once() -> None:
     rounds = rounds_with(7, others_needed=2)
     rounds.begin(1, 5)
     rounds.record_ack(2, 1)
@@ -51,14 +51,14 @@ def test_a_replica_counts_once_however_often_it_answers() -> None:
     assert rounds.confirmed() is not None
 
 
-def test_an_answer_to_a_later_nonce_confirms_earlier_rounds() -> None:
+def test_ack_of_a_later_nonce_confirms_earlier_rounds() -> None:
     rounds = rounds_with(7)
     rounds.begin(1, 5)
     rounds.record_ack(2, 4)
     assert rounds.confirmed() == Round(1, 5, (7,))
 
 
-def test_a_late_answer_does_not_take_back_a_newer_one() -> None:
+def test_late_ack_does_not_replace_a_newer_one() -> None:
     rounds = rounds_with(7)
     rounds.begin(3, 5)
     rounds.record_ack(2, 3)
@@ -66,7 +66,7 @@ def test_a_late_answer_does_not_take_back_a_newer_one() -> None:
     assert rounds.confirmed() is not None
 
 
-def test_answers_from_before_the_round_confirm_nothing() -> None:
+def test_acks_from_before_the_round_confirm_nothing() -> None:
     rounds = rounds_with(7)
     rounds.record_ack(2, 1)
     rounds.begin(2, 5)
@@ -74,20 +74,20 @@ def test_answers_from_before_the_round_confirm_nothing() -> None:
 
 
 @pytest.mark.parametrize("nonce", [1, 2])
-def test_a_nonce_that_was_answered_begins_no_round(nonce: int) -> None:
+def test_acknowledged_nonce_cannot_start_a_round(nonce: int) -> None:
     rounds = rounds_with(7)
     rounds.record_ack(2, 2)
     with pytest.raises(AssertionError, match="must not be reused"):
         rounds.begin(nonce, 5)
 
 
-def test_alone_a_replica_is_its_own_quorum() -> None:
+def test_sole_replica_is_its_own_quorum() -> None:
     rounds = rounds_with(7, others_needed=0)
     rounds.begin(1, 5)
     assert rounds.confirmed() == Round(1, 5, (7,))
 
 
-def test_the_end_of_a_leadership_gives_all_reads_back() -> None:
+def test_abandon_returns_all_pending_reads() -> None:
     rounds = rounds_with(7)
     rounds.begin(1, 5)
     rounds.add(8)

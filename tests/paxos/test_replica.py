@@ -1,4 +1,4 @@
-"""What a replica must never do, as scripts that would bring it about. The group itself checks that all decide alike."""
+"""Scripts that try to make a replica violate its rules. The group checks that all replicas decide the same values."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ LEADER_OVERTAKEN = """
     group 5
     elapse 850 delivering
 
-    # Leader 1 decides slot 2=a with 3 and 4; only 4 hears of it. 3=old is accepted by 5, and lost by 1.
+    # Leader 1 decides slot 2=a with 3 and 4; only 4 learns that. 5 accepts 3=old, and 1 loses it.
     propose 1 a
     drop 1 -> 5
     deliver 1 -> 3
@@ -55,7 +55,7 @@ LEADER_OVERTAKEN = """
     restart 1
     drop
 
-    # 2 leads by the promises of 3 and 5, and proposes 2=a 3=old: 5 accepts. 4 said that it knows more: 2 will ask it.
+    # 2 leads with the promises of 3 and 5, and 5 accepts 2=a 3=old. 4 reported a longer prefix, which 2 will fetch.
     timeout 2
     deliver PrePrepare
     deliver PrePromise
@@ -67,7 +67,7 @@ LEADER_OVERTAKEN = """
     deliver 2 -> 1 Heartbeat
     timeout 2
 
-    # 3 leads by the promises of 1 and 4, who know nothing of 3=old: slot 3 is its barrier, and decided. 4 hears of it.
+    # 3 leads with the promises of 1 and 4, which lack 3=old. Its barrier is decided in slot 3, and 4 learns that.
     timeout 3
     drop 3 -> 2
     drop 3 -> 5
@@ -91,17 +91,17 @@ LEADER_OVERTAKEN = """
     read 3 8
     deliver 3 -> 4 Heartbeat
 
-    # Only now 4 answers what 2 had asked. Nothing has told 2 that it leads no more: late acks of 1 and 5 keep it going.
+    # Only now does 4 respond to the fetch. 2 does not know that it is deposed, because late acks of 1 and 5 arrive.
     deliver 2 -> 4 Fetch
     deliver 4 -> 2 Decided
     deliver HeartbeatAck
 """
 
 
-def test_a_leader_says_decided_of_its_own_proposals_only() -> None:
-    """Its followers believe "decided through" of what they accepted under its ballot, so it must mean those entries.
+def test_leader_reports_only_its_own_proposals_as_decided() -> None:
+    """Followers apply "decided through" to the entries of the leader's ballot, so it must refer to those entries.
 
-    Taking over what a later ballot decided, leader 2 would tell 5 that slot 3 is decided, where 5 holds 3=old.
+    If leader 2 learned what a later ballot decided, it would report slot 3 as decided to replica 5, which holds 3=old.
     """
     play(
         LEADER_OVERTAKEN
@@ -117,8 +117,8 @@ def test_a_leader_serves_only_once_its_own_barrier_is_decided() -> None:
     assert not leader.serving
 
 
-def test_what_a_leader_proposed_leaves_its_window_once_decided() -> None:
-    """Replica 2 leads while a fetch is out for the slots that it proposes again."""
+def test_proposals_leave_the_window_once_they_are_decided() -> None:
+    """The new leader takes office while a fetch is in flight for the slots that it proposes again."""
     script = play("""
         group 3
         elapse 850 delivering
@@ -148,7 +148,7 @@ def test_what_a_leader_proposed_leaves_its_window_once_decided() -> None:
 
 
 def test_a_message_to_oneself_waits_for_the_sync() -> None:
-    """A candidate whose own Prepare is overtaken by another's higher one; the member asserts it."""
+    """A higher Prepare from another replica overtakes the candidate's own. `Member` asserts the rule."""
     play("""
         group 3
         hold 1
@@ -159,7 +159,7 @@ def test_a_message_to_oneself_waits_for_the_sync() -> None:
     """)
 
 
-def test_a_candidate_gives_up_when_refused_and_goes_above_what_was_promised() -> None:
+def test_rejected_candidate_steps_down_and_retries_with_a_higher_round() -> None:
     script = play("""
         group 3
         elapse 700
@@ -175,14 +175,14 @@ def test_a_candidate_gives_up_when_refused_and_goes_above_what_was_promised() ->
 
 
 @pytest.mark.parametrize(("lag", "granted"), [(10, True), (11, False)])
-def test_nobody_supports_a_candidate_that_is_far_behind(lag: int, granted: bool) -> None:
+def test_pre_vote_is_denied_to_a_candidate_that_is_far_behind(lag: int, granted: bool) -> None:
     voter = replica(Durable(decided_through=100), PaxosConfig(election_lag_entries=10))
     voter.step(2, PrePrepare(Ballot(1, 1, 2), 100 - lag), now=0.1)
     [send] = voter.ready().before_sync
     assert send.message == PrePromise(Ballot(1, 1, 2), granted, NO_BALLOT, 100)
 
 
-def test_accepts_that_no_leader_sends_change_nothing() -> None:
+def test_invalid_accepts_are_ignored() -> None:
     ballot, other = Ballot(1, 1, 2), Ballot(1, 9, 2)
     foreign = Accept(ballot, (Entry(1, other, b"x"),), 0)
     torn = Accept(ballot, (Entry(1, ballot, b"one"), Entry(1, ballot, b"other")), 0)
@@ -194,14 +194,14 @@ def test_accepts_that_no_leader_sends_change_nothing() -> None:
         assert not ready.entries and not ready.after_sync and follower.ignored.total() == 1, message
 
 
-def test_a_fetch_of_slots_that_never_were_is_ignored() -> None:
+def test_fetch_of_a_nonexistent_slot_is_ignored() -> None:
     source = replica(Durable(Ballot(1, 1, 2), decided_through=2))
     source.step(3, Fetch(Ballot(1, 1, 2), 0), now=0.1)
     assert not source.ready().serve and source.ignored.total() == 1
 
 
 def test_a_group_that_lost_its_marks_elects_a_leader_again() -> None:
-    """The mark is written lazily: after a restart everything above the last one is merely accepted, on all of them."""
+    """The mark is written lazily, so after a restart every replica sees the entries above it as merely accepted."""
     ballot = Ballot(1, 2, 1)
     script = play("group 3")
     for member in script.group.members.values():
@@ -213,8 +213,8 @@ def test_a_group_that_lost_its_marks_elects_a_leader_again() -> None:
     assert any(member.up.serving for member in script.group.members.values())
 
 
-def test_an_installed_snapshot_is_gone_on_from() -> None:
-    """Slots through 5 are had; 4 was accepted here and 7 too, 6 is faulty."""
+def test_replica_continues_from_an_installed_snapshot() -> None:
+    """The snapshot covers the slots through 5. The replica has accepted slots 4 and 7, and slot 6 is faulty."""
     ballot = Ballot(1, 1, 2)
     accepted = (Entry(4, ballot, b"d"), Entry(7, ballot, b"g"))
     member = replica(Durable(ballot, 3, accepted, (Faulty(5, ballot), Faulty(6, ballot))))
@@ -227,8 +227,8 @@ def test_an_installed_snapshot_is_gone_on_from() -> None:
     assert [entry.slot for entry in member.ready().decided] == [6]
 
 
-def test_a_replica_with_more_to_report_than_a_promise_holds_gives_none() -> None:
-    """Its slot 1 is faulty, so that all above it counts as merely accepted."""
+def test_replica_sends_no_promise_that_would_exceed_the_size_limit() -> None:
+    """Slot 1 is faulty, so all entries above it count as merely accepted."""
     ballot, half = Ballot(1, 1, 2), bytes(PROMISE_BYTES_MAX // 2)
     accepted = tuple(Entry(slot, ballot, half) for slot in (2, 3, 4))
     member = replica(Durable(ballot, 0, accepted, (Faulty(1, ballot),)))
@@ -253,7 +253,7 @@ def test_a_snapshot_that_is_not_ahead_changes_nothing() -> None:
 
 def test_a_candidate_that_waits_for_decided_slots_leads_once_a_snapshot_has_them() -> None:
     member = replica()
-    member.step(2, PrePromise(_asks(member), True, NO_BALLOT, 0), 2.0)
+    member.step(2, PrePromise(_start_pre_vote(member), True, NO_BALLOT, 0), 2.0)
     ballot = member.ballot
     for sender, decided in ((1, 0), (2, 9)):
         member.step(sender, Promise(ballot, (), decided), 2.0)
@@ -262,7 +262,7 @@ def test_a_candidate_that_waits_for_decided_slots_leads_once_a_snapshot_has_them
     assert member.leads and member.decided_through == 9
 
 
-def test_a_replica_that_may_not_lead_asks_nobody_and_takes_over_from_nobody() -> None:
+def test_replica_that_may_not_lead_neither_campaigns_nor_takes_over() -> None:
     member = replica()
     member.may_lead = False
     member.tick(5.0)
@@ -272,7 +272,7 @@ def test_a_replica_that_may_not_lead_asks_nobody_and_takes_over_from_nobody() ->
     assert member.role == "follower" and not member.ready().before_sync
 
 
-def test_who_takes_over_has_a_whole_timeout_for_its_election() -> None:
+def test_transfer_target_has_a_full_timeout_for_its_election() -> None:
     member = replica()
     ballot, late = Ballot(1, 1, 2), DEFAULTS.election_timeout_s * 0.9
     member.step(2, Heartbeat(ballot, 1, 0), 0.0)
@@ -281,9 +281,9 @@ def test_who_takes_over_has_a_whole_timeout_for_its_election() -> None:
     assert member.deadline == late + DEFAULTS.election_timeout_s
 
 
-def test_a_leader_that_resigns_fails_its_reads_and_does_not_run_again() -> None:
+def test_resigned_leader_fails_its_reads_and_does_not_campaign_again() -> None:
     member = replica()
-    member.step(2, PrePromise(_asks(member), True, NO_BALLOT, 0), 2.0)
+    member.step(2, PrePromise(_start_pre_vote(member), True, NO_BALLOT, 0), 2.0)
     for sender in (1, 2):
         member.step(sender, Promise(member.ballot, (), 0), 2.0)
     assert member.leads
@@ -294,23 +294,23 @@ def test_a_leader_that_resigns_fails_its_reads_and_does_not_run_again() -> None:
     assert member.role == "follower" and not member.ready().before_sync
 
 
-def test_a_candidate_that_resigns_takes_no_promises() -> None:
+def test_resigned_candidate_ignores_promises() -> None:
     member = replica()
-    member.step(2, PrePromise(_asks(member), True, NO_BALLOT, 0), 2.0)
+    member.step(2, PrePromise(_start_pre_vote(member), True, NO_BALLOT, 0), 2.0)
     member.resign(2.0)
     for sender in (1, 2):
         member.step(sender, Promise(member.ballot, (), 0), 2.0)
     assert member.role == "follower"
 
 
-def _asks(member: Replica) -> Ballot:
+def _start_pre_vote(member: Replica) -> Ballot:
     member.tick(2.0)
     (message,) = {send.message for send in member.ready().before_sync}
     return message.ballot
 
 
 def learning(*entries: Entry) -> Replica:
-    """Replica 1, which promised round 5, was told of decided entries, asked 2 for them, and got these."""
+    """Return replica 1, which has promised round 5 and has fetched these decided entries from replica 2."""
     behind = replica(Durable(promised=Ballot(1, 5, 3)))
     behind.step(2, PrePromise(Ballot(1, 5, 1), False, Ballot(1, 9, 2), len(entries)), now=0.1)
     behind.tick(now=0.5)
@@ -319,9 +319,11 @@ def learning(*entries: Entry) -> Replica:
     return behind
 
 
-def test_what_is_learned_is_accepted_and_so_promised() -> None:
-    """The log takes it for accepted. Else a late message of a round between would find a promise in the log that the
-    replica does not know, and break it."""
+def test_learning_an_entry_promises_its_ballot() -> None:
+    """The log treats a learned entry as accepted, which implies a promise.
+
+    If the replica did not know of that promise, a late message of an intermediate round would violate it.
+    """
     behind = learning(Entry(1, Ballot(1, 9, 2), b"a"), Entry(2, Ballot(1, 4, 2), b"b"))
     ready = behind.ready()
     assert ready.promise == Ballot(1, 9, 2)
@@ -330,7 +332,7 @@ def test_what_is_learned_is_accepted_and_so_promised() -> None:
     assert behind.ready().before_sync == [Send(3, Nack(Ballot(1, 7, 3), Ballot(1, 9, 2)))]
 
 
-def test_a_candidate_that_learns_of_a_higher_ballot_gives_up_and_asks_above_it() -> None:
+def test_candidate_that_learns_a_higher_ballot_steps_down_and_retries_above_it() -> None:
     behind = replica()
     behind.tick(now=2.0)
     own = Ballot(1, 1, 1)
@@ -345,7 +347,7 @@ def test_a_candidate_that_learns_of_a_higher_ballot_gives_up_and_asks_above_it()
 
 
 @pytest.mark.parametrize("ballot", [Ballot(1, ROUND_MAX + 1, 2), Ballot(2, 1, 2)])
-def test_decided_entries_of_a_ballot_that_cannot_be_are_ignored(ballot: Ballot) -> None:
+def test_decided_entries_with_an_impossible_ballot_are_ignored(ballot: Ballot) -> None:
     behind = learning(Entry(1, ballot, b"a"))
     assert behind.decided_through == 0 and behind.ballot == Ballot(1, 5, 3)
     assert behind.ignored["decided entries of an absurd ballot"] == 1

@@ -1,4 +1,4 @@
-"""What a leader sends again, and how soon a group whose messages were lost is back in service."""
+"""Tests that retransmission restores service promptly after messages were lost."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ from ostraka_server.paxos import PaxosConfig
 from tests.paxos.script import play
 
 LEADER_WITHIN_ELECTION_TIMEOUTS = 10
-"""The simulator's bound for a group that was healed."""
+"""The simulator's time limit for a healed group."""
 
 
 def test_a_leader_whose_accepts_were_lost_serves_soon_after_healing() -> None:
-    """Found by the simulator: seed 910361 at commit a54daa1.
+    """Regression test for a liveness bug that the simulator found (seed 910361 at commit a54daa1).
 
-    Two followers have accepted many entries, and do not know yet that they are decided. One of them leads by the
-    other's promise, and so proposes them all again. That Accept is lost. Then the partition heals, for good.
+    Two followers have accepted many entries, but do not know that they are decided. One becomes the leader with the
+    other's promise, and proposes all of them again. That Accept is lost, and then the partition heals permanently.
     """
     script = play("""
         group 3 heartbeat_s=0.3 resend_bytes=1
@@ -30,6 +30,6 @@ def test_a_leader_whose_accepts_were_lost_serves_soon_after_healing() -> None:
         heal
     """)
     leader = script.group.members[3].up
-    assert leader.leadership and len(leader.leadership.pending) == 31, "what was adopted, and the barrier"
+    assert leader.leadership and len(leader.leadership.pending) == 31, "expected the adopted entries and the barrier"
     script.group.elapse(LEADER_WITHIN_ELECTION_TIMEOUTS * PaxosConfig().election_timeout_s, delivering=True)
     assert leader.serving

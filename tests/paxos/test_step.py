@@ -1,6 +1,6 @@
-"""`step` takes whatever well-typed messages arrive, from anybody: it ignores, or acts, and keeps its promises.
+"""Tests that `step` keeps its invariants for any well-typed message from any sender.
 
-Between them come fitting answers to what the replica sent, so that runs get deep into campaigns and leaderships.
+Valid responses to the replica's own messages are mixed in, so that runs reach campaigns and leaderships.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ runs = st.builds(
     ballots,
     st.lists(payloads, min_size=1, max_size=4),
 )
-"""Entries without a gap, as honest replicas send them."""
+"""Consecutive entries, as correct replicas send them."""
 
 messages: st.SearchStrategy[Message] = st.one_of(
     st.builds(PrePrepare, ballots, numbers),
@@ -68,11 +68,11 @@ messages: st.SearchStrategy[Message] = st.one_of(
     st.builds(Progress, ballots, numbers, entries | runs),
 )
 arrivals = st.tuples(st.sampled_from((0.0, 0.1, 0.2, 1.5)), st.sampled_from((2, 3, 9)), st.booleans(), messages)
-"""Seconds that pass before, a sender, whether it gives fitting answers to what it was sent last, else its message."""
+"""Tuples of a delay in seconds, a sender, whether it sends valid responses, and the message to send otherwise."""
 
 
-def fitting_answer(message: Message) -> Message | None:
-    """What an honest follower that knows nothing would say."""
+def valid_response(message: Message) -> Message | None:
+    """Return the response of a correct follower with an empty log."""
     ballot = message.ballot
     match message:
         case PrePrepare():
@@ -90,37 +90,37 @@ def fitting_answer(message: Message) -> Message | None:
 
 @dataclass
 class Watched:
-    """A replica that is watched for what it must never do, and whose messages to itself return."""
+    """A replica whose invariants are checked, and whose messages to itself are delivered."""
 
     replica: Replica
     now: float = 0.0
     promised: Ballot = NO_BALLOT
     applied: int = 0
     sent: list[Send] = field(default_factory=list)
-    """In the last turn that sent anything to others."""
+    """The messages of the last iteration that sent any to other replicas."""
 
     def pass_time(self, seconds: float) -> None:
         self.now += seconds
         self.replica.tick(self.now)
-        self.obey()
+        self.execute_ready()
 
     def step(self, sender: int, message: Message) -> None:
         self.replica.step(sender, message, self.now)
-        self.obey()
+        self.execute_ready()
 
-    def answer(self, sender: int) -> None:
+    def respond(self, sender: int) -> None:
         for send in self.sent:
-            answer = fitting_answer(send.message)
-            if send.to == sender and answer is not None:
-                self.step(sender, answer)
+            response = valid_response(send.message)
+            if send.to == sender and response is not None:
+                self.step(sender, response)
 
     def use(self) -> None:
-        """What clients do."""
+        """Submit a proposal and a read, as clients would."""
         self.replica.propose(b"mine", self.now)
         self.replica.read(7, self.now)
-        self.obey()
+        self.execute_ready()
 
-    def obey(self) -> None:
+    def execute_ready(self) -> None:
         ready = self.replica.ready()
         self._watch(ready)
         sends = ready.before_sync + ready.after_sync
@@ -130,7 +130,7 @@ class Watched:
                 self.step(ME, send.message)
 
     def _watch(self, ready: Ready) -> None:
-        assert self.replica.ballot >= self.promised, "P1: a promise fell"
+        assert self.replica.ballot >= self.promised, "P1: the promise decreased"
         assert all(entry.ballot <= self.replica.ballot for entry in ready.entries), "P2: accepted above the promise"
         slots = [entry.slot for entry in ready.decided]
         assert slots == list(range(self.applied + 1, self.applied + 1 + len(slots))), "P6: a gap"
@@ -155,12 +155,12 @@ def watched() -> Watched:
 
 @settings(max_examples=300)
 @given(st.lists(arrivals, max_size=40))
-def test_nothing_that_arrives_breaks_a_replica(arriving: list[tuple[float, int, bool, Message]]) -> None:
+def test_no_message_violates_an_invariant(arriving: list[tuple[float, int, bool, Message]]) -> None:
     replica = watched()
-    for seconds, sender, fitting, message in arriving:
+    for seconds, sender, responds, message in arriving:
         replica.pass_time(seconds)
-        if fitting:
-            replica.answer(sender)
+        if responds:
+            replica.respond(sender)
         else:
             replica.step(sender, message)
         replica.use()
@@ -177,7 +177,7 @@ def test_a_message_of_a_later_epoch_gets_no_vote_and_no_response(sender: int, me
 
 
 @given(messages)
-def test_messages_of_a_stranger_change_nothing(message: Message) -> None:
+def test_messages_from_an_unknown_replica_are_ignored(message: Message) -> None:
     replica = watched().replica
     replica.step(9, message, now=0.1)
     assert not replica.ready() and replica.ignored == {"unlisted sender": 1}

@@ -1,4 +1,4 @@
-"""Every transcript says what happens. `--rewrite` writes down what does: read the difference before it is committed."""
+"""Compares each transcript with the actual behavior. `--rewrite` updates them; review the diff before committing."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ TRANSCRIPTS = sorted((Path(__file__).parent / "transcripts").glob("*.txt"))
 
 
 @pytest.mark.parametrize("path", TRANSCRIPTS, ids=lambda path: path.stem)
-def test_the_replicas_do_what_the_transcript_says(path: Path, request: pytest.FixtureRequest) -> None:
+def test_replicas_behave_as_in_the_transcript(path: Path, request: pytest.FixtureRequest) -> None:
     text = path.read_text()
     script = Script()
-    ran = [Block(block.remarks, block.command, script.run(block.command)) for block in parse(text)]
+    ran = [Block(block.comments, block.command, script.run(block.command)) for block in parse(text)]
     if request.config.getoption("--rewrite"):
         path.write_text(render(ran))
     else:

@@ -1,4 +1,4 @@
-"""How transcripts write messages and entries.
+"""Formats messages and entries for transcripts.
 
 README.md in transcripts/ explains the notation.
 """
@@ -29,7 +29,7 @@ from ostraka_server.values import NO_BALLOT, NO_OP, Ballot, Entry, Faulty
 from ostraka_server.wire import entry_pb2
 
 LISTED_MAX = 8
-"""Longer runs of slots are written by their ends."""
+"""Longer sequences of slots are shown as a range."""
 
 
 def ballot(of: Ballot) -> str:
@@ -48,7 +48,7 @@ def slots(of: Iterable[int]) -> str:
 
 
 def values(of: Iterable[Entry]) -> str:
-    """Slots and payloads, without the ballot."""
+    """Format slots and payloads, without the ballots."""
     listed = list(of)
     if len(listed) > LISTED_MAX:
         return slots(entry.slot for entry in listed)
@@ -63,7 +63,7 @@ def entries(of: Iterable[Entry]) -> str:
 
 
 def faulty(of: Iterable[Faulty]) -> str:
-    """What is added where slots are faulty."""
+    """Format the suffix that lists faulty slots, if there are any."""
     listed = " ".join(f"{each.slot}@{ballot(each.ballot)}" for each in of)
     return f", faulty {listed}" if listed else ""
 
@@ -78,12 +78,12 @@ def _payload(payload: bytes) -> str:
 
 
 def title(message: Message) -> str:
-    """Which message it is, in short."""
+    """Format the type and ballot of a message."""
     return f"{type(message).__name__} {ballot(message.ballot)}"
 
 
 def message(of: Message) -> str:
-    """All that it says."""
+    """Format a message with all its fields."""
     return f"{title(of)}{_body(of)}"
 
 
@@ -92,8 +92,8 @@ def _body(of: Message) -> str:
         case PrePrepare() | Probe():
             return f", decided through {of.decided_through}"
         case PrePromise():
-            answer = "yes" if of.granted else f"no, promised {ballot(of.promised)}"
-            return f": {answer}, decided through {of.decided_through}"
+            result = "yes" if of.granted else f"no, promised {ballot(of.promised)}"
+            return f": {result}, decided through {of.decided_through}"
         case Prepare() | Fetch():
             return f" from slot {of.first}"
         case Promise():
