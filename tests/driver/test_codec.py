@@ -1,4 +1,4 @@
-"""Replica messages to bytes and back."""
+"""Tests of encoding and decoding replica messages."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def messages_of(kind: type) -> st.SearchStrategy[ReplicaMessage]:
     built: st.SearchStrategy[ReplicaMessage] = st.builds(
         kind, **{f.name: FIELDS[str(f.type)] for f in dataclasses.fields(kind)}
     )
-    # What it says: every entry is of the message's ballot.
+    # In an Accept, every entry has the ballot of the message.
     return built.map(_of_one_ballot) if kind is m.Accept else built
 
 
@@ -50,7 +50,7 @@ KINDS = get_args(ReplicaMessage)
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_every_message_comes_back_as_it_was(kind: type) -> None:
+def test_every_message_survives_a_round_trip(kind: type) -> None:
     @given(messages_of(kind), st.integers(0, 2**32 - 1), numbers, numbers)
     def check(message: ReplicaMessage, group: int, sender: int, receiver: int) -> None:
         data = codec.encode(group, sender, receiver, message)
@@ -61,7 +61,7 @@ def test_every_message_comes_back_as_it_was(kind: type) -> None:
 
 def test_every_body_on_the_wire_has_a_message() -> None:
     bodies = {field.name for field in wire.Message.DESCRIPTOR.oneofs_by_name["body"].fields}
-    assert bodies == codec._DECODERS.keys() | {"beats", "errand", "errand_done"}  # `peers/legacy.py` handles errands.
+    assert bodies == codec._DECODERS.keys() | {"beats", "errand", "errand_done"}  # See `peers/legacy.py`.
     assert set(KINDS) == codec._ENCODERS.keys()
 
 
@@ -75,7 +75,7 @@ def test_heartbeats_of_many_groups_are_one_message(kind: type[m.Heartbeat] | typ
         codec.decode(data)
 
 
-def test_heartbeats_with_something_left_out_are_malformed() -> None:
+def test_heartbeats_with_a_missing_value_are_malformed() -> None:
     beats = wire.Beats(group=[1, 2], epoch=[1, 1], round=[3, 3], nonce=[1], decided_through=[1, 1])
     with pytest.raises(codec.MalformedMessage):
         codec.decode_all(wire.Message(sender=5, receiver=6, beats=beats).SerializeToString())
@@ -86,7 +86,7 @@ def test_a_message_without_a_body_is_malformed() -> None:
         codec.decode(wire.Message(group=1, sender=2, receiver=3).SerializeToString())
 
 
-def test_no_bytes_are_malformed() -> None:
+def test_empty_input_is_malformed() -> None:
     with pytest.raises(codec.MalformedMessage):
         codec.decode(b"")
 

@@ -1,4 +1,4 @@
-"""What a leader sends to the follower that its quorum does without, and which votes take a turn."""
+"""Tests of deferred messages to the follower that a quorum does not need, and of which votes cause an iteration."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.shard.turner import Turner
 
 @asynccontextmanager
 async def leading(clock):
-    """A leader whose slot 2 was decided by the vote of n2."""
+    """Yield a leader whose slot 2 was decided with the vote of n2."""
     turner = Turner(clock, new_group(clock=clock))
     await turner.lead()
     await write(turner)
@@ -46,14 +46,14 @@ async def test_the_spare_follower_gets_several_entries_in_one_message(clock):
             await turner.accepted(2, slot)
         assert (slots_sent(turner, "n2"), slots_sent(turner, "n3")) == ([[3], [4]], [])
         await clock.sleep(DEFERRED_S)
-        assert slots_sent(turner, "n3") == [], "what is decided waits for the heartbeat"
+        assert slots_sent(turner, "n3") == [], "decided entries must wait for the heartbeat"
         await clock.sleep(turner.group.replica.config.heartbeat_s)
         assert slots_sent(turner, "n3") == [[3, 4]]
         assert next(each for to, each in turner.transport.sent if to == "n3").decided_through == 3
 
 
 @virtual_time
-async def test_it_takes_the_place_of_a_follower_that_stalls(clock):
+async def test_spare_follower_replaces_a_follower_that_stalls(clock):
     async with leading(clock) as turner:
         call = await write(turner)
         await clock.sleep(DEFERRED_S)
@@ -64,7 +64,7 @@ async def test_it_takes_the_place_of_a_follower_that_stalls(clock):
 
 
 @virtual_time
-async def test_a_later_write_that_stalls_waits_no_longer(clock):
+async def test_later_write_that_stalls_is_deferred_no_longer_than_the_first(clock):
     async with leading(clock) as turner:
         await write(turner)
         await turner.accepted(2, 3)
@@ -75,19 +75,19 @@ async def test_a_later_write_that_stalls_waits_no_longer(clock):
 
 
 @virtual_time
-async def test_after_some_entries_and_a_heartbeat_all_get_the_next_one_at_once(clock):
+async def test_all_followers_periodically_get_an_entry_immediately(clock):
     async with leading(clock) as turner:
-        at_once = []
+        immediate = []
         for slot in range(3, 3 + 2 * SPARE_RESET_ENTRIES):
             await clock.sleep(1.1 * turner.group.replica.config.heartbeat_s)
             await write(turner)
-            at_once.append([slot] in slots_sent(turner, "n3"))
+            immediate.append([slot] in slots_sent(turner, "n3"))
             await turner.accepted(2, slot)
-        assert sum(at_once) == 2
+        assert sum(immediate) == 2
 
 
 @virtual_time
-async def test_a_follower_that_serves_reads_waits_for_nothing(clock):
+async def test_entries_are_not_deferred_for_a_follower_that_serves_reads(clock):
     async with leading(clock) as turner:
         await write(turner)
         await turner.hear(3, ReadIndexRequest(turner.ballot, 1))
@@ -96,7 +96,7 @@ async def test_a_follower_that_serves_reads_waits_for_nothing(clock):
 
 
 @virtual_time
-async def test_half_a_window_of_entries_does_not_wait(clock):
+async def test_half_a_window_of_entries_ends_the_deferral(clock):
     async with leading(clock) as turner:
         half = turner.group.replica.config.window_entries // 2
         for slot in range(3, 3 + 2 * half):
@@ -106,7 +106,7 @@ async def test_half_a_window_of_entries_does_not_wait(clock):
 
 
 @virtual_time
-async def test_many_bytes_do_not_wait(clock):
+async def test_byte_limit_ends_the_deferral(clock):
     async with leading(clock) as turner:
         await write(turner)
         await write(turner, bytes(DEFERRED_BYTES_MAX))
@@ -114,7 +114,7 @@ async def test_many_bytes_do_not_wait(clock):
 
 
 @virtual_time
-async def test_a_write_takes_one_turn_to_propose_and_one_to_apply(clock):
+async def test_write_takes_one_iteration_to_propose_and_one_to_apply(clock):
     async with leading(clock) as turner:
         before = turner.turns
         call = await write(turner)

@@ -1,4 +1,4 @@
-"""The order of a turn: send what may go, persist, sync, send what claims it, apply and answer; seen through fakes."""
+"""Tests the order of an iteration with fakes: early sends, append, sync, sends that need the sync, apply, respond."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.shard.turner import LEADER, Turner
 
 
 @virtual_time
-async def test_a_vote_is_told_only_once_it_is_durable(clock: VirtualClock) -> None:
+async def test_vote_is_sent_only_once_it_is_durable(clock: VirtualClock) -> None:
     turner = Turner(clock)
     turner.runner.gate.clear()
     await turner.follow(b"")
@@ -38,7 +38,7 @@ async def test_a_vote_is_told_only_once_it_is_durable(clock: VirtualClock) -> No
 
 
 @virtual_time
-async def test_proposals_leave_before_the_leaders_own_sync_and_its_vote_counts_after_it(clock: VirtualClock) -> None:
+async def test_proposals_are_sent_before_the_leaders_sync_and_its_vote_counts_after_it(clock: VirtualClock) -> None:
     turner = Turner(clock)
     await turner.lead()
     turner.done.clear()
@@ -49,7 +49,7 @@ async def test_proposals_leave_before_the_leaders_own_sync_and_its_vote_counts_a
     assert turner.done == ["send Accept", "send Accept", "accept 2"]
     await turner.accepted(2, 2)
     await turner.accepted(3, 2)
-    assert not call.replies, "a quorum has it, but this turn is not over"
+    assert not call.replies, "a quorum has accepted it, but the iteration has not finished"
     turner.runner.gate.set()
     await turns()
     assert call.reply.HasField("put")
@@ -57,14 +57,14 @@ async def test_proposals_leave_before_the_leaders_own_sync_and_its_vote_counts_a
 
 
 @virtual_time
-async def test_a_fetch_of_what_is_truncated_is_answered_by_an_offer(clock: VirtualClock) -> None:
+async def test_fetch_of_truncated_entries_gets_a_snapshot_offer(clock: VirtualClock) -> None:
     turner = Turner(clock)
     await turner.follow(b"", b"", b"")
     await turner.hear(2, m.Heartbeat(LEADER, 1, 3))
     turner.driver.truncate(1, 2)
     turner.driver.truncate(1, 1)
     await turns()
-    assert turner.done[-2:] == ["truncate 2", "synced"], "off the loop, and the furthest counts"
+    assert turner.done[-2:] == ["truncate 2", "synced"], "one truncation to the highest base must run off the loop"
     turner.done.clear()
     await turner.hear(3, m.Fetch(LEADER, 2))
     assert turner.done == ["offer to 3"]
@@ -75,12 +75,12 @@ async def test_a_fetch_of_what_is_truncated_is_answered_by_an_offer(clock: Virtu
 
 
 @virtual_time
-async def test_who_waits_for_a_truncation_goes_on_once_it_is_done(clock: VirtualClock) -> None:
+async def test_truncation_waiters_resume_when_it_completes(clock: VirtualClock) -> None:
     turner = Turner(clock)
     turner.runner.gate.clear()
     first, second = (asyncio.create_task(turner.driver.truncate_and_wait(1, base)) for base in (2, 3))
     await turns()
-    assert not first.done() and turner.group.applier.base == 3, "what is let go of is not served any more"
+    assert not first.done() and turner.group.applier.base == 3, "entries must not be served while they are truncated"
     turner.runner.gate.set()
     await turns()
     assert first.done() and second.done()
@@ -89,7 +89,7 @@ async def test_who_waits_for_a_truncation_goes_on_once_it_is_done(clock: Virtual
 
 
 @virtual_time
-async def test_what_a_snapshot_decided_otherwise_than_the_log_has_it_is_not_handed_on(clock: VirtualClock) -> None:
+async def test_log_entries_superseded_by_a_snapshot_are_not_served(clock: VirtualClock) -> None:
     turner = Turner(clock)
     await turner.follow(b"", b"accepted here, but not chosen")
     await turner.hear(2, m.Heartbeat(LEADER, 1, 1))
@@ -102,17 +102,17 @@ async def test_what_a_snapshot_decided_otherwise_than_the_log_has_it_is_not_hand
 
 
 @virtual_time
-async def test_messages_of_a_transfer_do_not_go_to_consensus(clock: VirtualClock) -> None:
+async def test_snapshot_transfer_messages_bypass_consensus(clock: VirtualClock) -> None:
     turner = Turner(clock)
     turner.driver.receive(peer(2), [codec.encode(1, 2, 1, WantSnapshot(LEADER, 5))])
     turner.driver.receive(peer(3), [codec.encode(1, 2, 1, WantSnapshot(LEADER, 5))])
     assert turner.done == ["take WantSnapshot of 2"]
-    assert turner.driver.rejected_messages == 1, "of 2, but from n3"
+    assert turner.driver.rejected_messages == 1, "n3 must not send as replica 2"
     await turner.stop()
 
 
 @virtual_time
-async def test_alone_with_its_vote_a_leader_acknowledges_nothing(clock: VirtualClock) -> None:
+async def test_leader_acknowledges_nothing_with_only_its_own_vote(clock: VirtualClock) -> None:
     turner = Turner(clock)
     await turner.lead()
     call = Asked(put(), deadline=1e9)
@@ -133,12 +133,12 @@ async def test_a_failing_flush_ends_the_driver_and_nothing_after_it_is_sent(cloc
     with pytest.raises(OSError, match="disk"):
         await turner.task
     await turner.hear(2, m.Heartbeat(LEADER, 1, 1))
-    assert turner.done.count("flush") == 1, "a failed sync is never tried again"
+    assert turner.done.count("flush") == 1, "a failed sync must never be retried"
     assert turner.group.machine.applied_slot == 0
 
 
 @virtual_time
-async def test_a_log_that_lost_what_was_decided_ends_the_driver(clock: VirtualClock) -> None:
+async def test_log_that_lost_a_decided_entry_ends_the_driver(clock: VirtualClock) -> None:
     turner = Turner(clock, new_group(durable=Durable(LEADER, 2)))
     turner.driver.wake(turner.group)
     with pytest.raises(AssertionError, match="lost slot 1, which was decided"):
@@ -146,7 +146,7 @@ async def test_a_log_that_lost_what_was_decided_ends_the_driver(clock: VirtualCl
 
 
 @virtual_time
-async def test_a_failing_flush_answers_no_call(clock: VirtualClock) -> None:
+async def test_failing_flush_sends_no_response(clock: VirtualClock) -> None:
     turner = Turner(clock)
     await turner.lead()
     turner.log.failure = OSError("disk")
@@ -159,7 +159,7 @@ async def test_a_failing_flush_answers_no_call(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_what_arrives_during_a_sync_is_for_the_next_turn_and_shares_its_sync(clock: VirtualClock) -> None:
+async def test_messages_that_arrive_during_a_sync_share_the_next_sync(clock: VirtualClock) -> None:
     turner = Turner(clock)
     turner.runner.gate.clear()
     await turner.hear(2, m.Accept(LEADER, (Entry(1, LEADER, b""),), 0))
@@ -174,19 +174,19 @@ async def test_what_arrives_during_a_sync_is_for_the_next_turn_and_shares_its_sy
 
 
 @virtual_time
-async def test_a_leader_is_heard_during_a_slow_sync_and_falls_silent_in_a_hopeless_one(clock: VirtualClock) -> None:
+async def test_leader_sends_heartbeats_during_a_slow_sync_but_stops_during_a_hung_one(clock: VirtualClock) -> None:
     turner = Turner(clock)
     await turner.lead()
     turner.runner.gate.clear()
     turner.group.submit(Asked(put(), deadline=1e9))
     await turns()
-    began, beats = clock.now(), 0
+    began, heartbeats = clock.now(), 0
     while clock.now() < began + SLOW_DISK_S:
         turner.done.clear()
         await turner.hear(2, m.HeartbeatAck(turner.ballot, 1, 1))
         await clock.sleep(turner.group.replica.config.heartbeat_s)
-        beats += turner.done.count("send Heartbeat") // 2
-    assert beats >= 15
+        heartbeats += turner.done.count("send Heartbeat") // 2
+    assert heartbeats >= 15
     assert turner.group.replica.leads
     turner.done.clear()
     await clock.sleep(10.0)
@@ -196,13 +196,13 @@ async def test_a_leader_is_heard_during_a_slow_sync_and_falls_silent_in_a_hopele
 
 
 @virtual_time
-async def test_a_leader_is_heard_while_the_log_is_truncated(clock: VirtualClock) -> None:
+async def test_leader_sends_heartbeats_while_the_log_is_truncated(clock: VirtualClock) -> None:
     turner = Turner(clock)
     await turner.lead()
     turner.runner.gate.clear()
     turner.driver.truncate(1, 1)
-    hopeless = clock.now() + SLOW_DISK_S
-    while clock.now() < hopeless:
+    hung_at = clock.now() + SLOW_DISK_S
+    while clock.now() < hung_at:
         turner.done.clear()
         await turner.hear(2, m.HeartbeatAck(turner.ballot, 1, 1))
         await clock.sleep(turner.group.replica.config.election_timeout_s / 2)
@@ -215,7 +215,7 @@ async def test_a_leader_is_heard_while_the_log_is_truncated(clock: VirtualClock)
 
 
 @virtual_time
-async def test_messages_that_wait_for_a_hopeless_sync_take_bounded_room(clock: VirtualClock) -> None:
+async def test_inbox_is_bounded_during_a_hung_sync(clock: VirtualClock) -> None:
     turner = Turner(clock)
     turner.runner.gate.clear()
     await turner.follow(b"")
@@ -254,7 +254,7 @@ async def test_a_follower_acknowledges_heartbeats_during_a_slow_sync_but_no_unwr
 
 
 @virtual_time
-async def test_deadlines_pass_during_a_slow_sync_and_a_hopeless_one(clock: VirtualClock) -> None:
+async def test_deadlines_expire_during_slow_and_hung_syncs(clock: VirtualClock) -> None:
     turner = Turner(clock)
     await turner.lead()
     turner.runner.gate.clear()
@@ -279,7 +279,7 @@ async def test_one_sync_covers_all_groups(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_what_is_decided_goes_to_the_log_without_a_sync_of_its_own(clock: VirtualClock) -> None:
+async def test_decided_mark_is_logged_without_its_own_sync(clock: VirtualClock) -> None:
     turner = Turner(clock)
     await turner.follow(b"")
     turner.done.clear()
@@ -300,7 +300,7 @@ async def test_an_idle_driver_sleeps(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_deadlines_of_waiting_calls_are_kept(clock: VirtualClock) -> None:
+async def test_waiting_calls_end_at_their_deadlines(clock: VirtualClock) -> None:
     turner = Turner(clock)
     await turner.lead()
     write, read = Asked(put(), deadline=clock.now() + 0.3), Asked(get(), deadline=clock.now() + 0.3)
@@ -316,24 +316,24 @@ async def test_deadlines_of_waiting_calls_are_kept(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_news_are_told_in_the_turn_that_brought_them(clock: VirtualClock) -> None:
+async def test_listeners_are_notified_in_the_iteration_of_the_change(clock: VirtualClock) -> None:
     turner = Turner(clock)
     await turner.lead()
     leads: list[bool] = []
     turner.group.listeners.append(lambda: leads.append(turner.group.leads))
-    await clock.sleep(turner.group.replica.config.election_timeout_s + 0.2)  # no quorum answers
+    await clock.sleep(turner.group.replica.config.election_timeout_s + 0.2)  # No quorum responds.
     assert leads[0] is False
     await turner.stop()
 
 
 @virtual_time
-async def test_messages_that_are_not_what_they_claim_are_dropped(clock: VirtualClock) -> None:
+async def test_malformed_or_misaddressed_messages_are_dropped(clock: VirtualClock) -> None:
     turner = Turner(clock)
     heartbeat = m.Heartbeat(LEADER, 1, 0)
     turner.driver.receive(peer(2), [b"\xff"])
     turner.driver.receive(peer(2), [codec.encode(9, 2, 1, heartbeat)])  # no such group
-    turner.driver.receive(peer(2), [codec.encode(1, 2, 8, heartbeat)])  # another's replica
-    turner.driver.receive(peer(3), [codec.encode(1, 2, 1, heartbeat)])  # n3 speaks for n2
+    turner.driver.receive(peer(2), [codec.encode(1, 2, 8, heartbeat)])  # another node's replica
+    turner.driver.receive(peer(3), [codec.encode(1, 2, 1, heartbeat)])  # n3 sends as n2
     turner.driver.receive(peer(2), [codec.encode(1, 88, 1, heartbeat)])  # an unknown replica
     turner.driver.receive(replace(peer(4), name="n2"), [codec.encode(1, 2, 1, heartbeat)])  # another node named n2
     await turns()
@@ -345,7 +345,7 @@ async def test_messages_that_are_not_what_they_claim_are_dropped(clock: VirtualC
 
 
 @virtual_time
-async def test_who_fetches_gets_decided_entries_from_the_log(clock: VirtualClock) -> None:
+async def test_fetch_is_served_with_decided_entries_from_the_log(clock: VirtualClock) -> None:
     turner = Turner(clock)
     await turner.follow(b"", b"", b"")
     await turner.hear(2, m.Heartbeat(LEADER, 1, 3))

@@ -1,4 +1,4 @@
-"""When a turn applies what is decided: after what others wait for, and as much as one turn may."""
+"""Tests that an iteration applies decided entries after its urgent work, and only within its budget."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.shard.turner import LEADER, Turner
 
 
 @virtual_time
-async def test_what_is_durable_is_answered_while_the_next_sync_is_under_way(clock: VirtualClock) -> None:
+async def test_durable_write_is_acknowledged_while_the_next_sync_is_in_flight(clock: VirtualClock) -> None:
     turner = Turner(clock)
     await turner.lead()
     first, second = Asked(put(), deadline=1e9), Asked(put(), deadline=1e9)
@@ -26,8 +26,8 @@ async def test_what_is_durable_is_answered_while_the_next_sync_is_under_way(cloc
     turner.runner.gate.clear()
     turner.group.submit(second)
     await turner.accepted(3, 2)
-    assert turner.log.entries.keys() == {1, 2, 3}, "the second is written, and not synced"
-    assert first.reply.HasField("put"), "its entry had been synced before"
+    assert turner.log.entries.keys() == {1, 2, 3}, "the second write must be appended but not synced"
+    assert first.reply.HasField("put"), "the first write was synced earlier"
     assert not second.replies
     turner.runner.gate.set()
     await turner.accepted(3, 3)
@@ -52,19 +52,22 @@ async def test_a_follower_votes_before_it_applies(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_what_is_too_much_for_a_turn_is_applied_by_the_next_ones(clock: VirtualClock) -> None:
+async def test_entries_beyond_the_budget_are_applied_in_later_iterations(clock: VirtualClock) -> None:
     turner = Turner(clock)
     await turner.follow(*[entry(commands.put(b"%d" % slot, b"v")) for slot in range(4)])
     turner.driver.apply_budget.now = lambda: float(turner.group.machine.applied_slot)  # Each entry takes a second.
     before = turner.turns
     await turner.hear(2, m.Heartbeat(LEADER, 1, 4))
     assert turner.turns > before + 1
-    assert turner.group.machine.applied_slot == 4, "though nothing else happens"
+    assert turner.group.machine.applied_slot == 4, "applying must continue without further events"
     await turner.stop()
 
 
-async def applied_in_turns(clock, *payloads):
-    """Group 1, 2, ... gets two entries with its payload, of a second each. Which group applied in which turn."""
+async def applied_per_iteration(clock, *payloads):
+    """Give group N two entries with the Nth payload, and return the groups that applied entries in each iteration.
+
+    Each entry takes a second to apply.
+    """
     turner, applied = Turner(clock, *(new_group(number=1 + each) for each in range(len(payloads)))), []
     turner.driver.apply_budget.now = lambda: float(len(applied))
     for group, payload in zip(turner.groups, payloads, strict=True):
@@ -80,11 +83,11 @@ LONG = entry(commands.delete(b"a", b"z"))
 
 
 @virtual_time
-async def test_groups_with_long_entries_take_turns(clock):
-    assert await applied_in_turns(clock, LONG, LONG, LONG) == [[1], [1], [2], [3], [2], [3]]
+async def test_groups_with_long_entries_are_applied_round_robin(clock):
+    assert await applied_per_iteration(clock, LONG, LONG, LONG) == [[1], [1], [2], [3], [2], [3]]
 
 
 @virtual_time
 async def test_a_put_does_not_queue_behind_the_long_entries_of_other_groups(clock):
-    first, second, *_ = await applied_in_turns(clock, LONG, LONG, entry(commands.put(b"k", b"v")))
+    first, second, *_ = await applied_per_iteration(clock, LONG, LONG, entry(commands.put(b"k", b"v")))
     assert (first, second) == ([1, 3], [1, 3])

@@ -1,4 +1,4 @@
-"""What a driver waits for while its log syncs."""
+"""Tests of the driver's timers during a sync of its log."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.shard.turner import LEADER, Turner
 
 
 @virtual_time
-async def test_a_request_for_a_read_point_that_is_overdue_waits_for_the_sync(clock: VirtualClock) -> None:
+async def test_overdue_read_index_request_waits_for_the_sync(clock: VirtualClock) -> None:
     turner = Turner(clock)
     await turner.follow(b"")
     turner.group.submit(Asked(bounded_get(0), deadline=1e9))
@@ -20,11 +20,11 @@ async def test_a_request_for_a_read_point_that_is_overdue_waits_for_the_sync(clo
     assert turner.done[-1] == "send ReadIndexRequest"
     turner.runner.gate.clear()
     await turner.hear(2, m.Accept(LEADER, (Entry(2, LEADER, b""),), 0))
-    with patch.object(turner.group, "step_consensus", wraps=turner.group.step_consensus) as attend:
+    with patch.object(turner.group, "step_consensus", wraps=turner.group.step_consensus) as step:
         await clock.sleep(turner.group.read_index.deadline - clock.now() + 0.1)
     assert not turner.task.done()
-    assert attend.call_count <= 20
+    assert step.call_count <= 20
     turner.runner.gate.set()
     await turns()
-    assert turner.done.count("send ReadIndexRequest") == 2, "and is made again then"
+    assert turner.done.count("send ReadIndexRequest") == 2, "the request must be repeated after the sync"
     await turner.stop()

@@ -1,4 +1,4 @@
-"""Many groups at rest: they are heard by one message a node, and take no turn for it."""
+"""Tests that idle groups share one heartbeat message per node, and need no iteration for it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ GROUPS = (1, 2, 3)
 
 
 class AtRest:
-    """Replica 1 of three groups, which follows 2 in all of them or leads them."""
+    """Replica 1 of three idle groups. It either follows replica 2 in all of them, or leads all of them."""
 
     def __init__(self, clock):
         self.clock = clock
@@ -33,16 +33,16 @@ class AtRest:
         self.sent.append((node, [list(codec.decode_all(data)) for data in messages]))
 
     def _watch(self, group):
-        turn = group.step
+        step = group.step
 
         def noted(now):
             self.turned.append(group.id)
-            return turn(now)
+            return step(now)
 
         group.step = noted
 
     def hear(self, sender, *messages):
-        """One message each."""
+        """Deliver encoded messages from a node."""
         self.driver.receive(peer(sender), messages)
 
     def clear(self):
@@ -50,17 +50,17 @@ class AtRest:
         self.turned.clear()
 
     async def led_by_2(self):
-        self.hear(2, *(codec.encode(number, 2, 1, beat(number, 1)) for number in GROUPS))
+        self.hear(2, *(codec.encode(number, 2, 1, heartbeat(number, 1)) for number in GROUPS))
         await turns()
         self.clear()
 
     async def lead(self):
-        """2 grants all that is asked for, and accepts."""
+        """Become the leader of all groups, with replica 2 granting every request."""
         while not all(group.replica.serving for group in self.turner.groups):
-            asked = [each for node, messages in self.sent if node == "n2" for part in messages for each in part]
+            requests = [each for node, messages in self.sent if node == "n2" for part in messages for each in part]
             self.sent.clear()
-            for number, _, _, message in asked:
-                for answer in answers(message):
+            for number, _, _, message in requests:
+                for answer in responses(message):
                     self.hear(2, codec.encode(number, 2, 1, answer))
             await self.clock.sleep(0.05)
         await self.clock.sleep(0.3)
@@ -69,7 +69,7 @@ class AtRest:
         self.clear()
 
     def answer(self):
-        """2 hears all heartbeats that were sent, and says so in one message for each of theirs."""
+        """Make replica 2 acknowledge all heartbeats sent so far, with one message for each message that it received."""
         for node, messages in self.sent:
             for part in messages:
                 acks = [
@@ -81,7 +81,7 @@ class AtRest:
                     self.hear(2, codec.encode_beats(2, 1, acks))
 
 
-def answers(message):
+def responses(message):
     if isinstance(message, m.PrePrepare):
         yield m.PrePromise(message.ballot, True, Ballot(0, 0, 0), 0)
     elif isinstance(message, m.Prepare):
@@ -90,81 +90,81 @@ def answers(message):
         yield m.Accepted(message.ballot, tuple(entry.slot for entry in message.entries))
 
 
-def beat(number, nonce, decided_through=0):
+def heartbeat(number, nonce, decided_through=0):
     return m.Heartbeat(Ballot(1, 10 + number, 2), nonce, decided_through)
 
 
 @virtual_time
-async def test_followers_at_rest_answer_together_and_take_no_turn(clock):
-    rest = AtRest(clock)
-    await rest.led_by_2()
-    rest.hear(2, codec.encode_beats(2, 1, [(number, beat(number, 7)) for number in GROUPS]))
-    expected = [(number, 1, 2, m.HeartbeatAck(beat(number, 7).ballot, 7, 0)) for number in GROUPS]
-    assert rest.sent == [("n2", [expected])], "at once"
+async def test_idle_followers_ack_together_without_an_iteration(clock):
+    idle = AtRest(clock)
+    await idle.led_by_2()
+    idle.hear(2, codec.encode_beats(2, 1, [(number, heartbeat(number, 7)) for number in GROUPS]))
+    expected = [(number, 1, 2, m.HeartbeatAck(heartbeat(number, 7).ballot, 7, 0)) for number in GROUPS]
+    assert idle.sent == [("n2", [expected])], "the acks must be sent immediately"
     await turns()
-    assert rest.turned == []
-    await rest.turner.stop()
+    assert idle.turned == []
+    await idle.turner.stop()
 
 
 @virtual_time
-async def test_followers_that_hear_pulses_ask_for_no_vote(clock):
-    rest = AtRest(clock)
-    await rest.led_by_2()
+async def test_followers_that_receive_idle_heartbeats_do_not_campaign(clock):
+    idle = AtRest(clock)
+    await idle.led_by_2()
     for nonce in range(2, 30):
         await clock.sleep(0.25)
-        rest.hear(2, codec.encode_beats(2, 1, [(number, beat(number, nonce)) for number in GROUPS]))
-    assert {type(each[3]) for _, messages in rest.sent for part in messages for each in part} == {m.HeartbeatAck}
+        idle.hear(2, codec.encode_beats(2, 1, [(number, heartbeat(number, nonce)) for number in GROUPS]))
+    assert {type(each[3]) for _, messages in idle.sent for part in messages for each in part} == {m.HeartbeatAck}
     await clock.sleep(2.0)
-    assert m.PrePrepare in {type(each[3]) for _, messages in rest.sent for part in messages for each in part}
-    await rest.turner.stop()
+    assert m.PrePrepare in {type(each[3]) for _, messages in idle.sent for part in messages for each in part}
+    await idle.turner.stop()
 
 
 @virtual_time
-async def test_only_the_group_with_news_takes_a_turn(clock):
-    rest = AtRest(clock)
-    await rest.led_by_2()
-    news = [(1, beat(1, 7)), (2, beat(2, 7, decided_through=4)), (3, beat(3, 7))]
-    rest.hear(2, codec.encode_beats(2, 1, news))
+async def test_only_the_group_with_a_change_needs_an_iteration(clock):
+    idle = AtRest(clock)
+    await idle.led_by_2()
+    heartbeats = [(1, heartbeat(1, 7)), (2, heartbeat(2, 7, decided_through=4)), (3, heartbeat(3, 7))]
+    idle.hear(2, codec.encode_beats(2, 1, heartbeats))
     await turns()
-    assert set(rest.turned) == {2}
-    heard = [each for _, messages in rest.sent for part in messages for each in part]
-    assert sorted(number for number, _, _, message in heard if isinstance(message, m.HeartbeatAck)) == [1, 2, 3]
-    await rest.turner.stop()
+    assert set(idle.turned) == {2}
+    sent = [each for _, messages in idle.sent for part in messages for each in part]
+    assert sorted(number for number, _, _, message in sent if isinstance(message, m.HeartbeatAck)) == [1, 2, 3]
+    await idle.turner.stop()
 
 
 @virtual_time
-async def test_beats_of_groups_that_are_not_here_are_refused_and_the_others_heard(clock):
-    rest = AtRest(clock)
-    await rest.led_by_2()
-    rest.hear(2, codec.encode_beats(2, 1, [(9, beat(9, 7)), (1, beat(1, 7))]))
-    assert rest.driver.rejected_messages == 1
-    assert [each[0] for _, messages in rest.sent for part in messages for each in part] == [1]
-    rest.hear(3, codec.encode_beats(2, 1, [(1, beat(1, 8))]))
-    assert rest.driver.rejected_messages == 2, "they came from another node than they say"
-    await rest.turner.stop()
+async def test_heartbeats_of_unknown_groups_are_rejected_and_the_others_accepted(clock):
+    idle = AtRest(clock)
+    await idle.led_by_2()
+    idle.hear(2, codec.encode_beats(2, 1, [(9, heartbeat(9, 7)), (1, heartbeat(1, 7))]))
+    assert idle.driver.rejected_messages == 1
+    assert [each[0] for _, messages in idle.sent for part in messages for each in part] == [1]
+    idle.hear(3, codec.encode_beats(2, 1, [(1, heartbeat(1, 8))]))
+    assert idle.driver.rejected_messages == 2, "the claimed sender is on another node"
+    await idle.turner.stop()
 
 
 @virtual_time
-async def test_leaders_at_rest_are_heard_together_and_keep_leading(clock):
-    rest = AtRest(clock)
-    await rest.lead()
+async def test_idle_leaders_batch_their_heartbeats_and_stay_in_office(clock):
+    idle = AtRest(clock)
+    await idle.lead()
     for _ in range(10):
         await clock.sleep(0.25)
-        rest.answer()
-        rest.sent, sent = [], rest.sent
+        idle.answer()
+        idle.sent, sent = [], idle.sent
         assert {node for node, _ in sent} == {"n2", "n3"}
         assert all({each[0] for each in part} == set(GROUPS) for _, messages in sent for part in messages)
-    assert all(group.replica.serving for group in rest.turner.groups)
-    await rest.turner.stop()
+    assert all(group.replica.serving for group in idle.turner.groups)
+    await idle.turner.stop()
 
 
 @virtual_time
-async def test_a_leader_with_a_write_takes_turns_and_the_others_do_not(clock):
-    rest = AtRest(clock)
-    await rest.lead()
-    rest.turner.groups[1].submit(Asked(put(), deadline=1e9))
-    rest.driver.wake(2)
+async def test_only_the_leader_with_a_write_needs_an_iteration(clock):
+    idle = AtRest(clock)
+    await idle.lead()
+    idle.turner.groups[1].submit(Asked(put(), deadline=1e9))
+    idle.driver.wake(2)
     await turns()
-    assert set(rest.turned) == {2}
-    assert {each[0] for _, messages in rest.sent for part in messages for each in part} == {2}
-    await rest.turner.stop()
+    assert set(idle.turned) == {2}
+    assert {each[0] for _, messages in idle.sent for part in messages for each in part} == {2}
+    await idle.turner.stop()

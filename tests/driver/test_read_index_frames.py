@@ -52,8 +52,8 @@ async def test_a_lost_request_is_repeated_on_an_idle_node(clock):
 async def test_a_quorum_read_of_an_older_node_immediately_gets_a_response_without_groups(clock):
     """A node of level 9 then uses ReadIndex for all groups. Without a response, it would first wait for 50 ms."""
     turner, frames = await following(clock)
-    ballot, question = wire.Ballot(epoch=1, round=5, replica=2), wire.AskHighest(nonce=42, groups=GROUPS)
-    request = wire.Message(group=1, sender=3, receiver=1, ballot=ballot, ask_highest=question)
+    ballot, body = wire.Ballot(epoch=1, round=5, replica=2), wire.AskHighest(nonce=42, groups=GROUPS)
+    request = wire.Message(group=1, sender=3, receiver=1, ballot=ballot, ask_highest=body)
     turner.driver.receive(peer(3), [request.SerializeToString()])
     ((node, (data,)),) = frames
     response = wire.Message(group=1, sender=1, receiver=3, ballot=ballot, highest=wire.Highest(nonce=42))
