@@ -1,4 +1,4 @@
-"""One request carried out: on a state of its own, which becomes the shard's if something was changed."""
+"""Executes one request on a copy of the state, which becomes the shard's state if the request changed it."""
 
 from __future__ import annotations
 
@@ -15,28 +15,29 @@ from ostraka.v1.kv_pb2 import (
     TxnRequest,
     UpdateRequest,
 )
-from tests.model.outcome import Refusal, Refused
-from tests.model.ranges import answer, within
+from tests.model.outcome import Rejected, Rejection
+from tests.model.ranges import fill_range, within
 from tests.model.transactions import chosen, decisions
 
 State = Mapping[bytes, KeyValue]
-"""What exists, by key. Never changed once it is a shard's."""
+"""The existing rows by key. A state is never modified once it belongs to a shard."""
 
 _UNREPORTED_ID = 99
 """The id of a new lease that the machine did not report. That is correct only if the request fails later."""
 
 
 def _counter(value: bytes) -> int:
-    """Return the number that a value holds. Raises Refused unless it is the canonical form of a 64-bit integer."""
+    """Return the number that a value holds. Raises Rejected unless it is the canonical form of a 64-bit integer."""
     if value.removeprefix(b"-").isdigit() and b"%d" % int(value) == value and -(2**63) <= int(value) < 2**63:
         return int(value)
-    raise Refused(Refusal(Reason.NOT_A_COUNTER))
+    raise Rejected(Rejection(Reason.NOT_A_COUNTER))
 
 
 class Draft:
-    """`at` gives the state of an older revision, or raises Refused. `leases` are the leases that exist.
+    """The uncommitted effects of one request.
 
-    `denied` are those that the request may not use. `unused_ids` are the ids for new leases, in order.
+    `at` returns the state at an older revision, or raises Rejected. `leases` are the leases that exist, and `denied`
+    are those that the request may not use. `unused_ids` are the ids for new leases, in order.
     """
 
     def __init__(
@@ -59,18 +60,20 @@ class Draft:
 
     @property
     def revision(self) -> int:
-        """The shard's, were it to end here."""
+        """The revision that the shard would have if the request ended now."""
         return self._revision_before + self.changed
 
-    def perform(self, asked: Any, answered: Any) -> None:
-        """The request that `asked`, a message with many to choose from, carries; the response goes into the field of
-        the same name. Raises Refused."""
-        kind = asked.WhichOneof("request")
-        response = getattr(answered, "put" if kind == "leased_put" else kind)
+    def perform(self, envelope: Any, reply: Any) -> None:
+        """Execute the request in the oneof of `envelope`, and fill the field of the same name in `reply`.
+
+        Raises Rejected if the request fails.
+        """
+        kind = envelope.WhichOneof("request")
+        response = getattr(reply, "put" if kind == "leased_put" else kind)
         if kind == "txn":
-            self._txn(asked.txn, response, decisions(asked.txn, self._before))
+            self._txn(envelope.txn, response, decisions(envelope.txn, self._before))
         else:
-            getattr(self, f"_{kind}")(getattr(asked, kind), response)
+            getattr(self, f"_{kind}")(getattr(envelope, kind), response)
 
     def _txn(self, request: TxnRequest, response: Any, decided: Iterator[bool]) -> None:
         response.succeeded = next(decided)
@@ -87,7 +90,7 @@ class Draft:
             response.kv.CopyFrom(state[request.key])
 
     def _range(self, request: RangeRequest, response: Any) -> None:
-        answer(request, self._read(request, response), response)
+        fill_range(request, self._read(request, response), response)
 
     def _read(self, request: GetRequest | RangeRequest, response: Any) -> State:
         response.header.revision = self.revision
@@ -99,9 +102,9 @@ class Draft:
 
     def _usable(self, lease: int) -> int:
         if lease not in self._leases:
-            raise Refused(Refusal(Reason.NO_SUCH_LEASE))
+            raise Rejected(Rejection(Reason.NO_SUCH_LEASE))
         if lease in self._denied:
-            raise Refused(Refusal(Reason.PERMISSION_DENIED))
+            raise Rejected(Rejection(Reason.PERMISSION_DENIED))
         return lease
 
     def _put(self, request: PutRequest, response: Any, lease: int = 0) -> None:
@@ -123,7 +126,7 @@ class Draft:
         before = self.state.get(request.key)
         response.header.revision, response.existed = self.revision, before is not None
         if before is None and request.must_exist:
-            raise Refused(Refusal(Reason.NO_SUCH_KEY))
+            raise Rejected(Rejection(Reason.NO_SUCH_KEY))
         if before is None and not request.HasField("change"):
             return
         value, lease = (before.value, before.lease) if before else (b"0", 0)
@@ -140,9 +143,9 @@ class Draft:
         self._put(PutRequest(key=request.key, value=value, prev_kv=request.prev_kv), response, response.lease)
 
     def _delete(self, request: DeleteRequest, response: Any) -> None:
-        doomed = [self.state.pop(key) for key in sorted(self.state) if within(key, request)]
-        self.changed |= bool(doomed)
-        response.deleted = len(doomed)
+        deleted = [self.state.pop(key) for key in sorted(self.state) if within(key, request)]
+        self.changed |= bool(deleted)
+        response.deleted = len(deleted)
         if request.prev_kv:
-            response.prev_kvs.extend(doomed)
+            response.prev_kvs.extend(deleted)
         response.header.revision = self.revision

@@ -1,4 +1,4 @@
-"""What is told of a request: the reply in the API's own message, or why there is none."""
+"""The outcome of a request: the API's reply message, or a rejection."""
 
 from __future__ import annotations
 
@@ -8,20 +8,20 @@ from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Reply
 
 
-class Refusal(NamedTuple):
-    """What counts of an error."""
+class Rejection(NamedTuple):
+    """The fields of an error that are compared."""
 
     reason: Reason.ValueType
     compact_revision: int = 0
 
 
-Outcome = Reply | Refusal
+Outcome = Reply | Rejection
 
-INVALID = Refusal(Reason.INVALID)
+INVALID = Rejection(Reason.INVALID)
 
 
-class Refused(Exception):
-    """Ends a request that changes nothing."""
+class Rejected(Exception):
+    """Aborts a request without changing the state."""
 
-    def __init__(self, refusal: Refusal) -> None:
-        self.refusal = refusal
+    def __init__(self, rejection: Rejection) -> None:
+        self.rejection = rejection

@@ -1,4 +1,4 @@
-"""What a range request asks for, done in the plainest way: everything is looked at, filtered, sorted, cut."""
+"""The model of range requests, which naively scans, filters, sorts and truncates all keys."""
 
 from __future__ import annotations
 
@@ -17,37 +17,37 @@ TARGETS: Mapping[int, Callable[[KeyValue], Any]] = {
     kv_pb2.BY_VALUE: lambda kv: kv.value,
 }
 ORDERS = (kv_pb2.ORDER_UNSPECIFIED, kv_pb2.ASCENDING, kv_pb2.DESCENDING, kv_pb2.DESCENDING_TIES_ASCENDING)
-EVERY_KEY_FROM_THERE_ON = b"\0"
+UNBOUNDED_END = b"\0"
 
 
 def malformed_range(request: Any) -> bool:
-    """No key, or a range that ends before it begins. One that ends where it begins is empty."""
+    """Return whether the key is missing or the range ends before it begins. An empty range is valid."""
     end = getattr(request, "range_end", b"")
-    return not request.key or (end not in (b"", EVERY_KEY_FROM_THERE_ON) and end < request.key)
+    return not request.key or (end not in (b"", UNBOUNDED_END) and end < request.key)
 
 
 def malformed_order(request: RangeRequest) -> bool:
-    """Whether nobody ever heard of it."""
+    """Return whether the sort order, the sort target or their combination is invalid."""
     if (request.sort_order, request.sort_target) == (kv_pb2.DESCENDING_TIES_ASCENDING, kv_pb2.BY_KEY):
         return True
     return request.sort_target not in TARGETS or request.sort_order not in ORDERS
 
 
 def within(key: bytes, request: Any) -> bool:
-    """Whether a request with a range, or a single key, means this one."""
+    """Return whether the request's range or single key includes `key`."""
     if not request.range_end:
         return bool(key == request.key)
-    return bool(key >= request.key and (request.range_end == EVERY_KEY_FROM_THERE_ON or key < request.range_end))
+    return bool(key >= request.key and (request.range_end == UNBOUNDED_END or key < request.range_end))
 
 
-def answer(request: RangeRequest, state: Mapping[bytes, KeyValue], response: RangeResponse) -> None:
-    """All but the header, of a response whose size is not bounded."""
-    there = [state[key] for key in sorted(state) if within(key, request)]
+def fill_range(request: RangeRequest, state: Mapping[bytes, KeyValue], response: RangeResponse) -> None:
+    """Fill in the response except for its header, without a size limit."""
+    in_range = [state[key] for key in sorted(state) if within(key, request)]
     if not request.without_count:
-        response.count = len(there)
+        response.count = len(in_range)
     if request.count_only:
         return
-    wanted = sorted(filter(lambda kv: passes(kv, request), there), key=TARGETS[request.sort_target])
+    wanted = sorted(filter(lambda kv: passes(kv, request), in_range), key=TARGETS[request.sort_target])
     if request.sort_order == kv_pb2.DESCENDING_TIES_ASCENDING:  # The sort is stable, and the input is in key order.
         wanted.sort(key=TARGETS[request.sort_target], reverse=True)
     if request.sort_order == kv_pb2.DESCENDING:
@@ -61,7 +61,7 @@ def answer(request: RangeRequest, state: Mapping[bytes, KeyValue], response: Ran
 
 
 def passes(kv: KeyValue, request: RangeRequest) -> bool:
-    """Whether the filters let a key through. 0 is no bound."""
+    """Return whether a row passes the revision filters. A bound of 0 means no bound."""
     return all(
         (
             kv.mod_revision >= request.min_mod_revision,

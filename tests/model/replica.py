@@ -1,4 +1,4 @@
-"""The real machine on a real store, put through what a node puts it through: flushes, restarts, snapshots."""
+"""The real state machine on a real store, with the flushes, restarts and snapshots that a node performs."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from ostraka_server.machine.mvcc.cache import Cache
 from ostraka_server.shard.reads.local_reads import RangeRead
 from ostraka_server.values import EMPTY_STATE, Delta
 from tests import audit
-from tests.model.outcome import Outcome, Refusal
+from tests.model.outcome import Outcome, Rejection
 
 OWNER = Owner("cluster", "node", 1)
-ANSWERS = ReplyBuilder(cluster=0, shard=0, node="", range_bytes_max=1 << 20)
+REPLIES = ReplyBuilder(cluster=0, shard=0, node="", range_bytes_max=1 << 20)
 FEW_BYTES = ReplyBuilder(cluster=0, shard=0, node="", range_bytes_max=100)
-"""Of a header only the revision is told."""
+"""With both builders, only the revision in a reply's header is nonzero."""
 _BALLOT_ROUND = 0
 
 
@@ -31,7 +31,7 @@ class _Limits:
 
 
 class Replica:
-    """`entries` are the decided ones, shared with all who execute them: what is not in the store is done again."""
+    """A replica that shares the decided `entries` with the others, and replays those that its store lacks."""
 
     def __init__(self, factory: ConnectionFactory, entries: Sequence[bytes], *, cache_bytes_max: int) -> None:
         self._factory = factory
@@ -50,63 +50,61 @@ class Replica:
         self._store.close()
 
     def drifted(self) -> list[str]:
-        """As `audit.of_machine`."""
+        """Finish any flush, and return the result of `audit.of_machine`."""
         self.end_flush()
         return audit.of_machine(self.machine)
 
     def execute(self, commands: Sequence[Command]) -> list[Outcome]:
-        """Execute the last entry, which begins with these; what their senders are told."""
+        """Apply the last entry, which begins with these commands, and return their outcomes."""
         results = self.machine.apply(len(self._entries), self._entries[-1])
-        answered = zip(commands, results, strict=False)
-        return [
-            _outcome(ANSWERS.to_write(_call(each), result, self.machine, _BALLOT_ROUND)) for each, result in answered
-        ]
+        pairs = zip(commands, results, strict=False)
+        return [_outcome(REPLIES.to_write(_call(each), result, self.machine, _BALLOT_ROUND)) for each, result in pairs]
 
     def read(self, command: Command, *, bounded: bool = False) -> Outcome:
-        """What the sender of a read is told; `bounded`: in so few bytes that a range is soon cut."""
+        """Return the outcome of a read. With `bounded`, a small byte limit truncates most ranges."""
         call = _call(command)
-        refusal = call.spec.validate(call.request, _Limits())
-        answers = FEW_BYTES if bounded else ANSWERS
-        if refusal:
-            return _outcome(errors.rejected(refusal))
+        rejection = call.spec.validate(call.request, _Limits())
+        builder = FEW_BYTES if bounded else REPLIES
+        if rejection:
+            return _outcome(errors.rejected(rejection))
         if call.spec is TTL:
-            return _outcome(answers.to_lease_read(call, self.machine, _BALLOT_ROUND, time_ms=0, now=0.0))
+            return _outcome(builder.to_lease_read(call, self.machine, _BALLOT_ROUND, time_ms=0, now=0.0))
         if call.spec is RANGE and needs_scan(call.parsed.range):
-            return _outcome(self._walked(call, answers))
-        return _outcome(answers.to_read(call, self.machine, _BALLOT_ROUND))
+            return _outcome(self._walked(call, builder))
+        return _outcome(builder.to_read(call, self.machine, _BALLOT_ROUND))
 
-    def _walked(self, call: Call, answers: ReplyBuilder) -> Reply:
-        """Row by row, and with steps of a flush in between."""
-        read = RangeRead(call, answers)
+    def _walked(self, call: Call, builder: ReplyBuilder) -> Reply:
+        """Scan a range row by row, with steps of a flush in between."""
+        read = RangeRead(call, builder)
         while (reply := read.step(self.machine, ScanBudget(0), as_of=0.0, ballot_round=_BALLOT_ROUND)) is None:
             self.flush()
         return reply
 
     def flush(self) -> None:
-        """The next step of one: begin it, write it, write it again, as whoever does not know whether it was written."""
+        """Perform the next step of a flush: begin it, write it, or write it again as after an unknown outcome."""
         if self._delta is None:
             self._delta = self.machine.begin_flush()
         else:
             self._store.write(self._delta)
 
     def end_flush(self) -> None:
-        """What is begun is written, and the machine told."""
+        """Write the current flush, if there is one, and report its end to the machine."""
         if self._delta is not None:
             self._store.write(self._delta)
             self.machine.end_flush()
             self._delta = None
 
     def reclaim(self, blocks_max: int) -> None:
-        """A bite of what no read asks for any more."""
+        """Reclaim up to `blocks_max` blocks of history that can no longer be read."""
         self._store.reclaim(self.machine.reclaimable_revision, blocks_max)
 
     def restart(self, *, cache_bytes_max: int) -> None:
-        """Memory is lost, and with it a flush that was not written."""
+        """Lose the state in memory, including any flush that was not written."""
         self.close()
         self._open(cache_bytes_max)
 
     def install(self, other: Replica, *, cache_bytes_max: int) -> None:
-        """Begin anew with the other's checkpoint."""
+        """Replace the store with a snapshot of the other replica's checkpoint."""
         snapshot = take(other._factory)
         image = self._factory.receive()
         image.write(0, snapshot.image.read(0, snapshot.image.size))
@@ -125,4 +123,4 @@ def _outcome(reply: Reply) -> Outcome:
         return reply
     detail = reply.error.detail
     assert detail.surely_not_done or detail.reason == Reason.ANSWER_LOST, reply
-    return Refusal(detail.reason, detail.compact_revision)
+    return Rejection(detail.reason, detail.compact_revision)

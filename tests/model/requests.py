@@ -1,4 +1,4 @@
-"""Commands drawn by chance: what a shard may be asked, now and then in nonsense."""
+"""Generates random commands for a shard, some of them invalid."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ KINDS = {
     "put": 50, "puts": 30, "delete": 45, "txn": 45, "compact": 8, "register": 12, "close": 2, "nothing": 1, "read": 1,
     "leased_put": 45, "grant": 10, "revoke": 3, "renew": 3, "txns": 20, "update": 55, "create_lease": 4,
 }  # fmt: skip
-"""Of what is sent to be decided, and how often."""
-NOT_EVEN_A_MESSAGE = b"\xff"
+"""The kinds of commands in log entries, with their weights."""
+MALFORMED_BYTES = b"\xff"
 
 
 def write(draws: Draws, sent: Sequence[Command]) -> Command:
-    """A command of an entry. `sent`: what was decided before under sessions."""
+    """Draw a command for an entry. `sent` holds the earlier commands that were decided with a session."""
     command = _write(draws)
     if draws.one_in(2):
-        user = draws.chance.choice(("ann", "bob"))
+        user = draws.rng.choice(("ann", "bob"))
         command.actor.CopyFrom(Actor(user=user, admin=draws.one_in(5), enforced=not draws.one_in(5)))
     is_numbered = command.WhichOneof("request") not in (
         "register",
@@ -36,7 +36,7 @@ def write(draws: Draws, sent: Sequence[Command]) -> Command:
 
 
 def _write(draws: Draws) -> Command:
-    match draws.chance.choices(tuple(KINDS), tuple(KINDS.values()))[0]:
+    match draws.rng.choices(tuple(KINDS), tuple(KINDS.values()))[0]:
         case "put":
             return Command(put=draws.put())
         case "leased_put":
@@ -58,7 +58,7 @@ def _write(draws: Draws) -> Command:
         case "txn":
             return Command(txn=transaction(draws))
         case "txns":
-            count = draws.chance.choice((0, 2, 3, 5, 5))
+            count = draws.rng.choice((0, 2, 3, 5, 5))
             return Command(txns={"txns": [transaction(draws, simple=not draws.one_in(4)) for _ in range(count)]})
         case "compact":
             return Command(compact=draws.compact())
@@ -72,7 +72,7 @@ def _write(draws: Draws) -> Command:
 
 
 def read(draws: Draws) -> Command:
-    """A request that does not enter the log."""
+    """Draw a request that does not enter the log."""
     if draws.one_in(20):
         return Command(ttl={"key": draws.key()})
     if draws.one_in(4):

@@ -1,4 +1,4 @@
-"""Runs of a seed: steps drawn by chance, each from a generator of its own, so that a step left out changes no other."""
+"""Seeded runs of random steps. Each step has its own generator, so omitting one does not change the others."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from tests.model.world import World
 from tests.simulation.shrink import minimize
 
 STEPS = 600
-"""Of a run."""
+"""The number of steps in a run."""
 ON_DISK_ONE_IN = 40
-"""So many runs have one replica's store in a file; it is slower, most of all to take a snapshot of."""
+"""One run in N keeps one replica's store in a file, which is slower, especially for snapshots."""
 SHRINKING_RUNS_MAX = 200
 
 KINDS: dict[Callable[[World, Random], None], int] = {
@@ -33,11 +33,11 @@ KINDS: dict[Callable[[World, Random], None], int] = {
     World.restart: 1,
     World.install: 1,
 }
-"""What a step may be, and how often."""
+"""The kinds of steps, with their weights."""
 
 
 class Failure(NamedTuple):
-    """The last of `steps` showed it."""
+    """A failure that occurred in the last of `steps`."""
 
     seed: int
     steps: Sequence[int]
@@ -45,34 +45,34 @@ class Failure(NamedTuple):
 
     @property
     def command(self) -> str:
-        """One line that repeats it."""
+        """The command that reproduces the failure."""
         return f"python -m tests.model --seed={self.seed} --steps={','.join(map(str, self.steps))}"
 
 
 class Outcome(NamedTuple):
-    """`met` counts what was compared, as `World.met` does."""
+    """The result of a run. `counts` has the comparisons that were made, as in `World.counts`."""
 
-    met: Counter[str]
+    counts: Counter[str]
     failure: Failure | None
 
 
 def run(seed: int, steps: Sequence[int] = range(STEPS)) -> Outcome:
-    """Take these steps of a seed. Whatever is raised on the way is a failure."""
-    with bounds_within_reach(), _world(seed) as world:
+    """Run these steps of a seed. Any exception is a failure."""
+    with lowered_limits(), _world(seed) as world:
         for place, number in enumerate(steps):
-            chance = Random(f"{seed} {number}")
-            (step,) = chance.choices(tuple(KINDS), tuple(KINDS.values()))
+            rng = Random(f"{seed} {number}")
+            (step,) = rng.choices(tuple(KINDS), tuple(KINDS.values()))
             try:
-                step(world, chance)
+                step(world, rng)
             except Exception as error:
                 detail = f"{step.__name__}: {type(error).__name__}: {error}"
-                return Outcome(world.met, Failure(seed, steps[: place + 1], detail))
+                return Outcome(world.counts, Failure(seed, steps[: place + 1], detail))
         drifted = world.drifted()
-        return Outcome(world.met, Failure(seed, steps, f"drifted: {'; '.join(drifted)}") if drifted else None)
+        return Outcome(world.counts, Failure(seed, steps, f"drifted: {'; '.join(drifted)}") if drifted else None)
 
 
 def shrunk(failure: Failure) -> Failure:
-    """The same with fewer steps, as far as that was found out in SHRINKING_RUNS_MAX runs."""
+    """Return the failure with the fewest steps found within SHRINKING_RUNS_MAX runs."""
     best, runs = failure, 0
 
     def fails(steps: Sequence[int]) -> bool:
@@ -88,9 +88,11 @@ def shrunk(failure: Failure) -> Failure:
 
 
 @contextmanager
-def bounds_within_reach() -> Iterator[None]:
-    """The machine's bounds of sessions, and the store's of runs and blocks, lowered to what a run comes to. They are no
-    settings: those of sessions are part of the entry format."""
+def lowered_limits() -> Iterator[None]:
+    """Lower the machine's session limits and the store's run and block sizes, so that a short run reaches them.
+
+    They must be patched because they are not settings. The session limits are part of the entry format.
+    """
     lowered: dict[str, Any] = {
         "SESSIONS_MAX": CLIENTS_MAX,
         "SESSION_WINDOW": WINDOW,
@@ -103,7 +105,7 @@ def bounds_within_reach() -> Iterator[None]:
 
 @contextmanager
 def in_memory() -> Iterator[World]:
-    """Two replicas with nothing on disk."""
+    """Yield a world whose two replicas have in-memory stores."""
     world = World((MemoryFactory(), MemoryFactory()))
     try:
         yield world

@@ -1,4 +1,4 @@
-"""Clients that number their writes. Nothing is ever thrown away here but by the rules."""
+"""The model of client sessions. It discards state only when the rules of the API require it."""
 
 from __future__ import annotations
 
@@ -6,33 +6,33 @@ from collections.abc import Callable
 
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, Reply
-from tests.model.outcome import INVALID, Outcome, Refusal
+from tests.model.outcome import INVALID, Outcome, Rejection
 
 CLIENTS_MAX = 3
 WINDOW = 8
 ANSWER_BYTES_MAX = 460
-"""The machine's own bounds are lowered to these, so that they are met."""
+"""The machine's limits are lowered to these values, so that runs reach them."""
 
-EXPIRED = Refusal(Reason.EXPIRED)
-ANSWER_LOST = Refusal(Reason.ANSWER_LOST)
+EXPIRED = Rejection(Reason.EXPIRED)
+ANSWER_LOST = Rejection(Reason.ANSWER_LOST)
 
 
 class Client:
-    """What is known of one."""
+    """The session of one client."""
 
     def __init__(self) -> None:
         self.answered_below = 1
-        self.answers: dict[int, Outcome] = {}
+        self.outcomes: dict[int, Outcome] = {}
 
 
 class Sessions:
-    """Every client of a shard, the one that was silent the longest first."""
+    """All sessions of a shard, least recently used first."""
 
     def __init__(self) -> None:
         self.clients: dict[int, Client] = {}
 
     def register(self, number: int) -> bool:
-        """Whether it was not known."""
+        """Register a client, and return whether it was new."""
         if number in self.clients:
             return False
         self.clients[number] = Client()
@@ -44,7 +44,7 @@ class Sessions:
         self.clients.pop(number, None)
 
     def once(self, command: Command, execute: Callable[[], Outcome]) -> list[Outcome]:
-        """What a numbered write may be answered: one of these."""
+        """Execute a write with a sequence number at most once, and return its permitted outcomes."""
         client = self.clients.pop(command.client, None)
         if client is None:
             return [EXPIRED]
@@ -52,19 +52,19 @@ class Sessions:
         client.answered_below = max(client.answered_below, command.answered_below)
         if command.sequence < client.answered_below:
             return [EXPIRED]
-        if command.sequence in client.answers:
-            answer = client.answers[command.sequence]
-            if isinstance(answer, Reply) and len(answer.txns.responses) not in (0, len(command.txns.txns)):
+        if command.sequence in client.outcomes:
+            outcome = client.outcomes[command.sequence]
+            if isinstance(outcome, Reply) and len(outcome.txns.responses) not in (0, len(command.txns.txns)):
                 return [INVALID, ANSWER_LOST]  # The sequence number of a batch was reused for another request.
-            return again(answer)
+            return retry_outcomes(outcome)
         if command.sequence >= client.answered_below + WINDOW:
             return [INVALID]
-        client.answers[command.sequence] = execute()
-        return [client.answers[command.sequence]]
+        client.outcomes[command.sequence] = execute()
+        return [client.outcomes[command.sequence]]
 
 
-def again(answer: Outcome) -> list[Outcome]:
-    """What it carries may have been too large to keep: rows, and the results of a transaction."""
+def retry_outcomes(outcome: Outcome) -> list[Outcome]:
+    """Return the permitted outcomes of a retry. Rows and transaction results may have been too large to retain."""
     carried = ("prev_kv", "responses")
-    carries = not isinstance(answer, Refusal) and any(path in str(answer) for path in carried)
-    return [answer, ANSWER_LOST] if carries else [answer]
+    carries = not isinstance(outcome, Rejection) and any(path in str(outcome) for path in carried)
+    return [outcome, ANSWER_LOST] if carries else [outcome]

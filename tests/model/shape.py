@@ -1,4 +1,4 @@
-"""Which requests can never be executed, whatever the shard's state."""
+"""Identifies malformed requests, which are invalid in every state of the shard."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from ostraka.v1.session_pb2 import CloseRequest, RegisterRequest
 from tests.model.ranges import malformed_order, malformed_range
 from tests.model.transactions import malformed_compare, writes_twice
 
-OF_A_REQUEST_OF_ITS_OWN = ("strength", "max_staleness_ms", "min_revision", "at_unix_ms")
+TOP_LEVEL_ONLY_FIELDS = ("strength", "max_staleness_ms", "min_revision", "at_unix_ms")
 
 
 def malformed(request: Any) -> bool:
-    """None is a command without a request."""
+    """Return whether a request is malformed. None stands for a command without a request."""
     match request:
         case GetRequest():
             return malformed_range(request) or bool(request.revision and request.at_unix_ms)
@@ -87,6 +87,6 @@ def _malformed_transaction(request: TxnRequest) -> bool:
 def _malformed_operation(operation: Operation) -> bool:
     kind = operation.WhichOneof("request")
     request = None if kind is None else getattr(operation, kind)
-    if isinstance(request, GetRequest | RangeRequest) and any(map(request.__getattribute__, OF_A_REQUEST_OF_ITS_OWN)):
+    if isinstance(request, GetRequest | RangeRequest) and any(map(request.__getattribute__, TOP_LEVEL_ONLY_FIELDS)):
         return True
     return malformed(request)

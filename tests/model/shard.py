@@ -1,7 +1,7 @@
-"""One shard, as naively as can be: every state that it ever was in is kept whole, by revision.
+"""A naive model of one shard, which keeps a full copy of the state at every revision.
 
-Written from what proto/ostraka/v1 says, never from the code that is compared with it. It speaks the API's messages; of
-a header it knows the revision alone, and of an error its reason.
+It is written from proto/ostraka/v1, not from the code that it is compared with. It uses the API's messages, but models
+only the revision of a header and the reason of an error.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Actor, Command, Reply
 from ostraka.v1.kv_pb2 import PutRequest
 from tests.model.draft import Draft, State
-from tests.model.outcome import INVALID, Outcome, Refusal, Refused
+from tests.model.outcome import INVALID, Outcome, Rejected, Rejection
 from tests.model.sessions import Sessions
 from tests.model.shape import is_simple, malformed
 
-OF_THE_SESSIONS = ("register", "close")
+SESSION_REQUESTS = ("register", "close")
 WRITES = (
     "put",
     "puts",
@@ -31,7 +31,7 @@ WRITES = (
     "create_lease",
     "renew",
     "revoke",
-    *OF_THE_SESSIONS,
+    *SESSION_REQUESTS,
 )
 READS = ("get", "gets", "range", "txn", "ttl")
 GRANTED_IDS = (1, 2**64 - 1)
@@ -41,10 +41,10 @@ TTL_MS = 1000
 
 
 class Shard:
-    """Everything since the beginning. Where what is answered is not known for sure, all that it may be is given."""
+    """The whole history of a shard. If the API permits several outcomes of a request, all of them are returned."""
 
     def __init__(self) -> None:
-        self.states: list[State] = [{}, {}]  # an empty shard is at revision 1; there is no revision 0
+        self.states: list[State] = [{}, {}]  # An empty shard is at revision 1. Revision 0 does not exist.
         self.compact_revision = 0
         self.sessions = Sessions()
         self._leases: set[int] = set()  # The lease clock stands still, so none expires.
@@ -52,7 +52,7 @@ class Shard:
         self._actor = Actor()  # The stamp of the current command.
         self._used_ids = {0, *GRANTED_IDS}
         self._reported_ids: list[int] = []
-        self._made: list[tuple[int, int]] = []  # when a revision was made, and which
+        self._made: list[tuple[int, int]] = []  # (creation time, revision)
 
     @property
     def revision(self) -> int:
@@ -93,7 +93,7 @@ class Shard:
 
     def _write(self, command: Command) -> Outcome:
         kind, self._actor = command.WhichOneof("request"), command.actor
-        if kind not in WRITES or malformed(requested(command)) or (command.client and kind in OF_THE_SESSIONS):
+        if kind not in WRITES or malformed(requested(command)) or (command.client and kind in SESSION_REQUESTS):
             return INVALID
         own = {"puts": self._put_each, "compact": self._compact, "register": self._register, "close": self._close}
         own |= {"grant": self._grant, "renew": self._renew, "revoke": self._revoke, "txns": self._transact_each}
@@ -101,7 +101,7 @@ class Shard:
         return own[kind](getattr(command, kind)) if kind in own else self._perform(command)
 
     def read(self, command: Command) -> list[Outcome]:
-        """What a request that does not enter the log is answered."""
+        """Return the permitted outcomes of a request that does not enter the log."""
         request = requested(command)
         if command.WhichOneof("request") not in READS or malformed(request):
             return [INVALID]
@@ -118,8 +118,8 @@ class Shard:
         draft, reply = Draft(self.states[-1], self.revision, self._at, self._leases, self._denied, unused_ids), Reply()
         try:
             draft.perform(command, reply)
-        except Refused as refused:
-            return refused.refusal
+        except Rejected as rejected:
+            return rejected.rejection
         if draft.changed:
             self.states.append(draft.state)
             self._owners |= dict.fromkeys(self.leases - self._used_ids, self._actor.user)
@@ -133,9 +133,9 @@ class Shard:
 
     def _at(self, revision: int) -> State:
         if revision > self.revision:
-            raise Refused(Refusal(Reason.FUTURE_REVISION))
+            raise Rejected(Rejection(Reason.FUTURE_REVISION))
         if revision < self.compact_revision:
-            raise Refused(Refusal(Reason.COMPACTED, self.compact_revision))
+            raise Rejected(Rejection(Reason.COMPACTED, self.compact_revision))
         return self.states[revision]
 
     def _register(self, request: Any) -> Outcome:
@@ -151,7 +151,7 @@ class Shard:
 
     def _grant(self, request: Any) -> Outcome:
         if request.lease in self._denied:
-            return Refusal(Reason.PERMISSION_DENIED)
+            return Rejection(Reason.PERMISSION_DENIED)
         self._leases.add(request.lease)
         self._owners[request.lease] = self._owners.get(request.lease) or self._actor.user
         return Reply(
@@ -160,7 +160,7 @@ class Shard:
 
     def _create_lease(self, request: Any) -> Outcome:
         is_taken = request.lease in self._leases and request.lease not in self._denied
-        return Refusal(Reason.LEASE_EXISTS) if is_taken else self._grant(request)
+        return Rejection(Reason.LEASE_EXISTS) if is_taken else self._grant(request)
 
     def _renew(self, request: Any) -> Outcome:
         (lease,) = request.leases
@@ -173,7 +173,7 @@ class Shard:
             if request.lease in self._denied:
                 return Reply(revoke={"header": {"revision": self.revision}})
             if self._owners.get(request.lease) == "":
-                return Refusal(Reason.PERMISSION_DENIED)
+                return Rejection(Reason.PERMISSION_DENIED)
         self._owners.pop(request.lease, None)
         existed, before = request.lease in self._leases, self.states[-1]
         self._leases.discard(request.lease)
@@ -190,7 +190,7 @@ class Shard:
         reply = Reply()
         for index, each in enumerate(request.txns):
             outcome = self._perform(Command(txn=each)) if is_simple(each) else INVALID
-            if isinstance(outcome, Refusal):
+            if isinstance(outcome, Rejection):
                 reply.txns.responses.add()
                 reply.txns.skipped.append(index)
             else:
@@ -207,19 +207,19 @@ class Shard:
 
     def _compact(self, request: Any) -> Outcome:
         if request.revision > self.revision:
-            return Refusal(Reason.FUTURE_REVISION)
+            return Rejection(Reason.FUTURE_REVISION)
         if request.revision == 0 and self.compact_revision:
             # A leader proposes this to discard the changes that were kept for watches. Reads are not affected.
             return Reply(compact={"header": {"revision": self.revision}})
         if request.revision <= self.compact_revision:
-            return Refusal(Reason.COMPACTED, self.compact_revision)
+            return Rejection(Reason.COMPACTED, self.compact_revision)
         self.compact_revision = request.revision
         reply = Reply()
         reply.compact.header.revision = self.revision
         return reply
 
     def _revisions_at(self, unix_ms: int) -> range:
-        """Which revisions may be taken for the last one made by then: it, or one that was the last a second before."""
+        """Return the revisions that a read at `unix_ms` may use: any that was current up to 1 s before it."""
         second = unix_ms // 1000 * 1000
         made = [[revision for at, revision in self._made if at <= limit] for limit in (second - 1, unix_ms)]
         earliest, latest = (max(revisions, default=1) for revisions in made)
@@ -235,7 +235,7 @@ def _updated_leases(reply: Any) -> Iterator[int]:
 
 
 def _as_of(revision: int, command: Command) -> Command:
-    """The same read of a revision instead of a time."""
+    """Return a copy of a read that specifies a revision instead of a time."""
     copy = Command()
     copy.CopyFrom(command)
     request = requested(copy)
@@ -244,6 +244,6 @@ def _as_of(revision: int, command: Command) -> Command:
 
 
 def requested(command: Command) -> Any:
-    """The request in the envelope; None where there is none."""
+    """Return the request in a command, or None if it has none."""
     kind = command.WhichOneof("request")
     return None if kind is None else getattr(command, kind)

@@ -1,4 +1,4 @@
-"""The machine on its store does what the model does, whatever is asked of it and however it flushes and restarts."""
+"""Tests that the state machine matches the model for any requests, flushes and restarts."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.mvcc.overlay import Overlay
 from ostraka_server.machine.sessions import Sessions
 from ostraka_server.values import MachineState
-from tests.model.runs import Failure, bounds_within_reach, in_memory, run, shrunk
+from tests.model.runs import Failure, in_memory, lowered_limits, run, shrunk
 
 OPERATIONS = 10_000
-CHANCE = st.randoms(use_true_random=False)
+RNG = st.randoms(use_true_random=False)
 
 
-ALL_MET = {
+ALL_OUTCOMES = {
     *("put: answered", "put: INVALID", "delete: answered", "delete: INVALID", "None: INVALID"),
     *(f"{read}: {how}" for read in ("get", "range") for how in ("answered", "INVALID", "COMPACTED", "FUTURE_REVISION")),
     *(f"txn: {how}" for how in ("answered", "INVALID", "COMPACTED", "FUTURE_REVISION")),
@@ -43,57 +43,57 @@ ALL_MET = {
     *("puts: answered", "puts: INVALID", "puts: EXPIRED", "gets: answered", "gets: INVALID"),
     *(f"compact: {how}" for how in ("answered", "COMPACTED", "FUTURE_REVISION")),
 }
-"""Each request answered, and refused for each reason that there is."""
+"""The outcomes that a run must cover: success and every possible error for each kind of request."""
 
 
-def test_10_000_operations_give_what_the_model_gives() -> None:
-    met, failure = _until_one_fails(OPERATIONS)
-    assert failure is None, _told(failure)
-    assert met.total() >= OPERATIONS and met.keys() >= ALL_MET
+def test_10_000_operations_match_the_model() -> None:
+    counts, failure = _until_one_fails(OPERATIONS)
+    assert failure is None, _describe(failure)
+    assert counts.total() >= OPERATIONS and counts.keys() >= ALL_OUTCOMES
 
 
 class Rules(RuleBasedStateMachine):
-    """Every step at hypothesis's choice, which makes small what it finds."""
+    """Lets Hypothesis choose every step, so that it can shrink a failure."""
 
     def __init__(self) -> None:
         super().__init__()
         self._opened = ExitStack()
-        self._opened.enter_context(bounds_within_reach())
+        self._opened.enter_context(lowered_limits())
         self._world = self._opened.enter_context(in_memory())
 
-    @rule(chance=CHANCE)
-    def write(self, chance: Random) -> None:
-        self._world.write(chance)
+    @rule(rng=RNG)
+    def write(self, rng: Random) -> None:
+        self._world.write(rng)
 
-    @rule(chance=CHANCE)
-    def read(self, chance: Random) -> None:
-        self._world.read(chance)
+    @rule(rng=RNG)
+    def read(self, rng: Random) -> None:
+        self._world.read(rng)
 
-    @rule(chance=CHANCE)
-    def flush(self, chance: Random) -> None:
-        self._world.flush(chance)
+    @rule(rng=RNG)
+    def flush(self, rng: Random) -> None:
+        self._world.flush(rng)
 
-    @rule(chance=CHANCE)
-    def end_flush(self, chance: Random) -> None:
-        self._world.end_flush(chance)
+    @rule(rng=RNG)
+    def end_flush(self, rng: Random) -> None:
+        self._world.end_flush(rng)
 
-    @rule(chance=CHANCE)
-    def reclaim(self, chance: Random) -> None:
-        self._world.reclaim(chance)
+    @rule(rng=RNG)
+    def reclaim(self, rng: Random) -> None:
+        self._world.reclaim(rng)
 
-    @rule(chance=CHANCE)
-    def restart(self, chance: Random) -> None:
-        self._world.restart(chance)
+    @rule(rng=RNG)
+    def restart(self, rng: Random) -> None:
+        self._world.restart(rng)
 
-    @rule(chance=CHANCE)
-    def install(self, chance: Random) -> None:
-        self._world.install(chance)
+    @rule(rng=RNG)
+    def install(self, rng: Random) -> None:
+        self._world.install(rng)
 
     def teardown(self) -> None:
         self._opened.close()
 
 
-def test_hypothesis_finds_no_steps_that_part_them() -> None:
+def test_hypothesis_finds_no_difference_from_the_model() -> None:
     profile = settings(max_examples=40, stateful_step_count=30, deadline=None, derandomize=True, database=None)
     run_state_machine_as_test(Rules, settings=profile)
 
@@ -128,7 +128,7 @@ def _remove_that_counts_nothing(remove: Callable[[Sessions, int], None]) -> Call
     return removed
 
 
-SABOTAGE: Mapping[str, tuple[type, str, Callable[..., Any]]] = {
+BUGS: Mapping[str, tuple[type, str, Callable[..., Any]]] = {
     "counts leave out what is being flushed": (Layers, "count", lambda _: _count_without_the_flushing_layer),
     "a flush forgets deletes": (Layers, "begin_flush", _begin_flush_that_forgets_deletes),
     "a restart does a slot again": (Store, "state", _state_of_an_earlier_slot),
@@ -141,15 +141,15 @@ SABOTAGE: Mapping[str, tuple[type, str, Callable[..., Any]]] = {
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("bug", SABOTAGE)
-def test_a_bug_is_found(monkeypatch: pytest.MonkeyPatch, bug: str) -> None:
-    _put_in(bug, monkeypatch)
+@pytest.mark.parametrize("bug", BUGS)
+def test_seeded_bug_is_found(monkeypatch: pytest.MonkeyPatch, bug: str) -> None:
+    _insert_bug(bug, monkeypatch)
     _, failure = _until_one_fails(OPERATIONS)
     assert failure is not None
 
 
-def test_a_failure_is_made_small(monkeypatch: pytest.MonkeyPatch) -> None:
-    _put_in("a restart does a slot again", monkeypatch)
+def test_failure_is_shrunk(monkeypatch: pytest.MonkeyPatch) -> None:
+    _insert_bug("a restart does a slot again", monkeypatch)
     _, failure = _until_one_fails(OPERATIONS)
     assert failure is not None
     small = shrunk(failure)
@@ -157,22 +157,22 @@ def test_a_failure_is_made_small(monkeypatch: pytest.MonkeyPatch) -> None:
     assert run(small.seed, small.steps).failure == small
 
 
-def _put_in(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    owner, name, spoil = SABOTAGE[bug]
+def _insert_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    owner, name, spoil = BUGS[bug]
     monkeypatch.setattr(owner, name, spoil(getattr(owner, name)))
 
 
 def _until_one_fails(operations: int) -> tuple[Counter[str], Failure | None]:
-    """What so many operations met, or fewer, if one of them failed."""
-    met: Counter[str] = Counter()
+    """Run until `operations` are compared or a run fails, and return the counts and any failure."""
+    counts: Counter[str] = Counter()
     for seed in count():
         outcome = run(seed)
-        met += outcome.met
-        if outcome.failure is not None or met.total() >= operations:
-            return met, outcome.failure
-    raise AssertionError("there is always another seed")
+        counts += outcome.counts
+        if outcome.failure is not None or counts.total() >= operations:
+            return counts, outcome.failure
+    raise AssertionError("unreachable: the seeds never end")
 
 
-def _told(failure: Failure) -> str:
+def _describe(failure: Failure) -> str:
     small = shrunk(failure)
     return f"{small.detail}\nrepeat it: {small.command}"

@@ -1,15 +1,15 @@
-"""Transactions drawn by chance: short, nested now and then, malformed here and there."""
+"""Generates short random transactions, some of them nested or malformed."""
 
 from __future__ import annotations
 
 from ostraka.v1.common_pb2 import SERIALIZABLE
 from ostraka.v1.kv_pb2 import Compare, Operation, TxnRequest
-from tests.model.draws import UNHEARD_OF, Draws, Options
+from tests.model.draws import UNKNOWN_ENUM_VALUE, Draws, Options
 
 DEPTH_MAX = 3
 READS = {"get": 20, "range": 20, "txn": 12, "nothing": 1}
 WRITES = {"put": 30, "leased_put": 10, "update": 15, "delete": 15}
-"""What an operation may be, and how often."""
+"""The kinds of operations, with their weights."""
 NOT_IN_A_TRANSACTION: tuple[Options, ...] = (
     {"strength": SERIALIZABLE},
     {"max_staleness_ms": 1},
@@ -21,24 +21,23 @@ NOT_IN_A_TRANSACTION: tuple[Options, ...] = (
 def transaction(draws: Draws, *, reading: bool = False, simple: bool = False, depth: int = 1) -> TxnRequest:
     """Draw a transaction. With `reading` it never writes, and with `simple` it is likely to suit a batch."""
     then, otherwise = (
-        [_operation(draws, reading, simple, depth) for _ in range(draws.chance.choice((0, 1, 1, 2, 3)))]
-        for _ in range(2)
+        [_operation(draws, reading, simple, depth) for _ in range(draws.rng.choice((0, 1, 1, 2, 3)))] for _ in range(2)
     )
-    compares = [_compare(draws, simple) for _ in range(draws.chance.choice((0, 1, 1, 2)))]
+    compares = [_compare(draws, simple) for _ in range(draws.rng.choice((0, 1, 1, 2)))]
     return TxnRequest(compares=compares, then=then, otherwise=otherwise)
 
 
 def _compare(draws: Draws, simple: bool) -> Compare:
     options: Options = draws.span() if not simple and draws.one_in(3) else {"key": draws.key()}
-    options["operator"] = UNHEARD_OF if draws.one_in(100) else draws.chance.randrange(4)
+    options["operator"] = UNKNOWN_ENUM_VALUE if draws.one_in(100) else draws.rng.randrange(4)
     targets: Options = {
         "value": draws.value(),
-        "version": draws.chance.randrange(4),
-        "create_revision": draws.chance.choice((0, draws.recent())),
-        "mod_revision": draws.chance.choice((0, draws.recent())),
-        "lease": draws.chance.randrange(2),
+        "version": draws.rng.randrange(4),
+        "create_revision": draws.rng.choice((0, draws.recent())),
+        "mod_revision": draws.rng.choice((0, draws.recent())),
+        "lease": draws.rng.randrange(2),
     }
-    target = draws.chance.choice(tuple(targets))
+    target = draws.rng.choice(tuple(targets))
     if not draws.one_in(100):
         options[target] = targets[target]
     return Compare(**options)
@@ -48,7 +47,7 @@ def _operation(draws: Draws, reading: bool, simple: bool, depth: int) -> Operati
     kinds = READS if reading else ({"get": 10} if simple else READS) | WRITES
     if depth == DEPTH_MAX:
         kinds = {kind: weight for kind, weight in kinds.items() if kind != "txn"}
-    match draws.chance.choices(tuple(kinds), tuple(kinds.values()))[0]:
+    match draws.rng.choices(tuple(kinds), tuple(kinds.values()))[0]:
         case "get":
             return Operation(get=draws.get(_when(draws)))
         case "range":
@@ -67,4 +66,4 @@ def _operation(draws: Draws, reading: bool, simple: bool, depth: int) -> Operati
 
 
 def _when(draws: Draws) -> Options:
-    return draws.chance.choice(NOT_IN_A_TRANSACTION) if draws.one_in(100) else draws.past()
+    return draws.rng.choice(NOT_IN_A_TRANSACTION) if draws.one_in(100) else draws.past()

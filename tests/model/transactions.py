@@ -1,4 +1,4 @@
-"""What a transaction is made of, as plainly as can be: what no list may do, and whether a compare holds."""
+"""The model of transactions: which lists of operations are invalid, and whether a compare holds."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ OPERATORS: Mapping[int, Callable[[Any, Any], bool]] = {
 
 
 class Writes(NamedTuple):
-    """What a list of operations may write, whichever alternatives of its nested transactions are chosen."""
+    """The keys that a list of operations may write, in any branch of its nested transactions."""
 
     puts: frozenset[bytes]
     deletes: tuple[DeleteRequest, ...]
 
-    def meet(self, others: Writes) -> bool:
-        """Whether a key that one of them puts is put or deleted by the other."""
+    def conflicts_with(self, others: Writes) -> bool:
+        """Return whether a key that one side puts is put or deleted by the other."""
         return (
             bool(self.puts & others.puts)
             or any(within(key, delete) for key in self.puts for delete in others.deletes)
@@ -54,12 +54,12 @@ def _together(parts: Sequence[Writes]) -> Writes:
 
 
 def writes_twice(operations: Sequence[Operation]) -> bool:
-    """Whether two operations of a list meet. Those of nested lists are looked at on their own."""
-    return any(one.meet(other) for one, other in combinations(map(writes, operations), 2))
+    """Return whether two operations of a list conflict. Nested lists are checked separately."""
+    return any(one.conflicts_with(other) for one, other in combinations(map(writes, operations), 2))
 
 
 def reads_only(request: TxnRequest) -> bool:
-    """Whether it has nothing to do with the log."""
+    """Return whether the transaction cannot write, and so does not need the log."""
     return writes(Operation(txn=request)) == _together([])
 
 
@@ -68,9 +68,9 @@ def malformed_compare(compare: Compare) -> bool:
 
 
 def holds(compare: Compare, state: Mapping[bytes, KeyValue]) -> bool:
-    """For every key that is meant; where there is none, for one that is absent."""
-    meant: list[KeyValue | None] = [state[key] for key in sorted(state) if within(key, compare)]
-    return all(_holds_for(compare, kv) for kv in meant or [None])
+    """Return whether a compare holds for every key in its range, or for an absent key if the range is empty."""
+    matched: list[KeyValue | None] = [state[key] for key in sorted(state) if within(key, compare)]
+    return all(_holds_for(compare, kv) for kv in matched or [None])
 
 
 def _holds_for(compare: Compare, kv: KeyValue | None) -> bool:
@@ -78,13 +78,15 @@ def _holds_for(compare: Compare, kv: KeyValue | None) -> bool:
     assert target is not None
     if target == "value" and kv is None:
         return False
-    there = 0 if kv is None else getattr(kv, target)
-    return OPERATORS[compare.operator](there, getattr(compare, target))
+    actual = 0 if kv is None else getattr(kv, target)
+    return OPERATORS[compare.operator](actual, getattr(compare, target))
 
 
 def decisions(request: TxnRequest, state: Mapping[bytes, KeyValue]) -> Iterator[bool]:
-    """Whether its compares hold, then those of each nested transaction that is carried out: all on the state before,
-    as etcd does it."""
+    """Yield the result of the compares of a transaction, and then of each nested transaction that is executed.
+
+    As in etcd, all compares are evaluated on the state before the transaction.
+    """
     succeeded = all(holds(compare, state) for compare in request.compares)
     yield succeeded
     for operation in chosen(request, succeeded):

@@ -1,7 +1,7 @@
-"""Two replicas and the model, which are given the same and have to answer the same.
+"""Two replicas and the model, which receive the same requests and must return the same results.
 
-Each replica flushes, restarts and takes the other's snapshot at moments of its own; the model does none of that. Every
-answer of one of them is compared with the model's, every result and digest of one with the other's.
+Each replica independently flushes, restarts and installs the other's snapshot. The model does none of that. Every reply
+is compared with the model's, and the results and digests of the replicas are compared with each other.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from ostraka_server.levels import HIGHEST
 from tests.machine.commands import entry
 from tests.model import requests
 from tests.model.draws import Draws
-from tests.model.outcome import Outcome, Refusal
+from tests.model.outcome import Outcome, Rejection
 from tests.model.replica import Replica
 from tests.model.shard import Shard
 
@@ -28,11 +28,11 @@ EVERYTHING = Command(range=RangeRequest(key=b"\0", range_end=b"\0"))
 
 
 class World:
-    """Whatever a method draws it draws from `chance`. AssertionError where anybody disagrees."""
+    """The steps of a run. Each draws only from its `rng`, and raises AssertionError on any difference."""
 
     def __init__(self, factories: tuple[ConnectionFactory, ConnectionFactory]) -> None:
-        self.met: Counter[str] = Counter()
-        """What was asked, and how it was answered: as often as it was compared with the model's."""
+        self.counts: Counter[str] = Counter()
+        """The number of comparisons with the model, by kind of request and outcome."""
         self._wall_ms = self._highest_ms = 1_000_000
         self._sent: list[Command] = []
         self._entries: list[bytes] = []
@@ -44,56 +44,56 @@ class World:
             replica.close()
 
     def drifted(self) -> list[str]:
-        """Where a replica remembers something else than one that is made anew of its store. The end of all."""
+        """Return the differences between each replica's memory and a recovery from its store. Call this last."""
         return [each for replica in self._replicas for each in replica.drifted()]
 
-    def write(self, chance: Random) -> None:
-        """An entry of some commands is decided; of none it is a no-op."""
-        draws = Draws(chance, self._model, self._wall_ms)
-        commands = [requests.write(draws, self._sent) for _ in range(chance.choice((0, 1, 1, 1, 2, 4)))]
+    def write(self, rng: Random) -> None:
+        """Decide an entry with several commands, or a no-op without any."""
+        draws = Draws(rng, self._model, self._wall_ms)
+        commands = [requests.write(draws, self._sent) for _ in range(rng.choice((0, 1, 1, 1, 2, 4)))]
         self._sent += (command for command in commands if command.client)
-        noise = [requests.NOT_EVEN_A_MESSAGE] * (chance.randrange(50) == 0)
-        step_ms = chance.choice((0, 1, 300, 700, 5000, -400))
+        noise = [requests.MALFORMED_BYTES] * (rng.randrange(50) == 0)
+        step_ms = rng.choice((0, 1, 300, 700, 5000, -400))
         self._wall_ms = max(self._wall_ms + step_ms, self._highest_ms - SKEW_MS_MAX)  # The model has no wrong clocks.
         self._highest_ms = max(self._highest_ms, self._wall_ms)
         self._entries.append(entry(*commands, *noise, wall_ms=self._wall_ms, level=HIGHEST) if commands else b"")
-        told = [replica.execute(commands) for replica in self._replicas]
+        actual = [replica.execute(commands) for replica in self._replicas]
         for command, one, other, outcomes in zip(
-            commands, *told, self._model.execute(self._wall_ms, commands, told[0]), strict=True
+            commands, *actual, self._model.execute(self._wall_ms, commands, actual[0]), strict=True
         ):
             self._compare(command, one, outcomes)
-            assert one == other, f"to {command} the answers are {one} and {other}"
+            assert one == other, f"the replicas responded to {command} with {one} and {other}"
         self._compare_states()
 
-    def read(self, chance: Random) -> None:
-        """Any replica answers, which has executed everything."""
-        command = requests.read(Draws(chance, self._model, self._wall_ms))
-        bounded = chance.randrange(4) == 0 and not command.HasField("gets")
-        told, expected = chance.choice(self._replicas).read(command, bounded=bounded), self._model.read(command)
-        self._compare(command, told, [as_far_as_told(told, each) for each in expected] if bounded else expected)
+    def read(self, rng: Random) -> None:
+        """Read from a random replica. Both have applied all entries."""
+        command = requests.read(Draws(rng, self._model, self._wall_ms))
+        bounded = rng.randrange(4) == 0 and not command.HasField("gets")
+        actual, expected = rng.choice(self._replicas).read(command, bounded=bounded), self._model.read(command)
+        self._compare(command, actual, [truncated_like(actual, each) for each in expected] if bounded else expected)
 
-    def flush(self, chance: Random) -> None:
-        chance.choice(self._replicas).flush()
+    def flush(self, rng: Random) -> None:
+        rng.choice(self._replicas).flush()
 
-    def end_flush(self, chance: Random) -> None:
-        chance.choice(self._replicas).end_flush()
+    def end_flush(self, rng: Random) -> None:
+        rng.choice(self._replicas).end_flush()
 
-    def reclaim(self, chance: Random) -> None:
-        chance.choice(self._replicas).reclaim(blocks_max=chance.randrange(1, 6))
+    def reclaim(self, rng: Random) -> None:
+        rng.choice(self._replicas).reclaim(blocks_max=rng.randrange(1, 6))
 
-    def restart(self, chance: Random) -> None:
-        chance.choice(self._replicas).restart(cache_bytes_max=chance.choice(CACHES))
-        self._compare_all(chance)
+    def restart(self, rng: Random) -> None:
+        rng.choice(self._replicas).restart(cache_bytes_max=rng.choice(CACHES))
+        self._compare_all(rng)
 
-    def install(self, chance: Random) -> None:
-        one, other = chance.sample(self._replicas, 2)
-        one.install(other, cache_bytes_max=chance.choice(CACHES))
-        self._compare_all(chance)
+    def install(self, rng: Random) -> None:
+        one, other = rng.sample(self._replicas, 2)
+        one.install(other, cache_bytes_max=rng.choice(CACHES))
+        self._compare_all(rng)
 
-    def _compare(self, command: Command, told: Outcome, expected: Sequence[Outcome]) -> None:
-        how = Reason.Name(told.reason) if isinstance(told, Refusal) else "answered"
-        self.met[f"{command.WhichOneof('request')}: {how}"] += 1
-        assert told in expected, f"to {command} the answer is {told}, it should be one of {expected}"
+    def _compare(self, command: Command, actual: Outcome, expected: Sequence[Outcome]) -> None:
+        how = Reason.Name(actual.reason) if isinstance(actual, Rejection) else "answered"
+        self.counts[f"{command.WhichOneof('request')}: {how}"] += 1
+        assert actual in expected, f"the outcome of {command} is {actual}, expected one of {expected}"
 
     def _compare_states(self) -> None:
         one, other = (replica.machine for replica in self._replicas)
@@ -103,18 +103,18 @@ class World:
             owners = {each.id: each.owner for each in machine.lessor.leases.after(0)}
             assert owners == self._model.owners, "the leases or their owners differ"
 
-    def _compare_all(self, chance: Random) -> None:
+    def _compare_all(self, rng: Random) -> None:
         self._compare_states()
         expected = self._model.read(EVERYTHING)
         for replica in self._replicas:
             self._compare(EVERYTHING, replica.read(EVERYTHING), expected)
 
 
-def as_far_as_told(told: Outcome, expected: Outcome) -> Outcome:
-    """What is expected, cut where a bound in bytes cut what is told, if it did: never before the first key."""
-    if isinstance(told, Refusal) or isinstance(expected, Refusal) or not expected.range.kvs:
+def truncated_like(actual: Outcome, expected: Outcome) -> Outcome:
+    """Truncate the expected range where the byte limit truncated the actual one, but keep at least one key."""
+    if isinstance(actual, Rejection) or isinstance(expected, Rejection) or not expected.range.kvs:
         return expected
-    keys = max(1, len(told.range.kvs))
+    keys = max(1, len(actual.range.kvs))
     cut = Reply()
     cut.CopyFrom(expected)
     cut.range.more |= keys < len(expected.range.kvs)
