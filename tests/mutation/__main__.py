@@ -1,6 +1,6 @@
-"""Draws mutants of the code and looks who notices them: the tests of their package, or else the simulator.
+"""Draws random mutants and checks whether their package's tests or the simulator kill them.
 
-Exit code 1 where too many survive.
+Exits with 1 if too many survive.
 """
 
 from __future__ import annotations
@@ -22,24 +22,24 @@ from tests.repo.sources import ROOT
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Of `arguments`, or else of the command line."""
+    """Run the mutation tests with `arguments`, or with the command line if they are None."""
     parser = argparse.ArgumentParser(prog="python -m tests.mutation", description=__doc__)
-    parser.add_argument("--sample", type=int, default=300, help="how many (default: %(default)s)")
-    parser.add_argument("--seed", type=int, help="what they are drawn with (default: another each time)")
-    parser.add_argument("--processes", type=int, default=os.cpu_count(), help="how many work at a time")
+    parser.add_argument("--sample", type=int, default=300, help="number of mutants (default: %(default)s)")
+    parser.add_argument("--seed", type=int, help="seed for drawing the mutants (default: random)")
+    parser.add_argument("--processes", type=int, default=os.cpu_count(), help="number of worker processes")
     options = parser.parse_args(arguments)
     seed = SystemRandom().randrange(1 << 32) if options.seed is None else options.seed
     commit = subprocess.check_output(["git", "rev-parse", "--short=12", "HEAD"], cwd=ROOT, text=True).strip()
     first_seed = Random(seed).randrange(1 << 40)
 
-    _tell(f"seed {seed}, commit {commit}; first without a mutant, in about 3 minutes")
+    _print(f"seed {seed}, commit {commit}; first running the tests without a mutant (about 3 minutes)")
     try:
         judged = list(_judge(draw(options.sample, seed), first_seed, options.processes))
     except FailsUnedited as failed:
-        _tell(f"no mutant can be judged: {failed} fails without any")
+        _print(f"cannot test mutants: {failed} fails on the unmodified code")
         return 1
     result = score.summary(judged, seed)
-    _tell(f"{score.render(result)}\n\n{score.render_survivors(result)}")
+    _print(f"{score.render(result)}\n\n{score.render_survivors(result)}")
     return 0 if score.passed(result) else 1
 
 
@@ -50,11 +50,11 @@ def _judge(mutants: Sequence[Mutant], first_seed: int, processes: int) -> Iterat
         reached = dict(zip(tests, pool.map(partial(record, first_seed=first_seed), tests), strict=True))
         judged = pool.map(partial(judge, reached=reached, first_seed=first_seed), mutants)
         for place, (mutant, (verdict, by)) in enumerate(zip(mutants, judged, strict=True), 1):
-            _tell(f"{place}/{len(mutants)} {perf_counter() - began:.0f} s {verdict:9} {mutant}  {by}")
+            _print(f"{place}/{len(mutants)} {perf_counter() - began:.0f} s {verdict:9} {mutant}  {by}")
             yield mutant, verdict
 
 
-def _tell(text: str) -> None:
+def _print(text: str) -> None:
     sys.stdout.write(f"{text}\n")
     sys.stdout.flush()
 

@@ -1,6 +1,6 @@
-"""A plugin of pytest that runs tests with an edit of one module, and ends what takes for ever.
+"""A pytest plugin that runs tests with one mutated module, and ends tests that hang.
 
-The module's source is edited and compiled in memory, whatever bytecode is cached for it. No file changes.
+The module's source is edited and compiled in memory, ignoring any cached bytecode. No file is changed.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ from tests.mutation.operators import Edit
 from tests.repo.sources import ROOT
 
 VARIABLE = "OSTRAKA_TRIAL"
-"""Names the file of the trial, for the process of the tests."""
+"""The environment variable that passes the path of the trial's file to the test process."""
 CPU_S, REAL_S = 20.0, 60.0
-"""For one test, of which the slowest takes 8 s."""
+"""The time limits for one test. The slowest test takes 8 s."""
 MEMORY_BYTES = 8 << 30
 
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """The source file that has the edit, and the ids of the tests to run, in this order."""
+    """The source file to mutate, the edit, and the ids of the tests in the order in which they run."""
 
     file: str
     edit: Edit
@@ -41,7 +41,7 @@ class Trial:
 
     @classmethod
     def read(cls, path: Path) -> Trial:
-        """What was stored as JSON."""
+        """Load a trial from a JSON file."""
         stored = json.loads(path.read_text())
         return cls(stored["file"], Edit(**stored["edit"]), stored["tests"])
 
@@ -70,14 +70,14 @@ class _Loader(SourceFileLoader):
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Before any test is imported."""
+    """Install the import hook and the limits before any test is imported."""
     resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES, MEMORY_BYTES))
     _limit_time()
     trial = Trial.read(Path(os.environ[VARIABLE]))
     sys.meta_path.insert(0, EditedModule(trial.file, trial.edit))
     config.pluginmanager.register(_Order(trial.tests))
     settings.register_profile("unshrunk", settings.get_profile("repeatable"), phases=(Phase.explicit, Phase.generate))
-    settings.load_profile("unshrunk")  # a failure is enough
+    settings.load_profile("unshrunk")  # The failure need not be minimal.
 
 
 class _Order:
@@ -93,11 +93,11 @@ class _Order:
 
 
 def pytest_runtest_logstart() -> None:
-    """Of each test."""
+    """Restart the time limits for each test."""
     _limit_time()
 
 
 def _limit_time() -> None:
-    """The signals end the process, whatever it is doing."""
+    """Set timers whose signals kill the process regardless of what it is doing."""
     signal.setitimer(signal.ITIMER_PROF, CPU_S)
     signal.setitimer(signal.ITIMER_REAL, REAL_S)

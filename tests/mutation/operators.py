@@ -1,7 +1,8 @@
-"""Small changes to a source text, each of which ought to be noticed: a comparison off by one, a statement left out.
+"""Small edits of source text that tests should detect, such as an off-by-one comparison or a removed statement.
 
-An edit replaces a few bytes, so all else stays as it was written. Only functions are edited: outside of them are names,
-types and numbers that were chosen. What is no behaviour is left alone: annotations, decorators, assertions, log lines.
+An edit replaces a few bytes and leaves the rest unchanged. Only functions are edited, because the names, types and
+numbers outside them are design choices. Annotations, decorators, assertions and log statements are not behavior, and
+are skipped.
 """
 
 from __future__ import annotations
@@ -35,18 +36,18 @@ OPERATORS: dict[type[ast.AST], tuple[str, ...]] = {
     ast.BitAnd: ("&", "|"),
     ast.BitOr: ("|", "&"),
 }
-"""What is written, and what may be written instead."""
+"""The text of each operator, followed by its replacements."""
 BOUNDARIES = {"<", "<=", ">", ">="}
-MOMENTS = re.compile(r"\b(now|deadline|\w+_at|\w+_until)\b")
-"""On a clock of floats two are never equal, so `<` and `<=` say the same of them."""
+CLOCK_READINGS = re.compile(r"\b(now|deadline|\w+_at|\w+_until)\b")
+"""Matches clock readings. Two such floats are practically never equal, so `<` and `<=` are equivalent for them."""
 FUNCTIONS = {"min": "max", "max": "min", "any": "all", "all": "any"}
 LOGS = {"log", "_logger"}
-UNSEEN_FUNCTIONS = {"__repr__", "__str__"}
+SKIPPED_FUNCTIONS = {"__repr__", "__str__"}
 
 
 @dataclass(frozen=True, slots=True)
 class Edit:
-    """`text` in place of the bytes [start, end) of a source text, within `function`: `Class.method`, or the like."""
+    """Replaces the bytes [start, end) of a source with `text`. `function` is a qualified name like `Class.method`."""
 
     start: int
     end: int
@@ -59,7 +60,7 @@ class Edit:
 
 
 def edits(source: str) -> list[Edit]:
-    """Every edit of a source text, in its order; several may begin at the same place."""
+    """Return all edits of a source text in order of position. Several may begin at the same position."""
     finder = _Finder(source)
     finder.visit(ast.parse(source))
     return sorted(finder.found, key=lambda edit: (edit.start, edit.end, edit.text))
@@ -74,7 +75,7 @@ class _Finder(ast.NodeVisitor):
             self._lines.append(self._lines[-1] + len(line))
         self._names: list[str] = []
 
-    # Where
+    # Positions
 
     def _start(self, node: ast.expr | ast.stmt) -> int:
         return self._lines[node.lineno - 1] + node.col_offset
@@ -90,16 +91,16 @@ class _Finder(ast.NodeVisitor):
         self._add(self._start(node), self._end(node), text)
 
     def _replace_operator(self, left: ast.expr, operator: ast.AST, right: ast.expr) -> None:
-        """The one that stands between two operands."""
+        """Add the replacements for the operator between two operands."""
         old, *others = OPERATORS.get(type(operator), ("",))
         place = self._data.find(old.encode(), self._end(left), self._start(right))
-        if old in BOUNDARIES and MOMENTS.search(f"{ast.unparse(left)} {ast.unparse(right)}"):
+        if old in BOUNDARIES and CLOCK_READINGS.search(f"{ast.unparse(left)} {ast.unparse(right)}"):
             others = others[1:]
         if place >= 0:
             for new in others:
                 self._add(place, place + len(old), new)
 
-    # What is looked into
+    # Traversal
 
     def visit_Module(self, node: ast.Module | ast.ClassDef) -> None:
         for each in node.body:
@@ -111,7 +112,7 @@ class _Finder(ast.NodeVisitor):
     visit_ClassDef = visit_Module
 
     def visit_FunctionDef(self, node: ast.FunctionDef | ast.AsyncFunctionDef) -> None:
-        if node.name not in UNSEEN_FUNCTIONS:
+        if node.name not in SKIPPED_FUNCTIONS:
             for each in (*node.args.defaults, *node.args.kw_defaults, *node.body):
                 if each is not None:
                     self.visit(each)
@@ -142,7 +143,7 @@ class _Finder(ast.NodeVisitor):
         self.generic_visit(node)
 
     def _negate(self, condition: ast.expr) -> None:
-        """Operators have edits of their own."""
+        """Negate a condition, unless it is an operator expression, which has its own edits."""
         if isinstance(condition, ast.Name | ast.Attribute | ast.Call | ast.Subscript):
             self._add(self._start(condition), self._start(condition), "not ")
 
@@ -165,7 +166,7 @@ class _Finder(ast.NodeVisitor):
         self.generic_visit(node)
 
     def visit_BinOp(self, node: ast.BinOp) -> None:
-        if not (_is_text(node.left) or _is_text(node.right)):  # of which only a sum makes sense
+        if not (_is_text(node.left) or _is_text(node.right)):  # Only `+` is meaningful for strings.
             self._replace_operator(node.left, node.op, node.right)
         self.generic_visit(node)
 
@@ -195,7 +196,7 @@ class _Finder(ast.NodeVisitor):
         self.generic_visit(node)
 
     def visit_Assign(self, node: ast.Assign) -> None:
-        in_init = self._names[-1:] == ["__init__"]  # whatever lacks an attribute fails at once
+        in_init = self._names[-1:] == ["__init__"]  # A missing attribute would fail trivially.
         if not in_init and all(isinstance(target, ast.Attribute | ast.Subscript) for target in node.targets):
             self._replace(node, "pass")
         self.generic_visit(node)
@@ -222,7 +223,7 @@ def _is_text(node: ast.expr) -> bool:
 
 
 def lines(source: str, edit: Edit) -> Iterator[str]:
-    """The line on which an edit begins, as it was and as it is."""
+    """Yield the line on which an edit begins, before and after the edit."""
     for text in (source, edit.apply(source)):
         data = text.encode()
         begin = data.rfind(b"\n", 0, edit.start) + 1

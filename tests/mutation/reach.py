@@ -1,6 +1,6 @@
-"""Which tests call which functions, and how long they take. As a plugin of pytest, this module writes that down.
+"""A pytest plugin that records which functions each test calls, and how long the test takes.
 
-A mutant needs only the tests that call its function, so most are judged in a second or two.
+A mutant needs only the tests that call its function, so most mutants are tested in 1 to 2 seconds.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ import pytest
 from tests.repo.sources import ROOT, SHIPPED
 
 VARIABLE = "OSTRAKA_REACH"
-"""Names the file to write, for the process of the tests."""
+"""The environment variable that passes the path of the output file to the test process."""
 
 IMPORTS = ""
-"""In the place of a test: what is called before the first. That matters to all."""
+"""The pseudo test id for calls that are made before the first test. They can affect all tests."""
 
 
 @dataclass(frozen=True, slots=True)
 class Reach:
-    """What a test calls, as `file:function`, where a function within another counts as that one."""
+    """The functions that a test calls, as `file:function`. A nested function counts as its enclosing function."""
 
     test: str
     seconds: float
@@ -40,20 +40,20 @@ class Reach:
 
 
 def read(path: Path) -> list[Reach]:
-    """What the plugin wrote."""
+    """Load the file that the plugin wrote."""
     stored = json.loads(path.read_text())
     return [Reach(test, seconds, frozenset(functions), is_long) for test, seconds, functions, is_long in stored]
 
 
 def callers_of(function: str, reaches: Iterable[Reach]) -> list[str]:
-    """The tests that may notice when `file:function` changes, the shortest first."""
+    """Return the tests that can detect a change of `file:function`, fastest first."""
     reaches = sorted(reaches, key=lambda reach: reach.seconds)
     always = any(reach.test == IMPORTS and function in reach.functions for reach in reaches)
     return [reach.test for reach in reaches if reach.test != IMPORTS and (always or function in reach.functions)]
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Before any test is imported."""
+    """Start recording before any test is imported."""
     config.pluginmanager.register(_Recorder(Path(os.environ[VARIABLE])))
 
 
@@ -71,7 +71,7 @@ class _Recorder:
         self._runs.append((test, perf_counter(), self._called))
 
     def _notice(self, frame: FrameType, event: str, argument: object) -> None:
-        """Of a call; as this returns None, of nothing within it."""
+        """Record a call. Returning None disables tracing within the called function."""
         self._called.add(frame.f_code)
 
     def pytest_collection_finish(self, session: pytest.Session) -> None:
@@ -82,7 +82,7 @@ class _Recorder:
 
     def pytest_sessionfinish(self) -> None:
         sys.settrace(None)
-        self._begin("")  # the end of the last
+        self._begin("")  # Marks the end of the last test.
         written = [
             (test, after - began, _names(called), test in self._long)
             for (test, began, called), (_, after, _) in pairwise(self._runs)
@@ -98,7 +98,7 @@ def _names(called: set[CodeType]) -> list[str]:
 
 
 def _name(code: CodeType) -> str:
-    """`file:function`; empty for what is not ours."""
+    """Return `file:function`, or an empty string for code outside the product."""
     if not code.co_filename.startswith(FOLDERS):
         return ""
     return f"{Path(code.co_filename).relative_to(ROOT)}:{code.co_qualname.partition('.<locals>')[0]}"

@@ -1,4 +1,4 @@
-"""Which mutants are drawn: each place that can be edited is as likely as any other, so packages count by their size."""
+"""Draws the sample of mutants. Every editable location is equally likely, so larger packages get more mutants."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.repo.sources import ROOT, name, python_files
 
 @dataclass(frozen=True, slots=True)
 class Package:
-    """What is mutated together, and the tests that have to notice. Paths from the root of the repository."""
+    """A package to mutate, and the tests that must kill its mutants. Paths are relative to the repository root."""
 
     name: str
     folder: str
@@ -22,14 +22,14 @@ class Package:
     without: tuple[str, ...] = ()
 
     def files(self) -> list[str]:
-        """The modules, but for programs: those run in processes of their own, which no mutant reaches."""
+        """Return the modules, except for programs, which run in separate processes that a mutant does not reach."""
         unwanted = tuple(f"{self.folder}/{each}" for each in (*self.without, "__main__.py"))
         return [path for path in map(name, python_files(self.folder)) if not path.startswith(unwanted)]
 
 
 LOCKS = ("tests/simulation/stack/test_lock_api.py", "tests/simulation/stack/test_locks.py")
 SNAPSHOTS = "tests/simulation/stack/test_snapshots.py"
-"""Tested between whole nodes and clients, in simulated time."""
+"""Tests that run complete nodes and clients in simulated time."""
 REPLICATION = ("tests/shard", "tests/driver", "tests/hosting", SNAPSHOTS, *LOCKS)
 
 PACKAGES = (
@@ -46,7 +46,7 @@ PACKAGES = (
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
-    """One edit of one file. `was` and `became` are the line on which it begins."""
+    """One edit of one file. `was` and `became` are its first line before and after the edit."""
 
     package: str
     file: str
@@ -55,12 +55,12 @@ class Mutant:
     became: str
 
     def __str__(self) -> str:
-        """What it is known by, wherever its line moves to."""
+        """Identify the mutant in a way that does not depend on its line number."""
         return f"{self.file} {self.edit.function}: {self.was} => {self.became}"
 
 
 def draw(count: int, seed: int, packages: Sequence[Package] = PACKAGES) -> list[Mutant]:
-    """So many mutants, no two at the same place. The same seed and sources give the same ones."""
+    """Draw `count` mutants at distinct locations. The same seed and sources produce the same mutants."""
     random = Random(seed)
     places = [place for package in packages for file in package.files() for place in _places(package.name, file)]
     random.shuffle(places)
@@ -75,7 +75,7 @@ def draw(count: int, seed: int, packages: Sequence[Package] = PACKAGES) -> list[
 
 
 def _places(package: str, file: str) -> Iterator[tuple[str, str, Sequence[Edit]]]:
-    """What may be edited in a file, each with the edits that begin there."""
+    """Return the editable locations of a file, each with the edits that begin there."""
     variants = defaultdict[int, list[Edit]](list)
     for edit in edits((ROOT / file).read_text()):
         variants[edit.start].append(edit)
@@ -83,7 +83,7 @@ def _places(package: str, file: str) -> Iterator[tuple[str, str, Sequence[Edit]]
 
 
 def _differs(source: str, edit: Edit) -> bool:
-    """Whether it is another program, and one at all."""
+    """Return whether the edited source is valid and differs from the original program."""
     try:
         return ast.dump(ast.parse(edit.apply(source))) != ast.dump(ast.parse(source))
     except SyntaxError:

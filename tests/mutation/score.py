@@ -30,16 +30,16 @@ def killed(result: dict[str, Any]) -> tuple[int, int]:
 
 def passed(result: dict[str, Any]) -> bool:
     """Return whether the share of killed mutants reaches KILLED_MIN."""
-    noticed, total = killed(result)
-    return noticed >= KILLED_MIN * total
+    killed_count, total = killed(result)
+    return killed_count >= KILLED_MIN * total
 
 
 def render(result: dict[str, Any]) -> str:
-    """The score by package, in Markdown."""
-    noticed, total = killed(result)
+    """Format the score of each package as Markdown."""
+    killed_count, total = killed(result)
     short = sum(counts[Verdict.TESTS] + counts[Verdict.HANGS] for counts in result["packages"].values())
     lines = [
-        f"{noticed} of {total} mutants killed, {noticed / total:.1%}, in the sample drawn by "
+        f"{killed_count} of {total} mutants killed, {killed_count / total:.1%}, in the sample drawn by "
         f"`make mutants SAMPLE={total} SEED={result['seed']}`.",
         f"The short tier alone killed at least {short}.",
         "",

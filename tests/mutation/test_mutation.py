@@ -1,4 +1,4 @@
-"""Mutants are small changes of functions, they are what runs, and who notices them is told apart."""
+"""Tests that mutants are generated, loaded and classified correctly."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ QUORUM = "server/ostraka_server/paxos/quorum.py"
         ("x: int | None = a", set()),
     ],
 )
-def test_a_line_has_these_mutants(line: str, mutants: set[str]) -> None:
+def test_mutants_of_a_line(line: str, mutants: set[str]) -> None:
     source = f"LIMIT = 3\nclass A:\n    def f(self) -> int | str:\n        {line}\n"
     found = edits(source)
     assert {tuple(lines(source, edit)) for edit in found} == {(line, mutant) for mutant in mutants}
     assert {edit.function for edit in found} <= {"A.f"}
 
 
-def test_a_seed_draws_the_same_mutants_again_each_at_a_place_of_its_own() -> None:
+def test_seed_draws_the_same_mutants_at_distinct_locations() -> None:
     drawn = draw(10, seed=7, packages=PACKAGES[:1])
     assert drawn == draw(10, seed=7, packages=PACKAGES[:1]) != draw(10, seed=8, packages=PACKAGES[:1])
     assert len({(mutant.file, mutant.edit.start) for mutant in drawn}) == 10
@@ -48,8 +48,8 @@ def test_a_seed_draws_the_same_mutants_again_each_at_a_place_of_its_own() -> Non
         ast.parse(mutant.edit.apply((ROOT / mutant.file).read_text()))
 
 
-def test_tests_tell_a_mutant_from_what_is_the_same() -> None:
-    test = "tests/paxos/test_quorum.py::test_nobody_has_no_quorum"
+def test_wrong_mutant_is_killed_and_equivalent_mutant_survives() -> None:
+    test = "tests/paxos/test_quorum.py::test_empty_group_has_no_quorum"
     reached = {"tests/paxos": [Reach(test, 0.1, frozenset({f"{QUORUM}:majority"}))], CLUSTERS: []}
     place = (ROOT / QUORUM).read_bytes().index(b"members > 0")
 
@@ -63,7 +63,7 @@ def test_tests_tell_a_mutant_from_what_is_the_same() -> None:
     assert verdict("members >= 0") == (Verdict.LONG_TESTS, test)
 
 
-def test_what_is_called_by_imports_matters_to_all_tests_and_short_ones_come_first() -> None:
+def test_import_time_calls_affect_all_tests_and_fast_tests_come_first() -> None:
     reaches = [
         Reach(IMPORTS, 1.0, frozenset({"a.py:table"})),
         Reach("long", 2.0, frozenset({"a.py:get"})),

@@ -1,4 +1,4 @@
-"""What becomes of a mutant: the tests of its package are run with it, and then simulated clusters."""
+"""Tests one mutant, first with the tests of its package and then with simulated clusters."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ CLUSTERS = "tests/mutation/clusters.py"
 
 
 class Verdict(StrEnum):
-    """Who noticed, if anybody did."""
+    """The stage that killed a mutant, if any."""
 
     TESTS = "tests"
     HANGS = "hangs"
@@ -35,11 +35,11 @@ class Verdict(StrEnum):
 
 
 class FailsUnedited(Exception):
-    """A test fails without any mutant, so that no verdict would mean anything."""
+    """A test fails on the unmodified code, which would make every verdict meaningless."""
 
 
 def record(tests: str, first_seed: int) -> list[Reach]:
-    """Run a file or folder of tests without a mutant, and see what they reach. Raises FailsUnedited."""
+    """Run a file or folder of tests without a mutant, and return the functions they call. Raises FailsUnedited."""
     with TemporaryDirectory() as folder:
         written = Path(folder, "reach.json")
         status, output = _run([tests], reach.__name__, {reach.VARIABLE: str(written)}, first_seed, Path(folder))
@@ -49,7 +49,7 @@ def record(tests: str, first_seed: int) -> list[Reach]:
 
 
 def judge(mutant: Mutant, reached: Mapping[str, Sequence[Reach]], first_seed: int) -> tuple[Verdict, str]:
-    """The verdict, and the test that told. `reached` is what `record` found for each file or folder of tests."""
+    """Return the verdict and the failing test. `reached` has the result of `record` for each file or folder."""
     of_package = next(package.tests for package in PACKAGES if package.name == mutant.package)
     of_tests = [reach for folder in of_package for reach in reached[folder]]
     stages = {
@@ -76,7 +76,7 @@ def _try(trial: hook.Trial, first_seed: int) -> tuple[int, str]:
 def _run(
     tests: Sequence[str], plugin: str, variables: Mapping[str, str], first_seed: int, folder: Path
 ) -> tuple[int, str]:
-    """The exit status of pytest, below 0 where a signal ended it, and its output."""
+    """Run pytest and return its exit status, which is negative if a signal ended it, and its output."""
     command = (sys.executable, "-m", "pytest", "-v", "-x", "--tb=no", "-p", "no:cacheprovider", "-p", plugin)
     command += ("--timeout=0",)  # hook.py sets its own time limits, and needs SIGALRM for them.
     environment = {
@@ -84,11 +84,11 @@ def _run(
         **variables,
         "PYTHONPATH": os.pathsep.join(str(ROOT / each) for each in ("", "client", "server")),
         "PYTHONHASHSEED": "1",
-        "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",  # half of the time that pytest takes to start
+        "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",  # Autoloading is half of pytest's startup time.
         clusters.FIRST: str(first_seed),
     }
-    told = folder / "output"  # no pipe: what the tests started may outlive them, and hold it open
-    with told.open("w") as output:
+    output_path = folder / "output"  # A pipe could be held open by processes that outlive the tests.
+    with output_path.open("w") as output:
         process = subprocess.Popen(
             [*command, f"--basetemp={folder}/tests", "-m", "not fuzz and not e2e", *tests],
             cwd=ROOT, env=environment, stdout=output, stderr=subprocess.STDOUT, start_new_session=True,
@@ -96,10 +96,10 @@ def _run(
         status = process.wait()
     with suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGKILL)
-    return status, told.read_text(errors="replace")
+    return status, output_path.read_text(errors="replace")
 
 
 def _failed(output: str) -> str:
-    """The test that failed or was run last, or else the last line."""
+    """Return the test that failed or ran last, or else the last line of the output."""
     named = re.findall(r"^(?:FAILED |ERROR )?(tests/\S+)", output, re.MULTILINE)
     return named[-1] if named else output.strip().rpartition("\n")[2]
