@@ -1,4 +1,4 @@
-"""What one case may cost: a decoder that hangs or takes memory out of all proportion is as bad as one that crashes."""
+"""Limits on the resources of one case. A decoder that hangs or exhausts memory is as bad as one that crashes."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from pathlib import Path
 from types import FrameType
 
 CPU_SECONDS_MAX = 2.0
-"""Of this process, for a case. The processor's time, not the wall's: a busy machine fails nothing."""
+"""The limit for one case. It is CPU time, not elapsed time, so that a busy machine does not cause failures."""
 
 MEMORY_BYTES_MAX = 256 << 20
-"""On top of what the process had; a case is at most 64 KiB."""
+"""The limit on additional memory. The input of a case is at most 64 KiB."""
 
 
 class Hang(Exception):
@@ -22,7 +22,7 @@ class Hang(Exception):
 
 @contextmanager
 def bounded_memory() -> Iterator[None]:
-    """Beyond MEMORY_BYTES_MAX more than now, there is MemoryError."""
+    """Raise MemoryError if the process grows by more than MEMORY_BYTES_MAX within the block."""
     soft, hard = resource.getrlimit(resource.RLIMIT_AS)
     pages = int(Path("/proc/self/statm").read_text(encoding="ascii").split()[0])
     resource.setrlimit(resource.RLIMIT_AS, (pages * resource.getpagesize() + MEMORY_BYTES_MAX, hard))
@@ -34,7 +34,7 @@ def bounded_memory() -> Iterator[None]:
 
 @contextmanager
 def bounded_time() -> Iterator[None]:
-    """Raises Hang in what takes too long. In the main thread only."""
+    """Raise Hang if the block uses too much CPU time. This works only in the main thread."""
     before = signal.signal(signal.SIGVTALRM, _hang)
     signal.setitimer(signal.ITIMER_VIRTUAL, CPU_SECONDS_MAX)
     try:
@@ -45,4 +45,4 @@ def bounded_time() -> Iterator[None]:
 
 
 def _hang(number: int, frame: FrameType | None) -> None:
-    raise Hang(f"over {CPU_SECONDS_MAX} s of processor time")
+    raise Hang(f"over {CPU_SECONDS_MAX} s of CPU time")

@@ -1,5 +1,7 @@
-"""Many cases against every decoder, and many lives. Each follows from the seed and its number alone, whatever ran
-before it; what fails is made small and told with the command line that shows it again."""
+"""Runs many decoder cases and many lives.
+
+Each depends only on the seed and its own number. A failure is minimized, and reported with a command to reproduce it.
+"""
 
 from __future__ import annotations
 
@@ -16,28 +18,28 @@ from tempfile import TemporaryDirectory
 from tests.fuzz import from_access, from_backups, from_clients, from_disk, from_etcd, from_nodes, from_peers, traffic
 from tests.fuzz.bounds import bounded_memory, bounded_time
 from tests.fuzz.decoder import Decoder
-from tests.fuzz.lives import TOLD, Life, kind_of
+from tests.fuzz.lives import HOSTILE_MESSAGES, Life, kind_of
 from tests.fuzz.minimise import minimise
 
 
 @dataclass(slots=True)
 class Tally:
-    """Cases by what was fuzzed, how many of them were refused, and what failed: of each kind the first time only."""
+    """The numbers of cases and of rejected cases per target, and the first failure of each target."""
 
     cases: Counter[str] = field(default_factory=Counter)
-    refused: Counter[str] = field(default_factory=Counter)
+    rejected: Counter[str] = field(default_factory=Counter)
     failures: dict[str, str] = field(default_factory=dict)
 
     def add(self, other: Tally) -> None:
-        """Count it in."""
+        """Add another tally to this one."""
         self.cases += other.cases
-        self.refused += other.refused
+        self.rejected += other.rejected
         self.failures = other.failures | self.failures
 
 
 @contextmanager
 def all_decoders() -> Iterator[list[Decoder]]:
-    """Every decoder of the project. Their files are gone afterwards."""
+    """Yield all decoders of the project, and remove their temporary files afterwards."""
     recorded = traffic.record()
     with TemporaryDirectory() as directory:
         yield [
@@ -51,8 +53,8 @@ def all_decoders() -> Iterator[list[Decoder]]:
         ]
 
 
-def attack(seed: int, numbers: Iterable[int]) -> Tally:
-    """Try these cases of a seed."""
+def fuzz_decoders(seed: int, numbers: Iterable[int]) -> Tally:
+    """Run these decoder cases of a seed."""
     tally = Tally()
     with all_decoders() as decoders, bounded_memory():
         ends = list(accumulate(decoder.share for decoder in decoders))
@@ -65,19 +67,19 @@ def attack(seed: int, numbers: Iterable[int]) -> Tally:
 
 
 def try_one(decoder: Decoder, data: bytes, tally: Tally) -> None:
-    """A case, and what it adds to the tally."""
+    """Run one case and add its result to the tally."""
     tally.cases[decoder.name] += 1
     error = _attempt(decoder, data)
-    if isinstance(error, decoder.refusals):
-        tally.refused[decoder.name] += 1
+    if isinstance(error, decoder.errors):
+        tally.rejected[decoder.name] += 1
     elif error is not None:
         data = minimise(data, lambda shorter: type(_attempt(decoder, shorter)) is type(error))
-        again = f"python -m tests.fuzz again {decoder.name!r} {data.hex()}"
-        tally.failures[decoder.name] = f"{decoder.name}: {error!r:.300}\n  {again}"
+        command = f"python -m tests.fuzz again {decoder.name!r} {data.hex()}"
+        tally.failures[decoder.name] = f"{decoder.name}: {error!r:.300}\n  {command}"
 
 
 def _attempt(decoder: Decoder, data: bytes) -> Exception | None:
-    """What the decoder raised: a refusal, or what makes the case a failure."""
+    """Return the exception that the decoder raised, which is either a documented error or a failure."""
     try:
         with bounded_time():
             decoder.decode(data)
@@ -86,20 +88,20 @@ def _attempt(decoder: Decoder, data: bytes) -> Exception | None:
     return None
 
 
-def again(name: str, data: bytes) -> None:
-    """One case once more, for a person to see: raises what it raises."""
+def repeat_case(name: str, data: bytes) -> None:
+    """Repeat one case for debugging, and let its exception propagate."""
     with all_decoders() as decoders:
         (decoder,) = [each for each in decoders if each.name == name]
         decoder.decode(data)
 
 
-def endure(seed: int, numbers: Iterable[int]) -> Tally:
-    """Live these lives of a seed."""
+def fuzz_replicas(seed: int, numbers: Iterable[int]) -> Tally:
+    """Run these lives of a seed."""
     tally = Tally()
     with bounded_memory():
         for number in numbers:
             kind = f"step: {kind_of(number).value}"
-            tally.cases[kind] += TOLD
+            tally.cases[kind] += HOSTILE_MESSAGES
             error, _ = _outcome(seed, number)
             if error is not None and kind not in tally.failures:
                 tally.failures[kind] = f"{kind}: {error!r:.300}\n  {_shortest(seed, number, error)}"
@@ -107,19 +109,19 @@ def endure(seed: int, numbers: Iterable[int]) -> Tally:
 
 
 def _shortest(seed: int, number: int, error: Exception) -> str:
-    """By as few hostile messages as still make it fail in the same way."""
-    every = tuple(range(TOLD))
+    """Return the command that reproduces the same failure with the fewest hostile messages."""
+    every = tuple(range(HOSTILE_MESSAGES))
     only = minimise(every, lambda fewer: type(_outcome(seed, number, fewer)[0]) is type(error))
-    _, told = _outcome(seed, number, only)
-    hexes = " ".join(data.hex() for data in told)
-    return f"python -m tests.fuzz life {seed} {number} {' '.join(map(str, only))}  # told: {hexes}"
+    _, hostile = _outcome(seed, number, only)
+    hexes = " ".join(data.hex() for data in hostile)
+    return f"python -m tests.fuzz life {seed} {number} {' '.join(map(str, only))}  # sent: {hexes}"
 
 
 def _outcome(seed: int, number: int, only: Collection[object] | None = None) -> tuple[Exception | None, list[bytes]]:
-    """What ended a life, if anything did, and what it was told."""
+    """Return the exception that ended a life, if any, and the hostile messages that were sent."""
     life = Life(seed, number)
     try:
         life.run(only)
     except Exception as error:
-        return error, life.told
-    return None, life.told
+        return error, life.hostile
+    return None, life.hostile

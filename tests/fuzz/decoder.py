@@ -1,4 +1,4 @@
-"""What is fuzzed: a way in for bytes, the refusals that it documents, and where its case come from."""
+"""The description of a fuzz target: its entry point, its documented errors, and the sources of its cases."""
 
 from __future__ import annotations
 
@@ -16,24 +16,26 @@ RAW_BYTES_MAX = 1 << 12
 
 @dataclass(frozen=True, slots=True)
 class Decoder:
-    """1. `decode` returns or raises one of `refusals`; it checks itself that what it decoded makes sense.
-    2. A case leaves nothing behind that a later one meets.
+    """A fuzz target.
+
+    1. `decode` returns or raises one of `errors`. It also checks that the decoded result is valid.
+    2. A case leaves no state behind that affects a later case.
     """
 
     name: str
     sites: tuple[str, ...]
-    """`module:qualified name` of the functions of the product that read bytes here, without the package's name."""
+    """The product's functions that read the bytes, as `module:qualified name` without the server's package name."""
     decode: Callable[[bytes], object]
     samples: Sequence[bytes]
-    """Valid bytes, to be mutated."""
-    refusals: tuple[type[Exception], ...] = ()
+    """Valid inputs to mutate."""
+    errors: tuple[type[Exception], ...] = ()
     shape: type[Message] | None = None
-    """The message that the bytes are, if they are one: random ones are made, too."""
+    """The protobuf type of the input, if it has one. Random messages of this type are generated too."""
     share: int = 10
-    """Of the cases, in proportion to the others'. Small for what takes long."""
+    """The relative weight of this decoder's cases. Slow decoders have a small weight."""
 
     def case(self, random: Random) -> bytes:
-        """Bytes to try."""
+        """Generate the input of one case."""
         choice = random.random()
         if self.shape is not None and choice < 0.4:
             data = fill(self.shape(), random).SerializeToString()

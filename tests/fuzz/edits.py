@@ -1,4 +1,4 @@
-"""Replica messages as a node that is mistaken might send them: a true one, with something in it changed."""
+"""Falsifies genuine replica messages, as a node with a bug might."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ COPIES_MAX = 30
 
 
 def edited(message: Message, random: Random) -> Message:
-    """One or two of its fields changed, within what the wire can carry."""
+    """Return the message with one or two fields changed to other values that can be encoded."""
     for _ in range(random.choice((1, 1, 2))):
         field = random.choice(fields(message)).name
         message = replace(cast(Any, message), **{field: _changed(getattr(message, field), random)})
@@ -46,11 +46,11 @@ def _changed(value: object, random: Random) -> object:
             return random.choice((Faulty(_number(slot, random), ballot), Faulty(slot, _ballot(ballot, random))))
         case tuple():
             return _several(value, random)
-    raise AssertionError(f"a field of a kind that is not known here: {value!r}")
+    raise AssertionError(f"a field has an unsupported type: {value!r}")
 
 
 def _number(value: int, random: Random) -> int:
-    """Mostly nearby."""
+    """Return another number, usually close to `value`."""
     near = (value + 1, value - 1, value + 2, value - 3, 0, 1, value + 1024, value * 2)
     return min(max(random.choice(near) if random.random() < 0.9 else number(random), 0), WIRE_MAX)
 
@@ -65,7 +65,7 @@ def _ballot(ballot: Ballot, random: Random) -> Ballot:
 
 
 def _several(values: tuple[object, ...], random: Random) -> tuple[object, ...]:
-    """Fewer, more, others, or in another order."""
+    """Remove, duplicate, reorder or change elements."""
     if not values:
         return values
     place = random.randrange(len(values))

@@ -1,4 +1,4 @@
-"""What a node takes from clients: requests, frames of calls, commands, HTTP requests."""
+"""The decoders of input from clients: requests, frames of calls, commands and HTTP requests."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from tests.fuzz.traffic import Traffic
 from tests.gateway.wiring import connect, hosting
 from tests.shard.script import Script, new_group
 
-REFUSALS = (
+EXPECTED_REASONS = (
     Reason.INVALID,
     Reason.TOO_LARGE,
     Reason.EXPIRED,
@@ -84,7 +84,7 @@ def _unary_requests() -> list[type[Message]]:
 
 
 def _unary(kind: type[Message]) -> Decoder:
-    """A request of its own, as `Interceptor` reads it; what is in it is a command's affair."""
+    """Return the decoder that parses a unary request as `Interceptor` does. The command decoder covers its content."""
     parse = lenient(kind.FromString)
 
     def decode(data: bytes) -> None:
@@ -94,7 +94,7 @@ def _unary(kind: type[Message]) -> Decoder:
 
 
 def _load_stream(data: bytes) -> None:
-    """Two reports, at whatever interval was asked for."""
+    """Check that a stream sends two reports, whatever interval was requested."""
 
     @virtual_time
     async def use(clock: VirtualClock) -> None:
@@ -108,8 +108,8 @@ def _load_stream(data: bytes) -> None:
     use()
 
 
-class _Entrance:
-    """A gateway on n1, which leads a group that is it alone."""
+class _GatewayRig:
+    """A gateway on n1, which leads a group with one member."""
 
     def __init__(self, clock: VirtualClock | ManualClock) -> None:
         self.gateway = Gateway(node="n1", limits=LIMITS, clock=clock)
@@ -121,7 +121,7 @@ class _Entrance:
         assert self.data.group.replica.serving
 
     def settle(self) -> None:
-        """Turn until nothing is left to do."""
+        """Run iterations until the group is idle."""
         while self.data.turn():
             pass
 
@@ -131,24 +131,24 @@ def _command(data: bytes) -> None:
 
 
 async def _submit(data: bytes) -> None:
-    """On a loop: a range at a position is read by a task."""
+    """Submit a command. This needs an event loop, because a task reads a range at a position."""
     clock, replies = ManualClock(), list[Reply]()
-    entrance = _Entrance(clock)
-    entrance.gateway.submit(data, 0, replies.append)
-    entrance.settle()
-    while not replies:  # who names a shard that is not there yet waits for it, for a while
+    rig = _GatewayRig(clock)
+    rig.gateway.submit(data, 0, replies.append)
+    rig.settle()
+    while not replies:  # A request for a shard that does not exist yet is parked for a limited time.
         await next_turn()
         clock.advance(PARKED_RETRY_S)
-        entrance.settle()
+        rig.settle()
     (reply,) = replies
     result = reply.WhichOneof("result")
     assert result is not None
     if result == "error":
-        assert reply.error.detail.reason in REFUSALS and reply.error.detail.surely_not_done
+        assert reply.error.detail.reason in EXPECTED_REASONS and reply.error.detail.surely_not_done
 
 
 class _Stream:
-    """As much of a `grpc.aio.ServicerContext` as the Exchange service uses: one frame, and the client has no more."""
+    """The part of `grpc.aio.ServicerContext` that the Exchange service uses. The client sends one frame."""
 
     def __init__(self, frame: Any) -> None:
         self._frames = [grpc.aio.EOF, frame]
@@ -171,7 +171,7 @@ class _Stream:
 
 
 class _Aborted(Exception):
-    """What `abort` raises."""
+    """Raised by `abort`."""
 
 
 def _frame(data: bytes) -> None:
@@ -179,19 +179,21 @@ def _frame(data: bytes) -> None:
 
     @virtual_time
     async def exchange(clock: VirtualClock) -> None:
-        entrance, stream = _Entrance(clock), _Stream(frame)
-        service = ExchangeService(entrance.gateway, LIMITS, clock, Random(1), SteadyLoad())
+        rig, stream = _GatewayRig(clock), _Stream(frame)
+        service = ExchangeService(rig.gateway, LIMITS, clock, Random(1), SteadyLoad())
         serving = asyncio.create_task(service.exchange(None, cast(Any, stream)))
         while not serving.done():
-            entrance.settle()
+            rig.settle()
             await clock.sleep(PARKED_RETRY_S / 10)
         try:
             await serving
         except _Aborted:
             assert stream.aborted
         else:
-            assert sorted(stream.replies) == sorted(call.id for call in frame.calls), "not one answer to each call"
-        assert entrance.gateway.in_flight == 0
+            assert sorted(stream.replies) == sorted(call.id for call in frame.calls), (
+                "each call must get exactly one reply"
+            )
+        assert rig.gateway.in_flight == 0
 
     exchange()
 

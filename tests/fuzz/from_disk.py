@@ -1,4 +1,4 @@
-"""What a node and the command line read from files and settings, whoever or whatever wrote to them meanwhile."""
+"""The decoders of the files and settings that a node and the command line read, which may have any content."""
 
 from __future__ import annotations
 
@@ -67,9 +67,9 @@ _FILES_TO_LOAD = [
 
 
 def decoders(directory: Path) -> list[Decoder]:
-    """`directory`: an empty one, to keep files in."""
+    """Return the decoders of files, which keep their files in the empty `directory`."""
     node, cluster = directory / "node", directory / "cluster.json"
-    # Samples name no folder of this run: equal seeds make equal cases.
+    # The samples contain no temporary paths, so that equal seeds produce equal cases.
     nodes = [Node(f"n{i}", Path(f"/data/n{i}"), 7400 + i, 7500 + i, 9400 + i) for i in (1, 2, 3)]
     _open(node)
     write_cluster_json(cluster, nodes, {each.name: 7 for each in nodes}, 1)
@@ -162,7 +162,7 @@ def _manifest(data: bytes) -> None:
 
 
 def _revision_times(data: bytes) -> None:
-    """Whatever they say, they are written as they were read, and can be added to."""
+    """Check that any accepted record loads unchanged, and that further times can be added."""
     times = revision_times.RevisionTimes()
     times.load({b"moments/" + bytes(8): data})
     assert not times.changed()
@@ -176,7 +176,7 @@ def _kept() -> bytes:
     found = RangeResult((row,), more=True, count=7)
     results = (ReadResult(9, 9, row), ReadResult(9, 2, None), ReadResult(9, 9, found), PutResult(9, None))
     transaction = TxnResult(9, True, (*results, TxnResult(9, False, ())))
-    answers = (
+    saved = (
         PutResult(7, row),
         DeleteResult(8, 1, (row,)),
         transaction,
@@ -184,12 +184,12 @@ def _kept() -> bytes:
         Rejected(INVALID, "no"),
         AnswerLost(),
     )
-    return encode_session(9, 1, dict(enumerate(answers, 1)))
+    return encode_session(9, 1, dict(enumerate(saved, 1)))
 
 
 def _session(data: bytes) -> None:
-    used, answered_below, answers = decode_session(data)
-    kept = dict(answers)
+    used, answered_below, results = decode_session(data)
+    kept = dict(results)
     assert dict(decode_session(encode_session(used, answered_below, kept)).results) == kept
 
 
@@ -222,7 +222,7 @@ def _locked() -> bytes:
 
 
 def _seen_logs(file: Path) -> None:
-    """Whatever they say must fit a hello."""
+    """Check that any loaded values can be encoded in a Hello."""
     seen = rollback_guard.load(file.parent)
     Hello(seen=[Seen(node=node, sequence=sequence) for node, sequence in seen.items()]).SerializeToString()
 
@@ -253,7 +253,7 @@ _POSITIONS = [str(Position.at(7, b"a", b"z")).encode()]
 
 
 def _settings(data: bytes) -> None:
-    """One more flag, and the same as a variable, than what is required."""
+    """Add one setting to the required ones, first as an environment variable and then as a flag."""
     required = {"cluster": "c", "node": "n1", "data_dir": "d", "members": "n1=127.0.0.1:7501/127.0.0.1:7401"}
     key, _, text = os.fsdecode(data).partition("\0")
     known = {setting.key: setting for setting in Config.describe()}
@@ -268,7 +268,7 @@ def _cli_record(line: bytes) -> None:
 
 
 def _cli_file(data: bytes) -> None:
-    for record in read_records(io.BytesIO(data), None, lambda told: None):
+    for record in read_records(io.BytesIO(data), None, lambda message: None):
         assert decode_record(encode_record(record.key, record.value)) == (record.key, record.value)
 
 

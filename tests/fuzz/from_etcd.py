@@ -1,4 +1,4 @@
-"""What a node takes from etcd's clients: gRPC requests, JSON documents, HTTP connections and forwarded alarms."""
+"""The decoders of input from etcd's clients: gRPC requests, JSON documents, HTTP connections and forwarded alarms."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ def _grpc_decoder(method: Method) -> Decoder:
 
 
 def _text(data: bytes) -> None:
-    """Check that the division of a body does not matter, and that what is accepted survives a round trip."""
+    """Check that the way a body is split does not matter, and that accepted documents survive a round trip."""
     documents = _split([data])
     assert documents == _split([data[at : at + 7] for at in range(0, len(data), 7)])
     for document in documents:

@@ -1,4 +1,4 @@
-"""What a node takes from a Hello, at each point of its life, and from its saved copy of what it has learned."""
+"""The decoders of a Hello, in each state of a node, and of the node's saved list of known peers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from ostraka_server.wire.replica_pb2 import Hello
 from tests.fuzz.decoder import Decoder
 from tests.peers.hellos import DIRECTORY, FOUNDERS, Greeter, founder, hello_of, identity, joiner
 
-_REFUSALS = (DecodeError, PeerRejected)
+_ERRORS = (DecodeError, PeerRejected)
 
 
 def decoders() -> list[Decoder]:
@@ -32,12 +32,12 @@ def decoders() -> list[Decoder]:
     saved.roster.adopt(DIRECTORY)
     saved.handshake.close()
     return [
-        Decoder("hello while forming", (), _while_forming, samples, _REFUSALS, Hello, share=4),
-        Decoder("hello at a member", (), lambda data: _hear(founder(), data), samples, _REFUSALS, Hello, share=4),
-        Decoder("hello at a pending node", (), lambda data: _hear(joiner(), data), samples, _REFUSALS, Hello, share=4),
+        Decoder("hello while forming", (), _while_forming, samples, _ERRORS, Hello, share=4),
+        Decoder("hello at a member", (), lambda data: _receive(founder(), data), samples, _ERRORS, Hello, share=4),
+        Decoder("hello at a pending node", (), lambda data: _receive(joiner(), data), samples, _ERRORS, Hello, share=4),
         Decoder(
             "directory in a hello", ("membership.directory:Directory.decode",), _directory,
-            [DIRECTORY.encode()], _REFUSALS, membership_pb2.Directory, share=4,
+            [DIRECTORY.encode()], _ERRORS, membership_pb2.Directory, share=4,
         ),
         Decoder(
             "known peers", ("peers.known_peers:restore",), _known_peers,
@@ -46,8 +46,8 @@ def decoders() -> list[Decoder]:
     ]  # fmt: skip
 
 
-def _hear(node: Greeter, data: bytes) -> None:
-    """Whatever a node has taken from a Hello, the other nodes must still accept its own Hello."""
+def _receive(node: Greeter, data: bytes) -> None:
+    """Deliver a Hello, and check that the node's own Hello is still valid afterwards."""
     hello = Hello.FromString(data)
     try:
         node.handshake.on_hello(hello)
@@ -66,10 +66,10 @@ def _check(node: Greeter) -> None:
 
 
 def _while_forming(data: bytes) -> None:
-    """The Hello arrives at n1, and that of n3 follows. Whatever is then recorded is a valid cluster."""
+    """Deliver the Hello to n1, and then that of n3. Any membership that n1 then records must be valid."""
     node = Greeter(FOUNDERS[0], Stage.FORMATTED)
     try:
-        _hear(node, data)
+        _receive(node, data)
     finally:
         with suppress(PeerRejected):
             node.handshake.on_hello(hello_of(FOUNDERS[2], ()))
@@ -78,7 +78,7 @@ def _while_forming(data: bytes) -> None:
 
 def _directory(data: bytes) -> None:
     node = founder()
-    _hear(node, hello_of(FOUNDERS[1], directory=data).SerializeToString())
+    _receive(node, hello_of(FOUNDERS[1], directory=data).SerializeToString())
     assert Directory.decode(node.roster.directory.encode()) == node.roster.directory
 
 

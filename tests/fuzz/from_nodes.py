@@ -1,4 +1,4 @@
-"""What the SDK takes from nodes: frames of replies, answers to unary calls, the detail of errors."""
+"""The SDK's decoders of input from nodes: frames of replies, responses to unary calls, and error details."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ ENDPOINT = "n1:7401"
 
 def decoders(traffic: Traffic) -> list[Decoder]:
     detail = ErrorDetail(reason=NOT_LEADER, leader_node="n2", leader_address="n2:7401", retry_after_ms=5)
-    answers, refusals = traffic.samples("response"), (OstrakaError,)
+    responses, errors = traffic.samples("response"), (OstrakaError,)
     unary = ("ostraka.transport:Method.call",)
     routing = (*unary, "ostraka.transport.identity:_cluster_of")
     frames = tuple(f"ostraka.transport.http2:Http2.{name}" for name in ("_receive_frames", "_divide_into_messages"))
@@ -49,9 +49,9 @@ def decoders(traffic: Traffic) -> list[Decoder]:
             "reply to a lone call", ("ostraka._calls.direct:DirectCall.exchange",), _direct_reply,
             traffic.samples("replies"), shape=ExchangeResponse, share=3,
         ),
-        Decoder("layout to route by", routing, _look, answers, shape=ShardsResponse, share=3),
-        Decoder("members to route by", routing, _look, answers, shape=MembersResponse, share=3),
-        Decoder("status", unary, _status, answers, refusals, StatusResponse, share=3),
+        Decoder("layout to route by", routing, _refresh_routes, responses, shape=ShardsResponse, share=3),
+        Decoder("members to route by", routing, _refresh_routes, responses, shape=MembersResponse, share=3),
+        Decoder("status", unary, _status, responses, errors, StatusResponse, share=3),
         Decoder(
             "detail of an error", ("ostraka.transport.http2:_detail_of",), _detail, [detail.SerializeToString()],
             shape=ErrorDetail,
@@ -71,14 +71,14 @@ def _job_as_json(data: bytes) -> object:
 
 
 class _Stream:
-    """Answers the first frame of calls with the case, then every one with silence."""
+    """A stream that responds to every frame of calls with the case's bytes."""
 
-    def __init__(self, answer: bytes) -> None:
+    def __init__(self, unary_response: bytes) -> None:
         self._inbox: asyncio.Queue[bytes] = asyncio.Queue()
-        self._answer = answer
+        self._response = unary_response
 
     async def send(self, frame: bytes) -> None:
-        self._inbox.put_nowait(self._answer)
+        self._inbox.put_nowait(self._response)
 
     async def receive(self) -> bytes:
         return await self._inbox.get()
@@ -87,11 +87,11 @@ class _Stream:
 
 
 class _Node:
-    """An `ostraka.transport.Transport` to one node, whatever the address; it says the same to everything."""
+    """An `ostraka.transport.Transport` that reaches one node at every address, and always returns the same bytes."""
 
-    def __init__(self, reply: bytes | None, answer: bytes | None) -> None:
+    def __init__(self, reply: bytes | None, unary_response: bytes | None) -> None:
         self._reply = reply
-        self._answer = answer
+        self._response = unary_response
 
     async def open(self, address: str) -> _Stream:
         if self._reply is None:
@@ -99,9 +99,9 @@ class _Node:
         return _Stream(self._reply)
 
     async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
-        if self._answer is None:
+        if self._response is None:
             raise TransportError(to_wire(Status.UNAVAILABLE, "no unary calls here"))
-        return self._answer
+        return self._response
 
     async def close(self) -> None: ...
 
@@ -111,7 +111,7 @@ def _client(node: _Node, clock: VirtualClock) -> Client:
 
 
 async def _use(client: Client) -> None:
-    """Every kind of call, one after the other: each returns or raises an OstrakaError."""
+    """Make each kind of call in turn. Each must return or raise an OstrakaError."""
     for call in (client.get("k"), client.put("k", "v", prev=True), client.delete(prefix="k"), client.count()):
         with suppress(OstrakaError):
             await call
@@ -121,19 +121,19 @@ async def _use(client: Client) -> None:
 
 
 def _replies(frame: bytes) -> None:
-    """As it came, and as an answer to each of five calls."""
+    """Use the frame as the response to each of five calls. If it can be parsed, its ids are changed to match theirs."""
     try:
         replies = ExchangeResponse.FromString(frame)
     except DecodeError:
-        answering = frame
+        matching = frame
     else:
         for place, reply in enumerate(replies.replies, 1):
             reply.id = place % 5
-        answering = replies.SerializeToString()
+        matching = replies.SerializeToString()
 
     @virtual_time
     async def use(clock: VirtualClock) -> None:
-        client = _client(_Node(answering, b""), clock)  # No stream is used before a unary call succeeds.
+        client = _client(_Node(matching, b""), clock)  # No stream is used before a unary call succeeds.
         await _use(client)
         await client.close()
 
@@ -156,14 +156,14 @@ def _direct_reply(frame: bytes) -> None:
         assert reply is None or reply.WhichOneof("result") not in (None, "error")
 
 
-def _look(answer: bytes) -> None:
-    """A client that lost its way takes the answer for the truth, and goes by it."""
+def _refresh_routes(unary_response: bytes) -> None:
+    """Give the case to a client that refreshes its routes, and then make calls that use those routes."""
     reply = ExchangeResponse()
     reply.replies.add(id=1).get.header.node = "n2"
 
     @virtual_time
     async def use(clock: VirtualClock) -> None:
-        client = _client(_Node(reply.SerializeToString(), answer), clock)
+        client = _client(_Node(reply.SerializeToString(), unary_response), clock)
         await client.get("k")
         await turns()
         await _use(client)
@@ -172,10 +172,10 @@ def _look(answer: bytes) -> None:
     use()
 
 
-def _status(answer: bytes) -> None:
+def _status(unary_response: bytes) -> None:
     @virtual_time
     async def use(clock: VirtualClock) -> None:
-        client = _client(_Node(None, answer), clock)
+        client = _client(_Node(None, unary_response), clock)
         try:
             await client.status(ENDPOINT)
         finally:
@@ -185,7 +185,7 @@ def _status(answer: bytes) -> None:
 
 
 def _detail(data: bytes) -> None:
-    """In the trailing metadata of every status: mapped to what the caller is told, and what the router does next."""
+    """Put the case in the trailers of every status, and check the caller's error and the router's next step."""
     rng = Random(1)
     for code, value in (*((code, base64.b64encode(data)) for code in range(18)), (14, data)):
         error = status_of([(b"grpc-status", b"%d" % code), (b"grpc-message", b"why"), (DETAIL_KEY.encode(), value)])

@@ -1,4 +1,4 @@
-"""What a node takes from other nodes: frames, hellos, replica messages, entries, layouts, snapshots, answers."""
+"""The decoders of input from other nodes: frames, hellos, replica messages, entries, layouts, snapshots, responses."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def decoders(traffic: Traffic) -> list[Decoder]:
         ),
         Decoder(
             "answer to a transfer passed on", pass_on, _Transfer(),
-            transfers, (_Refused,), cluster_pb2.TransferLeaderResponse, share=3,
+            transfers, (_Aborted,), cluster_pb2.TransferLeaderResponse, share=3,
         ),
         Decoder("snapshot", (), _snapshot, [_image()], (StoreError,), share=1),
         Decoder("snapshot in pieces", (), _pieces, _deliveries(), (MalformedFrame,), replica_pb2.Frame, share=2),
@@ -101,7 +101,7 @@ def _frames(data: bytes) -> None:
 
 
 def _read(body: bytes) -> replica_pb2.Frame:
-    """With the header that belongs to it."""
+    """Read a frame body behind a valid header."""
     (frame,) = FrameReader().feed(seal(body))
     return frame
 
@@ -114,7 +114,7 @@ def _sealed_frame(body: bytes) -> None:
 
 
 def _internal_request(data: bytes) -> None:
-    """A step of two-phase commit, at a node that knows no leader."""
+    """Serve the case as a step of two-phase commit, on a node that knows no leader."""
     clock = ManualClock()
     gateway = Gateway(node="n1", limits=Limits(), clock=clock)
     connect(gateway, hosting({}), clock)
@@ -132,7 +132,7 @@ def _errand(data: bytes) -> None:
 def _replica_message(data: bytes) -> None:
     decoded = codec.decode_all(data)
     for each in decoded:
-        assert codec.decode(codec.encode(*each)) == each, "it is not what it was any more"
+        assert codec.decode(codec.encode(*each)) == each, "the message changed in a round trip"
 
 
 def _seal(payload: bytes) -> None:
@@ -143,7 +143,7 @@ def _seal(payload: bytes) -> None:
 
 
 def _entry(payload: bytes) -> None:
-    """Over a few rows; applied twice, once with a flush before, it does the same."""
+    """Apply the entry to a flushed and an unflushed machine with the same rows, and compare the results."""
     base = DictBase()
     first, second = Machine(base, EMPTY_STATE), empty()
     for machine in (first, second):
@@ -171,22 +171,22 @@ def _layout(stored: bytes) -> None:
         assert shard.start <= key and (not shard.end or key < shard.end), f"no shard holds {key!r}"
 
 
-class _Refused(Exception):
-    """What ends a unary call."""
+class _Aborted(Exception):
+    """Raised when a unary call is aborted."""
 
 
 class _Context:
-    """As much of a `grpc.aio.ServicerContext` as a unary method uses."""
+    """The part of `grpc.aio.ServicerContext` that a unary method uses."""
 
     def time_remaining(self) -> float:
         return 1.0
 
     async def abort(self, code: grpc.StatusCode, message: str, metadata: object) -> NoReturn:
-        raise _Refused(message)
+        raise _Aborted(message)
 
 
 class _Transfer:
-    """n2 passes a transfer on to n1, which leads and answers with the case's bytes."""
+    """Makes n2 forward a leadership transfer to the leader n1, which responds with the case's bytes."""
 
     def __init__(self) -> None:
         cluster = Cluster()
@@ -199,7 +199,7 @@ class _Transfer:
         self._wire.calls.clear()
         request = cluster_pb2.TransferLeaderRequest(shard=1, node="n3")
         call = self._service.TransferLeader(request, cast(grpc.aio.ServicerContext, _Context()))  # type: ignore[type-arg]
-        with suppress(StopIteration):  # it waits for nothing here
+        with suppress(StopIteration):  # The call must complete without suspending.
             call.send(None)
             raise AssertionError("it waits")
 
@@ -215,7 +215,7 @@ def _image() -> bytes:
 
 
 def _snapshot(data: bytes) -> None:
-    """Received in full and under the digest that was offered, as another node that is damaged or mistaken sends it."""
+    """Open a complete snapshot that has the offered digest, as a damaged or faulty node might send it."""
     image = MemoryFactory().receive()
     image.write(0, data)
     assert complete(image, sha256(data).digest(), OWNER)
@@ -232,7 +232,7 @@ def _snapshot(data: bytes) -> None:
 
 
 def _deliveries() -> list[bytes]:
-    """Frames that carry an offer and what was offered."""
+    """Return a frame with a snapshot offer and its chunks."""
     data = b"no database" * 20
     digest = sha256(data).digest()
     offer = OfferSnapshot(NO_BALLOT, 9, len(data), digest)
@@ -243,7 +243,7 @@ def _deliveries() -> list[bytes]:
 
 
 def _pieces(body: bytes) -> None:
-    """Offers and chunks, as they come, from a listed replica."""
+    """Deliver the offers and chunks of a frame in order, from a known replica."""
     frame = _read(body)
     deliveries: list[Delivery] = []
     for data in frame.messages:

@@ -52,7 +52,7 @@ def _page(data: bytes) -> None:
 
 
 def _adopted(data: bytes) -> None:
-    """Whatever a survivor has accepted becomes an entry that neither ends the epoch nor splits the shard."""
+    """Check that an entry adopted from a survivor never ends the epoch or splits the shard."""
     page = LogPage(entries=[{"slot": 1, "payload": data}])
     (payload,) = ForcedEntries(PLAN, SYSTEM_GROUP, {1: "n1"}, 0).adopted([page], 1, 1, is_own_log=True)
     assert next_configuration(1, 1, payload) is None and not Entry.FromString(payload).HasField("split")

@@ -1,11 +1,11 @@
-"""Short lives of three replicas, one of which is told things that an honest group would never say.
+"""Short runs (lives) of three replicas, one of which receives messages that a correct group would never send.
 
-A life is of one of three kinds, and what must hold differs (see DESIGN.md):
+There are three kinds of life, with different guarantees (see DESIGN.md):
 
-strangers  messages of unlisted ids or invalid epochs, and bytes that are no message: nothing changes at all. A member's
-           message of a later epoch may start a fetch, but changes no promise, vote or decision
-replays    true messages, late, repeated, out of order: the replicas agree
-lies       messages of listed ids, edited or made up: every replica keeps to its own promises, and none ends
+- strangers: Messages from unlisted ids or invalid epochs, and malformed bytes, change nothing. A member's message of a
+  later epoch may start a fetch, but changes no promise, vote or decision.
+- replays: Genuine messages arrive late, repeatedly and out of order. The replicas still agree.
+- lies: Members send edited or invented messages. Every replica keeps its own promises, and none crashes.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ from ostraka_server.wire import replica_pb2
 from tests.fuzz.bounds import bounded_time
 from tests.fuzz.edits import STRANGER, edited
 from tests.fuzz.shapes import fill
-from tests.fuzz.trio import EPOCH, GROUP, MEMBERS, Seat, Trio
+from tests.fuzz.trio import EPOCH, GROUP, MEMBERS, ReplicaHost, Trio
 
 VICTIM, *OTHERS = MEMBERS
-TOLD = 100
-"""Hostile messages in a life."""
+HOSTILE_MESSAGES = 100
+"""The number of hostile messages in a life."""
 
 _NO_FIELD = b"\x07"
-"""Begins no field of any message: its wire type does not exist."""
+"""A tag with a wire type that does not exist, so it cannot begin a field of any message."""
 
 REMEMBERED = 60
-"""True messages that may come again."""
+"""The number of recent genuine messages that can be replayed."""
 
 
 class Kind(Enum):
@@ -42,51 +42,53 @@ class Kind(Enum):
 
 
 def kind_of(life: int) -> Kind:
-    """Half of all lives are told lies."""
+    """Return the kind of a life. Half of all lives are of the kind `lies`."""
     return (Kind.LIES, Kind.STRANGERS, Kind.LIES, Kind.REPLAYS)[life % 4]
 
 
 class Life:
-    """Follows from its seed and number. `told` are the hostile messages so far, as bytes."""
+    """One run, determined by its seed and number. `hostile` holds the encoded hostile messages sent so far."""
 
     def __init__(self, seed: int, life: int) -> None:
         self.kind = kind_of(life)
-        self.told: list[bytes] = []
+        self.hostile: list[bytes] = []
         self._name = f"{seed} {life}"
         self._random = Random(self._name)
         self._trio = Trio(self._random)
-        self._heard: list[bytes] = []
+        self._received: list[bytes] = []
 
     @property
-    def victim(self) -> Seat:
-        return self._trio.seats[VICTIM]
+    def victim(self) -> ReplicaHost:
+        return self._trio.hosts[VICTIM]
 
     def run(self, only: Collection[object] | None = None) -> None:
-        """Live it; of the hostile messages only those numbered `only`. AssertionError for a broken invariant, and
-        whatever else the replicas raise."""
+        """Run the life, with only the hostile messages whose numbers are in `only` if it is given.
+
+        Raises AssertionError for a violated invariant, and passes on any exception from the replicas.
+        """
         self._trio.elect()
-        while not self._heard:
-            self._live()
-        for number in range(TOLD):
+        while not self._received:
+            self._run_event()
+        for number in range(HOSTILE_MESSAGES):
             for _ in range(self._random.choice((0, 1, 2, 4))):
-                self._live()
+                self._run_event()
             random = Random(f"{self._name} {number}")
             if only is None or number in only:
                 with bounded_time():
-                    self._tell(random)
+                    self._send_hostile(random)
             if random.random() < 0.01:
                 self.victim.restart(self._trio.now)
             if self.kind is not Kind.LIES:
                 self._trio.check_agreement()
 
-    def _live(self) -> None:
-        self._heard += [data for receiver, data in self._trio.under_way if receiver == VICTIM]
-        del self._heard[:-REMEMBERED]
-        self._trio.live()
+    def _run_event(self) -> None:
+        self._received += [data for receiver, data in self._trio.in_flight if receiver == VICTIM]
+        del self._received[:-REMEMBERED]
+        self._trio.run_event()
 
-    def _tell(self, random: Random) -> None:
+    def _send_hostile(self, random: Random) -> None:
         data = _HOSTILE[self.kind](self, random)
-        self.told.append(data)
+        self.hostile.append(data)
         if self.kind is Kind.STRANGERS:
             state = _votes if _is_from_later_epoch(data) else _state
             before = state(self.victim)
@@ -99,16 +101,16 @@ class Life:
         try:
             self._trio.deliver(VICTIM, data)
         except MalformedMessage:
-            assert self.kind is not Kind.REPLAYS, "a true message is malformed"
+            assert self.kind is not Kind.REPLAYS, "a genuine message is malformed"
 
-    def _true(self, random: Random) -> bytes:
-        return random.choice(self._heard)
+    def _genuine(self, random: Random) -> bytes:
+        return random.choice(self._received)
 
     def _stranger(self, random: Random) -> bytes:
         choice = random.random()
         if choice < 0.3:
-            return self._true(random) + _NO_FIELD + random.randbytes(random.randrange(9))
-        message = replica_pb2.Message.FromString(self._true(random) if choice < 0.8 else _made_up(random))
+            return self._genuine(random) + _NO_FIELD + random.randbytes(random.randrange(9))
+        message = replica_pb2.Message.FromString(self._genuine(random) if choice < 0.8 else _made_up(random))
         if choice < 0.6:
             message.sender = random.choice((STRANGER, 0, 2**64 - 1))
         else:
@@ -123,13 +125,13 @@ class Life:
         return codec.encode(GROUP, random.choice((sender, *OTHERS)), VICTIM, edited(message, random))
 
     def _intercepted(self, random: Random) -> bytes:
-        """Rather what is under way now: what the victim waits for."""
-        coming = [data for receiver, data in self._trio.under_way if receiver == VICTIM]
-        return random.choice(coming if coming and random.random() < 0.7 else self._heard)
+        """Choose a genuine message, preferably one in flight, because the victim is waiting for it."""
+        coming = [data for receiver, data in self._trio.in_flight if receiver == VICTIM]
+        return random.choice(coming if coming and random.random() < 0.7 else self._received)
 
 
 def _made_up(random: Random) -> bytes:
-    """Anything at all, to the victim from one whom it knows."""
+    """Return a random message from a member to the victim."""
     message = replica_pb2.Message()
     fill(message, random)
     message.group, message.sender, message.receiver = GROUP, random.choice(OTHERS), VICTIM
@@ -140,14 +142,14 @@ def _made_up(random: Random) -> bytes:
     return message.SerializeToString()
 
 
-def _state(seat: Seat) -> bytes:
-    """All that a replica is, but for the count of what it ignored."""
-    return pickle.dumps({name: value for name, value in vars(seat.replica).items() if name != "ignored"})
+def _state(host: ReplicaHost) -> bytes:
+    """Return the entire state of a replica, except for its counters of ignored messages."""
+    return pickle.dumps({name: value for name, value in vars(host.replica).items() if name != "ignored"})
 
 
-def _votes(seat: Seat) -> bytes:
+def _votes(host: ReplicaHost) -> bytes:
     """Return a replica's epoch, promise, accepted entries and decided prefix."""
-    return pickle.dumps((seat.replica.epoch, seat.replica.acceptor))
+    return pickle.dumps((host.replica.epoch, host.replica.acceptor))
 
 
 def _is_from_later_epoch(data: bytes) -> bool:
@@ -161,6 +163,6 @@ def _is_from_later_epoch(data: bytes) -> bool:
 
 _HOSTILE: dict[Kind, Callable[[Life, Random], bytes]] = {
     Kind.STRANGERS: Life._stranger,
-    Kind.REPLAYS: Life._true,
+    Kind.REPLAYS: Life._genuine,
     Kind.LIES: Life._lie,
 }

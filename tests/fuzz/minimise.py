@@ -1,5 +1,8 @@
-"""A failing case made small: whatever can be left out of it, is (Zeller and Hildebrandt, "Simplifying and Isolating
-Failure-Inducing Input", 2002; here without the complements that one pass over all pieces makes needless)."""
+"""Minimizes a failing case by delta debugging.
+
+See Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing Input", 2002. This simplified version makes one
+pass over all pieces of each size.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ TRIES_MAX = 2000
 
 
 def minimise(case: Case, fails: Callable[[Case], bool]) -> Case:
-    """The smallest part of `case` found that still fails, after at most TRIES_MAX tries. `case` itself fails."""
+    """Return the smallest failing part of the failing `case` that is found within TRIES_MAX attempts."""
     tries = 0
     size = len(case)
     while size:

@@ -1,4 +1,4 @@
-"""Valid bytes made invalid, or valid in another sense: what a bug, a foreign program or a hostile one would send."""
+"""Mutates valid bytes into input that a buggy, unrelated or hostile program might send."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from random import Random
 from tests.fuzz.shapes import number
 
 BYTES_MAX = 1 << 16
-"""No mutation makes a case longer."""
+"""The maximum size of a mutated case."""
 
 
 def mutate(data: bytes, others: Sequence[bytes], random: Random) -> bytes:
-    """`data` after one to four mutations. `others`: what may be spliced into it, not empty."""
+    """Apply one to four mutations to `data`. `others` are inputs to splice from, and must not be empty."""
     for _ in range(random.choice((1, 1, 1, 2, 4))):
         data = random.choice(_MUTATIONS)(data, others, random)
     return data[:BYTES_MAX]
 
 
 def varint(value: int) -> bytes:
-    """As protobuf writes it; longer than ten bytes for what no field can hold."""
+    """Encode a protobuf varint. A value too large for any field takes more than ten bytes."""
     encoded = bytearray()
     while value > 0x7F:
         encoded.append(value & 0x7F | 0x80)
@@ -29,7 +29,7 @@ def varint(value: int) -> bytes:
 
 
 def pieces(data: bytes) -> list[bytes]:
-    """The fields of a protobuf message, each with its tag, as far as it can be read; the rest is the last piece."""
+    """Split a protobuf message into its fields, each with its tag. Any unparsable remainder is the last piece."""
     found = []
     at = 0
     while (end := _field_end(data, at)) is not None:
@@ -93,7 +93,7 @@ def _rewrite_varint(data: bytes, others: Sequence[bytes], random: Random) -> byt
 
 
 def _rearrange(data: bytes, others: Sequence[bytes], random: Random) -> bytes:
-    """A field twice, gone, elsewhere, or put around all of it."""
+    """Duplicate, remove or reorder fields, or nest the whole message in one of them."""
     fields = pieces(data) or [b""]
     place = random.randrange(len(fields))
     field = fields[place]
@@ -118,7 +118,7 @@ def _foreign_field(data: bytes, others: Sequence[bytes], random: Random) -> byte
 
 
 def _nest(data: bytes, others: Sequence[bytes], random: Random) -> bytes:
-    """Something deeply within itself: a group's, a list's or a message's beginning, many times."""
+    """Produce deep nesting by repeating the opening of a group, a list or a message."""
     opening = random.choice((b"\x0b", b"[", b"{", b'{"a":', b"(", data[:2], data[:1]))
     return data[: random.randint(0, len(data))] + opening * random.choice((10, 200, 3000))
 

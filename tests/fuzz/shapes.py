@@ -1,5 +1,8 @@
-"""Messages at random, by their descriptors: every field absent or present, numbers where the edges are, enums unknown
-to this version, lists empty or long, oneofs without a member."""
+"""Generates random protobuf messages from their descriptors.
+
+Fields may be absent, numbers are often boundary values, enum values may be unknown, lists may be empty or long, and
+oneofs may be unset.
+"""
 
 from __future__ import annotations
 
@@ -12,10 +15,10 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
 DEPTH_MAX = 6
-"""Of messages within messages; below it everything is absent."""
+"""The maximum nesting depth. Deeper messages are omitted."""
 
 ABSENT = 0.3
-"""How often a field is left out."""
+"""The probability that a field is omitted."""
 
 _EDGES = (
     0,
@@ -46,7 +49,7 @@ _BYTES = (b"", b"k", b"key 1", b"\0", b"\xff" * 8, b"a" * 5000)
 
 
 def fill(message: Message, random: Random, depth: int = 0) -> Message:
-    """Set fields of an empty message; the message itself is returned."""
+    """Set random fields of an empty message, and return the message."""
     chosen = {oneof.name: random.choice([each.name for each in oneof.fields]) for oneof in message.DESCRIPTOR.oneofs}
     for field in cast(Sequence[FieldDescriptor], message.DESCRIPTOR.fields):
         oneof = field.containing_oneof
@@ -64,7 +67,7 @@ def fill(message: Message, random: Random, depth: int = 0) -> Message:
 
 
 def number(random: Random, bits: int = 64) -> int:
-    """Small, at an edge, or any; below 2**bits."""
+    """Return a small, boundary or arbitrary number below 2**bits."""
     choice = random.random()
     if choice < 0.5:
         return random.randrange(12)

@@ -1,4 +1,4 @@
-"""A case that hangs or takes too much memory fails, and the process goes on as it was."""
+"""Tests that a case that hangs or uses too much memory fails, and that the process's limits are restored."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def _spin() -> None:
         pass
 
 
-def test_what_hangs_is_interrupted() -> None:
+def test_hanging_case_is_interrupted() -> None:
     before = signal.getsignal(signal.SIGVTALRM)
     with patch.object(bounds, "CPU_SECONDS_MAX", 0.01), pytest.raises(Hang), bounded_time():
         _spin()
@@ -25,7 +25,7 @@ def test_what_hangs_is_interrupted() -> None:
     assert signal.getitimer(signal.ITIMER_VIRTUAL) == (0.0, 0.0)
 
 
-def test_what_takes_too_much_memory_is_refused_it() -> None:
+def test_excessive_allocation_fails() -> None:
     before = resource.getrlimit(resource.RLIMIT_AS)
     with bounded_memory(), pytest.raises(MemoryError):
         bytearray(2 * MEMORY_BYTES_MAX)

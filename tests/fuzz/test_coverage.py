@@ -1,4 +1,4 @@
-"""Whatever reads bytes in the product is fuzzed: a decoder that is new in the code and not named by one fails here."""
+"""Tests that every function in the product that decodes bytes is covered by a `Decoder`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ READING = {
     "b64decode",
     "raw_decode",
 }
-"""Attributes that make values of bytes, whatever they belong to."""
+"""The names of methods that decode bytes, on any object."""
 
 LOADING = {"json.load", "json.loads", "tomllib.load", "tomllib.loads", "pickle.loads", "marshal.loads"}
 
@@ -41,7 +41,7 @@ OWN_BYTES = {
 
 
 def _sites(tree: ast.AST, scope: str = "") -> Iterator[str]:
-    """The qualified names of the functions that read bytes."""
+    """Yield the qualified names of the functions that decode bytes."""
     for node in ast.iter_child_nodes(tree):
         if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
             yield from _sites(node, f"{scope}.{node.name}".removeprefix("."))
@@ -68,7 +68,7 @@ def test_every_function_that_reads_bytes_is_named_by_a_decoder() -> None:
     assert _found() - OWN_BYTES == named
 
 
-def test_a_new_decoder_is_seen() -> None:
+def test_new_decoding_function_is_detected() -> None:
     code = (
         "class A:\n  def f(self):\n    g(B.FromString)\nasync def h(): return json.loads(x)\ndef i(): return loads(x)"
     )

@@ -1,4 +1,4 @@
-"""Mutations: bounded, and of fields where the bytes are a protobuf message."""
+"""Tests that mutations are bounded in size, and that they respect the fields of protobuf messages."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ MESSAGE.accept.decided_through = 1 << 40
 
 
 @given(st.binary(max_size=60))
-def test_pieces_are_all_of_the_bytes(data: bytes) -> None:
+def test_pieces_cover_all_bytes(data: bytes) -> None:
     assert b"".join(pieces(data)) == data
 
 
@@ -26,7 +26,7 @@ def test_pieces_of_a_message_are_its_fields() -> None:
     assert Message.FromString(b"".join(reversed(fields))) == MESSAGE
 
 
-def test_a_number_is_written_as_protobuf_writes_it() -> None:
+def test_varint_matches_protobuf() -> None:
     for number in (0, 127, 128, 300, (1 << 64) - 1):
         assert Message.FromString(b"\x08" + varint(number)).group == number % (1 << 32)
 

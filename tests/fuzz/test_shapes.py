@@ -1,4 +1,4 @@
-"""Messages at random: of every field something, and nothing that cannot be sent."""
+"""Tests that random messages cover every field, and can always be serialized."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.fuzz.shapes import fill
 
 
 @pytest.mark.parametrize("kind", [ExchangeRequest, StatusResponse, replica_pb2.Message, replica_pb2.Frame])
-def test_every_field_is_set_now_and_then_and_absent_now_and_then(kind: type[Message]) -> None:
+def test_every_field_is_sometimes_set_and_sometimes_absent(kind: type[Message]) -> None:
     made = [fill(kind(), Random(seed)) for seed in range(300)]
     for field in kind.DESCRIPTOR.fields:
         present = sum(any(field.name == each.name for each, _ in message.ListFields()) for message in made)
@@ -23,6 +23,6 @@ def test_every_field_is_set_now_and_then_and_absent_now_and_then(kind: type[Mess
         assert kind.FromString(message.SerializeToString()) == message
 
 
-def test_stages_that_nobody_knows_are_among_them() -> None:
+def test_unknown_enum_values_are_generated() -> None:
     stages = {fill(replica_pb2.Hello(), Random(seed)).stage for seed in range(100)}  # type: ignore[attr-defined]
     assert {0, 1, 2} < stages

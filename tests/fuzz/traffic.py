@@ -1,4 +1,4 @@
-"""What really goes over the wires: every byte of a short life of a simulated cluster, sorted by what it is."""
+"""Records the traffic of a short run of a simulated cluster, as sample inputs grouped by kind."""
 
 from __future__ import annotations
 
@@ -25,30 +25,33 @@ from tests.simulation.stack.lines import Line
 
 SEED = 1
 SECONDS = 1.0
-"""For which one is away."""
+"""The time for which a node is down."""
 
 ROUNDS_MAX = 10
 
 SAMPLE_BYTES_MAX = 4096
 SAMPLES_MAX = 40
-"""Kept of a kind, the first ones; of replica messages, of each body."""
+"""Only the first N samples of each kind are kept. Each body of a replica message is a separate kind."""
 
 
 class Traffic:
-    """By kind: `frame`, `calls`, `replies`, unary methods by name; from within the frames `entry` and, each with the
-    name of its body, `replica ...`; from within the calls `command`."""
+    """The samples by kind.
+
+    The kinds are `frame`, `calls`, `replies` and the names of unary methods. `entry` and `replica BODY` are extracted
+    from frames, and `command` is extracted from calls.
+    """
 
     def __init__(self) -> None:
         self._samples: defaultdict[str, dict[bytes, None]] = defaultdict(dict)
 
     def samples(self, kind: str) -> Sequence[bytes]:
-        """What was sent of it, and of what begins with its name: each once; at least one."""
+        """Return the distinct samples of all kinds that begin with `kind`. There must be at least one."""
         found = [data for each in sorted(self._samples) if each.startswith(kind) for data in self._samples[each]]
-        assert found, f"nobody sent {kind}"
+        assert found, f"no sample of {kind} was recorded"
         return found
 
     def note(self, kind: str, data: bytes) -> None:
-        """Something was sent."""
+        """Record bytes that were sent."""
         if kind == "frame":
             for frame in FrameReader().feed(data):
                 for message in frame.messages:
@@ -71,7 +74,7 @@ class Traffic:
 
     @property
     def missing(self) -> set[str]:
-        """The messages of consensus that nobody sent."""
+        """The consensus messages that have no sample yet."""
         sent = {str(Message.FromString(data).WhichOneof("body")) for data in self.samples("replica")}
         return {field.name for field in Message.DESCRIPTOR.oneofs_by_name["body"].fields} - _NOT_SAMPLED - sent
 
@@ -83,19 +86,19 @@ _NOT_SAMPLED = {
 """Snapshot messages are too large to be samples, and the others are exchanged only with older releases."""
 
 
-_OF_SHARDS = {"beats"}
-"""Is said once there are several."""
+_MULTI_SHARD_ONLY = {"beats"}
+"""These messages are sent only when there are several shards."""
 
 _OPENING = Ballot(2, round_before(2), 0)
-_OF_LEARNERS = (Probe(_OPENING, 4), Progress(_OPENING, 4, (Entry(5, Ballot(1, 2, 3), encode_seal(1, {2: "n2"})),)))
+_LEARNER_MESSAGES = (Probe(_OPENING, 4), Progress(_OPENING, 4, (Entry(5, Ballot(1, 2, 3), encode_seal(1, {2: "n2"})),)))
 """The recorded cluster has no learners, so the samples of these messages are built by hand."""
 
 
 @cache
 def record() -> Traffic:
-    """A load while nodes die and come back, on a network that loses and repeats, until everything was said."""
+    """Run a load with node crashes, lost messages and duplicates, until every kind of message has been sent."""
     traffic = Traffic()
-    for message in _OF_LEARNERS:
+    for message in _LEARNER_MESSAGES:
         traffic.note_replica(encode(1, 1, 2, message))
     send = Line.send
 
@@ -109,7 +112,7 @@ def record() -> Traffic:
         async with load:
             for _ in range(ROUNDS_MAX):
                 await _round(cluster, client)
-                if not traffic.missing - _OF_SHARDS:
+                if not traffic.missing - _MULTI_SHARD_ONLY:
                     break
             await client.split("~")
             for number in range(20):  # until the two shards have leaders on different nodes
@@ -125,7 +128,7 @@ def record() -> Traffic:
 
 
 async def _round(cluster: Cluster, client: Client) -> None:
-    """One is away, is told what it missed, and is to lead; then the leader dies."""
+    """Restart a follower, let it catch up and transfer leadership to it. Then crash and restart the leader."""
     await client.members()
     await client.shards()
     cluster.wires.frames.conditions = ROUGH
@@ -135,7 +138,7 @@ async def _round(cluster: Cluster, client: Client) -> None:
     away.start()
     await cluster.until_serves(away)
     await cluster.until(lambda: away.up.group.replica.leader is not None, 10.0)
-    with suppress(OutcomeUnknown, DeadlineExceeded):  # the order to take over may be lost
+    with suppress(OutcomeUnknown, DeadlineExceeded):  # The TakeOver message may be lost.
         await client.transfer_leader(1, away.name)
     await cluster.until(lambda: cluster.leader is not None, 10.0)
     leader = cluster.must_lead

@@ -1,5 +1,7 @@
-"""Three replicas with their logs, whose messages go through the codec and arrive in any order; and what each must keep
-to whatever it is told."""
+"""Three replicas with their logs, and the invariants that each must keep for any input.
+
+Their messages pass through the codec and can arrive in any order.
+"""
 
 from __future__ import annotations
 
@@ -20,33 +22,33 @@ EPOCH = 1
 MEMBERS = (11, 22, 33)
 CONFIG = PaxosConfig(window_entries=4, election_lag_entries=20)
 PIECE_BYTES = 60
-"""Of decided entries that one answer to a fetch holds: a few."""
+"""The size limit of a response to a fetch, which fits only a few entries."""
 
 LONG_WAIT = 0.02
-"""How likely a step in time is one that makes replicas impatient."""
+"""The probability that a time step is long enough to start an election."""
 
 ELECTED_WITHIN = 5000
-"""Things that happen."""
+"""The maximum number of events before a leader is elected."""
 
 _CLAIMS = (Promise, Accepted)
-"""Messages that say what is durable only now. A HeartbeatAck may speak of a promise that was durable before."""
+"""Messages that claim what the current sync makes durable. A HeartbeatAck may refer to an older durable promise."""
 
 
-class Seat:
-    """A replica's lives over one log. `sent` is what the last turn sent, encoded, with its receiver."""
+class ReplicaHost:
+    """The incarnations of a replica on one log. `sent` has the receivers and encoded messages of the last iteration."""
 
     def __init__(self, me: int, random: Random) -> None:
         self.me = me
         self.sent: list[tuple[int, bytes]] = []
         self.decided: dict[int, bytes] = {}
-        """Payloads by slot, of this life."""
+        """The payloads that this incarnation has decided, by slot."""
         self._random = random
         self._directory = MemoryDirectory()
         self._promised = self._promised_durably = NO_BALLOT
         self._begin(0.0, must_exist=False)
 
     def restart(self, now: float) -> None:
-        """Lose power, and live on from what the log holds."""
+        """Simulate a power loss, and restart from the log."""
         self._directory.crash(self._random)
         self._begin(now, must_exist=True)
 
@@ -71,12 +73,12 @@ class Seat:
         )
 
     def step(self, sender: int, message: Message, now: float) -> None:
-        """Take a message, and do all that follows from it."""
+        """Step a message and execute the resulting work."""
         self.replica.step(sender, message, now)
-        self.turn(now)
+        self.iterate(now)
 
-    def turn(self, now: float) -> None:
-        """Obey the replica until it has nothing more to say; its messages to itself return at once."""
+    def iterate(self, now: float) -> None:
+        """Execute each Ready until there is none. Messages to the replica itself are delivered immediately."""
         while ready := self.replica.ready():
             self._check(ready)
             own = [send.message for send in ready.after_sync if send.to == self.me]
@@ -93,24 +95,28 @@ class Seat:
 
     def _check(self, ready: Ready) -> None:
         replica, acceptor = self.replica, self.replica.acceptor
-        assert replica.ballot >= self._promised, "P1: a promise fell"
+        assert replica.ballot >= self._promised, "P1: the promise decreased"
         self._promised = replica.ballot
         held = (*ready.entries, *ready.learned, *acceptor.accepted.values())
         assert all(entry.ballot <= replica.ballot for entry in held), "P2: accepted above the promise"
         slots = [entry.slot for entry in ready.decided]
         assert slots == list(range(len(self.decided) + 1, len(self.decided) + 1 + len(slots))), "P6: a gap"
-        assert replica.decided_through == len(self.decided) + len(slots), "P6: decided, and not handed out"
-        assert len(acceptor.accepted) <= 2 * AHEAD_ENTRIES_MAX, "more is held than the bound admits"
+        assert replica.decided_through == len(self.decided) + len(slots), "P6: a decided entry was not delivered"
+        assert len(acceptor.accepted) <= 2 * AHEAD_ENTRIES_MAX, "the replica holds more entries than the limit allows"
         for send in ready.before_sync:
-            assert send.to != self.me and not isinstance(send.message, _CLAIMS), "it claims what is not durable yet"
+            assert send.to != self.me and not isinstance(send.message, _CLAIMS), (
+                "a message claims state that is not durable yet"
+            )
             if isinstance(send.message, HeartbeatAck):
-                assert send.message.ballot <= self._promised_durably, "an ack claims what is not durable yet"
+                assert send.message.ballot <= self._promised_durably, "an ack claims a promise that is not durable yet"
         for order in ready.serve:
-            assert 1 <= order.first <= order.through <= replica.decided_through, "it serves what is not decided"
-        assert all(point <= replica.decided_through for _, point in ready.confirmed), "a read point ahead of itself"
+            assert 1 <= order.first <= order.through <= replica.decided_through, "the replica serves undecided entries"
+        assert all(point <= replica.decided_through for _, point in ready.confirmed), (
+            "a read index is above the decided prefix"
+        )
 
     def _persist(self, ready: Ready) -> None:
-        """As the driver does."""
+        """Write a Ready to the log, as the driver does."""
         if ready.promise is not None:
             self._log.promise(GROUP, ready.promise)
         for entry in (*ready.entries, *ready.learned):
@@ -131,60 +137,62 @@ class Seat:
 
 
 class Trio:
-    """The seats, the messages under way between them, and their common time."""
+    """The three replicas, the messages in flight between them, and their shared clock."""
 
     def __init__(self, random: Random) -> None:
         self.now = 0.0
-        self.seats = {me: Seat(me, random) for me in MEMBERS}
-        self.under_way: list[tuple[int, bytes]] = []
-        """Receiver and message."""
+        self.hosts = {me: ReplicaHost(me, random) for me in MEMBERS}
+        self.in_flight: list[tuple[int, bytes]] = []
+        """Pairs of a receiver and an encoded message."""
         self._random = random
         self._reads = 0
 
     def elect(self) -> None:
-        """Live until somebody serves."""
+        """Run until a leader serves."""
         for _ in range(ELECTED_WITHIN):
-            if any(seat.replica.serving for seat in self.seats.values()):
+            if any(host.replica.serving for host in self.hosts.values()):
                 return
-            self.live()
-        raise AssertionError("nobody is elected")
+            self.run_event()
+        raise AssertionError("no leader was elected")
 
-    def live(self) -> None:
-        """One thing happens: a message arrives or is lost, time passes, or a client asks."""
+    def run_event(self) -> None:
+        """Run one random event: deliver or drop a message, advance time, or submit client requests."""
         choice = self._random.random()
-        if self.under_way and choice < 0.75:
-            receiver, data = self.under_way.pop(self._random.randrange(min(4, len(self.under_way))))
+        if self.in_flight and choice < 0.75:
+            receiver, data = self.in_flight.pop(self._random.randrange(min(4, len(self.in_flight))))
             if choice > 0.01:
                 self.deliver(receiver, data)
         elif choice < 0.9:
             self.now += 0.7 if self._random.random() < LONG_WAIT else self._random.choice((0.001, 0.02, 0.1))
-            for seat in self.seats.values():
-                seat.replica.tick(self.now)
+            for host in self.hosts.values():
+                host.replica.tick(self.now)
         else:
-            for seat in self.seats.values():
+            for host in self.hosts.values():
                 self._reads += 1
-                seat.replica.propose(b"command %d" % self._reads, self.now)
-                seat.replica.read(self._reads, self.now)
+                host.replica.propose(b"command %d" % self._reads, self.now)
+                host.replica.read(self._reads, self.now)
         self.settle()
 
     def deliver(self, receiver: int, data: bytes) -> None:
-        """Bytes arrive at a node. As `Driver.receive`, which has seen to it that the sender is who it says."""
+        """Deliver bytes to a node, as `Driver.receive` does after it has verified the sender."""
         group, sender, addressed, message = codec.decode(data)
         is_other = isinstance(message, codec.AuxiliaryMessage)
         if (group, addressed) == (GROUP, receiver) and not is_other:
-            self.seats[receiver].step(sender, message, self.now)
+            self.hosts[receiver].step(sender, message, self.now)
             self.settle()
 
     def settle(self) -> None:
-        """All turns that are due."""
-        for seat in self.seats.values():
-            seat.turn(self.now)
-            self.under_way += seat.sent
-            seat.sent.clear()
+        """Run all pending iterations."""
+        for host in self.hosts.values():
+            host.iterate(self.now)
+            self.in_flight += host.sent
+            host.sent.clear()
 
     def check_agreement(self) -> None:
-        """P4, P5: nobody decided otherwise than another."""
-        for seat in self.seats.values():
-            for other in self.seats.values():
-                common = seat.decided.keys() & other.decided.keys()
-                assert all(seat.decided[slot] == other.decided[slot] for slot in common), "two decided differently"
+        """Check P4 and P5: no two replicas have decided different values for a slot."""
+        for host in self.hosts.values():
+            for other in self.hosts.values():
+                common = host.decided.keys() & other.decided.keys()
+                assert all(host.decided[slot] == other.decided[slot] for slot in common), (
+                    "two replicas decided different values"
+                )
