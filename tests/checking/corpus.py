@@ -1,4 +1,4 @@
-"""Histories with the verdict that they deserve: the classics of every checker, and random ones judged by definition."""
+"""Histories with their correct verdicts: handwritten cases, and random ones that are checked by brute force."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ from tests.checking.witness.stores import Run, served, spoiled
 
 @dataclass(frozen=True, slots=True)
 class Specimen:
-    """A history under a name, the check of it, and what the check must answer."""
+    """A named history, the call that checks it, and the expected result."""
 
     name: str
     check: Callable[[], object]
     expected: object
 
     @property
-    def judged_rightly(self) -> bool:
-        """Whether the check answers as it must."""
+    def has_expected_verdict(self) -> bool:
+        """Whether the check returns the expected result."""
         return self.check() == self.expected
 
 
@@ -56,7 +56,7 @@ def names(case: classics.Case) -> frozenset[str]:
 
 
 def classic() -> Iterator[Specimen]:
-    """Written by hand, one for each thing that can be wrong, and near misses."""
+    """Yield the handwritten cases: one for each anomaly, and near misses."""
     for name, history in test_linearizability.GOOD.items():
         yield Specimen(f"linearizable: {name}", partial(linearizable, history), True)
     for name, history in test_linearizability.BAD.items():
@@ -79,10 +79,10 @@ def classic() -> Iterator[Specimen]:
 
 
 def judged(count: int) -> Iterator[Specimen]:
-    """Small random histories, most of them spoiled, with the verdict of the definition; `count` for each checker."""
+    """Yield `count` small random histories per checker, most of them corrupted, with the brute-force verdict."""
     rng = random.Random(count)
     for number in range(count):
-        history = simulated(rng, rng.randrange(3, 7), told=rng.choice([0, 1]), unknown=0.2)
+        history = simulated(rng, rng.randrange(3, 7), reported=rng.choice([0, 1]), unknown=0.2)
         for _ in range(rng.randrange(4)):
             history = mutated(rng, history)
         yield Specimen(f"calls {number}", partial(linearizable, history), reference.is_linearizable(history))
@@ -99,10 +99,10 @@ def judged(count: int) -> Iterator[Specimen]:
 
 
 def good(count: int) -> Iterator[Specimen]:
-    """Larger histories of stores that do no wrong; `count` for each checker."""
+    """Yield `count` larger histories of a correct store per checker."""
     for seed in range(count):
         rng = random.Random(seed)
-        history = simulated(rng, 50, told=rng.choice([0, 0.5, 1]), unknown=0.1)
+        history = simulated(rng, 50, reported=rng.choice([0, 0.5, 1]), unknown=0.1)
         yield Specimen(f"good calls {seed}", partial(linearizable, history), True)
         yield Specimen(f"good run {seed}", partial(explained, served(rng, 100, overlap=1 + seed % 20)), True)
         shape = Shape(keys=1 + seed % 6, steps=1 + seed % 5, overlap=1 + seed % 9, unknown=0.1, failed=0.1)

@@ -1,4 +1,4 @@
-"""Short ways to write histories down, and to make random ones."""
+"""Helpers that build handwritten and random histories."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ KEY = b"k"
 def put(
     call: float, returned: float | None, value: bytes, revision: int | None = None, *, key: bytes = KEY
 ) -> Operation:
-    """An acknowledged put; of unknown outcome if `returned` is None."""
+    """Return an acknowledged put, or one with an unknown outcome if `returned` is None."""
     outcome = Outcome.UNKNOWN if returned is None else Outcome.OK
     return Operation(1, call, returned, outcome, Kind.PUT, key, value, revision)
 
@@ -29,7 +29,7 @@ def get(
 
 
 def delete(call: float, returned: float | None, existed: bool | None = None, revision: int | None = None) -> Operation:
-    """An acknowledged delete; of unknown outcome if `returned` is None."""
+    """Return an acknowledged delete, or one with an unknown outcome if `returned` is None."""
     outcome = Outcome.UNKNOWN if returned is None else Outcome.OK
     return Operation(3, call, returned, outcome, Kind.DELETE, KEY, None, revision, existed)
 
@@ -39,14 +39,15 @@ def simulated(
     operations: int,
     *,
     values: int | None = None,
-    told: float = 1.0,
+    reported: float = 1.0,
     unknown: float = 0.0,
     overlap: int = 4,
 ) -> list[Operation]:
-    """A linearizable history of one key: every effect takes place at an instant drawn between call and return.
+    """Return a linearizable history of one key, in which each operation takes effect between its call and its return.
 
-    Values are numbered, modulo `values` if given. Revisions and `existed` are told with probability `told`. An
-    `unknown` write takes effect at any time after its call, or never. About `overlap` operations overlap.
+    Values are numbered, modulo `values` if it is given. Revisions and `existed` are recorded with probability
+    `reported`. A write has an unknown outcome with probability `unknown`, and then takes effect at any time after its
+    call, or never. About `overlap` operations are concurrent.
     """
     calls = sorted(rng.sample(range(10 * operations), operations))
     planned = []
@@ -62,12 +63,12 @@ def simulated(
     planned.sort(key=lambda item: item[0])
     happening = [op for _, op in planned if op.returned is not None or rng.random() < 0.5]
     never = [op for _, op in planned if op not in happening]
-    return sorted([*_answers(rng, happening, told), *never], key=lambda op: op.call)
+    return sorted([*_with_results(rng, happening, reported), *never], key=lambda op: op.call)
 
 
-def _answers(rng: random.Random, happening: list[Operation], told: float) -> list[Operation]:
-    """What an atomic register answers to the operations in this order; other keys use up revisions in between."""
-    answered = []
+def _with_results(rng: random.Random, happening: list[Operation], reported: float) -> list[Operation]:
+    """Fill in the results of an atomic register for this order. Writes to other keys use up revisions in between."""
+    results = []
     value: bytes | None = None
     revision, changed = 1, 1
     for operation in happening:
@@ -75,28 +76,28 @@ def _answers(rng: random.Random, happening: list[Operation], told: float) -> lis
         if operation.kind is Kind.PUT or (operation.kind is Kind.DELETE and existed):
             revision += rng.choice([1, 1, 2])
             changed, value = revision, operation.value
-        known = changed if rng.random() < told else None
+        known = changed if rng.random() < reported else None
         if operation.outcome is Outcome.UNKNOWN:
-            answered.append(operation)
+            results.append(operation)
         elif operation.kind is Kind.DELETE:
-            tells = existed if known is not None or rng.random() < 0.5 else None
-            answered.append(replace(operation, existed=tells, revision=known if tells else None))
+            reported_existed = existed if known is not None or rng.random() < 0.5 else None
+            results.append(replace(operation, existed=reported_existed, revision=known if reported_existed else None))
         elif operation.kind is Kind.PUT:
-            answered.append(replace(operation, revision=known))
+            results.append(replace(operation, revision=known))
         else:
-            answered.append(replace(operation, value=value, revision=known if existed else None))
-    return answered
+            results.append(replace(operation, value=value, revision=known if existed else None))
+    return results
 
 
 def mutated(rng: random.Random, history: list[Operation]) -> list[Operation]:
-    """The history with one thing about one operation changed, if there is any to change; not always for the worse."""
+    """Change one property of one operation, if possible. The result may still be linearizable."""
     at = rng.randrange(len(history))
     changed = _changes(rng, history[at], rng.choice(history).value)
     return [*history[:at], rng.choice(changed), *history[at + 1 :]] if changed else history
 
 
 def _changes(rng: random.Random, op: Operation, other: bytes | None) -> list[Operation]:
-    """Every change that leaves an operation which can be. `other` is what another one wrote or read."""
+    """Return the well-formed variants of an operation. `other` is a value that another operation wrote or read."""
     if op.returned is None:
         return []
     shift = rng.choice([-15, 15])

@@ -1,4 +1,4 @@
-"""Bugs put into the checkers on purpose, in memory: a corpus that does not tell them tells nothing of the checkers."""
+"""Bugs that are seeded into the checkers in memory, to show that the corpus detects a broken checker."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ TRANSACTIONS = "ostraka.checking.transactions"
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
-    """A module in which one piece of text stands for another. The old one occurs in it exactly once."""
+    """A replacement of source text in a module. The old text must occur exactly once."""
 
     name: str
     module: str
@@ -27,7 +27,7 @@ class Mutant:
 
     @contextmanager
     def alive(self) -> Iterator[None]:
-        """Within it the bug is there, whoever had imported the function: functions stay, their code is exchanged."""
+        """Activate the bug. The code objects of functions are swapped, so existing imports are affected too."""
         module = importlib.import_module(self.module)
         changed = dict(_functions(self._changed(module)))
         kept = {function: function.__code__ for _, function in _functions(module)}
@@ -40,7 +40,7 @@ class Mutant:
                 function.__code__ = code
 
     def _changed(self, module: ModuleType) -> ModuleType:
-        """The module loaded anew, with the bug."""
+        """Load a fresh copy of the module with the bug."""
         path = module.__file__
         assert path is not None
         source = Path(path).read_text()
@@ -54,7 +54,7 @@ class Mutant:
 
 
 class _Loader(SourceFileLoader):
-    """Loads a module from a text that stands in no file."""
+    """Loads a module from source text instead of from its file."""
 
     def __init__(self, name: str, path: str, source: str) -> None:
         super().__init__(name, path)
@@ -65,7 +65,7 @@ class _Loader(SourceFileLoader):
 
 
 def _functions(module: ModuleType) -> Iterator[tuple[str, FunctionType]]:
-    """The functions written in the module, those of its classes too, by name."""
+    """Yield the name and function of each function and method that the module defines."""
     classes = [each for each in vars(module).values() if isinstance(each, type)]
     for owner, members in [("", vars(module)), *((each.__name__, vars(each)) for each in classes)]:
         for name, member in members.items():
@@ -82,7 +82,7 @@ MUTANTS = [
         "(*self._placed_set(), self._model.initial)",
     ),
     Mutant(
-        "memo ignores what was taken of the unknown",
+        "memo ignores which unknown writes were placed",
         f"{WGL}.wgl",
         "self._placed >> first, self._taken",
         "self._placed >> first, 0",
@@ -100,29 +100,34 @@ MUTANTS = [
         'by_key[b""]',
     ),
     Mutant(
-        "giving up passes",
+        "exhausted budget passes",
         f"{WGL}.linearizability",
         "self.verdict is Verdict.LINEARIZABLE",
         "self.verdict is not Verdict.VIOLATION",
     ),
     Mutant(
-        "unknown calls are done soon",
+        "unknown calls take effect soon",
         f"{WGL}.evidence",
         "Effect(write, write.call, math.inf,",
         "Effect(write, write.call, write.call + 1,",
     ),
-    Mutant("failed calls are done", f"{WGL}.evidence", "elif operation.outcome is Outcome.OK:", "else:"),
+    Mutant("failed calls take effect", f"{WGL}.evidence", "elif operation.outcome is Outcome.OK:", "else:"),
     Mutant("times that touch do not overlap", f"{WGL}.timeline", "(time, 0, 1 + i)", "(time, 2, 1 + i)"),
     Mutant(
-        "revisions may stand still",
+        "revisions need not increase",
         f"{WGL}.register",
         "if revision <= state.revision:",
         "if revision < state.revision:",
     ),
-    Mutant("a command may stand where it was seen before", f"{WITNESS}.check", "[number] <= floor", "[number] < floor"),
+    Mutant(
+        "a command may be at a position observed before its call",
+        f"{WITNESS}.check",
+        "[number] <= floor",
+        "[number] < floor",
+    ),
     Mutant("every read may be stale", f"{WITNESS}.check", "0 if seen.stale else floor", "0"),
     Mutant("no read may be stale", f"{WITNESS}.check", "0 if seen.stale else floor", "floor"),
-    Mutant("where a read was answered is not held", f"{WITNESS}.check", "if seen.at is not None:", "if False:"),
+    Mutant("the reported position of a read is ignored", f"{WITNESS}.check", "if seen.at is not None:", "if False:"),
     Mutant(
         "unknown commands may be applied twice",
         f"{WITNESS}.check",
@@ -131,10 +136,12 @@ MUTANTS = [
     ),
     Mutant("failed commands may be applied", f"{WITNESS}.check", "if seen.outcome is Outcome.FAILED:", "if False:"),
     Mutant("acknowledged commands may be missing", f"{WITNESS}.check", "number not in self._places", "False"),
-    Mutant("answers of commands are not compared", f"{WITNESS}.check", "seen.answer != answer", "False"),
-    Mutant("other commands may stand for those asked", f"{WITNESS}.check", "if request != seen.request:", "if False:"),
+    Mutant("results of commands are not compared", f"{WITNESS}.check", "seen.answer != answer", "False"),
     Mutant(
-        "only commands show how far it was",
+        "the logged command may differ from the request", f"{WITNESS}.check", "if request != seen.request:", "if False:"
+    ),
+    Mutant(
+        "only commands advance the observed position",
         f"{WITNESS}.check",
         "self._places[number] = state",
         "self._places[number] = 0",
@@ -175,7 +182,9 @@ MUTANTS = [
     Mutant(
         "the order of the shortest list", f"{TRANSACTIONS}.lists", "len(seen.values) > len(", "len(seen.values) < len("
     ),
-    Mutant("unknown that was read is not done", f"{TRANSACTIONS}.lists", "happened[number] = True", "pass"),
+    Mutant(
+        "an unknown append that was read is not committed", f"{TRANSACTIONS}.lists", "happened[number] = True", "pass"
+    ),
     Mutant(
         "unread appends are forgotten",
         f"{TRANSACTIONS}.lists",

@@ -1,4 +1,4 @@
-"""Linearizability by its definition: every order of every choice of unknown writes. For a few operations only."""
+"""A brute-force linearizability check that tries every order and every subset of unknown writes. For tiny histories."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from ostraka.checking import Kind, Operation, Outcome
 
 
 def is_linearizable(history: Sequence[Operation]) -> bool:
-    """Whether any order that agrees with real time explains all answers of one key's history."""
+    """Return whether any order that respects real time explains all results in the history of one key."""
     must = [op for op in history if op.outcome is Outcome.OK]
     may = [op for op in history if op.outcome is Outcome.UNKNOWN and op.kind is not Kind.GET]
     return any(
@@ -19,7 +19,7 @@ def is_linearizable(history: Sequence[Operation]) -> bool:
 
 
 def _orders(operations: Sequence[Operation]) -> Iterator[list[Operation]]:
-    """Every order in which none comes after one that was called after it returned."""
+    """Yield every order that respects real time."""
     if not operations:
         yield []
     for first in operations:
@@ -29,33 +29,33 @@ def _orders(operations: Sequence[Operation]) -> Iterator[list[Operation]]:
 
 
 def _explains(order: Sequence[Operation]) -> bool:
-    """Whether a register that does these one by one answers as told, for some choice of the revisions not told."""
+    """Return whether executing this order gives the recorded results, for some choice of the unreported revisions."""
     value: bytes | None = None
-    changes: list[set[int]] = []  # what was said of each change's revision, in order
+    changes: list[set[int]] = []  # The revisions reported for each change, in order.
     for op in order:
         existed = value is not None
-        said = set() if op.revision is None else {op.revision}
+        reported = set() if op.revision is None else {op.revision}
         if op.kind is Kind.GET:
             if op.value != value:
                 return False
-            if said:
-                changes[-1] |= said
+            if reported:
+                changes[-1] |= reported
         elif op.kind is Kind.PUT:
             value = op.value
-            changes.append(said)
+            changes.append(reported)
         else:
             if op.existed is not None and op.existed is not existed:
                 return False
             if existed:
                 value = None
-                changes.append(said)
-    return _can_rise(changes)
+                changes.append(reported)
+    return _can_increase(changes)
 
 
-def _can_rise(changes: Sequence[set[int]]) -> bool:
-    """Whether revisions from 1 on can be given to all changes so that each is above the one before."""
-    known = [(place, next(iter(said))) for place, said in enumerate(changes, start=1) if said]
-    if any(len(said) > 1 for said in changes):
+def _can_increase(changes: Sequence[set[int]]) -> bool:
+    """Return whether all changes can be given strictly increasing revisions, starting at 1."""
+    known = [(place, next(iter(reported))) for place, reported in enumerate(changes, start=1) if reported]
+    if any(len(reported) > 1 for reported in changes):
         return False
     steps = zip([(0, 0), *known], known, strict=False)
     return all(revision - before >= place - earlier for (earlier, before), (place, revision) in steps)

@@ -1,4 +1,4 @@
-"""Checker and definition agree on thousands of small histories, good and bad; large good ones pass."""
+"""Compares the checker with the brute-force reference on small histories, and runs it on large valid ones."""
 
 from __future__ import annotations
 
@@ -14,33 +14,33 @@ from tests.checking.reference import is_linearizable
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """What a random history is like: see `histories.simulated`."""
+    """The parameters of a random history. See `histories.simulated`."""
 
     name: str
-    told: float
+    reported: float
     unknown: float = 0.0
     values: int | None = None
 
     def history(self, rng: random.Random, operations: int) -> list[Operation]:
-        return simulated(rng, operations, told=self.told, unknown=self.unknown, values=self.values)
+        return simulated(rng, operations, reported=self.reported, unknown=self.unknown, values=self.values)
 
 
 SHAPES = [
-    Shape("revisions", told=1),
-    Shape("no revisions", told=0),
-    Shape("some revisions", told=0.5),
-    Shape("unknown writes", told=1, unknown=0.4),
-    Shape("unknown writes, no revisions", told=0, unknown=0.4),
-    Shape("unknown writes, some revisions", told=0.5, unknown=0.4),
-    Shape("repeated values", told=0.5, unknown=0.4, values=2),
-    Shape("repeated values, no revisions", told=0, unknown=0.4, values=2),
+    Shape("revisions", reported=1),
+    Shape("no revisions", reported=0),
+    Shape("some revisions", reported=0.5),
+    Shape("unknown writes", reported=1, unknown=0.4),
+    Shape("unknown writes, no revisions", reported=0, unknown=0.4),
+    Shape("unknown writes, some revisions", reported=0.5, unknown=0.4),
+    Shape("repeated values", reported=0.5, unknown=0.4, values=2),
+    Shape("repeated values, no revisions", reported=0, unknown=0.4, values=2),
 ]
 of_every_shape = pytest.mark.parametrize("shape", SHAPES, ids=lambda shape: shape.name)
 
 
 @pytest.mark.long
 @of_every_shape
-def test_verdict_is_the_definitions(shape: Shape) -> None:
+def test_verdict_matches_the_reference(shape: Shape) -> None:
     rng = random.Random(shape.name)
     verdicts = []
     for _ in range(1000):
@@ -51,7 +51,7 @@ def test_verdict_is_the_definitions(shape: Shape) -> None:
         expected = is_linearizable(history)
         assert check_linearizable(history).ok is expected, history
         verdicts.append(expected)
-    # Neither verdict is rare, or the comparison would show little.
+    # Both verdicts must be frequent for the comparison to be meaningful.
     assert min(verdicts.count(True), verdicts.count(False)) > 60
 
 
@@ -63,7 +63,7 @@ def test_every_simulated_history_passes(shape: Shape) -> None:
         assert result.ok, str(result)
 
 
-def test_the_definition_knows_a_simulated_history_is_linearizable() -> None:
+def test_reference_accepts_simulated_histories() -> None:
     rng = random.Random(1)
     for shape in SHAPES * 20:
         assert is_linearizable(shape.history(rng, 5))

@@ -1,4 +1,4 @@
-"""What is settled before the search. That it changes no verdict is shown in test_against_reference.py."""
+"""Tests of the preprocessing before the search. test_against_reference.py shows that it changes no verdict."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.checking.histories import delete, failed_put, get, put, simulated
 UNKNOWN = put(0, None, b"a")
 
 
-def test_what_has_no_answer_is_left_out() -> None:
+def test_failed_operation_is_dropped() -> None:
     assert settle([failed_put(0, 1, b"a")]) == []
 
 
@@ -29,11 +29,11 @@ def test_an_unknown_write_is_undecided_if_another_put_the_same_value() -> None:
     assert settled[0].before == math.inf
 
 
-def test_a_failed_put_of_the_same_value_leaves_no_doubt() -> None:
+def test_failed_put_of_the_same_value_causes_no_ambiguity() -> None:
     assert settle([UNKNOWN, failed_put(1, 2, b"a"), get(3, 4, b"a")])[0].before == 4
 
 
-def test_nobody_read_a_write_before_its_call() -> None:
+def test_read_before_the_call_of_a_write_is_no_evidence_for_it() -> None:
     early = get(-2, -1, b"a")
     assert settle([UNKNOWN, early, get(3, 4, b"a")])[0].before == 4
     assert settle([UNKNOWN, early]) == settle([early])
@@ -51,13 +51,13 @@ def test_nobody_read_a_write_before_its_call() -> None:
         (delete(3, None), get(1, 2, None), []),
     ],
 )
-def test_an_unknown_write_counts_only_if_somebody_can_have_noticed(
+def test_unknown_write_is_kept_only_if_it_could_have_been_observed(
     write: Operation, other: Operation, effects: list[Effect]
 ) -> None:
     assert [effect for effect in settle([write, other]) if effect.operation == write] == effects
 
 
-def test_changes_are_held_to_the_order_of_their_revisions() -> None:
+def test_intervals_are_narrowed_by_the_order_of_revisions() -> None:
     history = [put(0, 9, b"b", 3), put(1, 8, b"a", 2), get(2, 5, b"a", 2), put(3, 7, b"c", 4)]
     times = {effect.operation.value: (effect.call, effect.before) for effect in narrow(settle(history)[:2])}
     assert times == {b"a": (1, 8), b"b": (1, 9)}
@@ -70,13 +70,13 @@ def test_changes_are_held_to_the_order_of_their_revisions() -> None:
     ]
 
 
-def test_times_that_contradict_revisions_are_left_as_they_are() -> None:
+def test_times_that_contradict_revisions_are_unchanged() -> None:
     history = [put(0, 1, b"a", 3), put(2, 3, b"b", 2)]
     assert sorted(effect.call for effect in narrow(settle(history))) == [0, 2]
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_with_revisions_there_is_next_to_nothing_to_search(seed: int) -> None:
+def test_revisions_make_the_search_nearly_linear(seed: int) -> None:
     history = simulated(random.Random(seed), 500, overlap=20)
     result = check_linearizable(history)
     assert result.ok

@@ -1,4 +1,4 @@
-"""A violation reads like this."""
+"""Tests of the text that explains a violation."""
 
 from __future__ import annotations
 
@@ -39,19 +39,19 @@ def test_the_order_is_the_longest_that_was_possible() -> None:
 
 
 def test_the_culprit_is_found_by_the_times_that_callers_saw() -> None:
-    # That the get saw revision 2 would have the put end with it; but it is the get that nobody can explain by then.
+    # Reading revision 2 would narrow the put's interval to end with the get. The culprit must still be the get.
     impossible = get(5, 6, b"a", 2)
     found = violation(put(0, 1, b"x"), put(2, 3, b"y"), put(4, 9, b"a", 2), impossible)
     assert found.culprit == impossible
 
 
-def test_what_a_read_value_came_from_is_named() -> None:
+def test_origin_of_the_read_value_is_reported() -> None:
     assert "a value that no put wrote" in str(violation(get(0, 1, b"a")))
     assert "written only by puts that failed" in str(violation(failed_put(0, 1, b"a"), get(2, 3, b"a")))
     assert "before any put of that value had started" in str(violation(get(0, 1, b"a"), put(2, 3, b"a")))
 
 
-def test_the_writer_of_a_stale_value_is_shown_however_long_ago_it_was() -> None:
+def test_writer_of_a_stale_value_is_shown_regardless_of_its_age() -> None:
     writes = [put(2 * i, 2 * i + 1, b"%d" % i) for i in range(100)]
     found = violation(*writes, get(300, 301, b"7"))
     assert writes[7] in found.window

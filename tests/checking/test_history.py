@@ -16,7 +16,7 @@ def ticking() -> Callable[[], float]:
     return lambda: float(next(seconds))
 
 
-def test_each_kind_is_recorded_with_its_answer_in_order_of_call() -> None:
+def test_operations_are_recorded_with_their_results_in_call_order() -> None:
     history = History(ticking())
     with history.put(1, b"k", b"v") as call:
         call.ok(revision=2)
@@ -34,7 +34,7 @@ def test_each_kind_is_recorded_with_its_answer_in_order_of_call() -> None:
     ]
 
 
-def test_a_call_under_way_is_unknown() -> None:
+def test_call_in_flight_is_unknown() -> None:
     history = History(ticking())
     with history.put(1, b"k", b"v") as call:
         assert history.operations() == [Operation(1, 0, None, Outcome.UNKNOWN, Kind.PUT, b"k", b"v")]
@@ -42,18 +42,18 @@ def test_a_call_under_way_is_unknown() -> None:
     assert history.operations() == [Operation(1, 0, 1, Outcome.FAILED, Kind.PUT, b"k", b"v")]
 
 
-def _interrupted(history: History, *, told: bool) -> None:
+def _interrupted(history: History, *, recorded: bool) -> None:
     with history.put(1, b"k", b"v") as call:
-        if told:
+        if recorded:
             call.failed()
         raise ConnectionError("gone")
 
 
-@pytest.mark.parametrize(("told", "outcome"), [(False, Outcome.UNKNOWN), (True, Outcome.FAILED)])
-def test_an_exception_makes_an_untold_outcome_unknown_and_goes_on(told: bool, outcome: Outcome) -> None:
+@pytest.mark.parametrize(("recorded", "outcome"), [(False, Outcome.UNKNOWN), (True, Outcome.FAILED)])
+def test_exception_propagates_and_makes_an_unrecorded_outcome_unknown(recorded: bool, outcome: Outcome) -> None:
     history = History(ticking())
     with pytest.raises(ConnectionError):
-        _interrupted(history, told=told)
+        _interrupted(history, recorded=recorded)
     assert history.operations()[0].outcome is outcome
 
 
@@ -74,20 +74,20 @@ def test_a_cancelled_task_leaves_an_unknown_write() -> None:
     assert history.operations() == [Operation(1, 0, None, Outcome.UNKNOWN, Kind.PUT, b"k", b"v")]
 
 
-def test_a_body_that_tells_nothing_is_a_mistake() -> None:
+def test_block_without_an_outcome_is_an_error() -> None:
     history = History(ticking())
     with pytest.raises(RuntimeError, match="ended without an outcome"), history.get(1, b"k"):
         pass
 
 
-def test_an_outcome_is_told_once() -> None:
+def test_outcome_can_be_recorded_only_once() -> None:
     with History(ticking()).get(1, b"k") as call:
         call.unknown()
         with pytest.raises(RuntimeError, match="already recorded"):
             call.ok()
 
 
-def test_a_put_answers_no_value() -> None:
+def test_put_cannot_return_a_value() -> None:
     with History(ticking()).put(1, b"k", b"v") as call:
         with pytest.raises(ValueError, match="no value"):
             call.ok(value=b"v")
@@ -95,7 +95,7 @@ def test_a_put_answers_no_value() -> None:
 
 
 @pytest.mark.parametrize("now", [lambda: 7.0, iter(range(100, 0, -1)).__next__], ids=["stands still", "goes back"])
-def test_what_was_recorded_first_is_earlier_whatever_the_clock_does(now: Callable[[], float]) -> None:
+def test_recorded_times_increase_even_if_the_clock_does_not(now: Callable[[], float]) -> None:
     history = History(now)
     with history.put(1, b"k", b"a") as call:
         call.ok()
@@ -113,7 +113,7 @@ IMPOSSIBLE: dict[str, Callable[[], Operation]] = {
     "returned before its call": lambda: Operation(1, 1, 0, Outcome.OK, Kind.GET, b"k"),
     "put without value": lambda: Operation(1, 0, 1, Outcome.OK, Kind.PUT, b"k"),
     "delete with value": lambda: Operation(1, 0, 1, Outcome.OK, Kind.DELETE, b"k", b"v"),
-    "get that tells existed": lambda: Operation(1, 0, 1, Outcome.OK, Kind.GET, b"k", existed=True),
+    "get with existed": lambda: Operation(1, 0, 1, Outcome.OK, Kind.GET, b"k", existed=True),
     "failed get with value": lambda: Operation(1, 0, 1, Outcome.FAILED, Kind.GET, b"k", b"v"),
     "unknown put with revision": lambda: Operation(1, 0, None, Outcome.UNKNOWN, Kind.PUT, b"k", b"v", 2),
     "absent key with revision": lambda: Operation(1, 0, 1, Outcome.OK, Kind.GET, b"k", None, 2),
@@ -122,6 +122,6 @@ IMPOSSIBLE: dict[str, Callable[[], Operation]] = {
 
 
 @pytest.mark.parametrize("make", IMPOSSIBLE.values(), ids=IMPOSSIBLE.keys())
-def test_an_operation_that_contradicts_itself_is_refused(make: Callable[[], Operation]) -> None:
+def test_inconsistent_operation_is_rejected(make: Callable[[], Operation]) -> None:
     with pytest.raises(ValueError, match=r"operation|returned|put|delete|revision"):
         make()

@@ -1,4 +1,4 @@
-"""The corpus tells every seeded bug of the checkers; `-s` shows which history told which."""
+"""Tests that the corpus detects every seeded bug in the checkers. `-s` shows which history detected each bug."""
 
 from __future__ import annotations
 
@@ -16,24 +16,24 @@ def corpus() -> list[Specimen]:
     return [*classic(), *judged(100)]
 
 
-def test_the_checkers_judge_the_corpus_rightly() -> None:
-    assert [each.name for each in corpus() if not each.judged_rightly] == []
+def test_checkers_give_the_expected_verdicts_on_the_corpus() -> None:
+    assert [each.name for each in corpus() if not each.has_expected_verdict] == []
 
 
 @pytest.mark.parametrize("specimens", [list(good(80))], ids=["320 histories"])
 def test_good_histories_raise_no_alarm(specimens: list[Specimen]) -> None:
-    assert [each.name for each in specimens if not each.judged_rightly] == []
+    assert [each.name for each in specimens if not each.has_expected_verdict] == []
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: f"{mutant.module.split('.', 2)[2]}: {mutant.name}")
 def test_mutant_is_killed(mutant: Mutant) -> None:
     with mutant.alive():
-        killer = next((each.name for each in corpus() if not each.judged_rightly), None)
+        killer = next((each.name for each in corpus() if not each.has_expected_verdict), None)
     assert killer is not None
     sys.stdout.write(f"{mutant.name} ({mutant.module}): killed by {killer}\n")
 
 
-def test_a_mutant_leaves_nothing_behind() -> None:
+def test_mutant_is_removed_afterwards() -> None:
     with MUTANTS[0].alive():
         pass
-    test_the_checkers_judge_the_corpus_rightly()
+    test_checkers_give_the_expected_verdicts_on_the_corpus()

@@ -5,7 +5,7 @@ import random
 from ostraka.checking.timeline import Timeline
 
 
-def test_the_window_holds_what_was_called_before_the_first_return() -> None:
+def test_window_holds_the_calls_before_the_first_return() -> None:
     timeline = Timeline([0, 1, 4], [3, 2, 5])
     assert timeline.window() == ([0, 1], 1)
     timeline.remove(1)
@@ -24,7 +24,7 @@ def test_an_operation_may_return_at_the_time_of_its_call() -> None:
     assert Timeline([0, 0], [0, 0]).window() == ([0, 1], 0)
 
 
-def test_what_was_removed_comes_back_where_it_was() -> None:
+def test_restore_undoes_remove() -> None:
     rng = random.Random(0)
     calls = sorted(rng.random() for _ in range(20))
     timeline = Timeline(calls, [call + rng.random() for call in calls])

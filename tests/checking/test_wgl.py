@@ -1,4 +1,4 @@
-"""The search with a model of its own: a counter whose operations say what they made of it."""
+"""Tests the search with a separate model: a counter whose additions return the new total."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from ostraka.checking.wgl import search
 
 
 class Add(NamedTuple):
-    """Adds `amount`; `total` is what it answered."""
+    """An operation that adds `amount` and returns `total`."""
 
     call: float
     before: float
@@ -30,7 +30,7 @@ class Counter:
 
 
 class Sum:
-    """A counter that answers nothing to additions, and its total to reads."""
+    """A counter that returns its total only to reads."""
 
     initial = 0
 
@@ -41,7 +41,7 @@ class Sum:
         return operation.amount == 0
 
 
-def test_the_order_found_explains_every_answer() -> None:
+def test_found_order_explains_every_result() -> None:
     first, second, read = Add(0, 9, 1, 1), Add(1, 8, 2, 3), Add(2, 3, 0, 1)
     found = search(Counter(), [second, read, first], 100)
     assert found.order == (first, read, second)
@@ -50,7 +50,7 @@ def test_the_order_found_explains_every_answer() -> None:
     assert not found.exhausted_budget
 
 
-def test_no_order_goes_against_real_time() -> None:
+def test_order_respects_real_time() -> None:
     later, earlier = Add(2, 3, 1, 1), Add(0, 1, 2, 3)
     found = search(Counter(), [later, earlier], 100)
     assert found.culprit == earlier
@@ -76,7 +76,7 @@ def test_an_optional_operation_has_no_effect_before_its_call() -> None:
     assert found.culprit == Add(1, 2, 1, 2)
 
 
-def test_optional_operations_that_do_the_same_or_nothing_are_not_all_tried() -> None:
+def test_equivalent_and_ineffective_optional_operations_are_pruned() -> None:
     nothing = [Add(0, math.inf, 0, 0) for _ in range(9)]
     same = [Add(0, math.inf, 1, 0) for _ in range(9)]
     found = search(Sum(), [*nothing, *same, Add(1, 2, 0, -1)], 10_000)
@@ -85,7 +85,7 @@ def test_optional_operations_that_do_the_same_or_nothing_are_not_all_tried() -> 
 
 
 @pytest.mark.parametrize("max_steps", [0, 1, 2])
-def test_the_budget_is_kept(max_steps: int) -> None:
+def test_search_stops_at_its_budget(max_steps: int) -> None:
     chain = [Add(0, 9, 1, total) for total in (1, 2, 3)]
     found = search(Counter(), chain, max_steps)
     assert found.exhausted_budget
@@ -99,7 +99,7 @@ def test_a_configuration_is_tried_once() -> None:
     wrong = Add(2, 3, 0, 7)
     found = search(Sum(), [*additions, wrong], 10_000)
     assert found.culprit == wrong
-    assert found.steps == 2**10 - 1  # subsets, not the 10! orders
+    assert found.steps == 2**10 - 1  # The search visits subsets, not the 10! orders.
 
 
 def test_reads_do_not_branch() -> None:

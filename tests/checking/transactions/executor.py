@@ -1,4 +1,4 @@
-"""Runs random transactions that overlap, at a chosen level of isolation; gives what their callers saw."""
+"""Runs overlapping random transactions at a chosen isolation level, and returns the history that clients observed."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ostraka.checking.transactions import Append, ReadList, ReadValue, Step, Tra
 
 
 class Isolation(Enum):
-    """What a transaction sees of others. Its writes always take effect together."""
+    """The isolation level of reads. The writes of a transaction always take effect atomically."""
 
     STRICT = "everything at one instant"
     STALE = "as STRICT, but what only reads may see any state of the past"
@@ -23,22 +23,22 @@ class Isolation(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """What a history is like."""
+    """The parameters of a random history."""
 
     isolation: Isolation = Isolation.STRICT
     lists: bool = True
-    """Append and ReadList; else Write and ReadValue."""
+    """Whether the steps are Append and ReadList, instead of Write and ReadValue."""
     keys: int = 3
     steps: int = 3
     overlap: int = 4
     unknown: float = 0.0
-    """Probability that the caller is not told; half of these take effect, at any time after their call."""
+    """The probability of an unknown outcome. Half of these transactions take effect, at any time after their call."""
     failed: float = 0.0
 
 
 @dataclass(slots=True)
 class _Plan:
-    """A transaction under way."""
+    """A transaction in flight."""
 
     call: int
     steps: list[tuple[str, int | None]]
@@ -47,7 +47,7 @@ class _Plan:
     commit: float
     takes_effect: bool
     seen: dict[str, tuple[int, ...]] = field(default_factory=dict)
-    """What others had left of each key when it was looked at."""
+    """The state of each key when the transaction first accessed it, without its own writes."""
 
     @property
     def only_reads(self) -> bool:
@@ -55,12 +55,12 @@ class _Plan:
 
 
 def executed(rng: random.Random, count: int, shape: Shape) -> list[Transaction]:
-    """A history of `count` transactions, in order of call."""
+    """Return a history of `count` transactions, in call order."""
     calls = sorted(rng.sample(range(10 * count), count))
     plans = [_plan(rng, shape, number, call) for number, call in enumerate(calls)]
     events = [(instant, number, at) for number, plan in enumerate(plans) for at, instant in _instants(rng, shape, plan)]
     states: list[dict[str, tuple[int, ...]]] = [{}]
-    revisions: dict[int, int] = {}  # of the values that took effect
+    revisions: dict[int, int] = {}  # The revision of each value that took effect.
     for _, number, at in sorted(events):
         plan = plans[number]
         if at < len(plan.steps):
@@ -93,7 +93,7 @@ def _plan(rng: random.Random, shape: Shape, number: int, call: int) -> _Plan:
 
 
 def _instants(rng: random.Random, shape: Shape, plan: _Plan) -> Iterator[tuple[int, float]]:
-    """When each step looks at its key, and at last when the plan takes effect."""
+    """Yield the time at which each step accesses its key, and finally the commit time."""
     length = len(plan.steps)
     begin = rng.uniform(plan.call, plan.commit)
     for at in range(length):
@@ -123,14 +123,14 @@ def _list_steps(plan: _Plan, revisions: dict[int, int]) -> Iterator[Step]:
 def _register_steps(plan: _Plan, revisions: dict[int, int]) -> Iterator[Step]:
     own: dict[str, int] = {}
     last = {key: value for key, value in plan.steps if value is not None}
-    told = plan.outcome is Outcome.OK
+    reported = plan.outcome is Outcome.OK
     for key, value in plan.steps:
         if value is not None:
             own[key] = value
-            yield Write(key, value, revisions[value] if told and last[key] == value else None)
-        elif told and key in own:
+            yield Write(key, value, revisions[value] if reported and last[key] == value else None)
+        elif reported and key in own:
             yield ReadValue(key, own[key])
-        elif told:
+        elif reported:
             seen = plan.seen[key][-1] if plan.seen[key] else None
             yield ReadValue(key, seen, None if seen is None else revisions[seen])
 
@@ -141,7 +141,7 @@ def _transaction(rng: random.Random, plan: _Plan, steps: tuple[Step, ...]) -> Tr
 
 
 def _with_processes(transactions: list[Transaction]) -> list[Transaction]:
-    """The same, each run by the first process that has nothing else under way."""
+    """Assign each transaction to the first process that is idle at its call."""
     busy_until: list[float] = []
     placed = []
     for each in transactions:

@@ -1,4 +1,4 @@
-"""Serialisability by its definition: every order of every choice of unknown transactions. For a few only."""
+"""A brute-force serializability check that tries every order and every subset of unknown transactions."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ostraka.checking.transactions import Append, Order, ReadList, ReadValue, Tr
 
 
 def is_serialisable(history: Sequence[Transaction], order: Order) -> bool:
-    """Whether transactions one by one, in an order that keeps what `order` promises, read what these read."""
+    """Return whether some serial order that satisfies `order` explains all reads. This suits only tiny histories."""
     must = [each for each in history if each.outcome is Outcome.OK]
     may = [each for each in history if each.outcome is Outcome.UNKNOWN]
     return any(
@@ -37,15 +37,15 @@ def _must_precede(one: Transaction, other: Transaction, order: Order) -> bool:
 
 
 def _explains(serial: Iterable[Transaction]) -> bool:
-    """Whether each read is explained, and revisions rise along the writes of each key."""
+    """Return whether each read is explained, and the revisions of each key's writes increase."""
     lists: defaultdict[Hashable, tuple[Hashable, ...]] = defaultdict(tuple)
-    told: defaultdict[Hashable, list[set[int]]] = defaultdict(list)  # of each write of a key: what was said of it
+    reported: defaultdict[Hashable, list[set[int]]] = defaultdict(list)  # The revisions reported for each write.
     for transaction in serial:
         for step in transaction.steps:
             if isinstance(step, Append | Write):
                 lists[step.key] += (step.value,)
                 revision = step.revision if isinstance(step, Write) else None
-                told[step.key].append(set() if revision is None else {revision})
+                reported[step.key].append(set() if revision is None else {revision})
             elif isinstance(step, ReadList):
                 if lists[step.key] != step.values:
                     return False
@@ -53,10 +53,10 @@ def _explains(serial: Iterable[Transaction]) -> bool:
                 if (lists[step.key] or (None,))[-1] != step.value:
                     return False
                 if step.revision is not None:
-                    told[step.key][-1].add(step.revision)
-    return all(_rise(said) for said in told.values())
+                    reported[step.key][-1].add(step.revision)
+    return all(_increase(revisions_per_write) for revisions_per_write in reported.values())
 
 
-def _rise(said: list[set[int]]) -> bool:
-    known = [next(iter(revisions)) for revisions in said if revisions]
-    return all(len(revisions) <= 1 for revisions in said) and known == sorted(set(known))
+def _increase(revisions_per_write: list[set[int]]) -> bool:
+    known = [next(iter(revisions)) for revisions in revisions_per_write if revisions]
+    return all(len(revisions) <= 1 for revisions in revisions_per_write) and known == sorted(set(known))

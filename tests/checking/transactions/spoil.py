@@ -1,4 +1,4 @@
-"""Histories with one thing about one transaction changed; not always for the worse."""
+"""Corrupts one property of one transaction in a history. The result may still be serializable."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from ostraka.checking.transactions import Append, ReadList, ReadValue, Step, Tra
 
 
 def spoiled(rng: random.Random, history: Sequence[Transaction]) -> list[Transaction]:
-    """The history after one change."""
+    """Return the history with one random change."""
     at = rng.randrange(len(history))
     change = rng.choice([_other_steps, _other_steps, _other_times, _other_outcome, _other_process])
     return [*history[:at], change(rng, history[at], history), *history[at + 1 :]]

@@ -1,4 +1,4 @@
-"""Check and definition agree on thousands of small histories, good and bad."""
+"""Compares the checker with the brute-force reference on thousands of small histories, valid and invalid."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from tests.checking.transactions.reference import is_serialisable
 from tests.checking.transactions.spoil import spoiled
 
 
-def _tells_all(history: Sequence[Transaction]) -> bool:
-    """Whether every write of a register that took effect surely has its revision told."""
+def _reports_all_revisions(history: Sequence[Transaction]) -> bool:
+    """Return whether the revision of every register write that took effect is certain to be reported."""
     return all(
         each.outcome is not Outcome.UNKNOWN or sum(isinstance(step, Write) for step in each.steps) <= 1
         for each in history
@@ -24,7 +24,7 @@ def _tells_all(history: Sequence[Transaction]) -> bool:
 
 @pytest.mark.parametrize("lists", [True, False], ids=["lists", "registers"])
 @pytest.mark.parametrize("isolation", Isolation, ids=lambda isolation: isolation.name.lower())
-def test_verdict_is_the_definitions(isolation: Isolation, lists: bool) -> None:
+def test_verdict_matches_the_reference(isolation: Isolation, lists: bool) -> None:
     rng = random.Random(f"{isolation} {lists}")
     check = check_lists if lists else check_registers
     verdicts = []
@@ -37,7 +37,7 @@ def test_verdict_is_the_definitions(isolation: Isolation, lists: bool) -> None:
             expected = is_serialisable(history, order)
             result = check(history, order)
             assert not (expected and not result.ok), f"false alarm: {result}"
-            assert result.ok is expected or not _tells_all(history), history
+            assert result.ok is expected or not _reports_all_revisions(history), history
             verdicts.append(result.ok)
-    # Neither verdict is rare, or the comparison would show little.
+    # Both verdicts must be frequent for the comparison to be meaningful.
     assert min(verdicts.count(True), verdicts.count(False)) > 60

@@ -1,4 +1,4 @@
-"""Each anomaly is found under its name, nothing else is, and the text says why."""
+"""Tests that exactly the expected anomalies are found, and that the report explains them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def test_every_phenomenon_has_a_case() -> None:
     assert named == {phenomenon.title for phenomenon in Phenomenon}
 
 
-def test_an_anomaly_reads_like_this() -> None:
+def test_text_of_an_anomaly() -> None:
     assert str(LISTS["G-single"].result()) == textwrap.dedent(
         """\
         isolation anomalies: G-single (1 found in 3 transactions)
@@ -38,7 +38,7 @@ def test_a_result_without_anomalies_is_one_line() -> None:
     assert str(check_lists([ok(1, 0, 1, append("x", 1))])) == "no isolation anomaly in 1 transactions"
 
 
-def test_a_weaker_order_finds_no_more() -> None:
+def test_weaker_order_finds_no_additional_anomalies() -> None:
     for case in CASES.values():
         found = [
             {anomaly.phenomenon for anomaly in Case(case.history, case.names, order).result().anomalies}
@@ -47,19 +47,19 @@ def test_a_weaker_order_finds_no_more() -> None:
         assert found[0] <= found[1] <= found[2]
 
 
-def test_values_that_are_not_unique_are_refused() -> None:
+def test_duplicate_values_are_rejected() -> None:
     with pytest.raises(ValueError, match="1 was written twice to key 'x'"):
         check_lists([ok(1, 0, 1, append("x", 1)), ok(2, 0, 1, append("x", 1))])
     with pytest.raises(ValueError, match="1 was written twice to key 'x'"):
         check_registers([ok(1, 0, 1, write("x", 1), write("x", 2), write("x", 1, 3))])
 
 
-def test_a_register_read_without_its_revision_is_refused() -> None:
+def test_register_read_without_its_revision_is_rejected() -> None:
     with pytest.raises(ValueError, match="1 of key 'x' was read without its revision"):
         check_registers([ok(1, 0, 1, write("x", 1, 2)), ok(2, 0, 1, saw("x", 1))])
 
 
-def test_a_result_shows_some_of_many_anomalies() -> None:
+def test_result_shows_only_the_first_anomalies() -> None:
     result = check_lists([ok(1, 0, 1, read("x", *range(100)))])
     assert len(result.anomalies) == 100
     assert str(result).count("which no transaction wrote") == 8

@@ -13,7 +13,7 @@ EVERY = 63
 
 
 def graph(nodes: int, *edges: tuple[int, int, int], transactions: int | None = None) -> Graph:
-    """Edges are source, kind, target."""
+    """Build a graph from edges of the form (source, kind, target)."""
     made = Graph(nodes if transactions is None else transactions)
     while len(made.out) < nodes:
         made.auxiliary()
@@ -22,18 +22,18 @@ def graph(nodes: int, *edges: tuple[int, int, int], transactions: int | None = N
     return made
 
 
-def test_a_chain_of_any_length_has_no_knot() -> None:
+def test_long_chain_has_no_cyclic_component() -> None:
     chain = graph(50_000, *((node, WW, node + 1) for node in range(49_999)))
     assert list(cyclic_components(chain, range(50_000), EVERY)) == []
 
 
-def test_a_ring_of_any_length_is_one_knot() -> None:
+def test_long_ring_is_one_cyclic_component() -> None:
     ring = graph(50_000, *((node, WW, (node + 1) % 50_000) for node in range(50_000)))
     assert [len(component) for component in cyclic_components(ring, range(50_000), EVERY)] == [50_000]
 
 
 @pytest.mark.parametrize("seed", range(50))
-def test_knots_are_what_can_be_reached_both_ways(seed: int) -> None:
+def test_components_are_the_mutually_reachable_nodes(seed: int) -> None:
     rng = random.Random(seed)
     made = graph(12, *((rng.randrange(12), rng.choice([WW, WR]), rng.randrange(12)) for _ in range(rng.randrange(30))))
     nodes = [node for node in range(12) if rng.random() < 0.9]
@@ -52,34 +52,34 @@ def test_knots_are_what_can_be_reached_both_ways(seed: int) -> None:
     assert {frozenset(component) for component in cyclic_components(made, nodes, WW)} == expected
 
 
-def test_the_shortest_cycle_is_given() -> None:
+def test_shortest_cycle_is_reported() -> None:
     long = [(node, WW, node + 1) for node in range(9)] + [(9, WW, 0)]
     (cycle,) = find_cycles(graph(10, *long, (6, WW, 4)), Order.DATA)
     assert sorted(edge.source for edge in cycle.edges) == [4, 5, 6]
 
 
-def test_steps_over_auxiliary_nodes_count_nothing() -> None:
+def test_auxiliary_nodes_do_not_count_towards_the_length() -> None:
     over_auxiliaries = [(0, RW, 4), (4, ONWARD, 5), (5, ONWARD, 1), (1, WR, 0)]
     over_transactions = [(0, RW, 2), (2, WW, 1)]
     (cycle,) = find_cycles(graph(6, *over_auxiliaries, *over_transactions, transactions=4), Order.DATA)
     assert [edge[:3] for edge in cycle.edges] == [(0, RW, 1), (1, WR, 0)]
 
 
-def test_a_cycle_is_named_by_the_least_that_it_needs() -> None:
+def test_cycle_is_classified_by_the_weakest_edges_that_it_needs() -> None:
     several_kinds = graph(2, (0, WW | RW, 1), (1, WR | REALTIME, 0))
     found = [(cycle.phenomenon, cycle.order) for cycle in find_cycles(several_kinds, Order.REALTIME)]
     assert found == [(Phenomenon.G1C, Order.DATA), (Phenomenon.G0, Order.REALTIME)]
 
 
-def test_of_cycles_that_hang_together_the_worst_is_given() -> None:
-    hang_together = graph(3, (0, RW, 1), (1, RW, 0), (1, RW, 2), (2, WR, 1))
-    (cycle,) = find_cycles(hang_together, Order.DATA)
+def test_worst_cycle_of_each_component_is_reported() -> None:
+    connected = graph(3, (0, RW, 1), (1, RW, 0), (1, RW, 2), (2, WR, 1))
+    (cycle,) = find_cycles(connected, Order.DATA)
     assert cycle.phenomenon is Phenomenon.G_SINGLE
     apart = graph(4, (0, RW, 1), (1, RW, 0), (2, RW, 3), (3, WR, 2))
     assert [each.phenomenon for each in find_cycles(apart, Order.DATA)] == [Phenomenon.G2_ITEM, Phenomenon.G_SINGLE]
 
 
-def test_without_budget_a_cycle_is_found_all_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cycle_is_found_even_if_the_budget_is_exhausted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cycles, "STATES_MAX", 1)
     long = [(node, RW, node + 1) for node in range(9)] + [(9, RW, 0)]
     (cycle,) = find_cycles(graph(10, *long), Order.DATA)

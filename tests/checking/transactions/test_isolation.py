@@ -1,4 +1,4 @@
-"""What is found in larger histories is what the literature says of the isolation that they ran at, and nothing else."""
+"""Tests that larger histories show exactly the anomalies that the literature predicts for their isolation level."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ both = pytest.mark.parametrize("lists", [True, False], ids=["lists", "registers"
 
 
 def found(isolation: Isolation, lists: bool, order: Order) -> set[str]:
-    """The names of everything that is found in some histories."""
+    """Return the names of all anomalies found in 60 random histories."""
     names = set()
     for seed in range(60):
         shape = Shape(isolation, lists, keys=1 + seed % 5, overlap=1 + seed % 7, unknown=0.1, failed=0.1)
@@ -24,12 +24,12 @@ def found(isolation: Isolation, lists: bool, order: Order) -> set[str]:
 
 
 @both
-def test_a_strict_serial_store_shows_nothing(lists: bool) -> None:
+def test_strictly_serializable_store_has_no_anomalies(lists: bool) -> None:
     assert found(Isolation.STRICT, lists, Order.REALTIME) == set()
 
 
 @both
-def test_stale_reads_show_only_where_time_counts(lists: bool) -> None:
+def test_stale_reads_are_anomalies_only_under_real_time_order(lists: bool) -> None:
     assert found(Isolation.STALE, lists, Order.DATA) == set()
     assert {"G-single"} <= found(Isolation.STALE, lists, Order.REALTIME) <= {"G-single", "G-nonadjacent", "G2-item"}
 

@@ -1,4 +1,4 @@
-"""The rules of the witness check by their definition: every choice of a state for every read."""
+"""A brute-force witness check that tries every state for every read."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.checking.witness.stores import Run, Seen
 
 
 def is_explained(run: Run) -> bool:
-    """Whether the decided order explains what was seen. For few reads only."""
+    """Return whether the decided order explains the observations. This suits only runs with few reads."""
     model = Keyspace()
     answers = [model.apply(command.request) for command in run.decided]
     places: dict[int, float] = {}
@@ -25,7 +25,7 @@ def is_explained(run: Run) -> bool:
         if found:
             places[number] = found[0] + 1
     reads = [i for i, seen in enumerate(run.seen) if model.is_read(seen.request) and seen.outcome is Outcome.OK]
-    # A read of state i stands between the commands i and i + 1, at i + 1/2.
+    # A read of state i is ordered between the commands i and i + 1, at i + 1/2.
     return any(_agrees(run.seen, places | states) for states in _choices(model, run, reads))
 
 
@@ -41,7 +41,7 @@ def _choices(model: Keyspace, run: Run, reads: list[int]) -> Iterator[dict[int, 
 
 
 def _agrees(seen: list[Seen], places: dict[int, float]) -> bool:
-    """Whether no call stands below one that had returned before its call; reads that may be stale may."""
+    """Return whether no call is ordered before one that returned before it began. Stale reads are exempt."""
     for earlier, place in places.items():
         returned = seen[earlier].returned
         for later, other in places.items():

@@ -1,4 +1,4 @@
-"""A store in miniature that serves overlapping calls: what its callers saw, and the order in which it applied."""
+"""A miniature store that serves overlapping calls, and records the clients' observations and its order of commands."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ KEYS = [b"a", b"b", b"c", b"d"]
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """What a check is given."""
+    """The input of a witness check."""
 
     seen: list[Seen]
     decided: list[Decided[Request]]
 
 
 def served(rng: random.Random, calls: int, *, overlap: int = 4, unknown: float = 0.1, failed: float = 0.05) -> Run:
-    """A run of a store that does no wrong: everything takes effect at an instant between its call and its return."""
+    """Return a run of a correct store, in which each call takes effect between its start and its return."""
     begun = sorted(rng.sample(range(10 * calls), calls))
     instants = [call + rng.random() * 10 * overlap for call in begun]
     requests = [requested(rng, number) for number in range(calls)]
@@ -67,7 +67,7 @@ def served(rng: random.Random, calls: int, *, overlap: int = 4, unknown: float =
 
 
 def requested(rng: random.Random, number: int) -> Request:
-    """Any request. Its number makes a put the only one of its value."""
+    """Return a random request. `number` makes the value of a put unique."""
     key = rng.choice(KEYS)
     end = rng.choice([just_after(key), just_after(key), b"d", b"e", None])
     requests: list[Request] = [
@@ -83,11 +83,11 @@ def requested(rng: random.Random, number: int) -> Request:
 
 
 def spoiled(rng: random.Random, run: Run) -> Run:
-    """The run with one thing changed; not always for the worse."""
-    return rng.choice([_with_other_answer, _with_other_times, _with_other_outcome, _with_other_order])(rng, run)
+    """Return the run with one random change. The result may still be valid."""
+    return rng.choice([_with_other_result, _with_other_times, _with_other_outcome, _with_other_order])(rng, run)
 
 
-def _with_other_answer(rng: random.Random, run: Run) -> Run:
+def _with_other_result(rng: random.Random, run: Run) -> Run:
     at = rng.randrange(len(run.seen))
     seen = run.seen[at]
     if seen.outcome is not Outcome.OK:
@@ -118,7 +118,7 @@ def _with_other_outcome(rng: random.Random, run: Run) -> Run:
 
 
 def _with_other_order(rng: random.Random, run: Run) -> Run:
-    """One command is left out, applied twice, or applied in another place."""
+    """Omit a command, apply it twice, or move it."""
     if not run.decided:
         return run
     order = list(run.decided)

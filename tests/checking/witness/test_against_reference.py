@@ -1,4 +1,4 @@
-"""Check and definition agree on thousands of small runs, good and bad; larger good ones pass."""
+"""Compares the checker with the brute-force reference on thousands of small runs, and runs it on larger good ones."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def explained(run: Run) -> bool:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_verdict_is_the_definitions(seed: int) -> None:
+def test_verdict_matches_the_reference(seed: int) -> None:
     rng = random.Random(seed)
     verdicts = []
     for _ in range(500):
@@ -26,7 +26,7 @@ def test_verdict_is_the_definitions(seed: int) -> None:
         expected = is_explained(run)
         assert explained(run) is expected, run
         verdicts.append(expected)
-    # Neither verdict is rare, or the comparison would show little.
+    # Both verdicts must be frequent for the comparison to be meaningful.
     assert min(verdicts.count(True), verdicts.count(False)) > 100
 
 

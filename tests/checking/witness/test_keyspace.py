@@ -1,4 +1,4 @@
-"""The model answers what the machine answers; each was written without the other. It also knows its past."""
+"""Tests that the independently written keyspace model matches the state machine, including reads of past states."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def machine_applies(machine: Machine, request: Request) -> Answer:
     return result.deleted
 
 
-def machine_answers(machine: Machine, request: Request) -> Answer:
+def machine_reads(machine: Machine, request: Request) -> Answer:
     if isinstance(request, Get):
         row = machine.get(request.key)
         return None if row is None else Row(*row[:5])
@@ -63,7 +63,7 @@ def _end(end: bytes | None) -> bytes:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_model_and_machine_answer_alike(seed: int) -> None:
+def test_model_and_machine_return_the_same_results(seed: int) -> None:
     rng = random.Random(seed)
     model, machine = Keyspace(), empty()
     reads: list[tuple[Request, int, Answer]] = []
@@ -71,7 +71,7 @@ def test_model_and_machine_answer_alike(seed: int) -> None:
     for number in range(300):
         request = requested(rng, number)
         if model.is_read(request):
-            reads.append((request, applied, machine_answers(machine, request)))
+            reads.append((request, applied, machine_reads(machine, request)))
         else:
             assert model.apply(request) == machine_applies(machine, request)
             applied += 1
@@ -80,7 +80,7 @@ def test_model_and_machine_answer_alike(seed: int) -> None:
         assert model.since(request, answer) <= state
 
 
-def test_a_revision_that_never_was_is_in_no_state() -> None:
+def test_nonexistent_revision_is_in_no_state() -> None:
     model = Keyspace()
     model.apply(Put(b"k", b"v"))
     model.apply(Delete(b"x", just_after(b"x")))
@@ -92,17 +92,19 @@ def test_a_revision_that_never_was_is_in_no_state() -> None:
 A, B = b"a", b"b"
 
 
-def test_a_transaction_changes_all_under_one_revision_and_reads_what_it_wrote() -> None:
+def test_transaction_uses_one_revision_and_reads_its_own_writes() -> None:
     model = Keyspace()
     model.apply(Put(A, b"1"))
     txn = Txn((), (Get(A), Put(A, b"2", prev=True), Get(A), Put(B, b"3"), Count(A, None), Delete(B + b"0", None)))
     before, after = Row(A, b"1", 2, 2, 1), Row(A, b"2", 2, 3, 2)
     assert model.apply(txn) == Done(True, (before, Changed(3, before), after, Changed(3), 2, 0))
     assert model.apply(Put(A, b"4")) == Changed(4)
-    assert model.read(Range(A, None), 2) == (after, Row(B, b"3", 3, 3, 1)), "its state stays readable"
+    assert model.read(Range(A, None), 2) == (after, Row(B, b"3", 3, 3, 1)), (
+        "the state after the transaction must stay readable"
+    )
 
 
-def test_a_transaction_that_changes_nothing_raises_no_revision() -> None:
+def test_transaction_without_changes_keeps_the_revision() -> None:
     model = Keyspace()
     assert model.apply(Txn((), (Delete(A, B),))) == Done(True, (0,))
     assert model.apply(Put(A, b"1")) == Changed(2)
@@ -132,7 +134,7 @@ def test_a_transaction_that_only_reads_is_a_read_of_any_state() -> None:
         (Compare(B, "mod_revision", ">", 0), False),
     ],
 )
-def test_a_compare_looks_at_what_is_there(compare: Compare, holds: bool) -> None:
+def test_compare_is_evaluated_on_the_current_state(compare: Compare, holds: bool) -> None:
     model = Keyspace()
     model.apply(Put(A, b"1"))
     assert model.apply(Txn((compare,), (Put(B, b"2"),), (Delete(B, None),))) == Done(

@@ -24,7 +24,7 @@ A, B = Row(b"a", b"1", 2, 2, 1), Row(b"b", b"1", 3, 3, 1)
 
 
 def operations(seen: Seen) -> list[tuple[Kind, bytes, bytes | None, int | None, bool | None]]:
-    """What a call after those puts comes to."""
+    """Return the single-key operations for a call that follows PUTS."""
     made = single_key_operations([*PUTS, seen])[len(PUTS) :]
     assert all((each.call, each.returned, each.outcome) == (seen.call, seen.returned, seen.outcome) for each in made)
     return [(each.kind, each.key, each.value, each.revision, each.existed) for each in made]
@@ -34,7 +34,7 @@ def after(request: Get | Range | Count | Delete, answer: object, *, stale: bool 
     return Seen(2, 2, 3, Outcome.OK, request, answer, stale)  # type: ignore[arg-type]
 
 
-def test_a_range_reads_every_key_up_to_where_it_ended() -> None:
+def test_range_reads_every_key_up_to_its_end_or_limit() -> None:
     got_a, got_b = (Kind.GET, b"a", b"1", 2, None), (Kind.GET, b"b", b"1", 3, None)
     got_no_c = (Kind.GET, b"c", None, None, None)
     assert operations(after(Range(b"a", None), (A, B))) == [got_a, got_b, got_no_c]
@@ -49,13 +49,13 @@ def test_a_delete_of_several_keys_deletes_each(deleted: int, existed: bool | Non
     assert operations(after(Delete(b"a", b"c"), deleted)) == expected
 
 
-def test_what_may_be_stale_and_counts_are_left_out() -> None:
+def test_stale_reads_and_counts_are_omitted() -> None:
     assert operations(after(Get(b"a"), None, stale=True)) == []
     assert operations(after(Count(b"a", None), 3)) == []
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_what_an_order_explains_is_linearizable_key_by_key(seed: int) -> None:
+def test_run_with_a_witness_is_linearizable_per_key(seed: int) -> None:
     rng = random.Random(seed)
     run = served(rng, 40)
     for _ in range(seed % 3):

@@ -1,4 +1,4 @@
-"""For each rule the smallest run that breaks it, beside the nearest one that is fine."""
+"""The smallest run that violates each rule, and the most similar runs that are valid."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def failed(call: float, returned: float, request: Request) -> Seen:
 
 
 def run(*seen: Seen, order: str | None = None) -> Run:
-    """The commands at these numbers, in this order; by default all that was not a read, in order of call."""
+    """Build a run whose log has the calls with the indexes in `order`. By default, it has all writes in call order."""
     writes = [number for number, each in enumerate(seen) if each.request != READ]
     numbers = writes if order is None else list(map(int, order))
     return Run(list(seen), [Decided(seen[number].request, number) for number in numbers])
@@ -60,16 +60,16 @@ def run(*seen: Seen, order: str | None = None) -> Run:
 GOOD: dict[str, Run] = {
     "nothing at all": run(),
     "a read of the last write": run(put(0, 1, ONE, 2), ok(2, 3, READ, FIRST)),
-    "a read beside a write sees the old state": run(put(0, 5, ONE, 2), ok(1, 2, READ, None)),
-    "a read beside a write sees the new state": run(put(0, 5, ONE, 2), ok(1, 2, READ, FIRST)),
-    "writes at once in either order": run(put(0, 5, ONE, 3), put(0, 5, TWO, 2), order="10"),
+    "a read concurrent with a write sees the old state": run(put(0, 5, ONE, 2), ok(1, 2, READ, None)),
+    "a read concurrent with a write sees the new state": run(put(0, 5, ONE, 2), ok(1, 2, READ, FIRST)),
+    "concurrent writes in either order": run(put(0, 5, ONE, 3), put(0, 5, TWO, 2), order="10"),
     "times that touch overlap": run(put(0, 1, ONE, 3), put(1, 2, TWO, 2), order="10"),
-    "an unknown write that never was": run(unknown(0, ONE), ok(1, 2, READ, None), order=""),
-    "an unknown write that came late": run(unknown(0, ONE), put(1, 2, TWO, 2), order="10"),
-    "a failed write that is not there": run(failed(0, 1, ONE), ok(2, 3, READ, None), order=""),
+    "an unknown write that never took effect": run(unknown(0, ONE), ok(1, 2, READ, None), order=""),
+    "an unknown write that took effect late": run(unknown(0, ONE), put(1, 2, TWO, 2), order="10"),
+    "a failed write that is not visible": run(failed(0, 1, ONE), ok(2, 3, READ, None), order=""),
     "a stale read": run(put(0, 1, ONE, 2), ok(2, 3, READ, None, stale=True)),
-    "a command that nobody here asked for": Run([put(0, 1, TWO, 3)], [Decided(ONE), Decided(TWO, 0)]),
-    "a read told from which state": run(put(0, 5, ONE, 2), ok(1, 2, READ, FIRST, at=1)),
+    "a command of an unobserved client": Run([put(0, 1, TWO, 3)], [Decided(ONE), Decided(TWO, 0)]),
+    "a read with a reported position": run(put(0, 5, ONE, 2), ok(1, 2, READ, FIRST, at=1)),
 }
 
 BAD: dict[str, tuple[Run, str]] = {
@@ -77,11 +77,11 @@ BAD: dict[str, tuple[Run, str]] = {
     "a failed write that took effect": (run(failed(0, 1, ONE)), "was reported as failed"),
     "a write that took effect twice": (run(put(0, 1, ONE, 2), order="00"), "took effect twice, at positions 1 and 2"),
     "an unknown write that took effect twice": (run(unknown(0, ONE), order="00"), "took effect twice"),
-    "another request than was asked": (
+    "a logged request that differs from the one sent": (
         Run([put(0, 1, ONE, 2)], [Decided(TWO, 0)]),
         "a different write than the client sent: Put(key=b'k', value=b'2'",
     ),
-    "a wrong answer": (
+    "a wrong result": (
         run(put(0, 1, ONE, 3)),
         "replaying the store's log gives Changed(revision=2, prev=None) at position 1",
     ),
@@ -93,12 +93,12 @@ BAD: dict[str, tuple[Run, str]] = {
         run(ok(0, 1, READ, FIRST), put(2, 3, ONE, 2)),
         "is at position 1 of the store's log, but a client had observed position 1 before the write started",
     ),
-    "a stale read that must not be": (
+    "a stale linearizable read": (
         run(put(0, 1, ONE, 2), ok(2, 3, READ, None)),
         "at log position 1 the read returns Row(",
     ),
-    "a read of what never was": (run(ok(0, 1, READ, FIRST)), "at log position 0 the read returns None"),
-    "reads that go back": (
+    "a read of a value that never existed": (run(ok(0, 1, READ, FIRST)), "at log position 0 the read returns None"),
+    "non-monotonic reads": (
         run(put(0, 9, ONE, 2), ok(1, 2, READ, FIRST), ok(3, 4, READ, None)),
         "the read's result was last correct at log position 0",
     ),
@@ -106,16 +106,16 @@ BAD: dict[str, tuple[Run, str]] = {
         run(ok(0, 1, READ, SECOND, stale=True), put(2, 3, ONE, 2), put(4, 5, TWO, 3)),
         "is at position 1 of the store's log, but a client had observed position 2 before the write started",
     ),
-    "a read told from a state too low": (
+    "a read with a reported position that is too low": (
         run(put(0, 1, ONE, 2), ok(2, 3, READ, None, at=0)),
         "(reportedly served at log position 0): at log position 0 the read returns None, "
         "a client had observed log position 1 before the read started",
     ),
-    "a read told from a state that answers otherwise": (
+    "a read with a reported position that has another result": (
         run(put(0, 5, ONE, 2), ok(1, 2, READ, FIRST, at=0)),
         "(reportedly served at log position 0): at log position 0 the read returns None",
     ),
-    "a read told from a state that never was": (
+    "a read with a reported position that does not exist": (
         run(ok(0, 1, READ, None, at=7)),
         "(reportedly served at log position 7)",
     ),
@@ -127,18 +127,18 @@ def violation(run: Run) -> WitnessViolation | None:
 
 
 @pytest.mark.parametrize("run", GOOD.values(), ids=GOOD.keys())
-def test_what_the_order_explains_passes(run: Run) -> None:
+def test_valid_run_passes(run: Run) -> None:
     assert violation(run) is None
 
 
 @pytest.mark.parametrize(("run", "reason"), BAD.values(), ids=BAD.keys())
-def test_what_the_order_cannot_explain_is_named(run: Run, reason: str) -> None:
+def test_invalid_run_is_reported_with_its_reason(run: Run, reason: str) -> None:
     found = violation(run)
     assert found is not None
     assert reason in str(found)
 
 
-def test_a_violation_reads_like_this() -> None:
+def test_text_of_a_violation() -> None:
     found = violation(run(put(0, 1, ONE, 2), put(2, 3, TWO, 3), unknown(2, THREE), ok(4, 5, READ, FIRST), order="01"))
     assert str(found) == textwrap.dedent(
         """\
@@ -149,12 +149,12 @@ def test_a_violation_reads_like_this() -> None:
     )
 
 
-def test_long_values_are_cut() -> None:
+def test_long_values_are_truncated() -> None:
     found = violation(run(put(0, 1, Put(b"k", b"x" * 1000), 9)))
     assert max(map(len, str(found).splitlines())) < 400
 
 
-def test_a_recorder_gives_what_the_check_needs() -> None:
+def test_observations_record_the_input_of_the_check() -> None:
     seen: Observations[Request, Answer] = Observations(lambda: 0.0)
     with seen.begin(1, ONE) as call:
         call.ok(Changed(2))
@@ -172,12 +172,12 @@ def test_a_recorder_gives_what_the_check_needs() -> None:
 
 
 @pytest.mark.parametrize("wrong", [{"version": 2}, {"create_revision": 1}, {"value": b""}])
-def test_every_part_of_a_row_counts(wrong: dict[str, Any]) -> None:
+def test_every_field_of_a_row_is_compared(wrong: dict[str, Any]) -> None:
     assert violation(run(put(0, 1, ONE, 2), ok(2, 3, READ, replace(FIRST, **wrong)))) is not None
 
 
 class Counting(Keyspace):
-    """Counts what it is asked."""
+    """A keyspace that counts its reads."""
 
     reads = 0
 
@@ -186,7 +186,7 @@ class Counting(Keyspace):
         return super().read(request, index)
 
 
-def test_reads_cost_no_search_from_the_beginning() -> None:
+def test_reads_do_not_search_from_the_start_of_the_log() -> None:
     good = served(random.Random(1), 3000, overlap=10)
     model = Counting()
     assert check_witness(model, good.seen, good.decided) is None
