@@ -1,4 +1,4 @@
-"""A node's data directory: whose it is, what it remembers, and what is refused."""
+"""Tests of a node's data directory: its identity, its recorded state, and the directories that are rejected."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def opened(path: Path, *, cluster: str = "c", node: str = "n1", seed: int = 1) -
 
 
 def formatted(path: Path) -> Announcement:
-    """Format the directory and let go of it."""
+    """Format the directory, close it, and return its announcement."""
     directory = opened(path)
     directory.close()
     return directory.announcement
@@ -38,7 +38,7 @@ def edit(path: Path, change: Callable[[dict[str, object]], object]) -> None:
     file.write_text(json.dumps(content))
 
 
-def test_an_absent_directory_is_made_and_formatted(tmp_path: Path) -> None:
+def test_missing_directory_is_created_and_formatted(tmp_path: Path) -> None:
     path = tmp_path / "deep" / "data"
     announcement = formatted(path)
     assert announcement.stage is Stage.FORMATTED
@@ -48,14 +48,14 @@ def test_an_absent_directory_is_made_and_formatted(tmp_path: Path) -> None:
     assert path.stat().st_mode & 0o777 == 0o700
 
 
-def test_who_it_is_stays_whatever_chance_says_later(tmp_path: Path) -> None:
+def test_identity_does_not_depend_on_later_random_seeds(tmp_path: Path) -> None:
     first = formatted(tmp_path)
     again = opened(tmp_path, seed=2)
     assert again.announcement == first
     again.close()
 
 
-def test_what_is_recorded_is_found_again(tmp_path: Path) -> None:
+def test_recorded_announcement_survives_a_reopen(tmp_path: Path) -> None:
     directory = opened(tmp_path)
     announcement = started(directory.announcement.identity)
     directory.record(announcement)
@@ -65,7 +65,7 @@ def test_what_is_recorded_is_found_again(tmp_path: Path) -> None:
     again.close()
 
 
-def test_one_process_at_a_time(tmp_path: Path) -> None:
+def test_directory_is_locked_by_one_process_at_a_time(tmp_path: Path) -> None:
     directory = opened(tmp_path)
     with pytest.raises(DirectoryRefused, match="in use by another process"):
         opened(tmp_path)
@@ -73,7 +73,7 @@ def test_one_process_at_a_time(tmp_path: Path) -> None:
     opened(tmp_path).close()
 
 
-def test_a_refused_directory_is_let_go_of(tmp_path: Path) -> None:
+def test_rejected_directory_is_unlocked(tmp_path: Path) -> None:
     formatted(tmp_path)
     with pytest.raises(DirectoryRefused):
         opened(tmp_path, node="n2")
@@ -81,21 +81,21 @@ def test_a_refused_directory_is_let_go_of(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("cluster", "node"), [("c", "n2"), ("other", "n1")])
-def test_another_nodes_directory_is_refused_by_name(tmp_path: Path, cluster: str, node: str) -> None:
+def test_directory_of_another_node_is_rejected_and_names_its_owner(tmp_path: Path, cluster: str, node: str) -> None:
     formatted(tmp_path)
-    with pytest.raises(DirectoryRefused, match=r"belongs to node 'n1' of cluster 'c'") as refusal:
+    with pytest.raises(DirectoryRefused, match=r"belongs to node 'n1' of cluster 'c'") as caught:
         opened(tmp_path, cluster=cluster, node=node)
-    assert str(tmp_path) in str(refusal.value)
+    assert str(tmp_path) in str(caught.value)
 
 
-def test_a_directory_that_holds_something_else_is_refused(tmp_path: Path) -> None:
+def test_directory_with_unrelated_files_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "thesis.tex").write_text("chapter 1")
     with pytest.raises(DirectoryRefused, match=r"thesis\.tex"):
         opened(tmp_path)
     assert sorted(each.name for each in tmp_path.iterdir()) == ["LOCK", "thesis.tex"]
 
 
-def test_a_members_directory_without_its_identity_is_refused(tmp_path: Path) -> None:
+def test_members_directory_without_its_identity_is_rejected(tmp_path: Path) -> None:
     formatted(tmp_path)
     (tmp_path / "log").mkdir()
     (tmp_path / "identity.json").unlink()
@@ -116,16 +116,16 @@ def test_a_members_directory_without_its_identity_is_refused(tmp_path: Path) -> 
         lambda text: text.replace('"checksum"', '"cheksum"'),
     ],
 )
-def test_damage_is_refused_by_name(tmp_path: Path, damage: Callable[[str], str]) -> None:
+def test_damaged_identity_is_rejected_and_names_the_file(tmp_path: Path, damage: Callable[[str], str]) -> None:
     formatted(tmp_path)
     file = tmp_path / "identity.json"
     file.write_text(damage(file.read_text()))
-    with pytest.raises(DirectoryRefused, match="damaged") as refusal:
+    with pytest.raises(DirectoryRefused, match="damaged") as caught:
         opened(tmp_path)
-    assert str(file) in str(refusal.value)
+    assert str(file) in str(caught.value)
 
 
-def test_every_flipped_byte_of_the_identity_is_noticed_or_changes_nothing(tmp_path: Path) -> None:
+def test_every_flipped_byte_of_the_identity_is_detected_or_harmless(tmp_path: Path) -> None:
     announcement = formatted(tmp_path)
     file = tmp_path / "identity.json"
     intact = file.read_bytes()
@@ -139,7 +139,7 @@ def test_every_flipped_byte_of_the_identity_is_noticed_or_changes_nothing(tmp_pa
         directory.close()
 
 
-def test_another_format_is_refused_by_its_number(tmp_path: Path) -> None:
+def test_another_format_is_rejected_and_names_its_version(tmp_path: Path) -> None:
     formatted(tmp_path)
     edit(tmp_path, lambda content: content.__setitem__("format", 2))
     with pytest.raises(DirectoryRefused, match="format 2"):
@@ -147,11 +147,11 @@ def test_another_format_is_refused_by_its_number(tmp_path: Path) -> None:
 
 
 class Crash(Exception):
-    """The process ends here."""
+    """A simulated crash of the process."""
 
 
 @pytest.mark.parametrize("step", ["open", "fsync", "rename"])
-def test_a_crash_while_recording_leaves_the_step_before(
+def test_crash_while_recording_keeps_the_previous_state(
     tmp_path: Path, step: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     directory = opened(tmp_path)
@@ -165,7 +165,7 @@ def test_a_crash_while_recording_leaves_the_step_before(
         patched.setattr(target, name, crash)
         with pytest.raises(Crash):
             directory.record(started(before.identity))
-    assert directory.announcement == before, "what is not durable must not be told"
+    assert directory.announcement == before, "a state that is not durable must not be announced"
     directory.close()
     again = opened(tmp_path)
     assert again.announcement == before
@@ -174,9 +174,7 @@ def test_a_crash_while_recording_leaves_the_step_before(
 
 
 @pytest.mark.parametrize("step", ["fsync", "rename"])
-def test_a_crash_while_formatting_leaves_a_directory_to_format(
-    tmp_path: Path, step: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_formatting_can_be_repeated_after_a_crash(tmp_path: Path, step: str, monkeypatch: pytest.MonkeyPatch) -> None:
     target, name = (Path, "rename") if step == "rename" else (os, step)
     path = tmp_path / "data"
     path.mkdir()
@@ -191,7 +189,7 @@ def test_a_crash_while_formatting_leaves_a_directory_to_format(
     assert formatted(path).stage is Stage.FORMATTED
 
 
-def test_each_step_is_synced_before_its_name_and_the_name_before_it_counts(
+def test_record_syncs_the_file_then_renames_it_then_syncs_the_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     directory = opened(tmp_path)
@@ -213,7 +211,7 @@ def test_each_step_is_synced_before_its_name_and_the_name_before_it_counts(
     assert done == ["sync identity.json.new", "rename identity.json.new", f"sync {tmp_path.name}"]
 
 
-def test_a_new_directorys_own_name_is_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_parents_of_a_new_directory_are_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     synced: list[Path] = []
     fsync = os.fsync
 
@@ -226,7 +224,7 @@ def test_a_new_directorys_own_name_is_synced(tmp_path: Path, monkeypatch: pytest
     assert {tmp_path, tmp_path / "deep", tmp_path / "deep" / "data"} <= set(synced)
 
 
-def test_a_cluster_is_known_by_its_members_replicas() -> None:
+def test_cluster_id_depends_on_the_replicas_of_its_members() -> None:
     one, two = Identity("n1", ((0, 1), (1, 2))), Identity("n2", ((0, 3), (1, 4)))
     other = Identity("n2", ((0, 3), (1, 5)))
     assert cluster_id((one, two)) == cluster_id((two, one))

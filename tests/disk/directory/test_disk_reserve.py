@@ -1,4 +1,4 @@
-"""When writes are refused for want of disk space, and when they go on."""
+"""Tests of when writes are rejected for lack of disk space, and of when they resume."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ class Inline:
 
 
 class Disk:
-    """With so many bytes free; None where it cannot be asked."""
+    """A fake disk with `free` bytes. If `free` is None, querying it fails."""
 
     def __init__(self, free: int | None) -> None:
         self.free = free
-        self.asked = 0
+        self.queries = 0
 
     def free_bytes(self) -> int:
-        self.asked += 1
+        self.queries += 1
         if self.free is None:
             raise OSError("no answer")
         return self.free
@@ -49,7 +49,7 @@ def reserve_on(disk: Disk, clock: VirtualClock) -> DiskReserve:
 
 
 @virtual_time
-async def test_below_the_reserve_writes_are_refused_by_name(clock: VirtualClock) -> None:
+async def test_writes_are_rejected_below_the_reserve(clock: VirtualClock) -> None:
     disk = Disk(1000)
     reserve = reserve_on(disk, clock)
     await reserve.check()
@@ -66,7 +66,7 @@ async def test_below_the_reserve_writes_are_refused_by_name(clock: VirtualClock)
 
 
 @virtual_time
-async def test_it_looks_again_and_recovers_by_itself(clock: VirtualClock) -> None:
+async def test_periodic_check_ends_the_shortage_automatically(clock: VirtualClock) -> None:
     disk = Disk(0)
     reserve = reserve_on(disk, clock)
     running = asyncio.create_task(reserve.run())
@@ -75,13 +75,13 @@ async def test_it_looks_again_and_recovers_by_itself(clock: VirtualClock) -> Non
     disk.free = 5000
     await clock.sleep(CHECK_INTERVAL_S)
     assert reserve.refusal is None
-    assert disk.asked == 2
+    assert disk.queries == 2
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
 
 
 @virtual_time
-async def test_a_disk_that_does_not_answer_changes_nothing(clock: VirtualClock) -> None:
+async def test_failed_check_keeps_the_previous_state(clock: VirtualClock) -> None:
     disk = Disk(5)
     reserve = reserve_on(disk, clock)
     await reserve.check()
@@ -91,13 +91,13 @@ async def test_a_disk_that_does_not_answer_changes_nothing(clock: VirtualClock) 
     assert reserve.free_bytes == 5
 
 
-def test_free_space_is_what_the_file_system_says(tmp_path: Path) -> None:
+def test_free_space_is_read_from_the_file_system(tmp_path: Path) -> None:
     before = free_bytes(tmp_path)
     assert 0 < before < 2**60
 
 
 @virtual_time
-async def test_a_leader_refuses_writes_and_answers_reads(clock: VirtualClock) -> None:
+async def test_leader_rejects_writes_and_serves_reads(clock: VirtualClock) -> None:
     entrance = Entrance(clock)
     entrance.data.lead()
     entrance.shortage = Shortage(Growth.NONE, errors.disk_low("/data", 1, 2))
@@ -110,7 +110,7 @@ async def test_a_leader_refuses_writes_and_answers_reads(clock: VirtualClock) ->
 
 
 @virtual_time
-async def test_a_node_that_does_not_lead_passes_writes_on(clock: VirtualClock) -> None:
+async def test_follower_forwards_writes(clock: VirtualClock) -> None:
     entrance = Entrance(clock)
     entrance.led_by_2()
     entrance.shortage = Shortage(Growth.NONE, errors.disk_low("/data", 1, 2))
@@ -119,7 +119,7 @@ async def test_a_node_that_does_not_lead_passes_writes_on(clock: VirtualClock) -
 
 
 @virtual_time
-async def test_what_is_set_aside_counts_until_a_look_has_seen_it(clock):
+async def test_space_set_aside_counts_until_a_check_has_measured_it(clock):
     disk = Disk(2000)
     reserve = reserve_on(disk, clock)
     await reserve.check()
@@ -145,7 +145,7 @@ async def test_only_a_node_below_its_reserve_may_use_the_reserve_to_catch_up(clo
 
 
 @virtual_time
-async def test_a_growing_file_is_a_danger_once_it_exceeds_the_space_below_the_floor(clock):
+async def test_growing_file_must_be_reclaimed_once_it_exceeds_the_space_below_the_floor(clock):
     disk = Disk(500)
     reserve = reserve_on(disk, clock)
     await reserve.check()

@@ -1,4 +1,4 @@
-"""The log as its caller sees it."""
+"""Tests of the public interface of the acceptor log."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_a_new_log_is_empty() -> None:
     assert log.read(1, 1, 10, 1000) == []
 
 
-def test_promises_and_entries_of_all_groups_come_back_from_one_sync() -> None:
+def test_one_sync_persists_the_promises_and_entries_of_all_groups() -> None:
     directory = MemoryDirectory()
     log = reopen(directory, LogConfig(segment_bytes=64 * 4096, blank_ahead_bytes=8 * 4096))
     log.promise(1, HIGH)
@@ -44,7 +44,7 @@ def test_promises_and_entries_of_all_groups_come_back_from_one_sync() -> None:
     log.accept(3, 1, HIGH, b"c")
     steps = directory.steps
     log.flush()
-    assert directory.steps == steps + 3, "the batch, its mark, one sync"
+    assert directory.steps == steps + 3, "expected a write of the batch, a write of its mark, and one sync"
     assert (log.sequence, log.pending) == (1, False)
     assert reopen(directory).recovered == {
         1: RecoveredGroup(HIGH, 0, 0, []),
@@ -62,7 +62,7 @@ def test_nothing_is_durable_before_the_flush() -> None:
     assert reopen(directory).recovered == {}
 
 
-def test_a_promise_never_falls() -> None:
+def test_promise_never_decreases() -> None:
     directory = MemoryDirectory()
     log = reopen(directory)
     log.promise(1, HIGH)
@@ -81,7 +81,7 @@ def test_an_accept_promises_its_ballot() -> None:
     assert reopen(directory).recovered[1].promised == HIGH
 
 
-def test_the_last_record_of_a_slot_wins_within_a_batch_and_over_segments() -> None:
+def test_last_record_of_a_slot_wins_within_a_batch_and_across_segments() -> None:
     directory = MemoryDirectory()
     log = reopen(directory)
     for round_number in range(1, 60):
@@ -94,7 +94,7 @@ def test_the_last_record_of_a_slot_wins_within_a_batch_and_over_segments() -> No
     assert reopen(directory).recovered[1].entries == expected
 
 
-def test_decided_waits_for_a_flush_that_happens_anyway() -> None:
+def test_decided_mark_is_written_with_the_next_flush() -> None:
     directory = MemoryDirectory()
     log = reopen(directory)
     accept(log, 1, 2, 3)
@@ -103,13 +103,13 @@ def test_decided_waits_for_a_flush_that_happens_anyway() -> None:
     log.decided(1, 2)
     assert not log.pending
     log.flush()
-    assert directory.steps == steps, "nothing to sync for"
+    assert directory.steps == steps, "the mark alone must not cause a sync"
     log.promise(1, HIGH)
     log.flush()
     assert reopen(directory).recovered[1] == RecoveredGroup(HIGH, 2, 0, entries(3))
 
 
-def test_decided_never_falls_and_close_writes_it() -> None:
+def test_decided_mark_never_decreases_and_is_written_on_close() -> None:
     directory = MemoryDirectory()
     log = reopen(directory)
     accept(log, 1, 2, 3)
@@ -120,7 +120,7 @@ def test_decided_never_falls_and_close_writes_it() -> None:
     assert reopen(directory).recovered[1] == RecoveredGroup(LOW, 3, 0, [])
 
 
-def test_close_writes_what_is_pending_and_ends_the_log() -> None:
+def test_close_flushes_pending_records_and_rejects_further_calls() -> None:
     directory = MemoryDirectory()
     log = reopen(directory)
     accept(log, 1)
@@ -131,7 +131,7 @@ def test_close_writes_what_is_pending_and_ends_the_log() -> None:
     assert reopen(directory).recovered[1].entries == entries(1)
 
 
-def test_entries_above_what_is_decided_come_back_with_gaps() -> None:
+def test_undecided_entries_are_recovered_with_their_gaps() -> None:
     directory = MemoryDirectory()
     log = reopen(directory)
     accept(log, 2, 1, 1000, 5, 10**15)
@@ -140,20 +140,20 @@ def test_entries_above_what_is_decided_come_back_with_gaps() -> None:
     assert reopen(directory).recovered[1].entries == entries(2, 5, 1000, 10**15)
 
 
-def test_read_stops_at_a_gap_at_the_end_and_at_its_bytes() -> None:
+def test_read_stops_at_a_gap_at_the_last_slot_and_at_the_byte_limit() -> None:
     log = reopen(MemoryDirectory())
     accept(log, 1, 2, 3, 5)
     log.flush()
     assert log.read(1, 1, 9, 100) == entries(1, 2, 3)
     assert log.read(1, 2, 2, 100) == entries(2)
     assert log.read(1, 1, 9, 2) == entries(1, 2)
-    assert log.read(1, 1, 9, 0) == entries(1), "one even when over"
+    assert log.read(1, 1, 9, 0) == entries(1), "one entry must be returned even if it exceeds the limit"
     assert log.read(1, 4, 9, 100) == []
     assert log.read(1, 3, 2, 100) == []
     assert log.read(2, 1, 9, 100) == []
 
 
-def test_read_goes_over_segments() -> None:
+def test_read_spans_segments() -> None:
     directory = MemoryDirectory()
     log = reopen(directory)
     for slot in range(1, 60):
@@ -164,7 +164,7 @@ def test_read_goes_over_segments() -> None:
     assert reopen(directory).read(1, 1, 100, 10**6) == entries(*range(1, 60))
 
 
-def test_read_checks_what_it_reads() -> None:
+def test_read_verifies_checksums() -> None:
     directory = MemoryDirectory()
     log = reopen(directory)
     log.accept(1, 1, LOW, b"precious")
@@ -175,7 +175,7 @@ def test_read_checks_what_it_reads() -> None:
         log.read(1, 1, 1, 100)
 
 
-def test_more_entries_than_a_batch_takes_and_more_bytes_than_a_segment_holds() -> None:
+def test_flush_can_exceed_the_size_of_a_batch_and_of_a_segment() -> None:
     directory = MemoryDirectory()
     log = reopen(directory)
     count = 2 * MAX_RECORDS + 10
@@ -191,7 +191,7 @@ def test_more_entries_than_a_batch_takes_and_more_bytes_than_a_segment_holds() -
     assert [entry.payload[:3] for entry in recovered[count:]] == [b"%d" % slot for slot in range(count + 1, count + 10)]
 
 
-def test_a_batch_larger_than_what_lies_blank_is_one_batch_still() -> None:
+def test_batch_larger_than_the_blank_area_is_not_split() -> None:
     directory = MemoryDirectory()
     log = reopen(directory)
     log.accept(1, 1, LOW, bytes(SMALL.max_payload_bytes))
@@ -200,7 +200,7 @@ def test_a_batch_larger_than_what_lies_blank_is_one_batch_still() -> None:
     assert reopen(directory).recovered[1].entries == [Entry(1, LOW, bytes(SMALL.max_payload_bytes))]
 
 
-def test_sequence_goes_on_over_restarts_and_segments() -> None:
+def test_sequence_continues_across_restarts_and_segments() -> None:
     directory = MemoryDirectory()
     for expected in range(1, 40):
         log = reopen(directory)
@@ -219,7 +219,7 @@ def test_the_sizes_may_change_between_starts() -> None:
     assert reopen(directory).recovered[1].entries == entries(1, 2, 3)
 
 
-def test_refusals_leave_the_log_as_it_was() -> None:
+def test_rejected_calls_leave_the_log_unchanged() -> None:
     directory = MemoryDirectory()
     log = reopen(directory)
     with pytest.raises(ValueError, match="payload"):
@@ -234,14 +234,14 @@ def test_refusals_leave_the_log_as_it_was() -> None:
     assert len(reopen(directory).recovered) == MAX_GROUPS
 
 
-def test_a_log_of_another_node_is_refused_by_name() -> None:
+def test_log_of_another_node_is_rejected_and_names_its_owner() -> None:
     directory = MemoryDirectory()
     reopen(directory).close()
     with pytest.raises(LogRefused, match=r"node 1 of cluster c.*node 2"):
         AcceptorLog.open(directory, b"node 2 of cluster c", SMALL)
 
 
-def test_another_format_is_refused_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_another_format_is_rejected_and_names_its_version(monkeypatch: pytest.MonkeyPatch) -> None:
     directory = MemoryDirectory()
     with monkeypatch.context() as patched:
         patched.setattr("ostraka_server.disk.log.format.FORMAT_VERSION", 9)
@@ -250,7 +250,7 @@ def test_another_format_is_refused_by_name(monkeypatch: pytest.MonkeyPatch) -> N
         reopen(directory)
 
 
-def test_a_log_that_must_exist_is_not_begun_anew() -> None:
+def test_log_that_must_exist_is_not_recreated() -> None:
     directory = MemoryDirectory()
     with pytest.raises(LogRefused, match="must not rejoin the cluster"):
         AcceptorLog.open(directory, OWNER, SMALL, must_exist=True)
@@ -260,6 +260,6 @@ def test_a_log_that_must_exist_is_not_begun_anew() -> None:
 
 
 @pytest.mark.parametrize(("segment", "ahead"), [(1, 4096), (10 * 4096, 4096), (48 * 4096, 0), (48 * 4096, 1000)])
-def test_sizes_that_cannot_work_are_refused(segment: int, ahead: int) -> None:
+def test_invalid_sizes_are_rejected(segment: int, ahead: int) -> None:
     with pytest.raises(ValueError, match="must be"):
         LogConfig(segment_bytes=segment, blank_ahead_bytes=ahead)

@@ -1,4 +1,4 @@
-"""Entries that come as a snapshot covers them are not held: the log would not find them again either."""
+"""Tests that entries which a snapshot already covers are not held, because a restart would not recover them either."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from ostraka_server.values import Ballot
 
 
 @pytest.mark.parametrize("is_pending", [False, True])
-def test_only_what_is_above_the_base_is_held(is_pending):
+def test_only_entries_above_the_base_are_held(is_pending):
     log, ballot = AcceptorLog.open(MemoryDirectory(), b"owner", LogConfig(segment_bytes=256 << 10)), Ballot(1, 2, 3)
     if not is_pending:
         log.truncate(1, 5)

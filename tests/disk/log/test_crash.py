@@ -1,4 +1,4 @@
-"""Power losses: what was flushed is found again, what was not may be, and never anything else."""
+"""Tests of power loss. Recovery must find all flushed data, may find unflushed data, and finds nothing else."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.tiers import short_and_long
 
 
 def run_until_stopped(directory: MemoryDirectory, workload: Workload, *, truncating: bool = False) -> AcceptorLog:
-    """Open the log, check what it holds, flush until something stops it. The log, when it was opened at all."""
+    """Open the log, check its contents, and flush until a fault occurs. Return the log, unless opening it fails."""
     log = reopen(directory)
     workload.check(contents(log))
     with suppress(PowerLoss, LogFailed):
@@ -29,7 +29,7 @@ def run_until_stopped(directory: MemoryDirectory, workload: Workload, *, truncat
 
 @pytest.mark.parametrize("truncating", [False, True])
 @pytest.mark.parametrize("seed", short_and_long(range(12), range(12, 40)))
-def test_a_log_survives_power_loss_after_power_loss(seed: int, truncating: bool) -> None:
+def test_log_survives_repeated_power_losses(seed: int, truncating: bool) -> None:
     random = Random(seed)
     directory, workload = MemoryDirectory(), Workload(random)
     for _ in range(12):
@@ -41,7 +41,7 @@ def test_a_log_survives_power_loss_after_power_loss(seed: int, truncating: bool)
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_a_log_remembers_what_its_files_say(seed: int) -> None:
+def test_state_in_memory_matches_the_files(seed: int) -> None:
     workload, log = Workload(Random(seed)), reopen(MemoryDirectory())
     for _ in range(40):
         workload.flush(log)
@@ -51,7 +51,7 @@ def test_a_log_remembers_what_its_files_say(seed: int) -> None:
 
 @pytest.mark.parametrize("flushes", [1, 2, 22])
 def test_power_may_fail_at_any_step_and_again_at_any_step_of_the_recovery(flushes: int) -> None:
-    """22 flushes roll into a second segment."""
+    """With 22 flushes, the log rolls over to a second segment."""
     for step in _last_steps(flushes):
         for seed in range(3):
             random = Random(seed)
@@ -76,14 +76,14 @@ def _last_steps(flushes: int) -> range:
 
 
 def test_power_may_fail_at_any_step_of_a_truncation() -> None:
-    """One that moves records, says which segments count, and deletes four of them."""
+    """The truncation moves records, records which segments remain valid, and deletes four segments."""
     directory, _, before = _about_to_truncate()
     log = reopen(directory)
     opened = directory.steps
     log.truncate(1, 29)
     assert directory.list()[0] == "0000000005.segment", directory.list()
     steps, after = directory.steps - opened, contents(reopen(directory))
-    assert after.slots[2] == before.slots[2], "of a group that is idle: moved"
+    assert after.slots[2] == before.slots[2], "the entries of the idle group must be moved"
     for step in range(1, steps + 1):
         for seed in range(3):
             directory, log, _ = _about_to_truncate()
@@ -95,10 +95,10 @@ def test_power_may_fail_at_any_step_of_a_truncation() -> None:
             assert contents(log).slots in (before.slots, after.slots)
             log.truncate(1, 30)
             assert contents(reopen(directory)).slots == {1: {}, 2: after.slots[2]}
-            assert directory.list()[0] == "0000000005.segment", "the next one makes up for it"
+            assert directory.list()[0] == "0000000005.segment", "the next truncation must finish the deletion"
 
 
-def test_what_is_moved_does_not_take_the_place_of_what_was_accepted_anew() -> None:
+def test_moved_record_does_not_replace_a_newer_accept() -> None:
     directory, log, _ = _about_to_truncate()
     log.accept(2, 1, (1, 2, 7), b"anew")
     log.truncate(1, 29)
@@ -120,10 +120,10 @@ def _about_to_truncate() -> tuple[MemoryDirectory, AcceptorLog, Contents]:
 @pytest.mark.parametrize(
     ("entries", "payload"),
     [(2 * MAX_RECORDS + 10, b""), (20, bytes(20_000))],
-    ids=["more than a batch takes", "a new segment is begun"],
+    ids=["larger than a batch", "starts a new segment"],
 )
-def test_nothing_counts_as_decided_before_it_is_there(entries: int, payload: bytes) -> None:
-    """A flush is cut short at each of its steps."""
+def test_decided_mark_never_covers_a_missing_entry(entries: int, payload: bytes) -> None:
+    """Interrupt a flush at each of its steps."""
     cut = 0
     for step in range(1, 60):
         directory = MemoryDirectory()
@@ -165,8 +165,8 @@ def test_a_promise_is_never_durable_without_the_decided_slots_that_were_written_
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_what_a_log_finds_after_an_error_of_the_disk_is_durable(seed: int) -> None:
-    """A failed sync leaves in the page cache what is not on the disk: the next life must not take it for durable."""
+def test_state_recovered_after_a_disk_error_is_durable(seed: int) -> None:
+    """After a failed sync, the page cache has data that is not on disk. A restart must not treat it as durable."""
     random = Random(seed)
     directory, workload = MemoryDirectory(), Workload(random)
     for _ in range(6):
@@ -179,7 +179,7 @@ def test_what_a_log_finds_after_an_error_of_the_disk_is_durable(seed: int) -> No
 
 
 @pytest.mark.parametrize("step", [1, 2, 3])
-def test_after_an_error_of_the_disk_every_call_raises_and_no_sync_is_tried_again(step: int) -> None:
+def test_every_call_fails_after_a_disk_error_and_no_sync_is_retried(step: int) -> None:
     directory = MemoryDirectory()
     log = reopen(directory)
     log.accept(1, 1, (1, 1, 7), b"")
@@ -197,19 +197,19 @@ def test_after_an_error_of_the_disk_every_call_raises_and_no_sync_is_tried_again
         with pytest.raises(LogFailed, match="Input/output error"):
             call()
     log.close()
-    assert directory.steps == opened_after + step, "nothing after the step that failed"
+    assert directory.steps == opened_after + step, "no disk operation may follow the failed one"
 
 
-def test_an_error_while_opening_is_named() -> None:
+def test_error_while_opening_is_reported() -> None:
     directory = MemoryDirectory()
     directory.fail(1, OSError(28, "No space left on device"))
     with pytest.raises(LogFailed, match="No space left"):
         reopen(directory)
 
 
-@pytest.mark.parametrize("told_by", ["nothing", "mark and footer", "footer"])
-def test_a_torn_batch_is_dropped_only_while_nothing_tells_that_its_sync_returned(told_by: str) -> None:
-    """The same torn bytes: behind the last sync they are a torn tail, before it they are damage."""
+@pytest.mark.parametrize("evidence", ["nothing", "mark and footer", "footer"])
+def test_torn_batch_is_dropped_only_without_evidence_that_its_sync_completed(evidence: str) -> None:
+    """The same torn bytes are a torn tail after the last sync, but damage before it."""
     directory = MemoryDirectory()
     log = reopen(directory)
     log.accept(1, 1, (1, 1, 7), b"one")
@@ -218,14 +218,14 @@ def test_a_torn_batch_is_dropped_only_while_nothing_tells_that_its_sync_returned
     blank = segment.read(DATA_AT + BLOCK, SECTOR)
     log.accept(1, 2, (1, 1, 7), bytes(2000))
     log.flush()
-    if told_by != "nothing":
+    if evidence != "nothing":
         log.accept(1, 3, (1, 1, 7), b"three")
         log.flush()
-    if told_by == "footer":
+    if evidence == "footer":
         segment.flip(MARKS_AT[3 % 2], 1)
     segment.write(DATA_AT + BLOCK + SECTOR, blank)
     recovered = reopen(directory).recovered[1]
-    if told_by == "nothing":
+    if evidence == "nothing":
         assert ([entry.slot for entry in recovered.entries], recovered.faulty) == ([1], ())
     else:
         assert [entry.slot for entry in recovered.entries] == [1, 3]
@@ -233,8 +233,8 @@ def test_a_torn_batch_is_dropped_only_while_nothing_tells_that_its_sync_returned
 
 
 @pytest.mark.parametrize("third", ["torn", "whole"])
-def test_what_a_recovery_decided_holds_for_the_next_one(third: str) -> None:
-    """A mark that outlived its torn batch must not speak against the batch that takes its place."""
+def test_result_of_a_recovery_holds_for_the_next_recovery(third: str) -> None:
+    """A mark that outlived its torn batch must not invalidate the batch that replaces it."""
     directory = MemoryDirectory()
     log = reopen(directory)
     log.accept(1, 1, (1, 1, 7), b"one")

@@ -1,4 +1,4 @@
-"""What both kinds of files keep to, and what each has of its own."""
+"""Tests of the contract that in-memory and POSIX files share, and of the features specific to each."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def directory(request: pytest.FixtureRequest, tmp_path: Path) -> Directory:
     return MemoryDirectory() if request.param == "memory" else PosixDirectory(tmp_path / "log")
 
 
-def test_a_file_begins_as_zeros_and_keeps_what_is_written(directory: Directory) -> None:
+def test_file_starts_as_zeros_and_keeps_written_data(directory: Directory) -> None:
     file = directory.create("a", 1000)
     assert file.read(0, 2000) == bytes(1000)
     file.write(10, b"hello")
@@ -35,7 +35,7 @@ def test_a_file_begins_as_zeros_and_keeps_what_is_written(directory: Directory) 
     file.close()
 
 
-def test_names_are_listed_changed_and_removed(directory: Directory) -> None:
+def test_files_are_listed_renamed_and_removed(directory: Directory) -> None:
     for name in ("b", "a", "c"):
         file = directory.create(name, 10)
         file.write(0, name.encode())
@@ -49,7 +49,7 @@ def test_names_are_listed_changed_and_removed(directory: Directory) -> None:
     file.close()
 
 
-def test_what_does_not_fit_the_names_is_an_error(directory: Directory) -> None:
+def test_existing_or_missing_file_name_is_an_error(directory: Directory) -> None:
     directory.create("a", 1).close()
     with pytest.raises(FileExistsError):
         directory.create("a", 1)
@@ -58,7 +58,7 @@ def test_what_does_not_fit_the_names_is_an_error(directory: Directory) -> None:
             call("missing")
 
 
-def test_a_log_lives_in_either(directory: Directory) -> None:
+def test_log_works_on_both_kinds_of_directory(directory: Directory) -> None:
     log = AcceptorLog.open(directory, OWNER, SMALL)
     for slot in range(1, 50):
         log.accept(1, slot, (1, 1, 7), b"%d" % slot * 500)
@@ -100,7 +100,7 @@ def test_a_crash_keeps_any_of_the_unsynced_sectors_and_all_of_the_synced() -> No
     assert seen == {(b"s", b"s"), (b"s", b"u"), (b"u", b"s"), (b"u", b"u")}
 
 
-def test_a_crash_keeps_the_first_of_the_unsynced_names() -> None:
+def test_crash_keeps_a_prefix_of_the_unsynced_directory_changes() -> None:
     seen = set()
     for seed in range(30):
         directory = MemoryDirectory()
@@ -113,7 +113,7 @@ def test_a_crash_keeps_the_first_of_the_unsynced_names() -> None:
     assert seen == {("a",), ("a", "b"), ("a", "c")}
 
 
-def test_a_failed_sync_loses_what_reads_still_show_and_the_next_one_does_not_save_it() -> None:
+def test_data_of_a_failed_sync_stays_readable_but_never_becomes_durable() -> None:
     directory = MemoryDirectory()
     file = directory.create("a", SECTOR)
     file.sync()
@@ -129,7 +129,7 @@ def test_a_failed_sync_loses_what_reads_still_show_and_the_next_one_does_not_sav
 
 
 @pytest.mark.parametrize(("by", "landed"), [(SECTOR, SECTOR), (-SECTOR, 0), (LOST, None)])
-def test_a_write_may_go_astray_and_only_that_one(by: int, landed: int | None) -> None:
+def test_misdirected_write_affects_only_that_write(by: int, landed: int | None) -> None:
     directory = MemoryDirectory()
     file = directory.create("a", 4 * SECTOR)
     directory.misdirect_write(2, by)
@@ -141,7 +141,7 @@ def test_a_write_may_go_astray_and_only_that_one(by: int, landed: int | None) ->
     assert (data.find(b"first"), data.find(b"third")) == (2 * SECTOR, 3 * SECTOR)
 
 
-def test_a_copy_has_what_is_durable_and_goes_its_own_way() -> None:
+def test_copy_has_the_durable_state_and_is_independent() -> None:
     directory = MemoryDirectory()
     file = directory.create("a", SECTOR)
     file.write(0, b"durable")
@@ -155,7 +155,7 @@ def test_a_copy_has_what_is_durable_and_goes_its_own_way() -> None:
     assert copy.open("a").read(0, 7) == b"durable"
 
 
-def test_a_full_disk_takes_no_more_files() -> None:
+def test_full_disk_rejects_new_files() -> None:
     directory = MemoryDirectory()
     directory.room = 100
     directory.create("a", 100)

@@ -1,4 +1,4 @@
-"""Manifests and records, written and read."""
+"""Tests of encoding and decoding manifests and records."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_the_largest_manifest_fits_its_slot() -> None:
 
 
 @given(NUMBER, NUMBER, BALLOT, st.binary(max_size=100))
-def test_a_record_comes_back(group: int, slot: int, ballot: tuple[int, int, int], payload: bytes) -> None:
+def test_record_survives_a_round_trip(group: int, slot: int, ballot: tuple[int, int, int], payload: bytes) -> None:
     data = b"before" + pack_header(pack_name(group, slot, ballot), payload) + payload + b"behind"
     record = unpack_header(data, 6)
     assert record[:4] == (group, slot, ballot, len(payload))
@@ -41,7 +41,7 @@ def test_a_record_comes_back(group: int, slot: int, ballot: tuple[int, int, int]
 
 
 @given(st.dictionaries(NUMBER, st.builds(GroupState, BALLOT, NUMBER, NUMBER), max_size=5), st.lists(NUMBER, max_size=5))
-def test_a_manifest_comes_back(groups: dict[int, GroupState], slots: list[int]) -> None:
+def test_manifest_survives_a_round_trip(groups: dict[int, GroupState], slots: list[int]) -> None:
     states = b"".join(pack_state(group, state) for group, state in groups.items())
     headers = b"".join(pack_header(pack_name(3, slot, (1, 2, 3)), b"12345") for slot in slots)
     manifest = Manifest(4, 2, 9, 8, 102400, 102400 + 8 * SECTOR, b"p" * 16, b"c" * 16, states, headers)
@@ -54,7 +54,7 @@ def test_a_manifest_comes_back(groups: dict[int, GroupState], slots: list[int]) 
     ]
 
 
-def test_no_flipped_bit_of_a_manifest_passes_and_its_length_is_never_believed_wrongly() -> None:
+def test_every_flipped_bit_of_a_manifest_is_detected_without_a_wrong_length() -> None:
     headers = pack_header(pack_name(3, 1, (1, 2, 3)), b"12345")
     data = Manifest(4, 2, 9, 8, 0, SECTOR, b"p" * 16, b"c" * 16, pack_state(3, GroupState()), headers).pack()
     for bit in range(8 * len(data)):

@@ -1,4 +1,4 @@
-"""The index against a dict."""
+"""Compares the slot index with a dict."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ NOTES = st.tuples(
 
 
 @given(st.lists(NOTES), SLOTS, SLOTS)
-def test_it_finds_what_was_noted_last(
+def test_index_returns_the_last_location_of_each_slot(
     notes: list[tuple[int, tuple[int, int, int], int, int, int]], above: int, dropped: int
 ) -> None:
     index = SlotIndex()

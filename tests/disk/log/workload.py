@@ -1,4 +1,4 @@
-"""A small log, what was done to it, and what it must therefore still hold."""
+"""A random workload for a small log, with a model of the contents that the log must have."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from ostraka_server.values import Ballot
 
 OWNER = b"node 1 of cluster c"
 SMALL = LogConfig(segment_bytes=48 * BLOCK, blank_ahead_bytes=BLOCK)
-"""Room for some 20 small batches a segment."""
+"""A segment holds about 20 small batches."""
 
 
 class PowerLoss(Exception):
-    """The node ends here: what it asked of the disk since the last sync is not synced."""
+    """A simulated power loss. Disk operations since the last sync are not durable."""
 
 
 @dataclass
 class Contents:
-    """What a log holds: of each group its promise, decided_through, and entries by slot."""
+    """The contents of a log: the promise, decided_through and entries of each group."""
 
     promised: dict[int, Ballot] = field(default_factory=dict)
     decided: dict[int, int] = field(default_factory=dict)
@@ -32,7 +32,7 @@ class Contents:
         return Contents(dict(self.promised), dict(self.decided), slots, dict(self.base))
 
     def without(self, faulty: dict[int, tuple[FaultySlot, ...]]) -> Contents:
-        """The same but for faulty slots, whose names must be right."""
+        """Return a copy without the faulty slots, and check their reported ballots and hashes."""
         rest = self.copy()
         for group, slots in faulty.items():
             for slot, ballot, payload_hash in slots:
@@ -46,7 +46,7 @@ def reopen(directory: MemoryDirectory, config: LogConfig = SMALL) -> AcceptorLog
 
 
 def contents(log: AcceptorLog) -> Contents:
-    """What a log that was just opened holds, by all of its ways to tell."""
+    """Return the contents of a freshly opened log, and check that all ways of reading it agree."""
     held = Contents()
     for group, recovered in log.recovered.items():
         held.promised[group] = recovered.promised
@@ -62,12 +62,12 @@ def contents(log: AcceptorLog) -> Contents:
 
 
 def faulty_slots(log: AcceptorLog) -> dict[int, tuple[FaultySlot, ...]]:
-    """Of each group, what it says it cannot read."""
+    """Return the slots that the log reports as unreadable, by group."""
     return {group: recovered.faulty for group, recovered in log.recovered.items() if recovered.faulty}
 
 
 class Workload:
-    """Random changes, flushed a few at a time. One flush is in doubt when it did not return."""
+    """Makes random changes and flushes a few at a time. A flush that does not return is in doubt."""
 
     def __init__(self, random: Random) -> None:
         self._random = random
@@ -76,17 +76,17 @@ class Workload:
         self._pending: list[tuple[int, int]] = []  # The group and slot of each entry that is not flushed yet.
 
     def flush(self, log: AcceptorLog) -> None:
-        """Some changes and a flush. The larger ones have a mark of two sectors, which can tear."""
+        """Make some changes and flush them. Larger flushes have a mark of two sectors, which can tear."""
         for _ in range(self._random.choice((1, 2, 3, 12))):
             self._change(log, self._random.randint(1, 3))
         durable = log.sequence
         log.flush()
         self._pending.clear()
-        if log.sequence > durable:  # else nothing was pending but `decided`, which waits for company
+        if log.sequence > durable:  # Otherwise only `decided` was pending, which waits for the next batch.
             self._flushed = self._now.copy()
 
     def truncate(self, log: AcceptorLog) -> None:
-        """Let go of some of what a group has decided; what it keeps may still hold old segments."""
+        """Truncate some decided entries of one group. The remaining entries may still pin old segments."""
         now = self._now
         group = self._random.choice([1, 1, 1, 2, 3])
         base = max(now.base.get(group, 0), now.decided.get(group, 0) - self._random.randint(0, 4))
@@ -97,7 +97,7 @@ class Workload:
             self._flushed = now.copy()
 
     def check(self, held: Contents) -> None:
-        """`held` must be what was flushed, or that and all of the flush in doubt. From here on it is the truth."""
+        """Check that `held` is the flushed state, with or without the whole flush in doubt, and continue from it."""
         states = (held.promised, held.decided, held.base)
         assert states in [_states(known, held) for known in (self._flushed, self._begun(), self._now)]
         assert held.slots in (self._of(held, self._flushed), self._now.slots)
@@ -124,7 +124,7 @@ class Workload:
         if random.random() < 0.2:
             log.promise(group, max(ballot, promised))
         else:
-            # Zeros are what an unwritten sector is most easily taken for.
+            # Zeros are the payload most easily mistaken for an unwritten sector.
             payload = random.choice((b"", b"\0" * 1500, random.randbytes(random.randint(1, 3000))))
             end = max(slots, default=now.base.get(group, 0))
             slot = random.choice((end + 1, end + 1, max(now.base.get(group, 0) + 1, end)))

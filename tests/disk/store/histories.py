@@ -1,4 +1,4 @@
-"""Random histories, as a machine hands them to its store."""
+"""Generates random histories in the form of the deltas that a state machine writes to its store."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ LEAP = 10_000
 
 
 def some_delta(slot: int) -> Delta:
-    """Of a machine that has nothing yet, with rows, past and a record."""
+    """Return the first delta of an empty machine, with rows, old versions and a record."""
     history = History(Random(slot))
     history.slot = slot - 1
     return history.delta(40)
 
 
 class History:
-    """Of `keys`, with values of any of `sizes`. Revisions leap now and then."""
+    """A history of `keys` keys, whose values have one of the `sizes`. Revisions occasionally jump."""
 
     def __init__(self, random: Random, *, keys: int = 12, sizes: tuple[int, ...] = (5,)) -> None:
         self.random = random
         self.keys = [b"key %03d" % number for number in range(keys)]
         self.rows: dict[bytes, Row] = {}
         self.revisions = [1]
-        """All that there were."""
+        """All revisions so far."""
         self.slot = 0
         self._sizes = sizes
 
@@ -33,7 +33,7 @@ class History:
         return self.revisions[-1]
 
     def delta(self, changes: int = 8) -> Delta:
-        """Of the next slot: so many puts and deletes, and a record."""
+        """Return the delta of the next slot, with `changes` puts and deletes and one record."""
         changed: dict[bytes, Row | None] = {}
         past: list[PastRow] = []
         for key in self.random.choices(self.keys, k=changes):

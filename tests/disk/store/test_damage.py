@@ -1,4 +1,4 @@
-"""What a disk may do to a store: it is the store that was written, or refused as damaged; never another one."""
+"""Tests that a damaged store either has exactly the written contents or is rejected."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ OWNER = Owner("c", "n1", 1)
 TABLES = ("kv", "past", "record")
 
 SIZES = (0, 3, 20, 100, 300, 6000)
-"""Of values: some are empty, and some too long for a page."""
+"""The sizes of values. Some are empty, and some do not fit a page."""
 
 Contents = tuple[MachineState | None, list[tuple[object, ...]], list[tuple[object, ...]], list[tuple[object, ...]]]
 EMPTY: Contents = (None, [], [], [])
@@ -43,7 +43,7 @@ def histories(seed: int) -> History:
 
 
 def contents(store: Store) -> Contents:
-    """All that there is."""
+    """Return the state and all rows of every table."""
     kv, past, record = (store._reader.execute(f"SELECT * FROM {table}").fetchall() for table in TABLES)
     return store.state(), kv, past, record
 
@@ -68,7 +68,7 @@ def opened(image: bytes) -> Store:
 
 
 def damaged(image: bytes, random: Random) -> bytes:
-    """A bit flipped, the end cut off, a page of zeros, or one page in the place of another."""
+    """Flip a bit, truncate the image, zero a page, or overwrite one page with another."""
     result, at, kind = bytearray(image), random.randrange(len(image)), random.random()
     size = int.from_bytes(image[16:18], "big")  # The header of the database has the page size.
     page, other = at // size * size, random.randrange(len(image) // size) * size
@@ -83,14 +83,14 @@ def damaged(image: bytes, random: Random) -> bytes:
 
 @pytest.mark.long
 @pytest.mark.parametrize("page_bytes", [4096, PAGE_BYTES])
-def test_a_store_that_can_be_read_is_the_store_that_was_written(page_bytes: int) -> None:
+def test_readable_store_has_the_written_contents(page_bytes: int) -> None:
     image = written_image(page_bytes)
     written, outcomes = contents(opened(image)), Counter[str]()
     for seed in range(1200):
         try:
             store = opened(damaged(image, Random(seed)))
-        except (DamagedStore, UnknownStore) as refusal:
-            outcomes[type(refusal).__name__] += 1
+        except (DamagedStore, UnknownStore) as error:
+            outcomes[type(error).__name__] += 1
         else:
             assert contents(store) in (written, EMPTY), seed
             outcomes["unchanged" if store.state() else "empty"] += 1
@@ -109,8 +109,8 @@ def store() -> Store:
     return store
 
 
-def test_what_a_store_says_of_itself_is_checked(store: Store) -> None:
-    """Ten rows: most of the image is header, schema, owner and state."""
+def test_metadata_of_a_store_is_verified(store: Store) -> None:
+    """With only ten rows, most of the image is the header, schema, owner and state."""
     image, written, random = store._writer.serialize(), contents(store), Random(2)
     for at in random.sample([at for at, byte in enumerate(image) if byte], 1000):
         flipped = bytearray(image)
@@ -139,7 +139,7 @@ def test_a_row_that_changed_while_the_store_was_open_is_not_served(store: Store,
         store.get(b"3")
     with pytest.raises(DamagedStore), store.scan(b"", None, values=True) as rows:
         list(rows)
-    if "SET value =" not in change:  # which a scan of the keys does not read
+    if "SET value =" not in change:  # A scan of only the keys does not read values.
         with pytest.raises(DamagedStore), store.scan(b"", None, values=False) as rows:
             list(rows)
 
@@ -148,7 +148,7 @@ def test_a_row_that_changed_while_the_store_was_open_is_not_served(store: Store,
     "change",
     ["block = zeroblob(length(block))", "block = x'00'", "rows = 9", "rows = 11", "crc = 0"],
 )
-def test_a_row_of_the_past_that_changed_while_the_store_was_open_is_not_served(store: Store, change: str) -> None:
+def test_old_version_that_changed_while_the_store_was_open_is_not_served(store: Store, change: str) -> None:
     assert store.get_at(b"3", 1) == Row(b"3", b"value 2", 1, 1, 1)
     store._writer.execute(f"UPDATE past SET {change}")
     with pytest.raises(DamagedStore, match="checksum mismatch in the block of old versions"):
@@ -165,8 +165,8 @@ def test_a_record_that_changed_is_not_served(store: Store, change: str) -> None:
 
 
 @pytest.mark.parametrize("change", ["run = run + 1", "key = x'3333'", "end_revision = end_revision + 1"])
-def test_rows_in_the_wrong_place_are_missed_at_the_next_start(store: Store, change: str) -> None:
-    """Reads would not look for them there."""
+def test_misplaced_rows_are_detected_at_the_next_start(store: Store, change: str) -> None:
+    """Reads would not find the rows at their new position."""
     store._writer.execute(f"UPDATE past SET {change}")
     with pytest.raises(DamagedStore, match="checksum mismatch in the block of old versions"):
         opened(store._writer.serialize())
@@ -176,7 +176,7 @@ def test_rows_in_the_wrong_place_are_missed_at_the_next_start(store: Store, chan
     "column",
     ["applied_slot", "revision", "kv_rows", "kv_crcs", "past_rows", "past_crcs", "record_rows", "record_crcs", "crc"],
 )
-def test_a_state_that_changed_is_not_believed(store: Store, column: str) -> None:
+def test_damaged_state_is_detected(store: Store, column: str) -> None:
     store._writer.execute(f"UPDATE state SET {column} = {column} + 1")
     reads = (
         store.state,
@@ -190,8 +190,8 @@ def test_a_state_that_changed_is_not_believed(store: Store, column: str) -> None
 
 
 @pytest.mark.parametrize("crc", ["0.5", "x'00'", "-1", "1 << 32", "1 << 62"])
-def test_rows_are_not_replaced_where_they_say_of_themselves_what_no_row_can(store: Store, crc: str) -> None:
-    """Damage may change the type of a cell, whatever the table says."""
+def test_rows_with_an_impossible_checksum_are_not_overwritten(store: Store, crc: str) -> None:
+    """Damage can change the type of a cell, regardless of the table's schema."""
     database = store._writer
     database.execute("PRAGMA writable_schema = ON")
     database.execute("UPDATE sqlite_schema SET sql = replace(sql, 'STRICT, ', '') WHERE name = 'kv'")
@@ -217,7 +217,7 @@ def test_rows_are_not_replaced_where_they_say_of_themselves_what_no_row_can(stor
         "DELETE FROM state",
     ],
 )
-def test_rows_that_vanished_or_came_back_are_missed_at_the_next_start(store: Store, change: str) -> None:
+def test_missing_or_resurrected_rows_are_detected_at_the_next_start(store: Store, change: str) -> None:
     if change == "old row":
         old = opened(b"")
         old.write(Delta({b"3": Row(b"3", b"value 1", 1, 1, 1)}, (), {}, MachineState(1, 1, bytes(16))))
@@ -230,7 +230,7 @@ def test_rows_that_vanished_or_came_back_are_missed_at_the_next_start(store: Sto
 
 
 def test_no_flipped_byte_of_a_wal_mixes_two_checkpoints(tmp_path: Path) -> None:
-    """A WAL that breaks off in the middle may hide pages that are newer in the file already."""
+    """A WAL that ends early can hide newer pages that are already in the database file."""
     path, random, history = tmp_path / "s.db", Random(4), histories(4)
     store = Store.open(FileFactory(path), OWNER)
     states: list[Contents] = [contents(store)]
@@ -238,7 +238,7 @@ def test_no_flipped_byte_of_a_wal_mixes_two_checkpoints(tmp_path: Path) -> None:
         store.write(history.delta(100 if slot == 1 else 2))
         states.append(contents(store))
         if slot in (1, 8):
-            assert store.checkpoint() == slot, "the file has all of it, and the WAL the same again"
+            assert store.checkpoint() == slot, "the file and the WAL must both have all pages"
     wal = Path(f"{path}-wal").read_bytes()
     outcomes = Counter[str]()
     for case in range(60):
@@ -255,11 +255,11 @@ def test_no_flipped_byte_of_a_wal_mixes_two_checkpoints(tmp_path: Path) -> None:
             assert contents(found) in states
             outcomes["older"] += 1
             found.close()
-    assert len(outcomes) == 2, "some of both"
+    assert len(outcomes) == 2, "both outcomes must occur"
     store.close()
 
 
-def test_damage_does_not_leave_in_a_snapshot(tmp_path: Path) -> None:
+def test_damaged_store_is_not_sent_as_a_snapshot(tmp_path: Path) -> None:
     factory = FileFactory(tmp_path / "s.db")
     store = Store.open(factory, OWNER)
     store.write(histories(1).delta(40))
@@ -272,7 +272,7 @@ def test_damage_does_not_leave_in_a_snapshot(tmp_path: Path) -> None:
     store.close()
 
 
-def test_a_file_is_checked_by_a_program(tmp_path: Path) -> None:
+def test_file_is_verified_by_a_separate_program(tmp_path: Path) -> None:
     path = tmp_path / "s.db"
     store = Store.open(FileFactory(path), OWNER)
     store.write(histories(1).delta(40))
@@ -289,7 +289,7 @@ def test_a_file_is_checked_by_a_program(tmp_path: Path) -> None:
         verify_file(tmp_path / "missing.db")
 
 
-def test_what_lies_where_the_node_was_started_has_no_part_in_checking(
+def test_modules_in_the_working_directory_do_not_affect_verification(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "s.db"

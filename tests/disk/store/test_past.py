@@ -1,4 +1,4 @@
-"""What has ended, in the store: any history, against a store in dictionaries."""
+"""Compares the store's old row versions with a dict-based model, on random histories."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def factory(request: pytest.FixtureRequest, tmp_path: Path) -> ConnectionFactory
 
 @pytest.fixture(autouse=True, params=["tight", "as it is"])
 def packing(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else these histories would make one run of one block."""
+    """Also run with tiny runs and blocks. Otherwise, these histories would fit in one run of one block."""
     if request.param == "tight":
         monkeypatch.setattr(past, "RUN_ROWS_MAX", 6)
         monkeypatch.setattr(past, "MERGED_ROWS_MAX", 20)
@@ -32,13 +32,13 @@ def packing(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def past_of(store: Store) -> list[PastRow]:
-    """All that is there, in its order."""
+    """Return all old versions in storage order."""
     found = store._writer.execute(f"SELECT {blocks.COLUMNS} FROM past ORDER BY run, key, end_revision")
     return [PastRow(*row) for cells in found for row in blocks.Block(cells, "it").rows()]
 
 
 def runs_of(store: Store) -> list[tuple[int, int]]:
-    """Each with its number of rows."""
+    """Return each run with its number of rows."""
     return store._writer.execute("SELECT run, sum(rows) FROM past GROUP BY run ORDER BY run").fetchall()
 
 
@@ -49,37 +49,37 @@ def restarted(store: Store, factory: ConnectionFactory) -> Store:
     return Store.open(factory, OWNER)
 
 
-def same(store: Store, twin: DictBase, revision: int, start: bytes, end: bytes | None) -> None:
-    for key in {*twin.rows, *(key for key, _ in twin.past)}:
-        assert store.get_at(key, revision) == twin.get_at(key, revision)
+def assert_same(store: Store, model: DictBase, revision: int, start: bytes, end: bytes | None) -> None:
+    for key in {*model.rows, *(key for key, _ in model.past)}:
+        assert store.get_at(key, revision) == model.get_at(key, revision)
     for values, descending in product((True, False), repeat=2):
         with (
             store.scan_at(start, end, revision, values=values, descending=descending) as found,
-            twin.scan_at(start, end, revision, values=values, descending=descending) as expected,
+            model.scan_at(start, end, revision, values=values, descending=descending) as expected,
         ):
             assert [*chain(*found)] == [*chain(*expected)]
-    assert store.count_at(start, end, revision) == twin.count_at(start, end, revision)
+    assert store.count_at(start, end, revision) == model.count_at(start, end, revision)
 
 
 @pytest.mark.parametrize("seed", short_and_long([0], [1]))
-def test_any_revision_is_read_as_it_was(factory: ConnectionFactory, seed: int) -> None:
-    history, twin, store = History(Random(seed)), DictBase(), Store.open(factory, OWNER)
+def test_reads_at_any_revision_match_the_model(factory: ConnectionFactory, seed: int) -> None:
+    history, model, store = History(Random(seed)), DictBase(), Store.open(factory, OWNER)
     for _ in range(20):
         delta = history.delta()
-        for base in (store, twin):
+        for base in (store, model):
             base.write(delta)
         for revision in history.random.sample(history.revisions, min(8, len(history.revisions))):
             start, end = sorted(history.random.sample(history.keys, 2))
-            same(store, twin, revision, *history.random.choice(((b"", None), (start, None), (start, end))))
-        assert store.records() == twin.records()
+            assert_same(store, model, revision, *history.random.choice(((b"", None), (start, None), (start, end))))
+        assert store.records() == model.records()
     again = restarted(store, factory)
     for revision in history.revisions:
-        same(again, twin, revision, b"", None)
-    assert again.records() == twin.records() != {}
+        assert_same(again, model, revision, b"", None)
+    assert again.records() == model.records() != {}
     again.close()
 
 
-def test_what_is_written_twice_is_there_once(factory: ConnectionFactory) -> None:
+def test_repeated_write_is_idempotent(factory: ConnectionFactory) -> None:
     history, store = History(Random(7)), Store.open(factory, OWNER)
     for _ in range(3):
         delta = history.delta()
@@ -90,15 +90,15 @@ def test_what_is_written_twice_is_there_once(factory: ConnectionFactory) -> None
     again.close()
 
 
-def test_a_flush_on_the_way_does_not_change_what_is_scanned(tmp_path: Path) -> None:
+def test_concurrent_flush_does_not_change_a_scan(tmp_path: Path) -> None:
     history, store = History(Random(8)), Store.open(FileFactory(tmp_path / "s.db"), OWNER)
-    twin = DictBase()
+    model = DictBase()
     for _ in range(4):
         delta = history.delta()
         store.write(delta)
-        twin.write(delta)
+        model.write(delta)
     revision = history.revision
-    with twin.scan_at(b"", None, revision, values=True) as rows:
+    with model.scan_at(b"", None, revision, values=True) as rows:
         expected = [*chain(*rows)]
     with store.scan_at(b"", None, revision, values=True) as rows:
         first = next(rows)
@@ -111,32 +111,32 @@ def test_a_flush_on_the_way_does_not_change_what_is_scanned(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("blocks_max", short_and_long([1], [1000]))
-def test_what_was_compacted_is_removed_bite_by_bite_and_nothing_else(
+def test_compacted_versions_are_reclaimed_incrementally_and_others_are_kept(
     factory: ConnectionFactory, blocks_max: int
 ) -> None:
-    history, twin, store = History(Random(9)), DictBase(), Store.open(factory, OWNER)
+    history, model, store = History(Random(9)), DictBase(), Store.open(factory, OWNER)
     compact = 0
     for _ in range(20):
         delta = history.delta()
         store.write(delta)
-        twin.write(delta)
+        model.write(delta)
         if history.random.random() < 0.3:
             compact = max(compact, history.random.choice(history.revisions))
-            bites = 1
+            steps = 1
             while store.reclaim(compact, blocks_max):
-                bites += 1
-                assert bites < 1000
-            twin.reclaim(compact, blocks_max)
+                steps += 1
+                assert steps < 1000
+            model.reclaim(compact, blocks_max)
             for revision in history.revisions:
                 if revision >= compact:
-                    same(store, twin, revision, b"", None)
-            assert all(run > compact for run, _ in runs_of(store)), "no run of garbage is left"
-            assert store.past_rows == len(past_of(store)) >= len(twin.past)
-    assert store.records() == twin.records()
+                    assert_same(store, model, revision, b"", None)
+            assert all(run > compact for run, _ in runs_of(store)), "no run may consist only of garbage"
+            assert store.past_rows == len(past_of(store)) >= len(model.past)
+    assert store.records() == model.records()
     restarted(store, factory).close()
 
 
-def test_a_reclamation_that_was_forgotten_begins_again(factory: ConnectionFactory) -> None:
+def test_interrupted_reclamation_resumes_after_a_restart(factory: ConnectionFactory) -> None:
     history, store = History(Random(10)), Store.open(factory, OWNER)
     for _ in range(10):
         store.write(history.delta())
@@ -155,10 +155,10 @@ def test_a_file_shrinks_while_it_is_open(tmp_path: Path) -> None:
     store.write(Delta({}, rows, {}, MachineState(1, 5000, bytes(16))))
     store.checkpoint()
     before = path.stat().st_size
-    bites = 1
+    steps = 1
     while store.reclaim(5000, 20):
-        bites += 1
-    assert bites > 4000 / blocks.BLOCK_ROWS_MAX / 20
+        steps += 1
+    assert steps > 4000 / blocks.BLOCK_ROWS_MAX / 20
     while store.trim(256):
         pass
     assert path.stat().st_size < before / 10
@@ -166,7 +166,7 @@ def test_a_file_shrinks_while_it_is_open(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("changes", [1, 3, 7, 40])
-def test_runs_are_few_however_small_flushes_are(changes: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_small_flushes_are_merged_into_few_runs(changes: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(past, "MERGED_ROWS_MAX", 64)
     history, store = History(Random(11)), Store.open(MemoryFactory(), OWNER)
     written: list[PastRow] = []
@@ -181,7 +181,7 @@ def test_runs_are_few_however_small_flushes_are(changes: int, monkeypatch: pytes
     store.close()
 
 
-def test_a_revision_that_ends_more_rows_than_a_run_takes_is_in_one_run(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rows_ended_by_one_revision_stay_in_one_run_beyond_its_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(past, "RUN_ROWS_MAX", 10)
     store = Store.open(MemoryFactory(), OWNER)
     ends = [3] * 4 + [4] * 25 + [5] * 12 + [6] * 2
@@ -193,7 +193,7 @@ def test_a_revision_that_ends_more_rows_than_a_run_takes_is_in_one_run(monkeypat
     store.close()
 
 
-def test_large_runs_are_not_written_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_runs_are_not_rewritten(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(past, "MERGED_BYTES_MAX", 1000)
     store = Store.open(MemoryFactory(), OWNER)
     for slot, size in enumerate((100, 100, 900, 100, 2000, 100), 1):

@@ -1,4 +1,4 @@
-"""Stores that must not be used: another's, another format, no store at all. Each is refused by name."""
+"""Tests that foreign, unsupported and invalid store files are rejected with a specific error."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ OWNER = Owner(cluster="c", node="n1", group=1)
 
 @pytest.fixture
 def path(tmp_path: Path) -> Path:
-    """A closed store of a hundred rows."""
+    """A closed store with 100 rows."""
     path = tmp_path / "group-1.sqlite"
     store = Store.open(FileFactory(path), OWNER)
     rows = [Row(b"%d" % number, bytes(500), 2, 2, 1) for number in range(100)]
@@ -36,21 +36,21 @@ def path(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize(
-    ("owner", "says"),
+    ("owner", "message"),
     [
         (OWNER._replace(cluster="d"), "belongs to cluster 'c', not 'd'"),
         (OWNER._replace(node="n2"), "belongs to node 'n1', not 'n2'"),
         (OWNER._replace(group=2), "belongs to group '1', not '2'"),
     ],
 )
-def test_another_owners(path: Path, owner: Owner, says: str) -> None:
-    with pytest.raises(ForeignStore, match=says) as caught:
+def test_store_of_another_owner_is_rejected(path: Path, owner: Owner, message: str) -> None:
+    with pytest.raises(ForeignStore, match=message) as caught:
         Store.open(FileFactory(path), owner)
     assert str(path) in str(caught.value)
 
 
 @pytest.mark.parametrize(
-    ("change", "says"),
+    ("change", "message"),
     [
         ("UPDATE meta SET value = '2' WHERE name = 'format'", "store format 2; .* 4, 9, 10, 11: install a release"),
         (
@@ -61,36 +61,36 @@ def test_another_owners(path: Path, owner: Owner, says: str) -> None:
         ("DROP TABLE meta", "not an Ostraka store"),
     ],
 )
-def test_another_format(path: Path, change: str, says: str) -> None:
+def test_store_of_another_format_is_rejected(path: Path, change: str, message: str) -> None:
     connection = sqlite3.connect(path)
     connection.execute(change)
     connection.commit()
     connection.close()
-    with pytest.raises(UnknownStore, match=says) as caught:
+    with pytest.raises(UnknownStore, match=message) as caught:
         Store.open(FileFactory(path), OWNER)
     assert str(path) in str(caught.value)
 
 
-def test_a_file_that_is_no_database(path: Path) -> None:
+def test_file_that_is_not_a_database_is_rejected(path: Path) -> None:
     path.write_bytes(b"not a database, but long enough to be read as one" * 100)
     with pytest.raises(DamagedStore, match=r"not a database.* rebuilds it") as caught:
         Store.open(FileFactory(path), OWNER)
     assert str(path) in str(caught.value)
 
 
-def test_a_damaged_image() -> None:
+def test_damaged_image_is_rejected() -> None:
     with pytest.raises(DamagedStore, match="in memory"):
         Store.open(MemoryFactory(b"\xff" * 8192), OWNER)
 
 
-def test_a_directory_that_does_not_exist(tmp_path: Path) -> None:
+def test_missing_directory_is_reported(tmp_path: Path) -> None:
     path = tmp_path / "missing" / "s.sqlite"
     with pytest.raises(StoreError, match="unable to open database file") as caught:
         Store.open(FileFactory(path), OWNER)
     assert str(path) in str(caught.value)
 
 
-def test_a_store_that_was_set_aside_begins_anew(path: Path) -> None:
+def test_empty_store_replaces_one_that_was_set_aside(path: Path) -> None:
     (path.parent / f"{path.name}-wal").write_bytes(b"of the store that is gone")
     FileFactory(path).set_aside()
     assert sorted(each.name for each in path.parent.iterdir()) == [f"{path.name}.damaged", f"{path.name}.damaged-wal"]
@@ -99,10 +99,10 @@ def test_a_store_that_was_set_aside_begins_anew(path: Path) -> None:
     store.close()
 
 
-def test_a_sqlite_without_strict_tables_is_refused_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As SQLite before 3.37 answers; to a store it would be damage."""
+def test_sqlite_without_strict_tables_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Simulate the syntax error of SQLite before 3.37, which a store would otherwise report as damage."""
     check_sqlite()
     monkeypatch.setattr(schema, "_TABLES", ("CREATE TABLE kv (key BLOB) STRICTER",))
-    with pytest.raises(StoreError, match=r"this Python uses SQLite .*3\.37 or later.*STRICTER") as refused:
+    with pytest.raises(StoreError, match=r"this Python uses SQLite .*3\.37 or later.*STRICTER") as caught:
         check_sqlite()
-    assert not isinstance(refused.value, DamagedStore)
+    assert not isinstance(caught.value, DamagedStore)

@@ -1,4 +1,4 @@
-"""Snapshots: copied while writes go on, made another node's own, put in the store's place."""
+"""Tests of copying a snapshot during writes, reassigning it to another node, and replacing that node's store."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def slot_of(store: Store) -> int:
 
 
 def transfer(sender: ConnectionFactory, receiver: ConnectionFactory, owner: Owner = RECEIVER) -> bool:
-    """In pieces, the last one short. Whether it arrived whole."""
+    """Transfer a snapshot in pieces, the last one shorter, and return whether it arrived intact."""
     _, digest, image = take(sender)
     received = receiver.receive()
     for offset in range(0, image.size, 3000):
@@ -63,8 +63,8 @@ def transfer(sender: ConnectionFactory, receiver: ConnectionFactory, owner: Owne
     return whole
 
 
-def test_opening_what_replaced_a_store_writes_nothing(tmp_path: Path) -> None:
-    """It happens on the loop, and turning a copy into a database with a WAL syncs its file twice."""
+def test_opening_an_installed_snapshot_writes_nothing(tmp_path: Path) -> None:
+    """The store is opened on the event loop, and switching a copy to WAL mode would sync its file twice."""
     sender, receiver = FileFactory(tmp_path / "sender.db"), FileFactory(tmp_path / "receiver.db")
     theirs = Store.open(sender, SENDER)
     write(theirs, 5, a=b"1")
@@ -75,7 +75,7 @@ def test_opening_what_replaced_a_store_writes_nothing(tmp_path: Path) -> None:
     theirs.close()
 
 
-def test_a_snapshot_takes_the_place_of_another_nodes_store(factories: Factories) -> None:
+def test_snapshot_replaces_the_store_of_another_node(factories: Factories) -> None:
     sender, receiver = factories("sender"), factories("receiver")
     theirs, old = Store.open(sender, SENDER), Store.open(receiver, RECEIVER)
     write(theirs, 5, a=b"1" * 5000, b=b"2")
@@ -100,7 +100,7 @@ def test_a_snapshot_carries_the_feature_level(factories: Factories) -> None:
     assert Store.open(receiver, RECEIVER).state() == (5, 6, bytes(16), 9)
 
 
-def test_a_snapshot_of_a_level_that_is_not_known_is_refused_by_name(factories: Factories) -> None:
+def test_snapshot_of_an_unknown_level_is_rejected(factories: Factories) -> None:
     sender, receiver = factories("sender"), factories("receiver")
     theirs = Store.open(sender, SENDER)
     theirs.write(Delta({}, (), {}, MachineState(5, 6, bytes(16), level=HIGHEST + 1)))
@@ -115,7 +115,7 @@ def test_a_snapshot_of_an_empty_store_is_at_slot_0(factories: Factories) -> None
     store.close()
 
 
-def test_bytes_that_are_not_those_sent_are_noticed(factories: Factories) -> None:
+def test_corrupted_transfer_is_detected(factories: Factories) -> None:
     sender, receiver = factories("sender"), factories("receiver")
     store = Store.open(sender, SENDER)
     write(store, 5, a=b"1")
@@ -128,7 +128,7 @@ def test_bytes_that_are_not_those_sent_are_noticed(factories: Factories) -> None
 
 
 @pytest.mark.parametrize("owner", [Owner("other", "n2", 7), Owner("c", "n2", 8)])
-def test_another_cluster_or_group_is_refused(factories: Factories, owner: Owner) -> None:
+def test_snapshot_of_another_cluster_or_group_is_rejected(factories: Factories, owner: Owner) -> None:
     sender = factories("sender")
     store = Store.open(sender, SENDER)
     with pytest.raises(ForeignStore):
@@ -136,8 +136,8 @@ def test_another_cluster_or_group_is_refused(factories: Factories, owner: Owner)
     store.close()
 
 
-def test_a_checkpoint_tells_what_is_durable_and_not_more(tmp_path: Path) -> None:
-    """A reader at an older state keeps the WAL from being copied whole: then nothing is claimed."""
+def test_checkpoint_reports_only_what_is_durable(tmp_path: Path) -> None:
+    """A reader of an older state prevents a full copy of the WAL. The checkpoint then reports no slot."""
     store = Store.open(FileFactory(tmp_path / "s.db"), SENDER)
     write(store, 1, a=b"1", b=b"1", c=b"1")
     assert store.checkpoint() == 1
@@ -150,12 +150,12 @@ def test_a_checkpoint_tells_what_is_durable_and_not_more(tmp_path: Path) -> None
     file_alone = tmp_path / "copy.db"
     file_alone.write_bytes((tmp_path / "s.db").read_bytes())
     copied = Store.open(FileFactory(file_alone), SENDER)
-    assert slot_of(copied) == 2, "without the WAL"
+    assert slot_of(copied) == 2, "the file must have the data without its WAL"
     copied.close()
     store.close()
 
 
-def test_the_twin_says_what_must_survive(tmp_path: Path) -> None:
+def test_memory_factory_saves_only_checkpointed_state(tmp_path: Path) -> None:
     saved: list[Any] = []
     factory = MemoryFactory(saved=saved.append)
     store = Store.open(factory, SENDER)
@@ -166,7 +166,7 @@ def test_the_twin_says_what_must_survive(tmp_path: Path) -> None:
     assert slot_of(Store.open(MemoryFactory(saved[-1]), SENDER)) == 1
 
 
-def test_a_copy_is_whole_while_the_store_is_written(tmp_path: Path) -> None:
+def test_snapshot_is_complete_between_writes(tmp_path: Path) -> None:
     factory = FileFactory(tmp_path / "s.db")
     store = Store.open(factory, SENDER)
     for slot in range(1, 20):
@@ -179,7 +179,7 @@ def test_a_copy_is_whole_while_the_store_is_written(tmp_path: Path) -> None:
     store.close()
 
 
-def test_images_that_a_process_left_behind_are_removed_and_nothing_else(tmp_path: Path) -> None:
+def test_clean_removes_only_leftover_images(tmp_path: Path) -> None:
     factory = FileFactory(tmp_path / "s.db")
     store = Store.open(factory, SENDER)
     before = {path.name for path in tmp_path.iterdir()}
@@ -191,15 +191,15 @@ def test_images_that_a_process_left_behind_are_removed_and_nothing_else(tmp_path
     store.close()
 
 
-def test_what_holds_nothing_is_no_snapshot(factories: Factories) -> None:
+def test_empty_image_is_rejected(factories: Factories) -> None:
     image = factories("n2").receive()
     image.write(0, b"")
     with pytest.raises(StoreError):
         complete(image, sha256().digest(), RECEIVER)
 
 
-def test_an_image_whose_own_text_is_damaged_is_refused_by_name(factories: Factories) -> None:
-    """Taken from a store that a flipped bit has spoiled, and sent under its digest."""
+def test_image_with_a_damaged_schema_is_rejected(factories: Factories) -> None:
+    """The source store has a flipped bit, so the image matches its digest."""
     source = Store.open(MemoryFactory(), SENDER)
     write(source, 5, a=b"1")
     damaged = source._writer.serialize().replace(b"version INTEGER NOT", b"version INTEGER NO\xd4")

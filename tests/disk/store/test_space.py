@@ -42,7 +42,7 @@ def store(factory: FileFactory) -> Iterator[Store]:
 
 
 def trim(store: Store, pages_max: int = 64) -> None:
-    assert not all(store.trim(pages_max) for _ in range(100)), "trimming does not end"
+    assert not all(store.trim(pages_max) for _ in range(100)), "trimming did not end"
 
 
 def rows_of(store: Store) -> list[Row]:
@@ -82,7 +82,7 @@ def test_a_wal_file_is_truncated_although_nothing_was_deleted(factory: FileFacto
         assert store.has_slack
         trim(store)
         assert factory.wal_size == 0
-        assert not store.reclaim(1, 1), "a transaction that writes nothing finds an empty WAL file"
+        assert not store.reclaim(1, 1), "a transaction that writes nothing must cope with an empty WAL file"
         store.write(Delta({ROWS[0].key: None}, (), {}, state(2)))
         assert not store.has_slack, "a small flush is not worth the syncs"
         assert rows_of(store) == ROWS[1:]

@@ -1,4 +1,4 @@
-"""What a store does for a shard that is split: the new shard's begins as a copy, and each loses the other's rows."""
+"""Tests of a store during a split: the child starts with a copy, and each side deletes the other's rows."""
 
 from __future__ import annotations
 
@@ -46,15 +46,15 @@ def filled(factory=None, keys=KEYS):
 
 
 def delete_all_outside(store, start, end, rows_max=64):
-    """As long as there are more; how many steps that took."""
+    """Delete all rows outside the range, and return the number of steps that it took."""
     steps = 1
     while store.delete_outside(start, end, rows_max):
         steps += 1
-        assert steps < 50, "it never ends"
+        assert steps < 50, "the deletion did not end"
     return steps
 
 
-# Rows of others
+# Deleting rows outside the shard's range
 
 
 @pytest.mark.parametrize(
@@ -75,7 +75,7 @@ def test_only_the_rows_of_the_shard_are_left(start, end, left):
 
 
 @pytest.mark.parametrize("rows_max", [1, 3, 4, 5, 64])
-def test_rows_go_a_few_at_a_time_until_there_are_no_more(rows_max):
+def test_rows_are_deleted_in_bounded_steps(rows_max):
     store = filled()
     before = store.rows
     store.delete_outside(b"m", b"", rows_max)
@@ -84,14 +84,14 @@ def test_rows_go_a_few_at_a_time_until_there_are_no_more(rows_max):
     assert keys_in(store) == [b"m", b"m\0", b"z", b"\xff\xff"]
 
 
-def test_a_store_whose_foreign_rows_are_gone_is_sound_and_takes_writes(tmp_path: Path):
+def test_store_is_valid_and_writable_after_its_foreign_rows_are_deleted(tmp_path: Path):
     factory = FileFactory(tmp_path / "parent.db")
     store = filled(factory)
     ended = PastRow(b"z", b"old", 2, 2, 1, 0, 3)
     write(store, 6, [b"z"], past=[ended])
     delete_all_outside(store, b"", b"m", rows_max=2)
     assert store.state().applied_slot == 6
-    assert store.get_at(b"z", 2).value == b"old", "the past goes by compaction alone"
+    assert store.get_at(b"z", 2).value == b"old", "only compaction removes old versions"
     write(store, 7, [b"b"])
     assert verify(store._reader, "n1") == 7
     store.close()
@@ -100,11 +100,11 @@ def test_a_store_whose_foreign_rows_are_gone_is_sound_and_takes_writes(tmp_path:
     again.close()
 
 
-# The copy
+# Copying the store for a child shard
 
 
-def settled(factory, source):
-    """The store of the new shard, made of its parent's."""
+def child_store(factory, source):
+    """Create the child shard's store from its parent's, and open it."""
     image = factory.receive()
     copy_for_child(source, PARENT.group, image, CHILD)
     factory.replace(image)
@@ -115,7 +115,7 @@ def test_a_new_shard_begins_with_its_parents_store(factories):
     source, target = factories("parent"), factories("child")
     parent = filled(source)
     write(parent, 6, [b"y"], {b"domain": b"x", b"lease/1": b""})
-    child = settled(target, source)
+    child = child_store(target, source)
     assert keys_in(child) == keys_in(parent)
     assert child.records() == {b"domain": b"x", b"lease/1": b""}
     assert child.state() == parent.state()
@@ -131,7 +131,7 @@ def test_a_new_shard_begins_with_its_parents_store(factories):
         Store.open(target, PARENT)
 
 
-def test_a_copy_is_of_the_shard_that_it_is_said_to_be_of(factories):
+def test_copy_from_the_wrong_parent_is_rejected(factories):
     source = factories("other")
     other = Store.open(source, PARENT._replace(group=9))
     image = factories("child").receive()
@@ -140,7 +140,7 @@ def test_a_copy_is_of_the_shard_that_it_is_said_to_be_of(factories):
     other.close()
 
 
-def test_a_copy_is_durable_once_it_is_there():
+def test_copy_is_durable_when_it_completes():
     source = MemoryFactory()
     filled(source)
     image = MemoryFactory().receive()
@@ -148,12 +148,12 @@ def test_a_copy_is_durable_once_it_is_there():
     assert image.durable == image.read(0, image.size) != b""
 
 
-def test_a_copy_that_was_begun_and_left_is_begun_anew(tmp_path: Path):
-    """A crash, or a full disk, ended the first one."""
+def test_interrupted_copy_is_restarted(tmp_path: Path):
+    """A crash or a full disk interrupted the first copy."""
     source, target = FileFactory(tmp_path / "parent.db"), FileFactory(tmp_path / "child.db")
     parent = filled(source)
     target.receive().write(0, b"the beginning of a file")
-    child = settled(target, source)
+    child = child_store(target, source)
     assert keys_in(child) == KEYS
     child.close()
     parent.close()
@@ -171,7 +171,7 @@ def test_records_are_read_from_an_image_without_changing_it(factories):
     parent.close()
 
 
-def test_the_room_of_rows_that_were_anothers_is_given_back_to_the_disk(tmp_path: Path):
+def test_space_of_deleted_foreign_rows_is_returned_to_the_disk(tmp_path: Path):
     factory = FileFactory(tmp_path / "parent.db")
     store = filled(factory, [b"a", *(b"z%04d" % number + bytes(400) for number in range(2000))])
     before = factory.size

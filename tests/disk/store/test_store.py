@@ -52,7 +52,7 @@ def test_a_new_store_has_no_state_and_no_rows(store: Store) -> None:
     assert store.count(b"", None) == (0, 0)
 
 
-def test_a_write_moves_rows_and_state_together(store: Store) -> None:
+def test_write_updates_rows_and_state_together(store: Store) -> None:
     store.write(delta(5, row(b"a", b""), row(b"b", b"\0\xff")))
     store.write(delta(9, row(b"b", b"new", 2), row(b"c"), deleted=(b"a", b"never there")))
     assert store.state() == MachineState(9, 10, DIGEST)
@@ -75,7 +75,7 @@ def test_a_write_that_fails_changes_nothing_and_can_be_repeated(store: Store) ->
 
 
 def format_of(store: Store) -> str:
-    """What releases that know no other feature level than 4 look at, before anything else."""
+    """Return the format number. Releases that support only feature level 4 check it before anything else."""
     ((text,),) = store._writer.execute("SELECT value FROM meta WHERE name = 'format'")
     return str(text)
 
@@ -88,7 +88,7 @@ def test_the_format_is_the_feature_level_of_the_state(store: Store) -> None:
     assert (store.level, format_of(store), store.state()) == (9, "9", MachineState(6, 7, DIGEST, 9))
 
 
-def test_a_format_that_a_crash_comes_before_is_that_of_the_old_state(store: Store) -> None:
+def test_crash_before_the_format_is_written_keeps_the_old_state(store: Store) -> None:
     change = delta(6)
     change = change._replace(state=change.state._replace(level=9))
     store._writer.execute("CREATE TEMP TRIGGER last BEFORE INSERT ON meta BEGIN SELECT RAISE(ABORT, 'crash'); END")
@@ -109,7 +109,7 @@ def test_ranges_are_half_open_and_compare_bytes(store: Store) -> None:
     assert store.count(b"a", None) == (4, 1)
 
 
-def test_a_milestone_has_so_many_keys_of_the_range_before_it(store: Store) -> None:
+def test_milestone_is_the_key_at_an_offset_in_the_range(store: Store) -> None:
     store.write(delta(1, *(row(b"%d" % number) for number in range(5))))
     assert store.milestone(b"1", None, 2) == b"3"
     assert store.milestone(b"1", b"3", 1) == b"2"
@@ -117,7 +117,7 @@ def test_a_milestone_has_so_many_keys_of_the_range_before_it(store: Store) -> No
     assert store.milestone(b"0x", None, 4) is None
 
 
-def test_values_are_left_out_on_demand(store: Store) -> None:
+def test_scan_can_omit_values(store: Store) -> None:
     store.write(delta(1, row(b"a", bytes(1 << 20))))
     with store.scan(b"", None, values=False) as rows:
         assert [*chain(*rows)] == [row(b"a", b"")]
@@ -132,7 +132,7 @@ def test_flushes_larger_than_a_statement(store: Store, number: int) -> None:
     assert store.count(b"", None) == (0, 2)
 
 
-def test_a_scan_left_early_does_not_hold_back_later_reads(store: Store) -> None:
+def test_abandoned_scan_does_not_make_later_reads_stale(store: Store) -> None:
     store.write(delta(1, *(row(b"%d" % each) for each in range(100))))
     with store.scan(b"", None, values=True) as rows:
         next(rows)
@@ -140,12 +140,12 @@ def test_a_scan_left_early_does_not_hold_back_later_reads(store: Store) -> None:
     assert store.get(b"new") == row(b"new")
 
 
-def test_a_file_lasts_and_its_wal_is_folded_in_on_close(tmp_path: Path) -> None:
+def test_file_persists_and_its_wal_is_merged_on_close(tmp_path: Path) -> None:
     path = tmp_path / "a directory #1?" / "s.sqlite"
     path.parent.mkdir()
     store = Store.open(FileFactory(path), OWNER)
     store.write(delta(7, row(b"a")))
-    assert store.get(b"a") == row(b"a")  # from now on both connections use the WAL
+    assert store.get(b"a") == row(b"a")  # From now on, both connections use the WAL.
     store.close()
     assert [each.name for each in path.parent.iterdir()] == [path.name]
     again = Store.open(FileFactory(path), OWNER)
@@ -163,7 +163,7 @@ def test_a_store_of_a_higher_feature_level_opens_as_it_was_closed(tmp_path: Path
     assert Store.open(factory, OWNER).state() == MachineState(2, 3, DIGEST, 9)
 
 
-def test_an_image_lasts() -> None:
+def test_serialized_image_can_be_reopened() -> None:
     factory = MemoryFactory()
     store = Store.open(factory, OWNER)
     store.write(delta(7, row(b"a")))
@@ -179,20 +179,20 @@ def test_an_image_lasts() -> None:
 
 def test_writes_come_from_any_thread_and_reads_from_one(tmp_path: Path) -> None:
     store = Store.open(FileFactory(tmp_path / "s.sqlite"), OWNER)
-    refused: list[StoreError] = []
+    errors: list[StoreError] = []
 
     def elsewhere() -> None:
         store.write(delta(1, row(b"a")))
         try:
             store.get(b"a")
         except StoreError as error:
-            refused.append(error)
+            errors.append(error)
 
     thread = threading.Thread(target=elsewhere)
     thread.start()
     thread.join()
     assert store.get(b"a") == row(b"a")
-    assert len(refused) == 1 and "thread" in str(refused[0])
+    assert len(errors) == 1 and "thread" in str(errors[0])
     store.close()
 
 
@@ -211,7 +211,7 @@ def test_a_scan_sees_one_checkpoint_while_another_is_written(tmp_path: Path) -> 
 def test_a_long_wal_is_copied_into_the_file_by_an_explicit_checkpoint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, page_bytes: int
 ) -> None:
-    """One of SQLite's own that failed would go unnoticed, and the log be truncated behind it."""
+    """A failed automatic checkpoint would go unnoticed, and the log would be truncated as if it had succeeded."""
     monkeypatch.setattr(factory_module, "_WAL_BYTES", 50 * 4096)
     path = tmp_path / "group-1.sqlite"
     store = Store.open(FileFactory(path, page_bytes=page_bytes), OWNER)
@@ -223,7 +223,7 @@ def test_a_long_wal_is_copied_into_the_file_by_an_explicit_checkpoint(
     store.close()
 
 
-def test_a_checkpoint_that_fails_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_checkpoint_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(self: FileFactory, writer: sqlite3.Connection) -> bool:
         raise sqlite3.OperationalError("disk I/O error")
 
@@ -235,9 +235,12 @@ def test_a_checkpoint_that_fails_is_told(tmp_path: Path, monkeypatch: pytest.Mon
     store.close()
 
 
-def test_a_write_leaves_sqlite_its_locks(tmp_path: Path) -> None:
-    """To close a file drops all locks of the process on it, SQLite's too. Another process that looks at the store would
-    then take it for unused, and begin its shared memory anew under this one."""
+def test_write_does_not_release_the_file_locks_of_sqlite(tmp_path: Path) -> None:
+    """Closing a file drops all of the process's locks on it, including SQLite's.
+
+    Another process that opens the store would then consider it unused, and reinitialize the shared memory that this
+    process is using.
+    """
     path = tmp_path / "group-1.sqlite"
     store = Store.open(FileFactory(path), OWNER)
     store.write(delta(1, row(b"a")))
