@@ -1,4 +1,4 @@
-"""Stand-ins for a client under load."""
+"""Fake clients for the load generator."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from ostraka.clock import Clock
 
 
 class SlowTarget:
-    """Takes `call_s` for a call, but answers nothing while it stalls; keeps what it was asked."""
+    """A client whose calls take `call_s`, except that none completes during `stall`. It records the calls."""
 
     def __init__(self, clock: Clock, call_s: float, stall: tuple[float, float] = (0.0, 0.0)) -> None:
         self.calls: list[str] = []
@@ -17,23 +17,23 @@ class SlowTarget:
         self._stall = stall
 
     async def put(self, key: str, value: bytes, /) -> None:
-        await self._answer(f"put {key} {len(value)}")
+        await self._respond(f"put {key} {len(value)}")
 
     async def get(self, key: str, /) -> None:
-        await self._answer(f"get {key}")
+        await self._respond(f"get {key}")
 
     async def delete(self, key: str, /) -> None:
-        await self._answer(f"delete {key}")
+        await self._respond(f"delete {key}")
 
     async def range(self, start: str, /, *, limit: int) -> AsyncIterator[int]:
         for number in range(limit):
             yield number
-        await self._answer(f"range {start} {limit}")
+        await self._respond(f"range {start} {limit}")
 
-    async def _answer(self, call: str) -> None:
+    async def _respond(self, call: str) -> None:
         self.calls.append(call)
-        answered = self._clock.now() + self._call_s
+        done_at = self._clock.now() + self._call_s
         begin, end = self._stall
-        if begin <= answered < end:
-            answered = end
-        await self._clock.sleep(answered - self._clock.now())
+        if begin <= done_at < end:
+            done_at = end
+        await self._clock.sleep(done_at - self._clock.now())

@@ -13,9 +13,9 @@ from bench.figures import Figures
 from bench.trial import Trial
 
 FIGURES = Figures(1000.0, 0, 1.0, 2.0, 2.5, 3.0)
-ANSWER = json.dumps({"all": dataclasses.asdict(FIGURES)})
+OUTPUT = json.dumps({"all": dataclasses.asdict(FIGURES)})
 
-# A server that shows its process id once it runs, and a load process that fails until then.
+# A server that writes its process id once it runs, and a load process that fails until then.
 SERVER = """
 import os, signal, sys
 with open(sys.argv[1] + ".starting", "w") as file:
@@ -25,7 +25,7 @@ signal.pause()
 """
 LOAD = f"""
 import os, sys
-sys.exit("nobody there") if not os.path.exists(sys.argv[1]) else print({ANSWER!r})
+sys.exit("nobody there") if not os.path.exists(sys.argv[1]) else print({OUTPUT!r})
 """
 
 
@@ -33,7 +33,7 @@ def _system(server: str, load: list[str]) -> System:
     return System("demo", lambda data, port: [sys.executable, "-c", server, str(data)], load)
 
 
-def test_a_cluster_that_answers_is_put_under_load_and_stopped(tmp_path: Path) -> None:
+def test_responsive_cluster_is_loaded_and_stopped(tmp_path: Path) -> None:
     pid_file = tmp_path / "demo" / "data.pid"
     with running(_system(SERVER, [sys.executable, "-c", LOAD, str(pid_file)]), tmp_path / "demo") as cluster:
         pid = int(pid_file.read_text())
@@ -43,7 +43,7 @@ def test_a_cluster_that_answers_is_put_under_load_and_stopped(tmp_path: Path) ->
         os.kill(pid, 0)
 
 
-def test_a_cluster_that_ends_by_itself_is_reported_with_its_last_words(tmp_path: Path) -> None:
+def test_cluster_that_exits_is_reported_with_its_last_output(tmp_path: Path) -> None:
     broken = _system("raise SystemExit('no disk')", [sys.executable, "-c", "raise SystemExit(1)"])
     with pytest.raises(NotStarted, match="demo did not start:\nno disk"), running(broken, tmp_path / "demo"):
-        raise AssertionError("it never ran")
+        raise AssertionError("the cluster must not start")

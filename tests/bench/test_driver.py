@@ -1,4 +1,4 @@
-"""The measuring loop on virtual time, against targets whose every latency is known."""
+"""Tests the measuring loop on virtual time, against targets with known latencies."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def _sum(intervals: list[Interval]) -> Interval:
     return total
 
 
-# -- closed loop
+# Closed loop
 
 
 @virtual_time
@@ -43,7 +43,7 @@ async def test_a_closed_loop_keeps_every_caller_busy(clock: VirtualClock) -> Non
     assert total.latencies["put"].count == pytest.approx(4 * 2 / 0.01, abs=4)
     assert total.latencies["put"].longest_s == pytest.approx(0.01)
     assert total.lateness.longest_s == 0
-    assert len(target.calls) == pytest.approx(4 * 2.5 / 0.01, abs=8)  # the warm-up was load, but is not counted
+    assert len(target.calls) == pytest.approx(4 * 2.5 / 0.01, abs=8)  # Warm-up calls run, but are not counted.
 
 
 @virtual_time
@@ -53,13 +53,15 @@ async def test_a_call_that_began_in_the_measured_time_counts_when_it_ends_later(
     assert total.latencies["put"].longest_s == pytest.approx(2.5, abs=0.002)
 
 
-# -- open loop
+# Open loop
 
 
 @virtual_time
-async def test_a_stall_shows_in_every_call_that_falls_due_meanwhile(clock: VirtualClock) -> None:
-    """100 calls a second, and for one second no answers: 100 calls, of which the first waits a second and the last
-    hardly at all. Two callers are enough to see it."""
+async def test_stall_delays_every_call_that_is_due_during_it(clock: VirtualClock) -> None:
+    """At 100 calls/s, a stall of 1 s delays 100 calls, the first by 1 s and the last hardly at all.
+
+    Two callers are enough to measure this.
+    """
     workload = Workload(mix={"put": 1}, callers=2, rate_per_s=100, arrivals="fixed", seconds=4, warm_up_seconds=0)
     total = _sum(await _run(SlowTarget(clock, 0.001, stall=(1.0, 2.0)), workload, clock))
     latencies = total.latencies["put"]
@@ -71,22 +73,22 @@ async def test_a_stall_shows_in_every_call_that_falls_due_meanwhile(clock: Virtu
 
 
 @virtual_time
-async def test_a_closed_loop_would_have_hidden_it(clock: VirtualClock) -> None:
+async def test_closed_loop_hides_a_stall(clock: VirtualClock) -> None:
     workload = Workload(mix={"put": 1}, callers=2, seconds=4, warm_up_seconds=0)
     total = _sum(await _run(SlowTarget(clock, 0.01, stall=(1.0, 2.0)), workload, clock))
     assert total.latencies["put"].at(0.99) == pytest.approx(0.01, rel=ERROR + 1e-6)
 
 
 @virtual_time
-async def test_calls_of_an_open_loop_overlap_as_far_as_there_are_callers(clock: VirtualClock) -> None:
-    """A call takes ten times the gap between two: with twelve callers none is late, with one nearly all are."""
+async def test_open_loop_overlaps_calls_up_to_the_number_of_callers(clock: VirtualClock) -> None:
+    """A call takes ten times the gap between arrivals. With 12 callers, none starts late."""
     workload = Workload(mix={"put": 1}, callers=12, rate_per_s=100, arrivals="fixed", seconds=1, warm_up_seconds=0)
     assert _sum(await _run(SlowTarget(clock, 0.1), workload, clock)).lateness.longest_s == pytest.approx(0, abs=1e-6)
 
 
 @virtual_time
 async def test_a_call_for_which_no_caller_is_free_in_time_is_an_error(clock: VirtualClock) -> None:
-    """One caller makes 10 calls a second of the 100; whatever has waited for half a second is given up."""
+    """One caller makes 10 of the 100 calls/s. A call that has waited for 0.5 s is abandoned."""
     workload = Workload(
         mix={"get": 1}, callers=1, rate_per_s=100, arrivals="fixed", seconds=4, warm_up_seconds=0, timeout_s=0.5
     )
@@ -98,32 +100,32 @@ async def test_a_call_for_which_no_caller_is_free_in_time_is_an_error(clock: Vir
 
 
 @virtual_time
-async def test_poisson_arrivals_come_at_the_rate_that_was_asked(clock: VirtualClock) -> None:
+async def test_poisson_arrivals_have_the_requested_rate(clock: VirtualClock) -> None:
     workload = Workload(mix={"put": 1}, callers=100, rate_per_s=1000, seconds=10, warm_up_seconds=0)
     assert _sum(await _run(SlowTarget(clock, 0.001), workload, clock)).latencies["put"].count == pytest.approx(
         10_000, rel=0.03
     )
 
 
-# -- what is told
+# Reporting
 
 
 @virtual_time
-async def test_every_second_is_told_when_it_is_over_then_the_rest(clock: VirtualClock) -> None:
+async def test_each_second_is_reported_when_it_ends_and_then_the_remainder(clock: VirtualClock) -> None:
     workload = Workload(mix={"put": 1}, callers=10, rate_per_s=100, arrivals="fixed", seconds=3, warm_up_seconds=0.25)
-    told: list[tuple[float, int]] = []
+    reported: list[tuple[float, int]] = []
     driver = Driver(
         SlowTarget(clock, 0.05, stall=(1.25, 2.3)), workload, requests(workload, Random(1)), Random(2), clock
     )
-    await driver.run(lambda interval: told.append((clock.now(), interval.all_latencies().count)))
-    times, counts = zip(*told, strict=True)
+    await driver.run(lambda interval: reported.append((clock.now(), interval.all_latencies().count)))
+    times, counts = zip(*reported, strict=True)
     assert times == pytest.approx((1.25, 2.25, 3.25, 3.3), abs=0.01)
     assert sum(counts) == 300
     assert counts[1] <= 1  # the stall
 
 
 @virtual_time
-async def test_errors_are_told_by_operation_and_class_and_have_no_latency(clock: VirtualClock) -> None:
+async def test_errors_are_counted_by_operation_and_class_and_have_no_latency(clock: VirtualClock) -> None:
     class Failing(SlowTarget):
         async def put(self, key: str, value: bytes, /) -> None:
             await super().put(key, value)
@@ -141,7 +143,7 @@ async def test_errors_are_told_by_operation_and_class_and_have_no_latency(clock:
 
 
 @virtual_time
-async def test_what_is_no_failure_of_the_cluster_ends_the_load(clock: VirtualClock) -> None:
+async def test_unexpected_exception_ends_the_load(clock: VirtualClock) -> None:
     class Broken(SlowTarget):
         async def put(self, key: str, value: bytes, /) -> None:
             raise TypeError("a bug")

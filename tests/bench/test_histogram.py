@@ -25,12 +25,14 @@ def test_a_percentile_is_within_the_error_of_the_exact_one(latencies: list[float
     assert _of(latencies).at(share) == pytest.approx(exact, rel=ERROR + 1e-9)
 
 
-def test_the_error_is_below_a_hundredth() -> None:
+def test_error_is_below_1_percent() -> None:
     assert ERROR < 0.01
 
 
 @given(LATENCIES, LATENCIES, SHARES)
-def test_two_added_are_as_one_that_recorded_everything(first: list[float], second: list[float], share: float) -> None:
+def test_merged_histograms_equal_one_histogram_of_all_values(
+    first: list[float], second: list[float], share: float
+) -> None:
     together = _of(first)
     together.add(_of(second))
     both = _of(first + second)
@@ -44,22 +46,22 @@ def test_a_million_values_take_a_bounded_number_of_buckets() -> None:
     assert len(histogram._buckets) <= 1047
 
 
-def test_what_is_too_short_to_tell_is_no_longer_than_it_was() -> None:
+def test_values_below_the_resolution_are_not_rounded_up() -> None:
     assert _of([-1e-9, 0.0, 3e-9]).at(0.5) <= 3e-9
 
 
-def test_the_longest_is_exact_and_nothing_is_longer() -> None:
+def test_maximum_is_exact_and_bounds_all_percentiles() -> None:
     histogram = _of([0.001] * 99 + [0.0012345])
     assert histogram.at(1) == 0.0012345
     assert _of([0.1] * 3).at(0.5) <= 0.1
 
 
 @pytest.mark.parametrize("share", [-0.1, 1.1])
-def test_there_is_no_such_share(share: float) -> None:
+def test_quantile_outside_0_to_1_is_rejected(share: float) -> None:
     with pytest.raises(ValueError, match="cannot compute quantile"):
         _of([1.0]).at(share)
 
 
-def test_nothing_recorded_has_no_percentile() -> None:
+def test_empty_histogram_has_no_percentile() -> None:
     with pytest.raises(ValueError, match="0 values"):
         Histogram().at(0.5)

@@ -16,8 +16,8 @@ def _drawn(keys: int, theta: float, draws: int = DRAWS) -> Counter[int]:
 
 
 @pytest.mark.parametrize("theta", [0.0, 0.5, 0.99, 1.0, 1.3])
-def test_frequencies_follow_the_law(theta: float) -> None:
-    """Pearson's chi-square with 49 degrees of freedom: above 85.4 once in a thousand seeds."""
+def test_frequencies_follow_the_zipf_distribution(theta: float) -> None:
+    """Pearson's chi-square with 49 degrees of freedom exceeds 85.4 for one seed in 1,000."""
     keys = 50
     weights = [rank**-theta for rank in range(1, keys + 1)]
     expected = [DRAWS * weight / sum(weights) for weight in weights]
@@ -27,7 +27,7 @@ def test_frequencies_follow_the_law(theta: float) -> None:
 
 
 def _keys_by_rank(keys: int) -> list[int]:
-    """So skewed that the order of frequency is that of rank beyond doubt for the first ranks; the rest by stride."""
+    """Identify the first two ranks from a highly skewed sample, and derive the others from their stride."""
     first, second = (key for key, _ in _drawn(keys, 3.0).most_common(2))
     return [(first + rank * (second - first)) % keys for rank in range(keys)]
 
@@ -38,7 +38,7 @@ def test_every_key_is_drawn_and_no_other(keys: int, theta: float) -> None:
     assert set(_drawn(keys, theta, draws=5000)) == set(range(keys))
 
 
-def test_popular_keys_are_no_neighbours() -> None:
+def test_popular_keys_are_not_adjacent() -> None:
     popular = sorted(key for key, _ in _drawn(1000, 0.99).most_common(10))
     gaps = [following - key for key, following in pairwise(popular)]
     assert min(gaps) > 20

@@ -33,21 +33,23 @@ def test_a_terminal_gets_a_line_for_each_second_of_the_measured_time(
     assert [line.split()[:3] for line in lines] == [["1", "s", "10/s"], ["2", "s", "20/s"]]
 
 
-def test_what_is_no_terminal_gets_none(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_no_progress_is_printed_without_a_terminal(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert _measured(monkeypatch, capsys, terminal=False) == ""
 
 
 @pytest.mark.long
 @pytest.mark.e2e
-def test_a_load_by_two_processes_on_a_cluster_of_its_own(tmp_path: Path) -> None:
+def test_load_from_two_processes_on_a_temporary_cluster(tmp_path: Path) -> None:
     command = [
         sys.executable, "-m", "bench.load", "--json", f"--directory={tmp_path}", "--mix=put=4,get=4,delete=1,range=1",
         "--processes=2", "--callers=8", "--seconds=1", "--warm-up-seconds=0", "--keys=50", "--zipfian=0.9",
     ]  # fmt: skip
-    answer = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
-    assert answer.returncode == 0, answer.stderr
-    report = json.loads(answer.stdout)
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
+    report = json.loads(result.stdout)
     assert report["errors"] == {}
     assert set(report["operations"]) == {"put", "get", "delete", "range"}
     assert all(figures["operations_per_s"] > 0 for figures in report["operations"].values())
-    assert list(tmp_path.iterdir()) == []  # nothing is left behind
+    assert list(tmp_path.iterdir()) == []  # No files are left behind.

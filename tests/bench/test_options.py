@@ -8,16 +8,16 @@ from bench import options
 from bench.workload import Workload
 
 
-def test_without_options_it_puts_in_a_closed_loop() -> None:
+def test_default_workload_is_a_closed_loop_of_puts() -> None:
     assert options.parse(None, [])[0] == Workload(mix={"put": 1})
 
 
-def test_all_of_a_load_can_be_said() -> None:
-    said = (
+def test_every_workload_option_is_parsed() -> None:
+    arguments = (
         "--mix put=50,get=40,delete=5,range=5 --callers 1000 --processes 2 --rate 2000 --arrivals fixed --seconds 60 "
         "--warm-up-seconds 0 --timeout 2 --value-bytes 64-4096 --keys 1000000 --zipfian 0.99 --range-keys 10 --seed 3"
     )
-    assert options.parse(None, said.split())[0] == Workload(
+    assert options.parse(None, arguments.split())[0] == Workload(
         mix={"put": 50, "get": 40, "delete": 5, "range": 5},
         callers=1000,
         processes=2,
@@ -45,7 +45,7 @@ def test_times_may_have_units() -> None:
 
 
 @pytest.mark.parametrize(
-    ("said", "answer"),
+    ("arguments", "message"),
     [
         ("--mix put=1,put=2", "put is given twice"),
         ("--mix put,cas", "unknown operation 'cas'; choose from put, get, delete, range"),
@@ -63,15 +63,17 @@ def test_times_may_have_units() -> None:
         ("--processes 4 --callers 3", "4 processes need at least as many callers; there are 3"),
     ],
 )
-def test_what_makes_no_sense_is_named(said: str, answer: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_option_is_rejected_with_a_reason(
+    arguments: str, message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     with pytest.raises(SystemExit):
-        options.parse(None, said.split())
-    assert answer in capsys.readouterr().err
+        options.parse(None, arguments.split())
+    assert message in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("line", [line for line in options.EXAMPLES.splitlines() if "bench.load" in line])
-def test_the_examples_of_the_help_are_understood(line: str) -> None:
-    command = line.partition("bench.load")[2].partition("  ")[0]  # what stands behind two spaces is a remark
+def test_examples_in_the_help_can_be_parsed(line: str) -> None:
+    command = line.partition("bench.load")[2].partition("  ")[0]  # A comment follows two spaces.
     options.parse(None, shlex.split(command))
 
 

@@ -18,14 +18,14 @@ def _drawn(report: Report, path: Path) -> None:
 
 
 @pytest.mark.parametrize("rate_per_s", [0.0, 100.0])
-def test_a_load_becomes_a_picture(tmp_path: Path, rate_per_s: float) -> None:
+def test_load_is_plotted(tmp_path: Path, rate_per_s: float) -> None:
     report = Report(Workload(mix={"put": 1, "get": 1}, seconds=3, rate_per_s=rate_per_s), "a fast machine")
     for interval in (second(200, 2.0), second(0, 0, {("get", "NoLeader"): 7}), second(300, 4.0)):
         report.add(interval)
     _drawn(report, tmp_path / "new" / "load.png")
 
 
-def test_a_load_in_which_nothing_succeeded_still_does(tmp_path: Path) -> None:
+def test_load_without_successful_calls_is_plotted(tmp_path: Path) -> None:
     report = Report(Workload(mix={"put": 1}, seconds=1), "a fast machine")
     report.add(second(0, 0, {("put", "NoLeader"): 1}))
     _drawn(report, tmp_path / "load.png")

@@ -27,23 +27,23 @@ def _report(rate_per_s: float = 0) -> Report:
         second(100, 2.0),
         second(50, 4.0, {("put", "OutcomeUnknown"): 1, ("get", "NoLeader"): 3}),
         second(40, 8.0),
-        second(10, 900.0),  # answered after the end
+        second(10, 900.0),  # These calls complete after the measured time.
     ):
         report.add(interval)
     return report
 
 
-def test_the_whole_counts_everything_over_the_measured_time() -> None:
+def test_totals_count_all_calls_over_the_measured_time() -> None:
     whole = _report().all
     assert (whole.operations_per_s, whole.errors, whole.max_ms) == (80, 4, 900)
     assert whole.p50_ms == pytest.approx(2.0, rel=ERROR + 1e-9)
 
 
-def test_the_timeline_ends_with_the_measured_time_and_knows_of_a_part_of_a_second() -> None:
+def test_timeline_ends_with_the_measured_time_and_scales_a_partial_second() -> None:
     assert [(row.operations_per_s, row.errors) for row in _report().timeline] == [(100, 0), (50, 4), (80, 0)]
 
 
-def test_operations_are_told_apart_also_where_none_succeeded() -> None:
+def test_operations_are_reported_separately_even_if_none_succeeded() -> None:
     operations = _report().operations
     assert operations["put"].errors == 1
     assert operations["put"].operations_per_s == 80
@@ -51,19 +51,19 @@ def test_operations_are_told_apart_also_where_none_succeeded() -> None:
 
 
 def test_json() -> None:
-    answer = json.loads(json.dumps(_report().as_json()))
-    assert list(answer) == ["workload", "machine", "all", "operations", "errors", "lateness", "timeline"]
-    assert answer["workload"]["mix"] == {"put": 3, "get": 1}
-    assert list(answer["all"]) == ["operations_per_s", "errors", "p50_ms", "p99_ms", "p999_ms", "max_ms"]
-    assert list(answer["operations"]) == ["put", "get"]
-    assert answer["errors"] == {"NoLeader": 3, "OutcomeUnknown": 1}
-    assert list(answer["errors"]) == ["NoLeader", "OutcomeUnknown"]  # the most frequent first
-    assert answer["lateness"] is None
-    assert len(answer["timeline"]) == 3
-    assert answer["timeline"][1]["errors"] == 4
+    data = json.loads(json.dumps(_report().as_json()))
+    assert list(data) == ["workload", "machine", "all", "operations", "errors", "lateness", "timeline"]
+    assert data["workload"]["mix"] == {"put": 3, "get": 1}
+    assert list(data["all"]) == ["operations_per_s", "errors", "p50_ms", "p99_ms", "p999_ms", "max_ms"]
+    assert list(data["operations"]) == ["put", "get"]
+    assert data["errors"] == {"NoLeader": 3, "OutcomeUnknown": 1}
+    assert list(data["errors"]) == ["NoLeader", "OutcomeUnknown"]  # the most frequent first
+    assert data["lateness"] is None
+    assert len(data["timeline"]) == 3
+    assert data["timeline"][1]["errors"] == 4
 
 
-def test_lateness_is_of_an_open_loop() -> None:
+def test_lateness_is_reported_only_for_an_open_loop() -> None:
     lateness = json.loads(json.dumps(_report(rate_per_s=100).as_json()))["lateness"]
     assert lateness["p50_ms"] == pytest.approx(0.5, rel=ERROR + 1e-9)
     assert "late start" in _report(rate_per_s=100).as_text()
@@ -81,7 +81,7 @@ def test_text() -> None:
     assert lines[-1] == "errors: 3 NoLeader, 1 OutcomeUnknown"
 
 
-def test_a_single_operation_is_not_told_twice() -> None:
+def test_single_operation_has_no_total_row() -> None:
     report = Report(Workload(mix={"put": 1}, seconds=1), "")
     report.add(second(1, 1.0))
     assert [line.split()[0] for line in report.as_text().splitlines()[4:]] == ["put"]
@@ -92,6 +92,6 @@ def test_a_line_of_progress() -> None:
     assert line.split() == ["12", "s", "15,234/s", "p99", "8.12", "ms", "errors", "1,200"]
 
 
-def test_a_line_of_progress_without_an_answer() -> None:
+def test_progress_line_without_responses() -> None:
     line = progress(6, Figures(0, 3, 0, 0, 0, 0))
     assert line.split() == ["6", "s", "0/s", "p99", "-", "ms", "errors", "3"]

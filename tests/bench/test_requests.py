@@ -16,7 +16,7 @@ def _drawn(workload: Workload, count: int, seed: int = 1) -> list[Request]:
     return list(islice(requests(workload, Random(seed)), count))
 
 
-def test_the_mix_is_kept() -> None:
+def test_operations_follow_the_mix() -> None:
     mix: dict[Operation, float] = {"put": 50, "get": 40, "delete": 5, "range": 5}
     drawn = Counter(request.operation for request in _drawn(Workload(mix=mix), 50_000))
     assert {operation: 100 * drawn[operation] / 50_000 for operation in mix} == pytest.approx(mix, abs=0.5)

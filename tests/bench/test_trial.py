@@ -20,14 +20,14 @@ def test_a_trial_survives_the_command_line() -> None:
     assert Trial.of(parser.parse_args(list(TRIAL.options()))) == TRIAL
 
 
-def test_nothing_but_puts_and_gets_can_be_compared() -> None:
+def test_only_puts_and_gets_can_be_compared() -> None:
     parser = argparse.ArgumentParser()
     Trial.add_options(parser)
     with pytest.raises(SystemExit):
         parser.parse_args(["--operation=delete"])
 
 
-def test_our_load_process_does_what_the_trial_says() -> None:
+def test_load_process_gets_the_workload_of_the_trial() -> None:
     workload, _ = options.parse(None, list(TRIAL.options()))
     assert workload == Workload(mix={"get": 1}, callers=7, seconds=0.5, warm_up_seconds=0.0, value_bytes=(1, 1), keys=3)
 

@@ -14,12 +14,12 @@ def test_processes_share_callers_and_rate(callers: int, processes: int) -> None:
     assert sum(share.rate_per_s for share in shares) == pytest.approx(900)
 
 
-def test_it_reads_where_the_mix_does() -> None:
+def test_workload_reads_if_its_mix_has_a_read() -> None:
     assert Workload(mix={"put": 1, "range": 0.01}).reads
     assert not Workload(mix={"put": 1, "delete": 1}).reads
 
 
-def test_described_for_people() -> None:
+def test_description_of_a_workload() -> None:
     assert Workload(mix={"put": 1}).describe() == (
         "put 100 %; closed loop, 100 callers; 10,000 keys, uniform; 128-byte values"
     )
