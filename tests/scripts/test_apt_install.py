@@ -1,4 +1,4 @@
-"""Who may install Debian packages does; everybody else is told how, at once."""
+"""scripts/apt-install installs Debian packages if the user may, and otherwise immediately prints the command."""
 
 import shutil
 import subprocess
@@ -7,12 +7,12 @@ import pytest
 
 from tests.repo.sources import ROOT
 
-BY_HAND = "missing: strace curl. As root: apt-get update && apt-get install strace curl\n"
+MANUAL_INSTRUCTIONS = "missing: strace curl. As root: apt-get update && apt-get install strace curl\n"
 
 
 @pytest.fixture
 def install(tmp_path):
-    """Runs the script with these shell scripts as the only programs: its answer, and what apt-get was asked for."""
+    """A function that runs the script with only the given fake programs, and returns its result and apt calls."""
     for name in ("bash", "env"):
         (tmp_path / name).symlink_to(shutil.which(name))
 
@@ -23,9 +23,9 @@ def install(tmp_path):
             program.chmod(0o755)
         command = [ROOT / "scripts" / "apt-install", "strace", "curl"]
         environment = {"PATH": str(tmp_path)}
-        answer = subprocess.run(command, env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True)
-        asked = tmp_path / "asked"
-        return answer, asked.read_text().splitlines() if asked.exists() else []
+        result = subprocess.run(command, env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True)
+        calls = tmp_path / "asked"
+        return result, calls.read_text().splitlines() if calls.exists() else []
 
     return install
 
@@ -38,22 +38,22 @@ APT_GET = 'echo "$1" >>"${0%/*}/asked"'
     [{"id": "echo 0"}, {"id": "echo 1000", "sudo": '[ "$1" != -n ] || exit 0; exec "$@"'}],
     ids=["root", "sudo without a password"],
 )
-def test_who_may_installs(install, programs):
-    answer, asked = install(apt_get=APT_GET, **programs)
-    assert (answer.returncode, asked) == (0, ["update", "install"])
+def test_privileged_user_installs_the_packages(install, programs):
+    result, calls = install(apt_get=APT_GET, **programs)
+    assert (result.returncode, calls) == (0, ["update", "install"])
 
 
 @pytest.mark.parametrize(
     "programs",
     [{"id": "echo 1000"}, {"id": "echo 1000", "sudo": "exit 1"}],
-    ids=["no sudo", "sudo with a password, and nobody to type it"],
+    ids=["no sudo", "sudo with a password but no terminal"],
 )
-def test_who_may_not_is_told_the_command(install, programs):
-    answer, asked = install(apt_get=APT_GET, **programs)
-    assert (answer.returncode, answer.stderr, asked) == (1, BY_HAND, [])
+def test_unprivileged_user_is_shown_the_command(install, programs):
+    result, calls = install(apt_get=APT_GET, **programs)
+    assert (result.returncode, result.stderr, calls) == (1, MANUAL_INSTRUCTIONS, [])
 
 
 def test_without_apt_the_packages_are_named(install):
-    answer, _ = install(id="echo 0")
-    assert answer.returncode == 1
-    assert answer.stderr.startswith("missing: strace curl. This system has no apt-get")
+    result, _ = install(id="echo 0")
+    assert result.returncode == 1
+    assert result.stderr.startswith("missing: strace curl. This system has no apt-get")
