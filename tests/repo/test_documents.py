@@ -66,7 +66,7 @@ def test_every_package_of_the_server_explains_its_design() -> None:
     sources.check_each(packages, lambda package: [] if (package / "DESIGN.md").is_file() else ["has no DESIGN.md"])
 
 
-def test_nothing_is_left_for_later() -> None:
+def test_no_source_file_has_a_marker_for_unfinished_work() -> None:
     sources.check_each(sources.python_files(*sources.ALL), lambda path: UNFINISHED.findall(path.read_text()))
 
 
@@ -90,7 +90,7 @@ def broken_links(document: Path) -> Iterator[str]:
             yield f"the link to {link} is broken"
 
 
-def test_every_link_leads_somewhere() -> None:
+def test_no_link_is_broken() -> None:
     sources.check_each((sources.ROOT / name for name in DOCUMENTS), broken_links)
 
 

@@ -1,4 +1,4 @@
-"""The generated stubs that are checked in are those of proto/."""
+"""The checked-in stubs match those that are generated from proto/."""
 
 from __future__ import annotations
 

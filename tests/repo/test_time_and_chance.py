@@ -60,7 +60,7 @@ def test_the_product_uses_only_the_injected_clock_and_random_source() -> None:
         "await asyncio.wait(tasks, timeout=1)",
     ],
 )
-def test_an_offence_is_seen(line: str) -> None:
+def test_violation_is_detected(line: str) -> None:
     assert len(list(_offences(ast.parse(line, mode="exec")))) >= 1
 
 
@@ -74,5 +74,5 @@ def test_an_offence_is_seen(line: str) -> None:
         "clock.sleep(1)",
     ],
 )
-def test_what_is_injected_is_no_offence(line: str) -> None:
+def test_injected_clock_and_random_source_are_allowed(line: str) -> None:
     assert list(_offences(ast.parse(line))) == []
