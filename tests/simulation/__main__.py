@@ -1,4 +1,4 @@
-"""Runs clusters through seeded faults; exit code 1 where an invariant broke, or a run could not be repeated."""
+"""Runs clusters under seeded faults. Exits with 1 if an invariant is violated or a run is not reproducible."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from tests.simulation.swarm import Size, Summary, campaign
 from tests.simulation.tier import Outcome
 
 SHRUNK = 2
-"""Failures of a campaign; of further ones only the line that repeats them is told."""
+"""The number of failures that a campaign shrinks. For the others, it prints only the command to reproduce them."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Of `arguments`, or else of the command line."""
+    """Run the simulator with `arguments`, or with the command line if they are None."""
     options = command_line.parse(arguments)
     if options.seed is not None:
         return _run_one(options)
@@ -33,7 +33,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     passed = all(summary.passed for summary in summaries)
     if options.json:
         figures = {name: value for summary in summaries for name, value in summary.figures().items()}
-        _tell(json.dumps({"passed": passed, "figures": figures}))
+        _print(json.dumps({"passed": passed, "figures": figures}))
     return 0 if passed else 1
 
 
@@ -44,9 +44,9 @@ def _run_one(options: argparse.Namespace) -> int:
         subject.run(plan, Echo(sys.stdout.write))
     recording = Recording()
     outcome = subject.run(plan, recording)
-    _tell(f"seed {plan.seed}: {outcome.digest}, {outcome.events} events, {outcome.simulated_s:.1f} s simulated")
+    _print(f"seed {plan.seed}: {outcome.digest}, {outcome.events} events, {outcome.simulated_s:.1f} s simulated")
     if outcome.failure is not None:
-        _tell(describe(outcome, subject))
+        _print(describe(outcome, subject))
     if outcome.failure is not None or options.diagram:
         _draw(recording, outcome, subject, options.diagrams)
     return 0 if outcome.failure is None else 1
@@ -55,22 +55,22 @@ def _run_one(options: argparse.Namespace) -> int:
 def _run_many(subject: Subject, options: argparse.Namespace) -> Summary:
     size: Size = options.size
     began = perf_counter()
-    _tell(f"{subject.tier}: seeds from {options.first} on")
-    with progress(subject.tier, size) as tell:
-        summary = campaign(subject, size, first=options.first, processes=options.processes, progress=tell)
+    _print(f"{subject.tier}: starting at seed {options.first}")
+    with progress(subject.tier, size) as report_progress:
+        summary = campaign(subject, size, first=options.first, processes=options.processes, progress=report_progress)
     for place, outcome in enumerate(summary.failed):
         if place < SHRUNK:
             _explain(outcome, subject, options)
         else:
-            _tell(f"{outcome.failure.invariant if outcome.failure else ''}: {subject.command(outcome.plan)}")
-    _tell(summary.text(perf_counter() - began))
+            _print(f"{outcome.failure.invariant if outcome.failure else ''}: {subject.command(outcome.plan)}")
+    _print(summary.text(perf_counter() - began))
     return summary
 
 
 def _explain(failed: Outcome, subject: Subject, options: argparse.Namespace) -> None:
-    _tell(f"{subject.command(failed.plan)} fails; shrinking it ...")
+    _print(f"{subject.command(failed.plan)} fails; shrinking it ...")
     small = Shrinker(subject.run, failed).shrink()
-    _tell(describe(small, subject))
+    _print(describe(small, subject))
     recording = Recording()
     _draw(recording, subject.run(small.plan, recording), subject, options.diagrams)
 
@@ -79,10 +79,10 @@ def _draw(recording: Recording, outcome: Outcome, subject: Subject, folder: Path
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / f"{subject.tier}-{outcome.plan.seed}.svg"
     path.write_text(draw(recording, outcome, subject.command(outcome.plan)))
-    _tell(f"drawn: {path}")
+    _print(f"drawn: {path}")
 
 
-def _tell(text: str) -> None:
+def _print(text: str) -> None:
     sys.stdout.write(f"{text}\n")
     sys.stdout.flush()
 

@@ -21,7 +21,7 @@ Ballot = tuple[int, int, int]
 
 
 class Choice(NamedTuple):
-    """A slot's value, and the lowest ballot seen to have chosen it."""
+    """The value of a slot, and the lowest ballot known to have chosen it."""
 
     ballot: Ballot
     payload: bytes
@@ -62,7 +62,7 @@ class Agreement:
         return next(epoch for epoch in reversed(self.epochs) if epoch.began < slot)
 
     def promised(self, replica: int, ballot: Ballot) -> None:
-        """A promise became durable."""
+        """Record that a promise became durable."""
         if not self.has_promised(replica, ballot, at_least=False):
             raise Violation("P1", f"replica {replica} promised {ballot} after {self._promised[replica]}")
         if ballot[0] > self.epoch.number:
@@ -70,27 +70,27 @@ class Agreement:
         self._promised[replica] = ballot
 
     def told(self, replica: int, ballot: Ballot) -> None:
-        """The replica reports a promise to others, which binds it whatever its disk holds later."""
+        """Record that the replica sent a promise, which is binding even if its disk later loses it."""
         self._promised[replica] = max(ballot, self._promised.get(replica, ballot))
 
     def voted(self, replica: int, slot: int, ballot: Ballot, payload: bytes) -> None:
-        """A vote became durable."""
+        """Record that a vote became durable."""
         if not self.has_promised(replica, ballot, at_least=False):
             raise Violation(
-                "P2", f"replica {replica} accepted slot {slot} at {ballot}, promised {self._promised[replica]}"
+                "P2", f"replica {replica} accepted slot {slot} at {ballot} after promising {self._promised[replica]}"
             )
         self._promised[replica] = ballot
         self.proposed(slot, ballot, payload)
         epoch = self._epoch_for(slot, ballot)
         if replica not in epoch.voters:
-            raise Violation("P15", f"replica {replica} accepted slot {slot} at {ballot}, but is no voter of {epoch}")
+            raise Violation("P15", f"replica {replica} accepted slot {slot} at {ballot}, but is not a voter of {epoch}")
         voters = self._voters[slot, ballot]
         voters.add(replica)
         if len(voters) == len(epoch.voters) // 2 + 1 and epoch is self.epoch_of(slot):
             self._choose(slot, ballot, payload)
 
     def proposed(self, slot: int, ballot: Ballot, payload: bytes) -> None:
-        """A replica proposes `payload`, or acts on such a proposal."""
+        """Record that a replica proposed `payload` or acted on such a proposal."""
         self._epoch_for(slot, ballot)
         if ballot not in self._ballots:
             self._check_round(ballot)
@@ -99,30 +99,30 @@ class Agreement:
             raise Violation("P3", f"slot {slot} at {ballot}: both {proposals[ballot]!r} and {payload!r}")
         choice = self.chosen.get(slot)
         if choice is not None and ballot > choice.ballot and payload != choice.payload:
-            raise Violation("P5", f"slot {slot} at {ballot}: {payload!r} proposed, chosen was {choice}")
+            raise Violation("P5", f"slot {slot} at {ballot}: {payload!r} proposed after {choice} was chosen")
 
     def has_promised(self, replica: int, ballot: Ballot, *, at_least: bool = True) -> bool:
-        """Whether the durable promise is at least (or else at most) `ballot`."""
+        """Return whether the durable promise is at least `ballot`, or at most `ballot` if `at_least` is false."""
         promised = self._promised.get(replica)
         if promised is None:
             return not at_least
         return promised >= ballot if at_least else promised <= ballot
 
     def has_voted(self, replica: int, slot: int, ballot: Ballot) -> bool:
-        """Whether the replica's vote for this slot and ballot is durable."""
+        """Return whether the replica's vote for this slot and ballot is durable."""
         return replica in self._voters[slot, ballot]
 
     def slots_voted(self, replica: int) -> list[int]:
-        """The slots for which a vote of the replica is or was durable."""
+        """Return the slots for which the replica has ever had a durable vote."""
         return [slot for (slot, _), voters in self._voters.items() if replica in voters]
 
     def is_chosen(self, slot: int, payload: bytes) -> bool:
-        """Whether this very value is chosen for the slot."""
+        """Return whether this payload is chosen for the slot."""
         choice = self.chosen.get(slot)
         return choice is not None and choice.payload == payload
 
     def replaces_command(self, slot: int, ballot: Ballot, payload: bytes) -> bool:
-        """Whether this proposal, new to us, is a no-op where a lower ballot had proposed a command."""
+        """Return whether this is a new proposal of a no-op for a slot in which a lower ballot proposed a command."""
         proposals = self._proposals[slot]
         return (
             not payload and ballot not in proposals and any(proposals[lower] for lower in proposals if lower < ballot)
@@ -144,7 +144,7 @@ class Agreement:
     def _choose(self, slot: int, ballot: Ballot, payload: bytes) -> None:
         known = self.chosen.get(slot)
         if known is not None and known.payload != payload:
-            raise Violation("P4", f"slot {slot}: {payload!r} chosen at {ballot}, before that {known}")
+            raise Violation("P4", f"slot {slot}: {payload!r} chosen at {ballot}, but {known} was chosen earlier")
         if known is None or ballot < known.ballot:
             self.chosen[slot] = Choice(ballot, payload)
         for above, other in self._proposals[slot].items():

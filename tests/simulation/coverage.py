@@ -1,4 +1,4 @@
-"""Which fault classes fired, in how many runs, and which of them together: a simulator must not go blind."""
+"""Counts the fault classes that fired, alone and in pairs, so that a broken injector is noticed."""
 
 from __future__ import annotations
 
@@ -9,27 +9,27 @@ from itertools import combinations
 from tests.simulation.faults import Fault
 
 REACHED = " reached"
-"""Ends the name under which a lowered bound is counted."""
+"""The suffix of counters for a lowered limit that was reached."""
 MET = "met "
-"""Begins the name of a moment at which a process could die."""
+"""The prefix of counters for a crash point that was passed."""
 DEATH = "dies "
-"""Begins the name of a moment at which a process died."""
+"""The prefix of counters for a crash point at which a process crashed."""
 
 
 class Coverage:
-    """Of a tier whose plans may have `faults`."""
+    """The fault coverage of a tier whose plans can contain `faults`."""
 
     def __init__(self, faults: Iterable[Fault]) -> None:
         self.faults = sorted(faults, key=lambda fault: (int(fault.number[1:]), fault))
         self.fired: Counter[Fault] = Counter()
-        """How often each fired."""
+        """The number of times that each class fired."""
         self.runs: Counter[Fault] = Counter()
-        """In how many runs."""
+        """The number of runs in which each class fired."""
         self.pairs: Counter[tuple[Fault, Fault]] = Counter()
-        """In how many runs both fired; in the order of `faults`."""
+        """The number of runs in which both classes fired. Each pair is in the order of `faults`."""
 
     def add(self, counts: Mapping[str, int]) -> None:
-        """One more run, and what it counted."""
+        """Add the counters of one run."""
         fired = [fault for fault in self.faults if counts.get(fault)]
         self.fired.update({fault: counts[fault] for fault in fired})
         self.runs.update(fired)
@@ -37,24 +37,24 @@ class Coverage:
 
     @property
     def never(self) -> list[Fault]:
-        """Classes that did not fire."""
+        """The classes that never fired."""
         return [fault for fault in self.faults if not self.fired[fault]]
 
     @property
     def pairs_never(self) -> list[tuple[Fault, Fault]]:
-        """Pairs that no run had together."""
+        """The pairs of classes that never fired in the same run."""
         return [pair for pair in combinations(self.faults, 2) if not self.pairs[pair]]
 
     def rows(self) -> list[tuple[str, str, int, int]]:
-        """Goal, class, how often it fired, and in how many runs."""
+        """Return the number, name, total count and number of runs of each class."""
         return [(fault.number, fault, self.fired[fault], self.runs[fault]) for fault in self.faults]
 
     def table(self) -> str:
-        """For people."""
+        """Format the coverage as a table."""
         lines = [f"  {number:4} {name:22} {fired:>10,} in {runs:>7,} runs" for number, name, fired, runs in self.rows()]
         never = ", ".join(" and ".join(pair) for pair in self.pairs_never[:5])
         lines.append(
             f"  {len(self.pairs)} of {len(self.faults) * (len(self.faults) - 1) // 2} pairs of classes fired together"
-            + (f"; never, among others: {never}" if never else "")
+            + (f"; missing pairs include: {never}" if never else "")
         )
         return "\n".join(lines)

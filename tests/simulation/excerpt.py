@@ -1,4 +1,4 @@
-"""What is carried out of a drawn plan: with the seed, all that it takes to run a shrunk plan again."""
+"""The options that select a part of a drawn plan. Together with the seed, they reproduce a shrunk plan."""
 
 from __future__ import annotations
 
@@ -10,24 +10,24 @@ from tests.simulation.plan import Plan
 from tests.simulation.tier import PlanT
 
 NONE = "none"
-"""How an empty `keep` is written."""
+"""The notation for an empty `keep`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Excerpt:
-    """None, or an empty `without`, where nothing is taken away."""
+    """The differences from a drawn plan. None, or an empty `without`, leaves that part unchanged."""
 
     keep: frozenset[int] | None = None
-    """Numbers of the injections that are left."""
+    """The numbers of the injections to keep."""
     without: frozenset[Fault] = frozenset()
-    """Lasting faults that are not."""
+    """The lasting faults to remove."""
     seconds: float | None = None
     members: int | None = None
     load: float | None = None
 
     @classmethod
     def between(cls, drawn: Plan, left: Plan) -> Excerpt:
-        """What makes `left` of `drawn`."""
+        """Return the excerpt that turns `drawn` into `left`."""
         return cls(
             keep=frozenset(injection.number for injection in left.injections)
             if left.injections != drawn.injections
@@ -39,7 +39,7 @@ class Excerpt:
         )
 
     def of(self, drawn: PlanT) -> PlanT:
-        """The drawn plan without what is taken away."""
+        """Apply the excerpt to a drawn plan."""
         return replace(
             drawn,
             injections=tuple(
@@ -52,7 +52,7 @@ class Excerpt:
         )
 
     def __str__(self) -> str:
-        """As variables of `make sim`, or nothing."""
+        """Format the excerpt as variables for `make sim`. An empty excerpt is an empty string."""
         return " ".join(self._variables())
 
     def _variables(self) -> Iterator[str]:
@@ -66,10 +66,10 @@ class Excerpt:
 
 
 def parse_keep(text: str) -> frozenset[int]:
-    """Of `3,9` or `none`. Raises ValueError."""
+    """Parse `3,9` or `none`. Raises ValueError for invalid text."""
     return frozenset() if text == NONE else frozenset(map(int, text.split(",")))
 
 
 def parse_without(text: str) -> frozenset[Fault]:
-    """Of `loss,delay`. Raises ValueError."""
+    """Parse a list such as `loss,delay`. Raises ValueError for an unknown fault."""
     return frozenset(Fault(name) for name in text.split(","))

@@ -1,4 +1,4 @@
-"""P6 and P8: every replica applies the chosen prefix, the same one, and none believes more decided than is chosen."""
+"""Checks P6 and P8: all replicas apply the same chosen prefix, and treat only chosen slots as decided."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ EMPTY_DIGEST = b""
 
 
 def next_digest(digest: bytes, payload: bytes) -> bytes:
-    """The state that applying `payload` makes of the state `digest`: a machine as small as can be."""
+    """Return the state after applying `payload` to the state `digest`. This is a minimal state machine."""
     return hashlib.blake2b(digest + payload, digest_size=8).digest()
 
 
 class Execution:
-    """Knows what the state after each chosen slot has to be."""
+    """Compares the state of each replica with the expected state after each chosen slot."""
 
     def __init__(self, agreement: Agreement) -> None:
         self._agreement = agreement
@@ -25,28 +25,28 @@ class Execution:
         self._applied: dict[int, int] = {}
 
     def restarted(self, replica: int, applied: int, digest: bytes) -> None:
-        """The replica rebuilt its state through slot `applied` from what is durable."""
+        """Check a replica that recovered its state through slot `applied` from disk."""
         self._applied[replica] = applied
         self._check(replica, applied, digest)
 
     def applied(self, replica: int, slot: int, digest: bytes) -> None:
-        """The replica applied `slot`, which made its state `digest`."""
+        """Check a replica that applied `slot` and now has the state `digest`."""
         if slot != self._applied[replica] + 1:
             raise Violation("P6", f"replica {replica} applied slot {slot} after {self._applied[replica]}")
         self._applied[replica] = slot
         self._check(replica, slot, digest)
 
     def believed(self, replica: int, decided_through: int) -> None:
-        """The replica takes every slot through `decided_through` for decided."""
+        """Check a replica that considers every slot through `decided_through` decided."""
         if decided_through > self._agreement.chosen_through:
             raise Violation(
                 "P8",
-                f"replica {replica} believes slots through {decided_through} decided, "
-                f"chosen are those through {self._agreement.chosen_through}",
+                f"replica {replica} considers slots through {decided_through} decided, but they are chosen only "
+                f"through {self._agreement.chosen_through}",
             )
 
     def learned(self, replica: int, slot: int, payload: bytes) -> None:
-        """The replica takes over, without a vote of its own, what others say was decided."""
+        """Check an entry that a replica learned from others as decided, without voting for it."""
         if not self._agreement.is_chosen(slot, payload):
             raise Violation(
                 "P8",
@@ -61,5 +61,5 @@ class Execution:
         if digest != self._digests[slot]:
             chosen = self._agreement.chosen.get(slot)
             raise Violation(
-                "P6", f"replica {replica} at slot {slot}: not the state that the chosen prefix makes, {chosen}"
+                "P6", f"replica {replica} at slot {slot}: state differs from that of the chosen prefix, {chosen}"
             )

@@ -1,4 +1,4 @@
-"""The fault classes that the tiers know. `number` is the goal that a class belongs to; several may share one."""
+"""The fault classes of all tiers. `number` is the class's number in DESIGN.md, which related classes share."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from enum import StrEnum
 
 
 class Fault(StrEnum):
-    """Each counts in the trace, under its name, when it fires: not when it is asked for, but when it does something."""
+    """A fault class. The trace counts it under its name only when an injection has an effect."""
 
     number: str
 
-    def __new__(cls, name: str, number: str = "") -> Fault:  # `Fault("loss")` finds, and gives no number
+    def __new__(cls, name: str, number: str = "") -> Fault:  # The lookup `Fault("loss")` passes no number.
         fault = str.__new__(cls, name)
         fault._value_ = name
         fault.number = number

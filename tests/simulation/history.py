@@ -1,4 +1,4 @@
-"""P10 and what clients were told: an acknowledged command stands, and a read sees all that came before it."""
+"""Checks the results that clients see: acknowledged commands are chosen, and reads are not stale (P10)."""
 
 from __future__ import annotations
 
@@ -7,27 +7,27 @@ from tests.simulation.violation import Violation
 
 
 class History:
-    """The witness order is the slot order: a read belongs behind the slot that it has seen."""
+    """Uses the slot order as the linearization order. A read is ordered after the last slot that it saw."""
 
     def __init__(self, agreement: Agreement) -> None:
         self.acknowledged = 0
         self.read = 0
         self.floor = 0
-        """The highest slot that any client has seen: an operation that begins now must not see less."""
+        """The highest slot that any client has seen. An operation that begins now must see at least this slot."""
         self._agreement = agreement
 
     def wrote(self, slot: int, payload: bytes) -> None:
-        """A client was told that its command took effect at `slot`."""
+        """Check a command that was acknowledged at `slot`."""
         if not self._agreement.is_chosen(slot, payload):
             raise Violation("P4", f"{payload!r} acknowledged at slot {slot}, chosen {self._agreement.chosen.get(slot)}")
         self.acknowledged += 1
         self.floor = max(self.floor, slot)
 
     def answered(self, floor: int, read_point: int, applied: int) -> None:
-        """A read that began at `floor` was confirmed for `read_point` and answered from the state at `applied`."""
+        """Check a read that began at `floor`, had the read index `read_point`, and saw the state at `applied`."""
         if read_point < floor:
-            raise Violation("P10", f"read confirmed at {read_point}; when it began, {floor} had been seen")
+            raise Violation("P10", f"read confirmed at {read_point}, but {floor} had been seen before it began")
         if applied < read_point:
-            raise Violation("P10", f"read confirmed at {read_point} answered from the state at {applied}")
+            raise Violation("P10", f"read confirmed at {read_point} was served from the state at {applied}")
         self.read += 1
         self.floor = max(self.floor, applied)

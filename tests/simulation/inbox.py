@@ -1,4 +1,4 @@
-"""What reaches a process, at once or, while it is paused, when it wakes up."""
+"""Delivers events to a process immediately, or queues them while the process is paused."""
 
 from __future__ import annotations
 
@@ -8,27 +8,27 @@ from random import Random
 
 
 class Inbox:
-    """Keeps the order within each connection, and of different ones none."""
+    """A queue that preserves the order within each connection, but not between connections."""
 
     def __init__(self, random: Random) -> None:
         self._random = random
         self._held: dict[Hashable, deque[Callable[[], object]]] = {}
         self.paused = False
-        """Whether calls are held back. Only then need they come here."""
+        """Whether calls are held back. Callers may bypass the inbox while this is false."""
 
     def put(self, connection: Hashable, call: Callable[[], object]) -> None:
-        """Call now, or once `resume` was called."""
+        """Run `call` now, or on `resume` if the inbox is paused."""
         if self.paused:
             self._held.setdefault(connection, deque()).append(call)
         else:
             call()
 
     def pause(self) -> None:
-        """From now on, hold everything back."""
+        """Hold back all calls from now on."""
         self.paused = True
 
     def resume(self) -> None:
-        """Make up for it as an event loop does after a stall: some of one connection, some of another."""
+        """Run the held calls in batches from random connections, as an event loop does after a stall."""
         self.paused = False
         held, self._held = self._held, {}
         while held:

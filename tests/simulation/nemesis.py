@@ -1,4 +1,4 @@
-"""Injects the faults of a plan at their times, each with chance of its own, until it is told to stop."""
+"""Injects the faults of a plan at their times until it is stopped. Each injection has its own random stream."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from tests.simulation.timeline import Timeline
 from tests.simulation.trace import Trace
 
 Injector = Callable[[Random], None]
-"""Does what a fault class stands for, and counts it in the trace if it could."""
+"""Injects a fault of one class, and counts it in the trace if it had an effect."""
 
 
 class Nemesis:
-    """`injectors` has one for each class in the plan."""
+    """Schedules the injections of a plan. `injectors` must have an entry for each class in the plan."""
 
     def __init__(self, plan: Plan, timeline: Timeline, trace: Trace, injectors: Mapping[Fault, Injector]) -> None:
         self.active = True
@@ -24,14 +24,14 @@ class Nemesis:
         self._trace = trace
         self._injectors = injectors
         for injection in plan.injections:
-            timeline.at(injection.at_s, partial(self._carry_out, injection))
+            timeline.at(injection.at_s, partial(self._inject, injection))
 
     def stop(self) -> None:
-        """What has not been injected yet never will be."""
+        """Cancel all remaining injections."""
         self.active = False
 
-    def _carry_out(self, injection: Injection) -> None:
+    def _inject(self, injection: Injection) -> None:
         if self.active:
             self._trace.injection(injection.number, injection.fault)
-            random = self._plan.random(f"strike {injection.number}")  # another word here would change what seeds draw
+            random = self._plan.random(f"strike {injection.number}")  # Renaming this stream changes every seed.
             self._injectors[injection.fault](random)

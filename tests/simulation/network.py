@@ -1,7 +1,7 @@
-"""What happens to a message: it is lost, late, doubled, overtaken, held back, or comes back from long ago.
+"""A simulated network that loses, delays, duplicates, reorders, holds back and replays messages.
 
-Knows neither messages nor replicas. A link is a direction between two addresses; messages on it keep their order unless
-`Conditions` say otherwise.
+It does not depend on the types of messages or replicas. A link is one direction between two addresses. Messages on a
+link stay in order unless the `Conditions` reorder them.
 """
 
 from __future__ import annotations
@@ -22,22 +22,22 @@ Message = TypeVar("Message")
 USUAL_DELAY_S = (0.001, 0.004)
 FLICKER_LOSS = 0.6
 REMEMBERED = 400
-"""Messages that `replay` can bring back."""
+"""The number of recent messages that `replay` chooses from."""
 
 
 @dataclass(frozen=True, slots=True)
 class Conditions:
-    """How every link treats every message. Times in seconds, the others are probabilities."""
+    """The behavior of all links. Fields that end in `_s` are in seconds, and the others are probabilities."""
 
     delay_s: tuple[float, float] = USUAL_DELAY_S
     loss: float = 0.0
     duplicate: float = 0.0
     straggle: float = 0.0
-    """A straggler is late by up to `straggle_s` and may be overtaken."""
+    """The probability that a message is delayed by up to `straggle_s` and can be overtaken."""
     straggle_s: float = 1.0
 
     def only(self, faults: frozenset[Fault]) -> Conditions:
-        """What remains of these conditions where no other class may fire."""
+        """Return these conditions restricted to the given fault classes."""
         return Conditions(
             delay_s=self.delay_s if Fault.DELAY in faults else USUAL_DELAY_S,
             loss=self.loss if Fault.LOSS in faults else 0.0,
@@ -48,7 +48,7 @@ class Conditions:
 
 
 def draw_conditions(random: Random) -> Conditions:
-    """Every class at once, from hardly felt to hardly bearable; a plan keeps those that it has."""
+    """Draw conditions from mild to severe for all classes. A plan then keeps those of its own classes."""
     return Conditions(
         delay_s=(USUAL_DELAY_S[0], USUAL_DELAY_S[1] + random.uniform(0.015, 0.15)),
         loss=random.uniform(0.03, 0.3),
@@ -59,7 +59,7 @@ def draw_conditions(random: Random) -> Conditions:
 
 
 class Links:
-    """Which directions are cut or held up. Cuts count: each `block` needs an `unblock` of its own."""
+    """Tracks the links that are blocked, clogged or flickering. Each `block` needs a matching `unblock`."""
 
     def __init__(self, trace: Trace) -> None:
         self._trace = trace
@@ -68,15 +68,15 @@ class Links:
         self._flickers_until: dict[Link, float] = {}
 
     def blocked(self, link: Link) -> bool:
-        """Whether nothing gets through."""
+        """Return whether the link drops all messages."""
         return self._blocked.get(link, 0) > 0
 
     def clogged_until(self, link: Link) -> float:
-        """Nothing arrives before."""
+        """Return the time before which no message arrives on the link."""
         return self._clogged_until.get(link, 0.0)
 
     def block(self, links: Iterable[Link]) -> None:
-        """Let nothing through on these links until `unblock`."""
+        """Drop all messages on these links until `unblock`."""
         links = tuple(links)
         self._blocked.update(links)
         self._trace.blocked(links, True)
@@ -88,17 +88,17 @@ class Links:
         self._trace.blocked(links, False)
 
     def flicker(self, links: Iterable[Link], until: float) -> None:
-        """Lose most of what is sent on these links until then, but not all: what arrives may need what did not."""
+        """Drop most messages on these links until `until`, so that a message can arrive without its predecessors."""
         for link in links:
             self._flickers_until[link] = until
 
     def clog(self, links: Iterable[Link], until: float) -> None:
-        """Hold back whatever is sent on these links; at `until` all of it arrives."""
+        """Hold back all messages on these links, and deliver them at `until`."""
         for link in links:
             self._clogged_until[link] = until
 
     def calm(self) -> None:
-        """Every link open again."""
+        """Restore all links."""
         self.unblock(self._blocked.elements())
         self._blocked.clear()
         self._clogged_until.clear()
@@ -106,8 +106,10 @@ class Links:
 
 
 class Network(Links, Generic[Message]):
-    """Carries messages between addresses, under `conditions` that may be replaced at any time. On a blocked link
-    they are lost."""
+    """Carries messages between addresses. `conditions` may be replaced at any time.
+
+    Messages on a blocked link are lost.
+    """
 
     def __init__(
         self,
@@ -120,7 +122,7 @@ class Network(Links, Generic[Message]):
         super().__init__(trace)
         self.conditions = conditions
         self.late_until = 0.0
-        """By then all has arrived that was late or came again."""
+        """The time by which all reordered, duplicated and replayed messages have arrived."""
         self._timeline = timeline
         self._random = random
         self._deliver = deliver
@@ -128,7 +130,7 @@ class Network(Links, Generic[Message]):
         self._sent: deque[tuple[Link, Message]] = deque(maxlen=REMEMBERED)
 
     def send(self, source: int, target: int, message: Message) -> None:
-        """Take a message; `deliver(source, target, message)` follows later, never, or several times."""
+        """Send a message. `deliver(source, target, message)` is called later: once, several times or never."""
         link = (source, target)
         if self.blocked(link):
             self._trace.count("message blocked")
@@ -150,13 +152,13 @@ class Network(Links, Generic[Message]):
             self._post_late(link, message)
 
     def replay(self, count: int) -> None:
-        """Deliver some old messages once more."""
+        """Deliver up to `count` old messages again."""
         for link, message in self._random.sample(self._sent, min(count, len(self._sent))):
             self._trace.count(Fault.REPLAY)
             self._post_late(link, message)
 
     def calm(self) -> None:
-        """Every fault off. What is under way still arrives when it would have; nothing new waits behind it."""
+        """End all faults. Messages in flight keep their arrival times, but do not delay new messages."""
         super().calm()
         self.conditions = Conditions()
         self._last_arrival.clear()

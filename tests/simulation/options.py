@@ -14,25 +14,28 @@ from tests.simulation.tiers import DEFAULT_TIER, TIERS
 
 ALL = "all"
 SEEDS = 1 << 40
-"""Of so many one is drawn to begin with."""
+"""The default first seed is drawn from below this number."""
 OF_ONE_SEED = ("trace", "diagram", "keep", "without", "seconds", "members", "load")
 
 
 def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
-    """Exits where they make no sense. `tiers` and `size` of the result say what to run."""
+    """Parse the arguments, and exit if they are invalid. `tiers` and `size` in the result specify what to run."""
     parser = argparse.ArgumentParser(prog="python -m tests.simulation", description=__doc__)
     parser.add_argument(
         "--tier", choices=(*TIERS, ALL), default=DEFAULT_TIER, help="what to run (default: %(default)s)"
     )
     parser.add_argument(
-        "--mutant", choices=MUTANTS, metavar="NAME", help="put in a bug, by its name (mutants/registry.py)"
+        "--mutant",
+        choices=MUTANTS,
+        metavar="NAME",
+        help="insert the seeded bug with this name (see mutants/registry.py)",
     )
-    parser.add_argument("--processes", type=int, help="how many work at a time (default: one a core)")
+    parser.add_argument("--processes", type=int, help="number of worker processes (default: one per core)")
     parser.add_argument(
         "--diagrams",
         type=Path,
         default=Path("build/simulation"),
-        help="where diagrams of failing runs go (default: %(default)s)",
+        help="directory for the diagrams of failing runs (default: %(default)s)",
     )
     _add_campaign(parser.add_argument_group("many seeds"))
     _add_single(parser.add_argument_group("one seed"))
@@ -52,24 +55,24 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
 
 def _add_campaign(group: argparse._ArgumentGroup) -> None:
     size = group.add_mutually_exclusive_group()
-    size.add_argument("--seeds", type=int, default=300, help="so many of each tier (default: %(default)s)")
-    size.add_argument("--hours", type=float, help="as many as make so many cluster-hours")
-    size.add_argument("--cpu-minutes", type=float, help="as many as fit in so much processor time")
-    group.add_argument("--first", type=int, help="the first of them (default: others each time)")
+    size.add_argument("--seeds", type=int, default=300, help="number of seeds per tier (default: %(default)s)")
+    size.add_argument("--hours", type=float, help="run until this number of cluster-hours has been simulated")
+    size.add_argument("--cpu-minutes", type=float, help="run until this amount of CPU time has been used")
+    group.add_argument("--first", type=int, help="first seed (default: random)")
     group.add_argument("--json", action="store_true", help="end with a line of JSON: passed, figures")
 
 
 def _add_single(group: argparse._ArgumentGroup) -> None:
-    group.add_argument("--seed", type=int, help="run this one only")
+    group.add_argument("--seed", type=int, help="run only this seed")
     group.add_argument("--trace", action="store_true", help="print every event")
-    group.add_argument("--diagram", action="store_true", help="draw it, whether or not it fails")
+    group.add_argument("--diagram", action="store_true", help="draw a diagram even if the run passes")
     group.add_argument("--keep", type=parse_keep, metavar="N,...", help="only these injected faults, or `none`")
     group.add_argument(
-        "--without", type=parse_without, metavar="FAULT,...", default=frozenset(), help="without these conditions"
+        "--without", type=parse_without, metavar="FAULT,...", default=frozenset(), help="disable these lasting faults"
     )
-    group.add_argument("--seconds", type=float, help="heal so early")
-    group.add_argument("--members", type=int, help="so few members")
-    group.add_argument("--load", type=float, help="this share of the load")
+    group.add_argument("--seconds", type=float, help="end the faults after this number of seconds")
+    group.add_argument("--members", type=int, help="number of members")
+    group.add_argument("--load", type=float, help="fraction of the drawn load")
 
 
 def _size(options: argparse.Namespace) -> Size:

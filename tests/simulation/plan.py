@@ -1,7 +1,7 @@
-"""What a seed stands for, as far as every tier has it in common: conditions that last, and faults at given moments.
+"""The parts of a plan that all tiers share: lasting conditions, and faults that are injected at given times.
 
-Faults are data, drawn with the plan. Each draws what it needs from a stream of its own, so that leaving one out does
-not change what the others do: a failing plan can be shrunk.
+Faults are data that is drawn with the plan. Each fault has its own random stream, so removing one does not change the
+others. This makes it possible to shrink a failing plan.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from tests.simulation.faults import Fault
 
 @dataclass(frozen=True, slots=True)
 class Injection:
-    """One sudden fault. `number` is its place in the plan as it was drawn, and stays when others are left out."""
+    """One timed fault. `number` is its position in the drawn plan, and does not change when others are removed."""
 
     number: int
     at_s: float
@@ -24,43 +24,45 @@ class Injection:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """A run, before it starts. Times in virtual seconds. A tier derives its own and adds what only it has.
+    """The description of a run, with times in virtual seconds. Each tier adds its own fields in a subclass.
 
-    Everything but these fields is drawn whether or not it is used, so that a plan of which something was taken away
-    is otherwise the same.
+    The additional fields are drawn even if they are not used, so that removing a fault leaves the rest of the plan
+    unchanged.
     """
 
     seed: int
     members: int
     duration_s: float
-    """How long faults last; then all are healed and liveness is checked."""
+    """The duration of the faults. Afterwards, all faults are healed and liveness is checked."""
     lasting: frozenset[Fault]
-    """The conditions that hold all the while."""
+    """The conditions that hold for the whole duration."""
     injections: tuple[Injection, ...]
-    """In order of time."""
+    """The timed faults, in chronological order."""
     load: float = 1.0
-    """The share of the drawn load that comes."""
+    """The fraction of the drawn load that is generated."""
 
     @property
     def faults(self) -> frozenset[Fault]:
-        """Every class that may fire."""
+        """All fault classes that can fire."""
         return self.lasting | {injection.fault for injection in self.injections}
 
     def random(self, purpose: str) -> Random:
-        """The stream of random numbers for one purpose: a draw more in one does not shift the others."""
+        """Return the random stream for one purpose. An additional draw from one stream does not shift the others."""
         return Random(f"{self.seed} {purpose}")
 
 
 def draw_faults(random: Random, among: Iterable[Fault], always: frozenset[Fault]) -> frozenset[Fault]:
-    """A random subset (swarm testing), and those of `always`: all faults in every run would hide bugs that a few of
-    them, undisturbed, bring out."""
+    """Return a random subset of the fault classes (swarm testing), plus those in `always`.
+
+    Enabling all faults in every run would hide bugs that appear only when a few faults act undisturbed.
+    """
     return always | set(random.sample(sorted(among), random.choice((1, 2, 3, 5, 8))))
 
 
 def draw_injections(
     seed: int, faults: Iterable[Fault], mean_interval_s: float, duration_s: float
 ) -> tuple[Injection, ...]:
-    """Each class comes at random moments of its own, on average once in `mean_interval_s`."""
+    """Draw independent random times for each class, with a mean interval of `mean_interval_s`."""
     moments = list[tuple[float, Fault]]()
     for fault in sorted(faults):
         random = Random(f"{seed} {fault}")

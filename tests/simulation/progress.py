@@ -1,4 +1,4 @@
-"""A progress bar on standard error, where that is a terminal; elsewhere a line now and then."""
+"""Shows a progress bar if standard error is a terminal, and otherwise prints a line periodically."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
 from tests.simulation.swarm import Size, Summary
 
-TOLD_EVERY = 100
-"""Runs between two lines."""
+REPORT_EVERY = 100
+"""The number of runs between two lines."""
 
 
 @contextmanager
 def progress(label: str, size: Size) -> Iterator[Callable[[Summary], None]]:
-    """Yields a function to call with the summary of what was done so far."""
+    """Yield a function that updates the display from the current summary."""
     if not sys.stderr.isatty():
-        yield _tell_now_and_then
+        yield _print_periodically
         return
     columns = (TextColumn(label), BarColumn(), TextColumn("{task.fields[so_far]}"), TimeElapsedColumn())
     with Progress(*columns, console=Console(stderr=True)) as bar:
@@ -31,8 +31,8 @@ def progress(label: str, size: Size) -> Iterator[Callable[[Summary], None]]:
         yield update
 
 
-def _tell_now_and_then(summary: Summary) -> None:
-    if summary.runs % TOLD_EVERY == 0:
+def _print_periodically(summary: Summary) -> None:
+    if summary.runs % REPORT_EVERY == 0:
         seeds = "".join(f" SEED={each.plan.seed}" for each in summary.failed[-5:])
         sys.stderr.write(f"{summary.subject.tier}: {_so_far(summary)}{seeds}\n")
 

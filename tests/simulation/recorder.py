@@ -1,6 +1,6 @@
-"""What a run tells to whoever wants to see it, besides the event hash: nobody, a terminal, or a space-time diagram.
+"""The interface through which a terminal or a space-time diagram observes a run.
 
-All that is given are numbers of hosts (replicas, nodes, clients), virtual seconds, and things whose text tells of them.
+A recorder receives only host numbers (of replicas, nodes and clients), virtual times, and objects to format as text.
 """
 
 from __future__ import annotations
@@ -9,11 +9,11 @@ from collections.abc import Callable, Iterable
 from enum import Enum
 
 Link = tuple[int, int]
-"""(source, target)."""
+"""A pair (source, target)."""
 
 
 class State(Enum):
-    """What a host may be in for a while."""
+    """A temporary state of a host."""
 
     DOWN = "down"
     PAUSED = "paused"
@@ -21,26 +21,26 @@ class State(Enum):
 
 
 class Recorder:
-    """Hears everything and keeps nothing. `now` is the moment at which it is told."""
+    """A base class that ignores all events. In each method, `now` is the time of the call."""
 
     def event(self, now: float, text: str) -> None:
-        """Something that went into the event hash."""
+        """Record an event that is part of the event hash."""
 
     def message(self, now: float, source: int, target: int, arrives: float | None, what: object) -> None:
-        """A message is under way until `arrives`, or lost. Its kind is the first word of its text."""
+        """Record a message that arrives at `arrives`, or is lost. Its kind is the first word of its text."""
 
     def state(self, now: float, host: int, state: State, holds: bool) -> None:
-        """A host enters or leaves a state; told twice, it counts once. Who goes down leaves every other state."""
+        """Record that a host enters or leaves a state. Repeated calls count once, and `DOWN` ends all other states."""
 
     def blocked(self, now: float, links: Iterable[Link], holds: bool) -> None:
-        """A block of these links begins or ends; they may overlap."""
+        """Record that a block of these links begins or ends. Blocks may overlap."""
 
     def injected(self, now: float, number: int, fault: str) -> None:
-        """A fault of the plan is injected."""
+        """Record that a fault of the plan is injected."""
 
 
 class Echo(Recorder):
-    """Passes every event on, as a line."""
+    """Writes each event as a line."""
 
     def __init__(self, write: Callable[[str], object]) -> None:
         self._write = write

@@ -1,4 +1,4 @@
-"""What is told of a run that failed: what broke, what happened before, and the line that makes it happen again."""
+"""The report of a failed run: the violation, the preceding events, and the command to reproduce it."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from tests.simulation.subject import Subject
 from tests.simulation.tier import Outcome
 
 INJECTIONS_MAX = 20
-"""So many are told one by one, the last ones."""
+"""The report lists only the last N injections."""
 
 
 def describe(outcome: Outcome, subject: Subject) -> str:
-    """Several lines."""
+    """Return a multi-line report of a failed run."""
     assert outcome.failure is not None
     failure = outcome.failure
     return (
@@ -23,7 +23,7 @@ def describe(outcome: Outcome, subject: Subject) -> str:
 
 
 def describe_plan(plan: Plan) -> str:
-    """Several lines: what lasts, then the faults in their order."""
+    """Return a multi-line description of the lasting conditions and the timed faults."""
     lasting = ", ".join(sorted(plan.lasting)) or "none"
     lines = [f"{plan.members} members; conditions: {lasting}; faults: {len(plan.injections)}"]
     if len(plan.injections) > INJECTIONS_MAX:

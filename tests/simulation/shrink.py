@@ -1,10 +1,11 @@
-"""Takes away from a failing plan what its failure does not need: injections, lasting faults, time, members, load.
+"""Shrinks a failing plan by removing injections and lasting faults, and by reducing time, members and load.
 
-A smaller plan counts if the same invariant breaks. Strikes and lasting faults go by delta debugging (Zeller and
-Hildebrandt, "Simplifying and Isolating Failure-Inducing Input"). Deterministic, as long as runs end it and not time.
+A smaller plan is accepted if it violates the same invariant. Injections and lasting faults are removed by delta
+debugging (Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing Input"). The result is deterministic
+unless the time limit is reached.
 
-Taking one thing away changes the moments of all that comes after it, so a bug that needs a rare coincidence shrinks
-little: of its smaller plans most do not have it.
+Removing one fault changes the timing of all later events. A bug that needs a rare coincidence therefore shrinks little,
+because most smaller plans do not trigger it.
 """
 
 from __future__ import annotations
@@ -22,11 +23,11 @@ Part = TypeVar("Part")
 MILLISECOND = 0.001
 SECONDS_MIN = 1.0
 LOAD_MIN = 1 / 8
-"""What is smaller than these is no easier to understand."""
+"""Plans below these minimums are no easier to understand."""
 
 
 class Shrinker:
-    """`best` is the smallest failing run so far; `runs` counts what it took."""
+    """Shrinks one failure. `best` is the smallest failing run so far, and `runs` is the number of runs used."""
 
     def __init__(
         self,
@@ -36,7 +37,7 @@ class Shrinker:
         seconds_max: float = 120.0,
         seconds: Callable[[], float] = perf_counter,
     ) -> None:
-        """`run` lives through a plan of the same type as that of `failed`."""
+        """Create a shrinker. `run` executes plans of the same type as the plan of `failed`."""
         assert failed.failure is not None
         self.best = failed
         self.runs = 0
@@ -47,7 +48,7 @@ class Shrinker:
         self._end = seconds() + seconds_max
 
     def shrink(self) -> Outcome:
-        """Go on until nothing more can be taken away, or the budget is spent."""
+        """Shrink until nothing more can be removed or the budget is spent."""
         before = None
         while before != self.best.plan:
             before = self.best.plan
@@ -57,7 +58,7 @@ class Shrinker:
         return self.best
 
     def _fails(self, plan: Plan) -> bool:
-        """Whether it does, within the budget. What fails becomes the best."""
+        """Return whether the plan fails, and if so make it the best. Return False once the budget is spent."""
         if self.runs >= self._runs_max or self._seconds() > self._end:
             return False
         self.runs += 1
@@ -68,7 +69,7 @@ class Shrinker:
         return True
 
     def _cut_short(self) -> None:
-        """End where it failed; and where that was after healing, heal earlier."""
+        """End the plan at the time of the failure, and then try to heal the faults earlier."""
         plan = self.best.plan
         if self.best.simulated_s < plan.duration_s:
             self._fails(_until(plan, self.best.simulated_s + MILLISECOND))
@@ -91,13 +92,13 @@ class Shrinker:
             minimize(parts, fails)
 
     def _take_first(self, smaller: Callable[[Plan], Iterator[Plan]]) -> None:
-        """Go over to the first of the smaller plans that fails, again and again."""
+        """Repeatedly switch to the first smaller plan that fails."""
         while any(self._fails(plan) for plan in smaller(self.best.plan)):
             pass
 
 
 def minimize(parts: Sequence[Part], fails: Callable[[Sequence[Part]], bool]) -> Sequence[Part]:
-    """A part of `parts`, which fail, that fails and of which no single element can be left out."""
+    """Return a failing subset of the failing `parts` from which no single element can be removed."""
     if fails(()):
         return ()
     pieces = 2
@@ -114,7 +115,7 @@ def minimize(parts: Sequence[Part], fails: Callable[[Sequence[Part]], bool]) -> 
 
 
 def _rests(parts: Sequence[Part], pieces: int) -> Iterator[tuple[Sequence[Part], int]]:
-    """Each piece alone, then all but one; and into how many pieces to cut that next."""
+    """Yield each piece and then each complement, with the number of pieces to split it into next."""
     size = -(-len(parts) // pieces)
     starts = range(0, len(parts), size)
     for start in starts:

@@ -1,7 +1,7 @@
-"""python -m tests.simulation.speed: how much faster than real time the tiers are, on their reference loads.
+"""Measures how much faster than real time the tiers run. Run it with `python -m tests.simulation.speed`.
 
-Protocol: three replicas, 10 commands a second, all faults of the network. Stack: five nodes, 20 operations a second
-through SDK clients, nothing wrong. In processor time of one core.
+The protocol tier runs three replicas with 10 commands/s and all network faults. The stack tier runs five nodes with 20
+operations/s from SDK clients and no faults. Both are measured in CPU time on one core.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from tests.simulation.tier import Outcome
 
 SECONDS = 60.0
 LASTING = frozenset({Fault.LOSS, Fault.DELAY, Fault.REORDER, Fault.DUPLICATE})
-STRIKING = (Fault.REPLAY, Fault.PARTITION, Fault.ASYMMETRIC, Fault.RING, Fault.CLOG)
+TIMED_FAULTS = (Fault.REPLAY, Fault.PARTITION, Fault.ASYMMETRIC, Fault.RING, Fault.CLOG)
 INJECTION_INTERVAL_S = 2.0
 
 
 def protocol() -> Outcome:
-    """The reference load of the protocol tier."""
+    """Run the reference load of the protocol tier."""
     tier = ProtocolTier()
-    injections = draw_injections(0, STRIKING, INJECTION_INTERVAL_S, SECONDS)
+    injections = draw_injections(0, TIMED_FAULTS, INJECTION_INTERVAL_S, SECONDS)
     plan = replace(
         tier.draw(0), members=3, duration_s=SECONDS, lasting=LASTING, injections=injections, commands_per_s=10.0
     )
@@ -35,7 +35,7 @@ def protocol() -> Outcome:
 
 
 def stack() -> Outcome:
-    """The reference load of the whole-cluster tier."""
+    """Run the reference load of the stack tier."""
     tier = StackTier()
     plan = replace(
         tier.draw(0),
@@ -52,15 +52,15 @@ def stack() -> Outcome:
 
 
 def measure(name: str, run: Callable[[], Outcome]) -> None:
-    """Run it, and say how long it took."""
+    """Run a reference load and print its speed."""
     begin = process_time()
     outcome = run()
     took = process_time() - begin
     assert outcome.failure is None, outcome.failure.detail
     seconds = outcome.simulated_s
     sys.stdout.write(
-        f"{name}: {seconds:.0f} s simulated in {took:.2f} s of processor time, {seconds / took:.0f} times real time, "
-        f"{outcome.events / seconds:.0f} events a second\n"
+        f"{name}: {seconds:.0f} s simulated in {took:.2f} s of CPU time, {seconds / took:.0f} times real time, "
+        f"{outcome.events / seconds:.0f} events/s\n"
     )
 
 

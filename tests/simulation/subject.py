@@ -1,4 +1,4 @@
-"""What is simulated: a tier, as it is or with a bug put in."""
+"""The subject of a simulation: a tier with an optional seeded bug."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.simulation.tiers import DEFAULT_TIER, TIERS
 
 @dataclass(frozen=True, slots=True)
 class Subject:
-    """Both by name, so that another process can be told of it."""
+    """Identifies the tier and the bug by name, so that the subject can be sent to another process."""
 
     tier: str = DEFAULT_TIER
     mutant: str | None = None
@@ -27,7 +27,7 @@ class Subject:
         return TIERS[self.tier]
 
     def draw(self, seed: int) -> Plan:
-        """The whole plan of a seed; with a bug, the faults that bring it out are always in it."""
+        """Return the full plan of a seed. It always includes the faults that expose the seeded bug."""
         always = MUTANTS[self.mutant].faults if self.mutant else frozenset()
         plan: Plan = self.the_tier.draw(seed, always)
         return plan
@@ -38,7 +38,7 @@ class Subject:
             return self.the_tier.run(plan, recorder)
 
     def command(self, plan: Plan) -> str:
-        """The line that runs it again, be it drawn or shrunk."""
+        """Return the command that reproduces a drawn or shrunk plan."""
         words = ["make sim", f"SEED={plan.seed}"]
         if self.tier != DEFAULT_TIER:
             words.append(f"TIER={self.tier}")

@@ -1,4 +1,4 @@
-"""A campaign: many seeds, what they amount to, and a sample of them once more."""
+"""Runs a campaign of many seeds, summarizes it, and repeats a sample to check determinism."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from itertools import count
 from tests.simulation.coverage import Coverage
 from tests.simulation.subject import Subject
 from tests.simulation.tier import Outcome
-from tests.simulation.workers import Ran, Task, carry_out_all
+from tests.simulation.workers import Task, TaskResult, run_tasks
 
 SAMPLED_EVERY = 50
-"""One run in so many is repeated: 2 %."""
+"""One run in 50 (2 %) is repeated."""
 
 
 class Summary:
-    """What a series of runs adds up to."""
+    """The totals of a series of runs."""
 
     def __init__(self, subject: Subject) -> None:
         self.subject = subject
@@ -32,15 +32,15 @@ class Summary:
         self.failed: list[Outcome] = []
         self.repeated = 0
         self.unrepeatable: list[int] = []
-        """Seeds whose event hash was another one in another process."""
+        """The seeds whose event hash differed in another process."""
         self._hash = hashlib.blake2b(digest_size=8)
 
-    def add(self, ran: Ran) -> None:
-        """Count one more run; the order matters to `digest`."""
-        outcome = ran.outcome
+    def add(self, result: TaskResult) -> None:
+        """Add a run. `digest` depends on the order of the calls."""
+        outcome = result.outcome
         self.runs += 1
         self.simulated_s += outcome.simulated_s
-        self.cpu_s += ran.cpu_s
+        self.cpu_s += result.cpu_s
         self.counts.update(outcome.counts)
         self.coverage.add(outcome.counts)
         self._hash.update(outcome.digest.encode())
@@ -49,7 +49,7 @@ class Summary:
 
     @property
     def passed(self) -> bool:
-        """No invariant broke, and all that was repeated came out the same."""
+        """Whether no invariant was violated and every repeated run had the same event hash."""
         return not self.failed and not self.unrepeatable
 
     @property
@@ -59,11 +59,11 @@ class Summary:
 
     @property
     def hours(self) -> float:
-        """Simulated: cluster-hours."""
+        """The simulated time in cluster-hours."""
         return self.simulated_s / 3600
 
     def figures(self) -> dict[str, object]:
-        """For a line of JSON."""
+        """Return the figures for the JSON output."""
         figures = {
             "seeds": self.runs,
             "cluster-hours": round(self.hours, 2),
@@ -76,11 +76,11 @@ class Summary:
         return {f"{self.subject.tier} {name}": value for name, value in figures.items()}
 
     def text(self, real_s: float) -> str:
-        """For people, where it took so long."""
+        """Format the summary of a campaign that took `real_s` seconds."""
         others = sorted(self.counts.items() - {(fault, self.counts[fault]) for fault in self.coverage.faults})
         events = ", ".join(f"{name} {times:,}" for name, times in others)
         unrepeatable = (
-            f"other event hashes in another process: seeds {self.unrepeatable}\n" if self.unrepeatable else ""
+            f"different event hashes in another process: seeds {self.unrepeatable}\n" if self.unrepeatable else ""
         )
         return (
             f"{self.coverage.table()}\n  also: {events}\n{unrepeatable}"
@@ -92,7 +92,7 @@ class Summary:
 
 
 class Unit(StrEnum):
-    """What the size of a campaign is counted in."""
+    """The unit of a campaign's size."""
 
     SEEDS = "seeds"
     HOURS = "cluster-hours"
@@ -101,17 +101,17 @@ class Unit(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Size:
-    """When a campaign is over."""
+    """The size at which a campaign ends."""
 
     amount: float
     unit: Unit
 
     def seeds(self, first: int) -> Iterable[int]:
-        """Those to run from `first` on, as long as it is not over."""
+        """Return the seeds from `first` on. They are unbounded unless the unit is seeds."""
         return range(first, first + int(self.amount)) if self.unit is Unit.SEEDS else count(first)
 
     def done(self, summary: Summary) -> float:
-        """How much of the amount is."""
+        """Return the progress so far, in this size's unit."""
         match self.unit:
             case Unit.SEEDS:
                 return summary.runs
@@ -129,24 +129,24 @@ def campaign(
     processes: int | None = None,
     progress: Callable[[Summary], object] = lambda summary: None,
 ) -> Summary:
-    """Run seeds from `first` on, and a sample of them once more. `progress` is told after each run."""
+    """Run the seeds from `first` on, and then repeat a sample of them. `progress` is called after each run."""
     summary = Summary(subject)
     sample = dict[int, str]()
 
     def tasks(seeds: Iterable[int]) -> Iterator[Task]:
         return (Task(subject, seed) for seed in seeds)
 
-    with closing(carry_out_all(tasks(size.seeds(first)), processes, hash_seed=1)) as runs:
-        for ran in runs:
-            summary.add(ran)
+    with closing(run_tasks(tasks(size.seeds(first)), processes, hash_seed=1)) as runs:
+        for result in runs:
+            summary.add(result)
             progress(summary)
             if (summary.runs - 1) % SAMPLED_EVERY == 0:
-                sample[ran.outcome.plan.seed] = ran.outcome.digest
+                sample[result.outcome.plan.seed] = result.outcome.digest
             if size.done(summary) >= size.amount:
                 break
-    for ran in carry_out_all(tasks(sample), processes, hash_seed=2):
-        seed = ran.outcome.plan.seed
+    for result in run_tasks(tasks(sample), processes, hash_seed=2):
+        seed = result.outcome.plan.seed
         summary.repeated += 1
-        if ran.outcome.digest != sample[seed]:
+        if result.outcome.digest != sample[seed]:
             summary.unrepeatable.append(seed)
     return summary

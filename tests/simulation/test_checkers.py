@@ -1,4 +1,4 @@
-"""The checkers see what breaks, and nothing where nothing does. Three replicas, so two votes choose."""
+"""Tests that the checkers report violations and accept correct runs. With three replicas, two votes are a quorum."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from tests.simulation.violation import Violation
 LOW, HIGH, HIGHER = (1, 1, 1), (1, 2, 2), (1, 3, 3)
 
 
-def broken(invariant: str, act: Callable[[], object]) -> None:
+def assert_violates(invariant: str, act: Callable[[], object]) -> None:
     with pytest.raises(Violation) as seen:
         act()
     assert seen.value.invariant == invariant
 
 
 def chosen(*payloads: bytes) -> Agreement:
-    """These payloads chosen at LOW from slot 1 on."""
+    """Return an agreement in which these payloads are chosen at LOW, starting at slot 1."""
     agreement = Agreement((1, 2, 3))
     for slot, payload in enumerate(payloads, 1):
         agreement.voted(1, slot, LOW, payload)
@@ -30,7 +30,7 @@ def chosen(*payloads: bytes) -> Agreement:
     return agreement
 
 
-def test_two_votes_of_three_choose_and_one_cast_twice_does_not() -> None:
+def test_two_votes_of_three_choose_and_a_duplicate_vote_does_not() -> None:
     agreement = Agreement((1, 2, 3))
     for replica, expected in ((1, False), (1, False), (2, True), (3, True)):
         agreement.voted(replica, 1, LOW, b"a")
@@ -54,34 +54,34 @@ def test_the_chosen_prefix_ends_before_the_first_hole() -> None:
     assert agreement.chosen_through == 3
 
 
-def test_p1_a_promise_that_falls() -> None:
+def test_p1_decreasing_promise() -> None:
     agreement = Agreement((1, 2, 3))
     agreement.promised(1, HIGH)
     agreement.promised(2, LOW)
-    broken("P1", lambda: agreement.promised(1, LOW))
+    assert_violates("P1", lambda: agreement.promised(1, LOW))
 
 
-def test_p2_a_vote_below_the_promise_also_one_that_a_vote_implied() -> None:
+def test_p2_vote_below_an_explicit_or_implied_promise() -> None:
     agreement = Agreement((1, 2, 3))
     agreement.promised(1, HIGH)
-    broken("P2", lambda: agreement.voted(1, 1, LOW, b"a"))
+    assert_violates("P2", lambda: agreement.voted(1, 1, LOW, b"a"))
     agreement.voted(2, 1, HIGH, b"a")
-    broken("P2", lambda: agreement.voted(2, 2, LOW, b"b"))
+    assert_violates("P2", lambda: agreement.voted(2, 2, LOW, b"b"))
 
 
-def test_a_promise_that_was_told_binds_though_the_disk_forgot_it() -> None:
+def test_sent_promise_is_binding_even_if_the_disk_lost_it() -> None:
     agreement = Agreement((1, 2, 3))
     agreement.told(1, HIGH)
-    agreement.told(1, LOW)  # one made earlier may be told later
-    broken("P1", lambda: agreement.promised(1, LOW))
-    broken("P2", lambda: agreement.voted(1, 1, LOW, b"a"))
+    agreement.told(1, LOW)  # An earlier promise may be sent later.
+    assert_violates("P1", lambda: agreement.promised(1, LOW))
+    assert_violates("P2", lambda: agreement.voted(1, 1, LOW, b"a"))
 
 
 def test_p3_two_payloads_for_a_slot_and_ballot() -> None:
     agreement = Agreement((1, 2, 3))
     agreement.proposed(1, LOW, b"a")
     agreement.proposed(1, HIGH, b"b")
-    broken("P3", lambda: agreement.voted(3, 1, LOW, b"b"))
+    assert_violates("P3", lambda: agreement.voted(3, 1, LOW, b"b"))
 
 
 def test_p4_a_second_choice_below_the_first() -> None:
@@ -90,20 +90,20 @@ def test_p4_a_second_choice_below_the_first() -> None:
         agreement.voted(replica, 1, HIGH, b"b")
     agreement.voted(3, 1, LOW, b"a")
     agreement._promised.clear()  # Two majorities intersect, so a replica must have forgotten its promise.
-    broken("P4", lambda: agreement.voted(2, 1, LOW, b"a"))
+    assert_violates("P4", lambda: agreement.voted(2, 1, LOW, b"a"))
 
 
-def test_p5_a_proposal_against_what_a_lower_ballot_chose() -> None:
+def test_p5_proposal_conflicts_with_the_choice_of_a_lower_ballot() -> None:
     agreement = chosen(b"a")
     agreement.proposed(1, HIGH, b"a")
-    broken("P5", lambda: agreement.proposed(1, HIGHER, b"b"))
+    assert_violates("P5", lambda: agreement.proposed(1, HIGHER, b"b"))
 
 
-def test_p5_a_choice_against_what_a_higher_ballot_had_proposed() -> None:
+def test_p5_choice_conflicts_with_the_proposal_of_a_higher_ballot() -> None:
     agreement = Agreement((1, 2, 3))
     agreement.proposed(1, HIGH, b"b")
     agreement.voted(1, 1, LOW, b"a")
-    broken("P5", lambda: agreement.voted(2, 1, LOW, b"a"))
+    assert_violates("P5", lambda: agreement.voted(2, 1, LOW, b"a"))
 
 
 def test_a_proposal_below_the_ballot_that_chose_may_differ() -> None:
@@ -114,13 +114,13 @@ def test_a_proposal_below_the_ballot_that_chose_may_differ() -> None:
     assert agreement.is_chosen(1, b"b")
 
 
-def test_p13_a_command_chosen_twice_but_no_ops_as_often_as_they_come() -> None:
+def test_p13_command_is_chosen_only_once_but_no_ops_may_repeat() -> None:
     agreement = chosen(b"", b"", b"a")
     agreement.voted(1, 4, LOW, b"a")
-    broken("P13", lambda: agreement.voted(2, 4, LOW, b"a"))
+    assert_violates("P13", lambda: agreement.voted(2, 4, LOW, b"a"))
 
 
-def test_a_no_op_where_a_command_was_proposed_is_told_from_other_no_ops() -> None:
+def test_no_op_that_replaces_a_command_is_distinguished_from_other_no_ops() -> None:
     agreement = Agreement((1, 2, 3))
     agreement.proposed(1, LOW, b"a")
     assert agreement.replaces_command(1, HIGH, b"")
@@ -161,23 +161,23 @@ def test_votes_of_the_old_epoch_choose_nothing_above_the_seal(slots: tuple[int, 
 
 
 def test_p15_an_epoch_is_used_before_it_began_below_its_first_slot_or_by_a_learner() -> None:
-    broken("P15", lambda: chosen(b"a").promised(1, NEXT))
-    broken("P15", lambda: chosen(b"a").proposed(2, NEXT, b"b"))
-    broken("P15", lambda: chosen(SEAL).proposed(1, NEXT, SEAL))
-    broken("P15", lambda: chosen(SEAL).voted(1, 2, NEXT, b"b"))
+    assert_violates("P15", lambda: chosen(b"a").promised(1, NEXT))
+    assert_violates("P15", lambda: chosen(b"a").proposed(2, NEXT, b"b"))
+    assert_violates("P15", lambda: chosen(SEAL).proposed(1, NEXT, SEAL))
+    assert_violates("P15", lambda: chosen(SEAL).voted(1, 2, NEXT, b"b"))
 
 
 def test_p16_a_later_epoch_uses_a_lower_round() -> None:
     agreement = chosen(SEAL)
     agreement.proposed(2, (2, 2, 3), b"")
-    broken("P16", lambda: agreement.proposed(1, HIGHER, SEAL))
+    assert_violates("P16", lambda: agreement.proposed(1, HIGHER, SEAL))
 
 
 A = next_digest(EMPTY_DIGEST, b"a")
 AB = next_digest(A, b"b")
 
 
-def test_replicas_that_apply_the_chosen_prefix_are_fine() -> None:
+def test_replicas_that_apply_the_chosen_prefix_pass() -> None:
     execution = Execution(chosen(b"a", b"b"))
     for replica in (1, 2):
         execution.restarted(replica, 0, EMPTY_DIGEST)
@@ -187,29 +187,29 @@ def test_replicas_that_apply_the_chosen_prefix_are_fine() -> None:
     execution.applied(1, 2, AB)
 
 
-def test_p6_gaps_repeats_and_other_states() -> None:
+def test_p6_gaps_repeats_and_wrong_states() -> None:
     execution = Execution(chosen(b"a", b"b"))
     execution.restarted(1, 0, EMPTY_DIGEST)
-    broken("P6", lambda: execution.applied(1, 2, AB))
-    broken("P6", lambda: execution.applied(1, 1, AB))
-    broken("P6", lambda: execution.applied(1, 1, A))
-    broken("P6", lambda: execution.restarted(2, 1, EMPTY_DIGEST))
+    assert_violates("P6", lambda: execution.applied(1, 2, AB))
+    assert_violates("P6", lambda: execution.applied(1, 1, AB))
+    assert_violates("P6", lambda: execution.applied(1, 1, A))
+    assert_violates("P6", lambda: execution.restarted(2, 1, EMPTY_DIGEST))
 
 
-def test_p8_belief_in_what_is_not_chosen() -> None:
+def test_p8_slot_is_considered_decided_but_is_not_chosen() -> None:
     execution = Execution(chosen(b"a"))
     execution.believed(1, 1)
-    broken("P8", lambda: execution.believed(1, 2))
-    broken("P8", lambda: execution.restarted(1, 2, AB))
-    broken("P8", lambda: execution.learned(1, 1, b"b"))
-    broken("P8", lambda: execution.learned(1, 2, b"b"))
+    assert_violates("P8", lambda: execution.believed(1, 2))
+    assert_violates("P8", lambda: execution.restarted(1, 2, AB))
+    assert_violates("P8", lambda: execution.learned(1, 1, b"b"))
+    assert_violates("P8", lambda: execution.learned(1, 2, b"b"))
 
 
-def test_p4_an_acknowledgement_of_what_is_not_chosen() -> None:
+def test_p4_acknowledged_command_is_not_chosen() -> None:
     history = History(chosen(b"a"))
     history.wrote(1, b"a")
-    broken("P4", lambda: history.wrote(1, b"b"))
-    broken("P4", lambda: history.wrote(2, b"b"))
+    assert_violates("P4", lambda: history.wrote(1, b"b"))
+    assert_violates("P4", lambda: history.wrote(2, b"b"))
 
 
 def test_p10_a_read_that_misses_what_was_acknowledged_or_read_before_it_began() -> None:
@@ -217,7 +217,7 @@ def test_p10_a_read_that_misses_what_was_acknowledged_or_read_before_it_began() 
     early = history.floor
     history.wrote(2, b"b")
     history.answered(early, read_point=1, applied=1)
-    broken("P10", lambda: history.answered(history.floor, read_point=1, applied=3))
+    assert_violates("P10", lambda: history.answered(history.floor, read_point=1, applied=3))
     history.answered(history.floor, read_point=2, applied=3)
-    broken("P10", lambda: history.answered(history.floor, read_point=2, applied=3))
-    broken("P10", lambda: history.answered(early, read_point=3, applied=2))
+    assert_violates("P10", lambda: history.answered(history.floor, read_point=2, applied=3))
+    assert_violates("P10", lambda: history.answered(early, read_point=3, applied=2))

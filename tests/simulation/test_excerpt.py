@@ -1,4 +1,4 @@
-"""What is left of a plan can be written in one line, and read back."""
+"""Tests that a shrunk plan can be written as one line and parsed again."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ def excerpt(left: Plan) -> Excerpt:
     return Excerpt.between(DRAWN, left)
 
 
-def test_nothing_taken_away_is_an_empty_line() -> None:
+def test_unchanged_plan_has_an_empty_excerpt() -> None:
     assert str(excerpt(DRAWN)) == ""
     assert Excerpt().of(DRAWN) == DRAWN
 
 
-def test_everything_that_can_be_taken_away_is_told_and_found_again() -> None:
+def test_every_reduction_is_formatted_and_can_be_reapplied() -> None:
     left = replace(
         DRAWN,
         injections=DRAWN.injections[1:3],
@@ -43,11 +43,11 @@ def test_no_injection_at_all() -> None:
 
 
 @pytest.mark.parametrize(("text", "keep"), [("3,9", {3, 9}), ("none", set())])
-def test_kept_injections_are_read(text: str, keep: set[int]) -> None:
+def test_kept_injections_are_parsed(text: str, keep: set[int]) -> None:
     assert parse_keep(text) == keep
 
 
-def test_faults_are_read_by_name() -> None:
+def test_faults_are_parsed_by_name() -> None:
     assert parse_without("loss,power-loss") == {Fault.LOSS, Fault.POWER_LOSS}
     with pytest.raises(ValueError, match="rain"):
         parse_without("rain")

@@ -1,4 +1,4 @@
-"""What a paused process misses, it makes up for."""
+"""Tests that a paused process receives its queued events when it resumes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ SENT = [(connection, number) for number in range(5) for connection in ("a", "b",
 
 
 def received(seed: int) -> list[tuple[str, int]]:
-    """What a paused inbox lets through in the end, after having let nothing through before."""
+    """Return the events that an inbox delivers on resuming, and check that it delivered none while paused."""
     inbox, arrived = Inbox(Random(seed)), list[tuple[str, int]]()
     inbox.pause()
     for connection, number in SENT:
@@ -23,14 +23,14 @@ def received(seed: int) -> list[tuple[str, int]]:
     return arrived
 
 
-def test_an_open_inbox_passes_everything_on_at_once() -> None:
+def test_unpaused_inbox_delivers_immediately() -> None:
     inbox, arrived = Inbox(Random(0)), list[int]()
     inbox.put("a", lambda: arrived.append(1))
     inbox.resume()
     assert arrived == [1]
 
 
-def test_after_a_pause_everything_comes_once_in_order_within_each_connection() -> None:
+def test_resume_delivers_each_event_once_and_in_order_per_connection() -> None:
     for seed in range(20):
         arrived = received(seed)
         assert sorted(arrived) == sorted(SENT)

@@ -1,4 +1,4 @@
-"""The runner tells what broke, and how to see it again."""
+"""Tests that the runner reports violations and how to reproduce them."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ BUG = ["--mutant", "nothing adopted"]
 
 @cache
 def failing_seed() -> int:
-    """One that finds the bug."""
+    """Return a seed that finds the bug."""
     seed = hunt("nothing adopted", range(100)).seed
     assert seed is not None
     return seed
@@ -31,44 +31,44 @@ def test_a_run_without_failure(capsys: pytest.CaptureFixture[str]) -> None:
     assert capsys.readouterr().out.startswith(f"seed 0: {SUBJECT.run(SUBJECT.draw(0)).digest}, ")
 
 
-def test_the_trace_is_every_event(capsys: pytest.CaptureFixture[str]) -> None:
+def test_trace_prints_every_event(capsys: pytest.CaptureFixture[str]) -> None:
     main(["--seed", "0", "--trace"])
     assert capsys.readouterr().out.count("\n") > SUBJECT.run(SUBJECT.draw(0)).events > 100
 
 
 @pytest.mark.long
-def test_a_violation_is_told_with_its_invariant_the_events_before_it_and_the_line_that_repeats_it(
+def test_violation_is_reported_with_its_invariant_last_events_and_command(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     failed = BUGGY.run(BUGGY.draw(failing_seed()))
     seconds = round(failed.simulated_s + 0.001, 3)
     assert main(["--seed", f"{failed.plan.seed}", *BUG, "--seconds", f"{seconds}", "--diagrams", str(tmp_path)]) == 1
-    told = capsys.readouterr().out
-    assert "VIOLATION of P5" in told
-    assert f"again: make sim SEED={failed.plan.seed} MUTANT='nothing adopted' SECONDS={seconds}\n" in told
-    assert f"drawn: {tmp_path / f'protocol-{failed.plan.seed}.svg'}" in told
-    assert failed.failure is not None and failed.failure.last_events[-1] in told
+    output = capsys.readouterr().out
+    assert "VIOLATION of P5" in output
+    assert f"again: make sim SEED={failed.plan.seed} MUTANT='nothing adopted' SECONDS={seconds}\n" in output
+    assert f"drawn: {tmp_path / f'protocol-{failed.plan.seed}.svg'}" in output
+    assert failed.failure is not None and failed.failure.last_events[-1] in output
 
 
 @pytest.mark.long
 @pytest.mark.simulation
-def test_a_campaign_shrinks_what_fails_draws_it_and_ends_in_a_line_of_json(
+def test_campaign_shrinks_and_draws_a_failure_and_ends_with_json(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     seed = failing_seed()
     only_that = ["--first", f"{seed}", "--seeds", "1", *BUG, "--diagrams", str(tmp_path)]
     assert main([*only_that, "--processes", "1", "--json"]) == 1
-    told = capsys.readouterr().out
-    assert re.search(rf"again: make sim SEED={seed} MUTANT='nothing adopted' KEEP=\S+ .*SECONDS=", told)
+    output = capsys.readouterr().out
+    assert re.search(rf"again: make sim SEED={seed} MUTANT='nothing adopted' KEEP=\S+ .*SECONDS=", output)
     assert f"P5 broken: seed {seed}" in (tmp_path / f"protocol-{seed}.svg").read_text()
-    answer = json.loads(told.splitlines()[-1])
-    assert answer["passed"] is False
-    assert answer["figures"]["protocol failed"] == 1
+    result = json.loads(output.splitlines()[-1])
+    assert result["passed"] is False
+    assert result["figures"]["protocol failed"] == 1
 
 
 @pytest.mark.parametrize(
     "arguments", [["--trace"], ["--keep", "none"], ["--seed", "1", "--tier", "all"], ["--seeds", "3", "--hours", "1"]]
 )
-def test_what_makes_no_sense_is_refused(arguments: list[str]) -> None:
+def test_invalid_arguments_are_rejected(arguments: list[str]) -> None:
     with pytest.raises(SystemExit):
         main(arguments)

@@ -1,4 +1,4 @@
-"""What happens to messages, one fault at a time."""
+"""Tests of the simulated network, one fault at a time."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ CALM = Conditions()
 
 
 class Sender:
-    """Sends numbers from 1 to 2 and notes what arrives."""
+    """Sends numbers from host 1 to host 2, and records those that arrive."""
 
     def __init__(self, conditions: Conditions = CALM, seed: int = 0) -> None:
         self.timeline = Timeline()
@@ -56,12 +56,12 @@ def test_lost_messages_do_not_arrive_and_are_counted() -> None:
     assert len(sender.arrived) + sender.trace.counts["loss"] == MESSAGES
 
 
-def test_a_flickering_link_loses_most_but_not_all_until_it_is_over() -> None:
+def test_flickering_link_temporarily_loses_most_messages() -> None:
     sender = Sender()
     sender.network.flicker([(1, 2)], until=0.1)
     sender.send()
     lost = sender.trace.counts["flicker"]
-    assert 50 < lost < 70, "of the first hundred"
+    assert 50 < lost < 70, "about 60 of the first 100 messages must be lost"
     assert len(sender.settle()) == MESSAGES - lost
     assert set(range(100, MESSAGES)) < set(sender.arrived)
 
@@ -91,14 +91,14 @@ def test_a_blocked_link_loses_messages_in_one_direction_until_every_block_is_gon
     assert sender.settle() == [0, 1, 2]
 
 
-def test_a_block_of_the_other_direction_does_no_harm() -> None:
+def test_block_does_not_affect_the_opposite_direction() -> None:
     sender = Sender()
     sender.network.block([(2, 1)])
     sender.send(3)
     assert sender.settle() == [0, 1, 2]
 
 
-def test_a_clogged_link_delivers_all_at_once_when_it_clears() -> None:
+def test_a_clogged_link_delivers_everything_when_it_clears() -> None:
     sender = Sender()
     sender.network.clog([(1, 2)], until=5.0)
     sender.send(3)
@@ -108,7 +108,7 @@ def test_a_clogged_link_delivers_all_at_once_when_it_clears() -> None:
     assert sender.arrived == [0, 1, 2]
 
 
-def test_old_messages_come_back() -> None:
+def test_replay_delivers_old_messages_again() -> None:
     sender = Sender()
     sender.send(10)
     sender.settle()
@@ -117,7 +117,7 @@ def test_old_messages_come_back() -> None:
     assert sender.trace.counts["replay"] == 4
 
 
-def test_it_is_known_until_when_late_messages_come() -> None:
+def test_late_messages_arrive_by_late_until() -> None:
     sender = Sender(Conditions(duplicate=0.3, straggle=0.3, straggle_s=5.0))
     sender.send()
     late_until = sender.network.late_until
@@ -137,7 +137,7 @@ def test_calm_ends_every_fault() -> None:
     assert sender.settle() == list(range(MESSAGES))
 
 
-def test_after_calm_nothing_waits_behind_what_was_held_back() -> None:
+def test_held_messages_do_not_delay_new_ones_after_calm() -> None:
     sender = Sender()
     sender.network.clog([(1, 2)], until=5.0)
     sender.network.send(1, 2, 0)
@@ -147,7 +147,7 @@ def test_after_calm_nothing_waits_behind_what_was_held_back() -> None:
 
 
 @pytest.mark.parametrize(("seed", "same"), [(7, True), (8, False)])
-def test_the_seed_alone_decides(seed: int, same: bool) -> None:
+def test_seed_determines_the_deliveries(seed: int, same: bool) -> None:
     rough = Conditions(loss=0.2, duplicate=0.2, straggle=0.2)
     one, other = Sender(rough, seed=7), Sender(rough, seed=seed)
     for sender in (one, other):

@@ -1,4 +1,4 @@
-"""Faults are drawn once, and each has chance of its own."""
+"""Tests that injections are drawn with the plan and have independent random streams."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ PLAN = Plan(
 )
 
 
-def carried_out(plan: Plan, until_s: float = 10.0) -> dict[tuple[float, str], float]:
-    """When and what, and a number that the injector draws."""
+def injected(plan: Plan, until_s: float = 10.0) -> dict[tuple[float, str], float]:
+    """Run a plan, and map the time and class of each injection to a number that its injector drew."""
     timeline, drawn = Timeline(), dict[tuple[float, str], float]()
 
     def injector(name: str, random: Random) -> None:
@@ -41,36 +41,36 @@ def carried_out(plan: Plan, until_s: float = 10.0) -> dict[tuple[float, str], fl
     return drawn
 
 
-def test_each_injection_is_carried_out_at_its_time() -> None:
-    assert list(carried_out(PLAN)) == [(1.0, "crash"), (2.0, "pause"), (3.0, "crash")]
+def test_each_injection_runs_at_its_time() -> None:
+    assert list(injected(PLAN)) == [(1.0, "crash"), (2.0, "pause"), (3.0, "crash")]
 
 
-def test_once_stopped_the_nemesis_does_nothing_more() -> None:
-    assert list(carried_out(PLAN, until_s=1.5)) == [(1.0, "crash")]
+def test_stopped_nemesis_injects_nothing() -> None:
+    assert list(injected(PLAN, until_s=1.5)) == [(1.0, "crash")]
 
 
-def test_leaving_a_injection_out_does_not_change_the_others() -> None:
-    everything = carried_out(PLAN)
-    left = carried_out(replace(PLAN, injections=PLAN.injections[1:]))
+def test_removing_an_injection_does_not_change_the_others() -> None:
+    everything = injected(PLAN)
+    left = injected(replace(PLAN, injections=PLAN.injections[1:]))
     assert left == {injection: number for injection, number in everything.items() if injection[0] > 1.0}
     assert len(set(everything.values())) == 3
 
 
-def of(fault: Fault, injections: Sequence[Injection]) -> list[float]:
+def times_of(fault: Fault, injections: Sequence[Injection]) -> list[float]:
     return [injection.at_s for injection in injections if injection.fault is fault]
 
 
-def test_injections_come_in_order_numbered_and_about_as_often_as_asked_for() -> None:
+def test_injections_are_ordered_numbered_and_have_the_requested_rate() -> None:
     injections = draw_injections(1, {Fault.CRASH, Fault.PAUSE}, 2.0, 1000.0)
     assert [injection.number for injection in injections] == list(range(1, len(injections) + 1))
     assert all(one.at_s <= other.at_s < 1000.0 for one, other in pairwise(injections))
-    assert 400 < len(of(Fault.CRASH, injections)) < 600
+    assert 400 < len(times_of(Fault.CRASH, injections)) < 600
 
 
-def test_another_class_in_the_plan_leaves_the_moments_of_one_as_they_are() -> None:
+def test_adding_a_class_does_not_change_the_times_of_another() -> None:
     alone, together = (
         draw_injections(1, {Fault.CRASH}, 2.0, 50.0),
         draw_injections(1, {Fault.CRASH, Fault.PAUSE}, 2.0, 50.0),
     )
-    assert of(Fault.CRASH, alone) == of(Fault.CRASH, together)
-    assert not set(of(Fault.CRASH, together)) & set(of(Fault.PAUSE, together))
+    assert times_of(Fault.CRASH, alone) == times_of(Fault.CRASH, together)
+    assert not set(times_of(Fault.CRASH, together)) & set(times_of(Fault.PAUSE, together))

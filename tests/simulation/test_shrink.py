@@ -1,4 +1,4 @@
-"""What a failure does not need is taken away, and nothing that it needs."""
+"""Tests that the shrinker removes only the parts of a plan that the failure does not need."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def outcome(plan: Plan, invariant: str | None, at_s: float = 100.0) -> Outcome:
 
 
 def shrink(invariant: Callable[[Plan], str | None], runs_max: int = 300) -> tuple[Plan, int]:
-    """The smallest plan found for which it is the same as for the drawn one, and how many runs that took."""
+    """Return the smallest plan found that violates the same invariant as the drawn plan, and the number of runs."""
     shrinker = Shrinker(lambda plan: outcome(plan, invariant(plan)), outcome(DRAWN, invariant(DRAWN)), runs_max)
     return shrinker.shrink().plan, shrinker.runs
 
@@ -35,15 +35,15 @@ def numbers(plan: Plan) -> list[int]:
 
 
 @pytest.mark.parametrize("needed", [set(), {0}, {17}, {3, 4}, {0, 31}, {2, 11, 25}, {0, 7, 14, 21}])
-def test_delta_debugging_finds_what_is_needed(needed: set[int]) -> None:
-    asked = list[Sequence[int]]()
+def test_delta_debugging_finds_the_required_elements(needed: set[int]) -> None:
+    tried = list[Sequence[int]]()
 
     def fails(parts: Sequence[int]) -> bool:
-        asked.append(parts)
+        tried.append(parts)
         return needed <= set(parts)
 
     assert list(minimize(range(32), fails)) == sorted(needed)
-    assert len(asked) < 200
+    assert len(tried) < 200
 
 
 def test_only_the_injections_and_conditions_that_matter_stay() -> None:
@@ -57,7 +57,7 @@ def test_only_the_injections_and_conditions_that_matter_stay() -> None:
     assert plan.lasting == {Fault.LOSS}
 
 
-def test_a_plan_of_no_help_is_made_as_small_as_is_sensible() -> None:
+def test_plan_that_always_fails_shrinks_to_the_minimum() -> None:
     plan, _ = shrink(lambda plan: "P4")
     assert (plan.injections, plan.lasting, plan.members) == ((), frozenset(), 1)
     assert SECONDS_MIN <= plan.duration_s < 4 * SECONDS_MIN
@@ -69,12 +69,12 @@ def test_members_and_load_stay_where_they_are_needed() -> None:
     assert (plan.members, plan.load) == (3, 0.5)
 
 
-def test_another_invariant_is_another_failure() -> None:
+def test_violation_of_another_invariant_does_not_count() -> None:
     plan, _ = shrink(lambda plan: "P4" if plan == DRAWN else "P5")
     assert plan == DRAWN
 
 
-def test_what_comes_after_the_failure_goes_first() -> None:
+def test_time_after_the_failure_is_removed_first() -> None:
     failed = outcome(DRAWN, "P4", at_s=10.0)
     tried = list[Plan]()
 
@@ -87,7 +87,7 @@ def test_what_comes_after_the_failure_goes_first() -> None:
     assert numbers(tried[0]) == [injection.number for injection in DRAWN.injections if injection.at_s < 10.001]
 
 
-def test_the_budget_holds_in_runs_and_in_time() -> None:
+def test_budget_limits_runs_and_time() -> None:
     assert shrink(lambda plan: "P4", runs_max=5)[1] == 5
     ticking: Iterator[int] = count()
     failed = outcome(DRAWN, "P4")

@@ -1,4 +1,4 @@
-"""Virtual time, and a process's view of it."""
+"""Tests of virtual time and of the simulated clocks."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.simulation.timeline import Timeline
 from tests.simulation.violation import Violation
 
 
-def test_calls_happen_in_order_of_time_and_then_of_asking() -> None:
+def test_calls_run_in_order_of_time_and_then_of_scheduling() -> None:
     timeline, happened = Timeline(), list[str]()
     timeline.at(2.0, lambda: happened.append("late"))
     timeline.at(1.0, lambda: happened.append("first"))
@@ -19,14 +19,14 @@ def test_calls_happen_in_order_of_time_and_then_of_asking() -> None:
     assert timeline.now == 1.5
 
 
-def test_a_call_may_ask_for_calls() -> None:
+def test_call_can_schedule_further_calls() -> None:
     timeline, happened = Timeline(), list[float]()
     timeline.after(1.0, lambda: timeline.after(1.0, lambda: happened.append(timeline.now)))
     timeline.run_until(5.0)
     assert happened == [2.0]
 
 
-def test_running_ends_with_the_call_that_makes_it_done() -> None:
+def test_run_until_stops_when_the_condition_holds() -> None:
     timeline, happened = Timeline(), list[int]()
     for second in range(1, 5):
         timeline.at(second, lambda: happened.append(len(happened)))
@@ -63,7 +63,7 @@ def test_a_clock_drifts_and_jumps_but_never_goes_back() -> None:
 
 
 @pytest.mark.parametrize("rate", [0.1, 1.0, 7.3])
-def test_at_the_true_time_of_an_instant_the_clock_shows_it(rate: float) -> None:
+def test_clock_reaches_a_time_at_its_true_time(rate: float) -> None:
     timeline = Timeline()
     timeline.run_until(1000.1)
     clock = Clock(timeline)

@@ -1,4 +1,4 @@
-"""A tier of the simulator: something that a seed can be run on. Swarm, shrinking, diagrams and mutants know no more."""
+"""The interface of a tier. Campaigns, the shrinker, diagrams and seeded bugs depend only on this interface."""
 
 from __future__ import annotations
 
@@ -18,23 +18,23 @@ from tests.simulation.violation import Violation
 PlanT = TypeVar("PlanT", bound=Plan)
 
 CRASH = "assertion"
-"""Takes the place of an invariant in the failure of a run that raised an exception."""
+"""The name that replaces the invariant when a run fails with an exception."""
 
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """How a run ended badly."""
+    """The reason why a run failed."""
 
     invariant: str
     detail: str
     last_events: tuple[str, ...]
     at: float | None = None
-    """When it happened, where that was not at the end."""
+    """The time of the violation, if it was earlier than the end of the run."""
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What a run amounts to. `simulated_s` are virtual seconds."""
+    """The result of a run. `simulated_s` is in virtual seconds."""
 
     plan: Plan
     digest: str
@@ -45,25 +45,25 @@ class Outcome:
 
 
 class Tier(Protocol[PlanT]):
-    """Runs depend on their plan alone, and a plan on its seed (and `always`) alone."""
+    """A system under test. A run depends only on its plan, and a plan only on its seed and `always`."""
 
     @property
     def name(self) -> str:
-        """As on the command line."""
+        """The tier's name on the command line."""
 
     @property
     def faults(self) -> frozenset[Fault]:
-        """Every class that a plan may have."""
+        """All fault classes that a plan can contain."""
 
     def draw(self, seed: int, always: frozenset[Fault] = frozenset()) -> PlanT:
-        """The plan of a seed: a random subset of the fault classes, and those of `always`."""
+        """Return the plan of a seed, with a random subset of the fault classes plus those in `always`."""
 
     def run(self, plan: PlanT, recorder: Recorder | None = None) -> Outcome:
-        """Live through a plan, drawn or shrunk. Never raises: a broken invariant is an outcome."""
+        """Run a drawn or shrunk plan. A violation is reported in the outcome, and is never raised."""
 
 
 def conclude(plan: Plan, timeline: Timeline, trace: Trace, live: Callable[[], None]) -> Outcome:
-    """What `live()` amounts to. An error of the code under test is a finding like any other."""
+    """Call `live()` and return its outcome. An exception in the code under test also counts as a failure."""
     failure = None
     try:
         live()

@@ -1,4 +1,4 @@
-"""The tiers that there are, by name."""
+"""All tiers, by name."""
 
 from __future__ import annotations
 

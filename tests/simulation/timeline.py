@@ -1,4 +1,4 @@
-"""Virtual time: a heap of calls that are yet to happen; those for the same instant in the order they were asked for."""
+"""Virtual time as a heap of scheduled calls. Calls for the same instant run in the order of scheduling."""
 
 from __future__ import annotations
 
@@ -8,38 +8,38 @@ from collections.abc import Callable
 from tests.simulation.violation import Violation
 
 CALLS_MAX = 50_000
-"""Calls that are yet to happen. Runs have a few thousand; one whose messages multiply would never end."""
+"""The limit on pending calls. Normal runs have a few thousand, and a run whose messages multiply would never end."""
 
 
 class Timeline:
-    """Seconds since the start of a run. Time passes only from one call to the next."""
+    """The virtual time in seconds since the start of a run. It advances only between calls."""
 
     def __init__(self) -> None:
         self.now = 0.0
         self._calls: list[tuple[float, int, Callable[[], None]]] = []
-        self._asked = 0
+        self._scheduled = 0
 
     def at(self, when: float, call: Callable[[], None]) -> None:
-        """Call at `when`, or now if that has passed."""
-        self._asked += 1
-        heapq.heappush(self._calls, (when if when > self.now else self.now, self._asked, call))
+        """Schedule `call` at `when`, or now if that time has passed."""
+        self._scheduled += 1
+        heapq.heappush(self._calls, (when if when > self.now else self.now, self._scheduled, call))
 
     def after(self, delay: float, call: Callable[[], None]) -> None:
-        """Call in `delay` seconds."""
+        """Schedule `call` in `delay` seconds."""
         self.at(self.now + delay, call)
 
     def step(self) -> bool:
-        """Let time pass until the next call. False where none is to come."""
+        """Advance to the next call and run it. Return False if no call is scheduled."""
         if not self._calls:
             return False
         if len(self._calls) > CALLS_MAX:
-            raise Violation("P14", f"more than {CALLS_MAX:,} messages and timers are under way: they multiply")
+            raise Violation("P14", f"messages and timers multiply: more than {CALLS_MAX:,} are pending")
         self.now, _, call = heapq.heappop(self._calls)
         call()
         return True
 
     def run_until(self, end: float, done: Callable[[], bool] | None = None) -> bool:
-        """Let time pass until `end`, or until `done()` holds after some call. Returns whether it held."""
+        """Run until `end`, or until `done()` is true after a call. Return whether `done()` became true."""
         calls = self._calls
         while calls and calls[0][0] <= end:
             self.step()

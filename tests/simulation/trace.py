@@ -1,4 +1,4 @@
-"""What happened in a run: a hash over every event, the last ones in full, and how often each kind of thing occurred."""
+"""The trace of a run: a hash of all events, the text of the last events, and named counters."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from collections.abc import Iterable
 from tests.simulation.recorder import Link, Recorder, State
 from tests.simulation.timeline import Timeline
 
-HASHED_AT_ONCE = 256
-"""Events whose text goes into the hash together: a call for each costs a tenth of a fast run."""
+HASH_BATCH_EVENTS = 256
+"""The number of events that are hashed together. Hashing each one separately would cost 10 % of a fast run."""
 
 
 class Trace:
-    """Every event goes into the hash as text, so equal hashes mean equal runs. The recorder changes nothing."""
+    """Hashes the text of every event, so that equal hashes imply equal runs. The recorder does not affect it."""
 
     def __init__(self, timeline: Timeline, recorder: Recorder | None = None, keep: int = 60) -> None:
-        """The last `keep` events stay in `last`."""
+        """Create a trace that keeps the last `keep` events in `last`."""
         self.last: deque[str] = deque(maxlen=keep)
         self.counts: Counter[str] = Counter()
         self.events = 0
@@ -27,27 +27,27 @@ class Trace:
         self._recorder = recorder
 
     def note(self, what: str) -> None:
-        """An event, told in one line that is the same in every run of the seed."""
+        """Record an event. `what` must be one line that is the same in every run of the seed."""
         line = f"{self._timeline.now:.6f} {what}\n"
         self.events += 1
         self.last.append(line)
         self._unhashed.append(line)
-        if len(self._unhashed) >= HASHED_AT_ONCE:
+        if len(self._unhashed) >= HASH_BATCH_EVENTS:
             self._hash_all()
         if self._recorder is not None:
             self._recorder.event(self._timeline.now, what)
 
     def injection(self, number: int, fault: str) -> None:
-        """An event: a fault of the plan is injected."""
+        """Record the injection of one of the plan's faults as an event."""
         self.note(f"- fault {number}: {fault}")
         if self._recorder is not None:
             self._recorder.injected(self._timeline.now, number, fault)
 
     def count(self, name: str, times: int = 1) -> None:
-        """Something of a named kind occurred: a fault class fired, a leader was elected."""
+        """Increment a named counter, such as that of a fault class or of elections."""
         self.counts[name] += times
 
-    # For the recorder only: what follows is no event, since an event already tells of it.
+    # The following calls go only to the recorder. They are not hashed, because other events already cover them.
 
     def message(self, source: int, target: int, arrives: float | None, what: object) -> None:
         """See `Recorder.message`."""

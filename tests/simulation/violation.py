@@ -1,11 +1,14 @@
-"""A broken invariant: what the simulator exists to find."""
+"""The exception for a violated invariant."""
 
 from __future__ import annotations
 
 
 class Violation(Exception):
-    """`invariant` is a number of DESIGN.md ("P4"), `detail` what was seen; `at`: when it happened, if not when
-    it was seen."""
+    """A violation of an invariant.
+
+    `invariant` is its number in DESIGN.md, such as "P4", and `detail` describes the observation. `at` is the time of
+    the violation if it was detected only later.
+    """
 
     def __init__(self, invariant: str, detail: str, at: float | None = None) -> None:
         super().__init__(f"{invariant}: {detail}")

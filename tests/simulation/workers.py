@@ -1,4 +1,4 @@
-"""Runs on many cores, in the order in which they were asked for, and never asked for far ahead."""
+"""Runs seeds on several cores, with a bounded queue, and returns the results in order."""
 
 from __future__ import annotations
 
@@ -17,43 +17,43 @@ from tests.simulation.subject import Subject
 from tests.simulation.tier import Outcome
 
 AHEAD = 16
-"""Runs asked for, for each process. One may take ten times as long as the next: the other cores go on meanwhile."""
+"""The number of queued runs per process. It keeps the other cores busy during a run that takes ten times longer."""
 
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """A run, as another process is told of it."""
+    """The description of a run that is sent to a worker process."""
 
     subject: Subject
     seed: int
 
 
 @dataclass(frozen=True, slots=True)
-class Ran:
-    """What came of a task, and the processor time that it took."""
+class TaskResult:
+    """The outcome of a task, and the CPU time that it took."""
 
     outcome: Outcome
     cpu_s: float
 
 
-def carry_out(task: Task) -> Ran:
+def run_task(task: Task) -> TaskResult:
     """Run the drawn plan of a task, in this process."""
     began = process_time()
     outcome = task.subject.run(task.subject.draw(task.seed))
-    return Ran(outcome, process_time() - began)
+    return TaskResult(outcome, process_time() - began)
 
 
-def carry_out_all(tasks: Iterable[Task], processes: int | None, hash_seed: int) -> Generator[Ran, None, None]:
-    """What came of each, in order. Closing the iterator drops those that have not begun.
+def run_tasks(tasks: Iterable[Task], processes: int | None, hash_seed: int) -> Generator[TaskResult, None, None]:
+    """Yield the result of each task in order. Closing the iterator cancels the tasks that have not started.
 
-    `processes` (default: one a core) are fresh ones in which strings hash by `hash_seed`: a run that depended on that
-    would show as another event hash under another one.
+    The tasks run in `processes` new processes (by default, one per core) with `hash_seed` as the string hash seed. A
+    run that depends on hash order then has a different event hash under another `hash_seed`.
     """
-    waiting = deque[Future[Ran]]()
+    waiting = deque[Future[TaskResult]]()
     remaining = iter(tasks)
     with _string_hash(hash_seed), _pool(processes or os.cpu_count() or 1) as (pool, ahead):
         while True:
-            waiting.extend(pool.submit(carry_out, task) for task in islice(remaining, ahead - len(waiting)))
+            waiting.extend(pool.submit(run_task, task) for task in islice(remaining, ahead - len(waiting)))
             if not waiting:
                 return
             yield waiting.popleft().result()
@@ -69,7 +69,7 @@ def _pool(processes: int) -> Iterator[tuple[ProcessPoolExecutor, int]]:
 
 
 def _end_with_parent() -> None:
-    """A worker whose parent was killed would wait for work for ever, and hold the pipes of its output open."""
+    """Exit when the parent dies. Otherwise the worker would wait forever and keep its output pipes open."""
 
     def watch() -> None:
         parent = multiprocessing.parent_process()
@@ -82,7 +82,7 @@ def _end_with_parent() -> None:
 
 @contextmanager
 def _string_hash(seed: int) -> Iterator[None]:
-    """Processes that are spawned meanwhile hash strings by `seed`."""
+    """Set the string hash seed of the processes that are spawned within the block."""
     name = "PYTHONHASHSEED"
     before = os.environ.get(name)
     os.environ[name] = str(seed)

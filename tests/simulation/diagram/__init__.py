@@ -1,1 +1,1 @@
-"""A failing run as a picture: hosts as lines, time downwards, messages as arrows. `recording` hears, `page` draws."""
+"""Space-time diagrams of failing runs. `recording` collects the events, and `page` draws them."""

@@ -1,4 +1,4 @@
-"""Where things are: hosts side by side, time downwards, stretched where much happens and shrunk where nothing does."""
+"""The coordinates of a diagram. Hosts are side by side, time runs downwards, and busy periods are stretched."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ TOP = 0.0
 
 
 class Axis:
-    """Of time: from each of the moments to the next it is further the longer it is, but ever less so."""
+    """The time axis. The distance between two consecutive events grows logarithmically with the time between them."""
 
     def __init__(self, moments: Iterable[float]) -> None:
         self.moments = sorted(set(moments))
@@ -20,11 +20,11 @@ class Axis:
 
     @property
     def end(self) -> float:
-        """The height of the last moment."""
+        """The y coordinate of the last event."""
         return self.heights[-1]
 
     def height(self, moment: float) -> float:
-        """How far down a moment is; those before the first and after the last are there with these."""
+        """Return the y coordinate of a time, clamped to the range of the axis."""
         place = bisect_right(self.moments, moment)
         if place == 0:
             return TOP
@@ -35,7 +35,7 @@ class Axis:
         return self.heights[place - 1] + share * (self.heights[place] - self.heights[place - 1])
 
     def ticks(self, apart: float) -> list[tuple[float, float]]:
-        """(moment, height) of moments at least so far from one another."""
+        """Return (time, y coordinate) for events that are at least `apart` pixels from each other."""
         chosen = list[tuple[float, float]]()
         for moment, height in zip(self.moments, self.heights, strict=True):
             if not chosen or height >= chosen[-1][1] + apart:
@@ -44,12 +44,12 @@ class Axis:
 
 
 def _step(seconds: float) -> float:
-    """In pixels: a tenth of a millisecond is 2, a millisecond 10, a second 50."""
+    """Convert a duration to pixels: about 2 for 0.1 ms, 10 for 1 ms and 50 for 1 s."""
     return 14 * log10(1 + 4000 * seconds)
 
 
 class Lanes:
-    """One for each host, by number."""
+    """The columns of the hosts, ordered by host number."""
 
     def __init__(self, hosts: Iterable[int], left: float, apart: float) -> None:
         self.hosts = sorted(hosts)
@@ -58,5 +58,5 @@ class Lanes:
         self._x = {host: left + apart * place for place, host in enumerate(self.hosts)}
 
     def x(self, host: int) -> float:
-        """Of a host's line."""
+        """Return the x coordinate of a host's line."""
         return self._x[host]

@@ -1,4 +1,4 @@
-"""Blocked links in words."""
+"""Short descriptions of blocked links."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.simulation.recorder import Link
 
 
 def describe(links: Iterable[Link], members: Iterable[int]) -> str:
-    """`1 | 2 3` for sides that hear nothing of each other, not even through others; else who cannot hear whom."""
+    """Return `1 | 2 3` for a complete partition, and otherwise name the hosts or links that are affected."""
     blocked = set(links)
     sources, targets = {source for source, _ in blocked}, {target for _, target in blocked}
     if len(sources) == 1:
@@ -22,7 +22,7 @@ def describe(links: Iterable[Link], members: Iterable[int]) -> str:
 
 
 def _sides(blocked: set[Link], hosts: Sequence[int]) -> list[list[int]]:
-    """Those that still hear each other, directly or through others, each ascending."""
+    """Return the groups of hosts that can still reach each other directly or indirectly, each in ascending order."""
     sides = list[list[int]]()
     remaining = list(hosts)
     while remaining:

@@ -1,4 +1,4 @@
-"""A page (SVG): what broke and how to run it again, the legend, the diagram, and at its end the violation."""
+"""The SVG page: a heading with the command to reproduce the run, the legend, the diagram and the violation."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ WIDTH_MIN = 700.0
 LINE = 17.0
 EDGE = 20.0
 KIND_WIDTH = 115.0
-"""Of an entry in the legend."""
+"""The width of an entry in the legend."""
 INJECTIONS_MAX = 3
-"""So many are told, the last ones."""
+"""The heading lists only the last N injections."""
 
 
 def draw(recording: Recording, outcome: Outcome, command: str) -> str:
-    """The document. `command` is told as the line that runs it again."""
+    """Return the SVG document. It shows `command` as the way to reproduce the run."""
     diagram = SpaceTime(recording.view(_end(outcome)), range(1, outcome.plan.members + 1))
     width = max(diagram.width, WIDTH_MIN)
     root = svg.document(STYLE, f"Seed {outcome.plan.seed}")
@@ -36,13 +36,13 @@ def draw(recording: Recording, outcome: Outcome, command: str) -> str:
 
 
 def _end(outcome: Outcome) -> float:
-    """The moment up to which a run is of interest."""
+    """Return the time at which the diagram ends."""
     at = outcome.failure.at if outcome.failure else None
     return outcome.simulated_s if at is None else min(at, outcome.simulated_s)
 
 
 def _head(root: Element, outcome: Outcome, command: str) -> float:
-    """Returns where it ends."""
+    """Draw the heading, and return the y coordinate of its end."""
     broken = f"{outcome.failure.invariant} broken" if outcome.failure else "Nothing broken"
     svg.write(root, EDGE, 30, f"{broken}: seed {outcome.plan.seed} after {_end(outcome):.3f} s", "heading")
     svg.write(root, EDGE, 30 + LINE, command, "command")
@@ -51,13 +51,13 @@ def _head(root: Element, outcome: Outcome, command: str) -> float:
     injections = [f"{each.number} {each.fault} at {each.at_s:.2f} s" for each in last]
     if len(plan.injections) > INJECTIONS_MAX:
         injections.insert(0, "...")
-    told = f"Conditions: {', '.join(sorted(plan.lasting)) or 'none'}. Faults: {', '.join(injections) or 'none'}."
-    svg.write(root, EDGE, 30 + 2 * LINE, told, "small")
+    text = f"Conditions: {', '.join(sorted(plan.lasting)) or 'none'}. Faults: {', '.join(injections) or 'none'}."
+    svg.write(root, EDGE, 30 + 2 * LINE, text, "small")
     return 30 + 2 * LINE
 
 
 def _legend(root: Element, y: float, diagram: SpaceTime, width: float) -> float:
-    """Returns where it ends."""
+    """Draw the legend, and return the y coordinate of its end."""
     x = width
     for name, css_class in (diagram.kinds | diagram.states).items():
         if x + KIND_WIDTH > width:
@@ -69,11 +69,11 @@ def _legend(root: Element, y: float, diagram: SpaceTime, width: float) -> float:
 
 
 def _violation(root: Element, y: float, diagram: SpaceTime, outcome: Outcome, width: float) -> float:
-    """Returns where it ends."""
+    """Draw the violation, and return the y coordinate of its end."""
     if outcome.failure is None:
         return y
-    told = f"{outcome.failure.invariant}: {outcome.failure.detail.strip().splitlines()[-1]}"
-    lines = textwrap.wrap(told, int((width - 2 * EDGE) / 7))
+    text = f"{outcome.failure.invariant}: {outcome.failure.detail.strip().splitlines()[-1]}"
+    lines = textwrap.wrap(text, int((width - 2 * EDGE) / 7))
     group = svg.add(root, "g", "violation")
     svg.add(group, "path", "violation-line", d=svg.line(EDGE, y, diagram.right, y))
     box = {"x": EDGE, "y": y + 8, "width": width - 2 * EDGE, "height": LINE * len(lines) + 12, "rx": 4}

@@ -1,4 +1,4 @@
-"""What a diagram shows of a run: its last messages, and whatever else happened meanwhile."""
+"""The data of a diagram: the last messages of a run, and the other events of the same period."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from math import inf
 from tests.simulation.recorder import Link, Recorder, State
 
 INJECTOR = re.compile(r"(?:n\d+#|n)?(\d+) (?!from\b|timer\b)([a-z].*)")
-"""An event of a host begins with its number or name; arrivals are known from the messages."""
+"""Matches an event that begins with a host's number or name. Arrivals are excluded, because arrows show them."""
 
 
 @dataclass(frozen=True, slots=True)
 class Arrow:
-    """A message; `arrives` is None where it was lost."""
+    """A message. `arrives` is None if it was lost."""
 
     sent: float
     source: int
@@ -25,14 +25,14 @@ class Arrow:
 
     @property
     def kind(self) -> str:
-        """The first word of its text."""
+        """The first word of the message's text."""
         match = re.match(r"\w+", str(self.what))
         return match[0] if match else ""
 
 
 @dataclass(slots=True)
 class HostSpan:
-    """A host in a state. Of this and of a block, `end` is infinite while it lasts."""
+    """A period that a host spends in one state. As in `Block`, `end` is infinite until the period ends."""
 
     host: int
     state: State
@@ -42,7 +42,7 @@ class HostSpan:
 
 @dataclass(slots=True)
 class Block:
-    """Links that lose everything."""
+    """A period in which links drop all messages."""
 
     links: tuple[Link, ...]
     begin: float
@@ -51,7 +51,7 @@ class Block:
 
 @dataclass(frozen=True, slots=True)
 class Note:
-    """Something at a moment: of a host, or (0) of the run."""
+    """An event on a host, or an event of the whole run if `host` is 0."""
 
     at: float
     host: int
@@ -59,7 +59,10 @@ class Note:
 
 
 class Recording(Recorder):
-    """Keeps everything: which moment is of interest is known at the end. Of it `messages_max` messages are shown."""
+    """Records the whole run, because the relevant period is known only at the end.
+
+    A view shows at most `messages_max` messages.
+    """
 
     def __init__(self, messages_max: int = 100) -> None:
         self.arrows: list[Arrow] = []
@@ -99,7 +102,7 @@ class Recording(Recorder):
         self.notes.append(Note(now, 0, f"fault {number}: {fault}"))
 
     def view(self, end: float) -> View:
-        """What happened up to `end`, from the first of the last messages before it."""
+        """Return the period that ends at `end` and contains the last `messages_max` messages."""
         arrows = [arrow for arrow in self.arrows if arrow.sent <= end][-self._messages_max :]
         begin = arrows[0].sent if arrows else 0.0
         return View(
@@ -114,7 +117,7 @@ class Recording(Recorder):
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """What is drawn. Spans and blocks may have begun before it."""
+    """The part of a recording that is drawn. Spans and blocks may have begun earlier."""
 
     begin: float
     end: float
@@ -125,7 +128,7 @@ class View:
 
     @property
     def moments(self) -> set[float]:
-        """Whenever something happens in it."""
+        """The times of all events in the view."""
         of_arrows = {at for arrow in self.arrows for at in (arrow.sent, arrow.arrives) if at is not None}
         of_spans = {at for span in self.spans for at in (span.begin, span.end)}
         of_blocks = {at for block in self.blocks for at in (block.begin, block.end)}

@@ -1,4 +1,4 @@
-"""The diagram itself: hosts as lines, time downwards, messages as arrows. Drawn from the back to the front."""
+"""Draws the space-time diagram from back to front: hosts are vertical lines, and messages are arrows."""
 
 from __future__ import annotations
 
@@ -16,23 +16,23 @@ LEFT, APART, RIGHT = 260.0, 170.0, 130.0
 TICK_X = 62.0
 TICKS_APART = 40.0
 MARGIN = 25.0
-"""By which shades and dotted lines reach beyond the outer hosts."""
+"""The distance by which shaded areas and dotted lines extend beyond the outer hosts."""
 COLOURS = 10
-"""Of kinds; the rarest share the last."""
+"""The number of colors for kinds of messages. The rarest kinds share the last color."""
 
 
 class SpaceTime:
-    """Its height 0 is where `view` begins; the hosts' numbers stand above."""
+    """A diagram in which `view` begins at y = 0. The host numbers are above that."""
 
     def __init__(self, view: View, members: Sequence[int]) -> None:
         hosts = {*members, *(host for arrow in view.arrows for host in (arrow.source, arrow.target))}
         hosts.update(span.host for span in view.spans)  # A host that joined later may have no message in view.
         kinds = Counter(arrow.kind for arrow in view.arrows).most_common()
         self.kinds = {kind: f"arrow kind{min(place, COLOURS - 1)}" for place, (kind, _) in enumerate(kinds)}
-        """The class of each kind of message, the most frequent first."""
+        """The CSS class of each kind of message, most frequent first."""
         states = {span.state.value for span in view.spans if span.state is not State.DOWN}
         self.states = {state: state for state in sorted(states)}
-        """The class of each state that hosts are in, as drawn on their lines."""
+        """The CSS class of each state that is drawn on a host's line."""
         self._view = view
         self._members = members
         self._lanes = Lanes(hosts, LEFT, APART)
@@ -49,17 +49,17 @@ class SpaceTime:
 
     @property
     def right(self) -> float:
-        """Where horizontal lines end."""
+        """The x coordinate at which horizontal lines end."""
         return self._lanes.right + MARGIN
 
     @property
     def last_x(self) -> float | None:
-        """Of the host where the last thing happened."""
+        """The x coordinate of the host with the last event."""
         hosts = [note.host for note in self._view.notes if note.host in self._lanes.hosts]
         return self._lanes.x(hosts[-1]) if hosts else None
 
     def draw(self, page: Element) -> None:
-        """Add everything to an element."""
+        """Add the diagram to an element."""
         self._draw_ticks(page)
         for block in self._view.blocks:
             self._draw_block(page, block)
@@ -73,7 +73,7 @@ class SpaceTime:
             self._draw_note(page, note)
 
     def _free(self, column: float, y: float) -> float:
-        """As far down as `y`, or further where a text of the same column stands."""
+        """Reserve room for a label at `y`, or lower if the column already has a label there."""
         self._taken[column] = max(y, self._taken.get(column, 0.0) + 12)
         return self._taken[column]
 
@@ -94,7 +94,7 @@ class SpaceTime:
         svg.write(group, right + 4, self._free(right, top + 4), text, "block-text")
 
     def _draw_host(self, page: Element, host: int) -> None:
-        """Its line, with gaps while it was down."""
+        """Draw a host's line, with gaps while the host was down."""
         x, y = self._lanes.x(host), 0.0
         svg.write(page, x, -12, str(host), "host")
         for span in self._view.spans:

@@ -1,4 +1,4 @@
-"""Elements of SVG. Whatever text goes in, what comes out is well-formed XML."""
+"""Helpers that build SVG elements. The output is well-formed XML for any input text."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ NOT_XML = re.compile("[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
 
 
 def document(style: str, title: str) -> Element:
-    """The root; `style` is CSS."""
+    """Return the root element, with `style` as its CSS."""
     root = Element("svg", xmlns="http://www.w3.org/2000/svg")
     text_of(SubElement(root, "title"), title)
     text_of(SubElement(root, "style"), style)
@@ -19,7 +19,7 @@ def document(style: str, title: str) -> Element:
 
 
 def resize(root: Element, paper: Element, width: float, height: float) -> None:
-    """Give the document, and a rectangle that fills it, their size."""
+    """Set the size of the document and of its background rectangle."""
     for element in (root, paper):
         element.set("width", number(width))
         element.set("height", number(height))
@@ -27,7 +27,7 @@ def resize(root: Element, paper: Element, width: float, height: float) -> None:
 
 
 def add(parent: Element, tag: str, kind: str = "", **attributes: float | str) -> Element:
-    """A new element below `parent`, of the CSS class `kind`."""
+    """Add a child with the CSS class `kind` to `parent`."""
     element = SubElement(parent, tag, {"class": kind} if kind else {})
     for name, value in attributes.items():
         element.set(name.replace("_", "-"), value if isinstance(value, str) else number(value))
@@ -35,38 +35,38 @@ def add(parent: Element, tag: str, kind: str = "", **attributes: float | str) ->
 
 
 def write(parent: Element, x: float, y: float, text: str, kind: str = "", **attributes: float | str) -> Element:
-    """Text with its base line at `y`."""
+    """Add text whose baseline is at `y`."""
     return text_of(add(parent, "text", kind, x=x, y=y, **attributes), text)
 
 
 def explain(element: Element, text: str) -> None:
-    """What is shown while the mouse is over it."""
+    """Add a tooltip to the element."""
     text_of(add(element, "title"), text)
 
 
 def text_of(element: Element, text: str) -> Element:
-    """Give the element this text, without what XML cannot hold."""
+    """Set the element's text, replacing characters that XML does not allow."""
     element.text = NOT_XML.sub("\ufffd", text)
     return element
 
 
 def number(value: float) -> str:
-    """As short as a tenth of a pixel allows."""
+    """Format a coordinate with a precision of 0.1 pixels."""
     return f"{value:.1f}".removesuffix(".0")
 
 
 def serialize(root: Element) -> str:
-    """The whole document."""
+    """Return the document as text."""
     return ElementTree.tostring(root, encoding="unicode") + "\n"
 
 
 def line(x1: float, y1: float, x2: float, y2: float) -> str:
-    """Path data."""
+    """Return the path data of a line."""
     return f"M{number(x1)} {number(y1)} L{number(x2)} {number(y2)}"
 
 
 def cross(x: float, y: float, size: float) -> str:
-    """Path data of an x-shaped mark."""
+    """Return the path data of an X-shaped mark."""
     return (
         f"M{number(x - size)} {number(y - size)} l{2 * size} {2 * size} "
         f"M{number(x - size)} {number(y + size)} l{2 * size} {-2 * size}"
@@ -74,7 +74,7 @@ def cross(x: float, y: float, size: float) -> str:
 
 
 def arrow_head(x1: float, y1: float, x2: float, y2: float) -> str:
-    """Path data of the wings of an arrow from (x1, y1) to (x2, y2)."""
+    """Return the path data of the head of an arrow from (x1, y1) to (x2, y2)."""
     length = hypot(x2 - x1, y2 - y1) or 1.0
     dx, dy = 7 * (x2 - x1) / length, 7 * (y2 - y1) / length
     wings = ((x2 - dx - dy / 2, y2 - dy + dx / 2), (x2 - dx + dy / 2, y2 - dy - dx / 2))

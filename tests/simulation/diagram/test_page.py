@@ -1,4 +1,4 @@
-"""The picture shows what was recorded: counted by its elements, for what it looks like has to be looked at."""
+"""Tests that the diagram has an element for everything recorded. Its appearance has to be checked by eye."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ VIOLATION = Failure("P4", "slot 3: b'a' chosen, before that <b> & 'c'", ())
 
 
 def outcome(failure: Failure | None = VIOLATION) -> Outcome:
-    """Of a run that was over after 2 s."""
+    """Return the outcome of a run that ended after 2 s."""
     return Outcome(PLAN, "", 0, 2.0, Counter(), failure)
 
 
@@ -32,7 +32,7 @@ def page(recording: Recording, failure: Failure | None = VIOLATION) -> Element:
 
 
 def of(root: Element, kind: str) -> list[Element]:
-    """The elements of a class."""
+    """Return the elements with the CSS class `kind`."""
     return [element for element in root.iter() if kind in element.get("class", "").split()]
 
 
@@ -48,7 +48,7 @@ def diagram(root: Element) -> Element:
     return of(root, "diagram")[0]
 
 
-def test_each_message_is_an_arrow_and_the_lost_and_those_under_way_look_so() -> None:
+def test_messages_are_arrows_and_lost_or_in_flight_messages_are_marked() -> None:
     recording = Recording()
     recording.message(1.0, 1, 2, 1.1, "Accept(slot=3)")
     recording.message(1.2, 2, 1, 1.3, "Accepted(slot=3)")
@@ -63,7 +63,7 @@ def test_each_message_is_an_arrow_and_the_lost_and_those_under_way_look_so() -> 
     assert len(of(diagram(root), "kind0")) == 3
 
 
-def test_only_the_last_messages_are_shown_and_what_happened_since() -> None:
+def test_only_the_period_of_the_last_messages_is_shown() -> None:
     recording = Recording(messages_max=2)
     recording.injected(0.4, 1, "pause")
     recording.event(0.4, "1 leads")
@@ -76,7 +76,7 @@ def test_only_the_last_messages_are_shown_and_what_happened_since() -> None:
     assert of(root, "event") == []
 
 
-def test_a_run_that_broke_before_it_was_seen_is_shown_up_to_then() -> None:
+def test_diagram_ends_at_a_violation_that_was_detected_later() -> None:
     recording = Recording()
     recording.message(0.5, 1, 2, 0.6, "Accept(slot=3)")
     recording.state(0.7, 2, State.DOWN, True)
@@ -101,7 +101,7 @@ def test_a_host_that_was_down_has_a_gap_a_crash_and_a_start() -> None:
     assert "2 leads from 0.100 s to 0.500 s" in titles(root)
 
 
-def test_a_host_that_is_still_paused_at_the_end_is_so_to_the_end() -> None:
+def test_unfinished_pause_extends_to_the_end() -> None:
     recording = Recording()
     recording.state(1.0, 3, State.PAUSED, True)
     recording.state(1.1, 3, State.PAUSED, True)
@@ -118,13 +118,13 @@ def test_a_partition_is_shaded_while_it_lasts() -> None:
     recording.blocked(1.0, apart, False)
     root = page(recording)
     assert len(of(root, "block")) == 2
-    assert len(of(root, "block-edge")) == 3, "one has no end"
+    assert len(of(root, "block-edge")) == 3, "one block has not ended"
     assert {"1 | 2 3", "3 deaf"} <= set(texts(root))
     recording.blocked(1.5, [*apart, *deaf], False)
     assert len(of(page(recording), "block-edge")) == 4
 
 
-def test_what_hosts_do_are_dots_but_not_what_arrives() -> None:
+def test_host_events_are_dots_except_for_arrivals() -> None:
     recording = Recording()
     for text in ("2 applied slot 3", "2 from 1: Accept()", "- healed"):
         recording.event(1.0, text)
@@ -132,7 +132,7 @@ def test_what_hosts_do_are_dots_but_not_what_arrives() -> None:
     assert [dot[0].text for dot in of(root, "event")] == ["1.0000 s: 2 applied slot 3"]
 
 
-def test_the_violation_is_told_in_full_where_it_happened() -> None:
+def test_violation_is_shown_in_full_at_its_host() -> None:
     recording = Recording()
     recording.event(1.0, "2 applied slot 3")
     root = page(recording)
@@ -144,13 +144,13 @@ def test_the_violation_is_told_in_full_where_it_happened() -> None:
     assert ring.get("cx") == dot.get("cx")
 
 
-def test_a_run_that_broke_nothing_has_no_violation() -> None:
+def test_passing_run_shows_no_violation() -> None:
     root = page(Recording(), failure=None)
     assert of(root, "violation") == []
     assert "Nothing broken: seed 7 after 2.000 s" in texts(root)
 
 
-def test_the_page_needs_nothing_from_elsewhere_and_whatever_text_it_holds_is_xml() -> None:
+def test_page_is_self_contained_and_well_formed_for_any_text() -> None:
     recording = Recording()
     recording.message(1.0, 1, 2, 1.1, "Accept(b'\x00\x1f<&>')")
     text = draw(recording, outcome(), "make sim")
@@ -159,7 +159,7 @@ def test_the_page_needs_nothing_from_elsewhere_and_whatever_text_it_holds_is_xml
     assert "prefers-color-scheme: dark" in text
 
 
-def test_a_recorded_run_is_the_same_run() -> None:
+def test_recording_does_not_change_the_run() -> None:
     subject = Subject("protocol", "nothing adopted")
     plan, recording = replace(subject.draw(0), members=3), Recording()
     recorded = subject.run(plan, recording)

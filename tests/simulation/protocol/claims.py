@@ -1,4 +1,4 @@
-"""The rules of Ready: a message may claim only what is durable where it comes from."""
+"""Checks the rules of `Ready`: a message may claim only what is durable on its sender."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.simulation.violation import Violation
 
 
 def check_sent(agreement: Agreement, replica: int, message: Message) -> None:
-    """Judge a message at the moment it leaves `replica`, whether or not it will arrive."""
+    """Check a message when `replica` sends it, whether or not it will arrive."""
     check = _CHECKS.get(type(message))
     if check is not None:
         check(agreement, replica, message)
@@ -42,7 +42,7 @@ _CHECKS: dict[type, Callable[[Agreement, int, Any], None]] = {
 }
 
 
-def check_at_once(replica: int, send: Send) -> None:
-    """A message to oneself is a vote for oneself: never before the sync."""
+def check_before_sync(replica: int, send: Send) -> None:
+    """Check a message that is sent before the sync. It must not go to its sender, where it would count as a vote."""
     if send.to == replica:
         raise Violation("Ready", f"replica {replica} sends {send.message} to itself before the sync")

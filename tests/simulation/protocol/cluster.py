@@ -1,4 +1,4 @@
-"""A whole run: a cluster through its faults, then healed, then held to what it must do when nothing hinders it."""
+"""A complete run of the protocol tier: it injects the faults, heals them, and then checks liveness."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from tests.simulation.violation import Violation
 
 LEADER_WITHIN_ELECTION_TIMEOUTS = 10
 COMMAND_WITHIN_S = 3.0
-LEVEL_WITHIN_S = 20.0
+CATCH_UP_WITHIN_S = 20.0
 
 
 class Cluster:
-    """The parts of a run, put together."""
+    """Assembles the components of a run."""
 
     def __init__(self, plan: ProtocolPlan, recorder: Recorder | None = None) -> None:
         self.plan = plan
@@ -43,35 +43,37 @@ class Cluster:
         world.on_new_leader.append(self._load.read_everywhere)
 
     def live(self) -> None:
-        """Faults for as long as the plan says; then P14."""
+        """Inject faults for the duration of the plan, and then check P14."""
         self.timeline.run_until(self.plan.duration_s)
         self._nemesis.stop()
         self._injectors.calm()
         self.trace.note("- healed")
-        self._must(
+        self._require(
             "a leader serves",
             LEADER_WITHIN_ELECTION_TIMEOUTS * self.plan.config.election_timeout_s,
             self._serves,
         )
-        self._load.insist(every_s=0.1)
-        acknowledged, answered = self.watch.history.acknowledged, self.watch.history.read
-        self._must(
+        self._load.add_periodic_requests(every_s=0.1)
+        acknowledged, reads = self.watch.history.acknowledged, self.watch.history.read
+        self._require(
             "a new command is acknowledged", COMMAND_WITHIN_S, lambda: self.watch.history.acknowledged > acknowledged
         )
-        self._must("a new read is answered", COMMAND_WITHIN_S, lambda: self.watch.history.read > answered)
+        self._require("a new read completes", COMMAND_WITHIN_S, lambda: self.watch.history.read > reads)
         through = self.watch.agreement.chosen_through
-        self._must("all replicas are level", LEVEL_WITHIN_S, lambda: self._level(through))
+        self._require("all replicas have caught up", CATCH_UP_WITHIN_S, lambda: self._caught_up(through))
 
     def _deliver(self, source: int, target: int, message: Packet) -> None:
         self._membership.by_id[target].receive(source, message)
 
-    def _must(self, what: str, within_s: float, done: Callable[[], bool]) -> None:
+    def _require(self, what: str, within_s: float, done: Callable[[], bool]) -> None:
         if not self.timeline.run_until(self.timeline.now + within_s, done):
-            raise Violation("P14", f"healed at {self.plan.duration_s:.3f}, but not within {within_s:.1f} s: {what}")
+            raise Violation(
+                "P14", f"healed at {self.plan.duration_s:.3f}; timed out after {within_s:.1f} s waiting until {what}"
+            )
 
     def _serves(self) -> bool:
         replicas = (host.life.replica for host in self.hosts if host.life is not None)
         return any(replica.serving and replica.epoch == self.watch.agreement.epoch.number for replica in replicas)
 
-    def _level(self, through: int) -> bool:
+    def _caught_up(self, through: int) -> bool:
         return all(host.life is not None and host.life.state.slot >= through for host in self.hosts)

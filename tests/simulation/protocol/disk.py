@@ -1,6 +1,6 @@
-"""One replica's disk: records in the order they were appended, of which only a synced part is sure to survive.
+"""The disk of one replica: a sequence of records, of which only the synced prefix is guaranteed to survive.
 
-Torn records and flipped bits are the log's business; here a record is there or it is not, or its entry is damaged.
+A record is present, absent, or has a damaged entry. The tests of the log cover torn records and flipped bits.
 """
 
 from __future__ import annotations
@@ -26,28 +26,28 @@ class Promised:
 
 @dataclass(frozen=True, slots=True)
 class Accepted:
-    """A vote, and with it a promise of the entry's ballot."""
+    """A vote, which implies a promise of the entry's ballot."""
 
     entry: Entry
 
 
 @dataclass(frozen=True, slots=True)
 class Learned:
-    """Fetched as decided; no vote."""
+    """A decided entry that was fetched from another replica. It is not a vote."""
 
     entry: Entry
 
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """Every slot through `decided_through` is decided, and its entry stands before this record."""
+    """States that every slot through `decided_through` is decided. Their entries precede this record."""
 
     decided_through: int
 
 
 @dataclass(frozen=True, slots=True)
 class Damaged:
-    """Where an accepted or learned entry stood, of which the log knows the name only."""
+    """Replaces an accepted or learned entry of which only the slot and the ballot are still readable."""
 
     faulty: Faulty
 
@@ -56,10 +56,10 @@ Record = Promised | Accepted | Learned | Mark | Damaged
 
 
 class Loss(Enum):
-    """What a crash does to records that were not synced."""
+    """The effect of a crash on unsynced records."""
 
     NONE = "none"
-    """The process was killed: what it wrote, the system still has."""
+    """The process was killed, and the operating system still has all its writes."""
     TAIL = "tail"
     """The power failed: some prefix survives."""
     ANY = "any"
@@ -67,7 +67,7 @@ class Loss(Enum):
 
 
 class Disk:
-    """Calls `on_durable` with each record, in log order, at the moment from which it will survive everything."""
+    """A simulated disk that calls `on_durable` with each record, in log order, when the record becomes durable."""
 
     def __init__(self, on_durable: Callable[[Record], None], store: Snapshot, base: int = 0) -> None:
         self.store = store
@@ -77,12 +77,12 @@ class Disk:
         self.synced = 0
         """Records [0, synced) survive a crash."""
         self._records: list[Record] = []
-        self._last: dict[int, Entry | Faulty] = {}  # of each slot, from its last record
+        self._last: dict[int, Entry | Faulty] = {}  # The entry in the last record of each slot.
         self._on_durable = on_durable
 
     @property
     def end(self) -> int:
-        """How many records were appended."""
+        """The number of records appended."""
         return len(self._records)
 
     @property
@@ -91,7 +91,7 @@ class Disk:
         return self.store.slot < self.base
 
     def append(self, records: Iterable[Record]) -> None:
-        """Write behind the last record; nothing is durable yet."""
+        """Append records without making them durable."""
         for record in records:
             self._records.append(record)
             if isinstance(record, Accepted | Learned):
@@ -100,14 +100,14 @@ class Disk:
                 self._last[record.faulty.slot] = record.faulty
 
     def sync(self, end: int) -> None:
-        """Records [0, end) are durable now."""
+        """Make records [0, end) durable."""
         fresh = self._records[self.synced : end]
         self.synced = max(self.synced, end)
         for record in fresh:
             self._on_durable(record)
 
     def crash(self, loss: Loss, random: Random) -> int:
-        """Settle what becomes of the unsynced records. Returns how many are lost."""
+        """Decide which unsynced records survive a crash, and return the number of lost records."""
         unsynced = self._records[self.synced :]
         if loss is Loss.NONE:
             kept = unsynced
@@ -148,12 +148,12 @@ class Disk:
 
     @property
     def faulty(self) -> tuple[Faulty, ...]:
-        """The slots whose last entry is damaged, ascending."""
+        """The slots whose last entry is damaged, in ascending order."""
         return tuple(sorted(each for each in self._last.values() if isinstance(each, Faulty) and each.slot > self.base))
 
     @property
     def readable(self) -> list[int]:
-        """The slots whose last entry is not."""
+        """The slots whose last entry is readable."""
         return [slot for slot in sorted(self._last) if slot > self.base and isinstance(self._last[slot], Entry)]
 
     def holds(self, slot: int, payload: bytes) -> bool:
@@ -162,8 +162,8 @@ class Disk:
         return slot <= self.store.slot or (slot > self.base and isinstance(last, Entry) and last.payload == payload)
 
     def damage(self, slot: int) -> None:
-        """A sector decays: the slot's last record, which is durable, cannot be read any more."""
-        assert self.synced == self.end, "the machine is down"
+        """Simulate bit rot that makes the slot's last durable record unreadable."""
+        assert self.synced == self.end, "the machine must be down"
         for place, record in reversed(list(enumerate(self._records))):
             if isinstance(record, Accepted | Learned) and record.entry.slot == slot:
                 faulty = Faulty(slot, record.entry.ballot)
@@ -172,7 +172,7 @@ class Disk:
         raise AssertionError(f"nothing readable for slot {slot}")
 
     def entries(self, first: int, through: int) -> tuple[Entry, ...]:
-        """The last record of each slot of [first, through]; KeyError where there is none that can be read."""
+        """Return the last entry of each slot in [first, through]. Raises KeyError if one is missing or damaged."""
         assert first > self.base, "the entry is truncated"
         slots = range(first, through + 1)
         found = tuple(entry for slot in slots if isinstance(entry := self._last[slot], Entry))

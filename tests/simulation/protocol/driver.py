@@ -1,7 +1,8 @@
-"""One life of a replica, from its start to its crash: obeys `Ready` in the order that it demands.
+"""One incarnation of a replica, from start to crash. It executes each `Ready` in the required order.
 
-Turns overlap: the replica is stepped while a sync is under way, and later turns queue behind it. A message to oneself
-and the end of a sync are events like any other, so that a crash can fall between any two of them.
+Iterations overlap: the replica is stepped while a sync is in flight, and later iterations queue behind that sync. A
+message from the replica to itself and the end of a sync are ordinary events, so a crash can occur between any two of
+them.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from ostraka_server.values import Entry
 from tests.simulation.clock import NANOSECOND, Clock
 from tests.simulation.faults import Fault
 from tests.simulation.inbox import Inbox
-from tests.simulation.protocol.claims import check_at_once
+from tests.simulation.protocol.claims import check_before_sync
 from tests.simulation.protocol.disk import Accepted, Disk, Learned, Mark, Promised, Record
 from tests.simulation.protocol.machine import Packet, Snapshot, WantReadIndex, WantSnapshot
 from tests.simulation.protocol.words import text
@@ -35,7 +36,7 @@ SNAPSHOT_RETRY_S = 0.1
 
 
 class Boundary(Enum):
-    """Where a crash can cut a turn short."""
+    """A point at which a crash can interrupt an iteration."""
 
     BEFORE_APPEND = "crash before append"
     BEFORE_SYNC = "crash between append and sync"
@@ -45,17 +46,17 @@ class Boundary(Enum):
 
 
 class Life:
-    """Starts from the disk alone. `over` once it ended; what it still had scheduled then never happens."""
+    """An incarnation that recovers all its state from the disk. Once `over` is set, its scheduled calls are dropped."""
 
     def __init__(
         self, me: int, world: World, disk: Disk, clock: Clock, random: Random, die: Callable[[], None]
     ) -> None:
-        """`die` is called when the life reaches the boundary at which it is `doomed`."""
+        """Start the incarnation. `die` is called when it reaches the boundary in `crash_point`."""
         self.me = me
         self.over = False
-        self.doomed: Boundary | None = None
+        self.crash_point: Boundary | None = None
         self.sync_delay_s = 0.0
-        """Added to every sync that begins."""
+        """An additional delay for every new sync."""
         self._apply_s = world.plan.apply_s
         self._world = world
         self._trace = world.watch.trace
@@ -64,7 +65,7 @@ class Life:
         self._clock = clock
         self._random = random
         self._die = die
-        self._turns: deque[tuple[int, Ready]] = deque()
+        self._iterations: deque[tuple[int, Ready]] = deque()
         self._needed = disk.end
         self._syncing = False
         self._inbox = Inbox(random)
@@ -90,7 +91,7 @@ class Life:
         )
         self.replica.set_peers(world.admitted)
         self.replica.may_lead = not disk.lacks_store
-        self._after(0.0, self._turn)
+        self._after(0.0, self._iterate)
         self._after(self._random.uniform(0, self._apply_s), self._replay)
         self._request_snapshot()
         self.set_alarm()
@@ -98,32 +99,32 @@ class Life:
     # Input
 
     def receive(self, sender: int, message: Packet) -> None:
-        """A message arrives."""
-        self._happen(sender, self._step, sender, message)
+        """Handle an incoming message."""
+        self._handle(sender, self._step, sender, message)
 
     def write(self, payload: bytes) -> None:
-        """A client wants `payload` in the log."""
-        self._happen("clients", self._write, payload)
+        """Handle a client's request to append `payload` to the log."""
+        self._handle("clients", self._write, payload)
 
     def read(self) -> None:
-        """A client wants to read."""
-        self._happen("clients", self._read, self._world.watch.history.floor)
+        """Handle a client's read."""
+        self._handle("clients", self._read, self._world.watch.history.floor)
 
     def request_read_index(self) -> None:
-        """A client reads at a replica that does not lead."""
-        self._happen("clients", self._request_read_index, self._world.watch.history.floor)
+        """Handle a client's read at a replica that is not the leader."""
+        self._handle("clients", self._request_read_index, self._world.watch.history.floor)
 
     def transfer(self, target: int) -> None:
-        """An operator wants `target` to lead."""
-        self._happen("clients", self._transfer, target)
+        """Handle an operator's request to transfer leadership to `target`."""
+        self._handle("clients", self._transfer, target)
 
     def pause(self) -> None:
-        """Until `resume`, nothing happens here. A sync under way goes on."""
+        """Stop handling events until `resume`. A sync in flight continues."""
         self._inbox.pause()
         self._trace.state(self.me, State.PAUSED, True)
 
     def resume(self) -> None:
-        """Wake up: first to all that came in meanwhile, then to the time."""
+        """Handle the events that arrived during the pause, and then the timers."""
         self._trace.state(self.me, State.PAUSED, False)
         self._inbox.resume()
         self.set_alarm()
@@ -134,15 +135,15 @@ class Life:
         self._after(0.0, self._replay)
         self._after(0.0, self._configure)
 
-    def _happen(self, connection: int | str, act: Callable[[*Ts], None], *args: *Ts) -> None:
-        """Something reaches this life from a replica or elsewhere, unless it is over by then."""
+    def _handle(self, connection: int | str, act: Callable[[*Ts], None], *args: *Ts) -> None:
+        """Handle an event, or queue it during a pause. The event is dropped if the incarnation has ended."""
         if self._inbox.paused:
             self._inbox.put(connection, partial(self._unless_over, partial(act, *args)))
         elif not self.over:
             act(*args)
 
     def _after(self, delay_s: float, act: Callable[[], None]) -> None:
-        self._world.timeline.after(delay_s, partial(self._happen, "timers", act))
+        self._world.timeline.after(delay_s, partial(self._handle, "timers", act))
 
     def _unless_over(self, call: Callable[[], None]) -> None:
         if not self.over:
@@ -158,24 +159,24 @@ class Life:
             self._check_read_index(sender, message)
         else:
             self.replica.step(sender, message, self._clock.now())
-        self._turn()
+        self._iterate()
 
     def _write(self, payload: bytes) -> None:
         slot = self.replica.propose(payload, self._clock.now())
         self._note(f"proposes {payload!r} at {slot}")
         if slot is not None:
             self._writes[slot] = payload
-        self._turn()
+        self._iterate()
 
     def _read(self, floor: int) -> None:
         self._reads_begun += 1
         self._reads[self._reads_begun] = floor
         self._note(f"begins read {self._reads_begun} at or above {floor}")
         self.replica.read(self._reads_begun, self._clock.now())
-        self._turn()
+        self._iterate()
 
     def _request_read_index(self, floor: int) -> None:
-        """Ask the last known leader, even if it has been silent for long."""
+        """Send the request to the last known leader, even if it has been silent for a long time."""
         if (leader := self.replica.ballot.replica) not in (0, self.me):
             self._world.transmit(self.me, leader, WantReadIndex(self.replica.ballot, floor))
 
@@ -190,21 +191,21 @@ class Life:
         if self.replica.transfer(target, self._clock.now()):
             self._trace.count(Fault.TRANSFER)
             self._note(f"hands over to {target}")
-        self._turn()
+        self._iterate()
 
     # Time
 
     def set_alarm(self) -> None:
-        """Tick when the replica wants it. To be called also when the clock was changed."""
+        """Schedule a tick at the replica's deadline. This must also be called after the clock has changed."""
         if not self.over:
             deadline = self.replica.deadline
             when = self._clock.true_time(deadline)
             self._alarm_for = deadline
-            if when < self._alarm_at - NANOSECOND:  # by more than rounding
+            if when < self._alarm_at - NANOSECOND:  # The difference is more than a rounding error.
                 self._alarm_at = when
-                self._world.timeline.at(when, partial(self._ring, when))
+                self._world.timeline.at(when, partial(self._on_alarm, when))
 
-    def _ring(self, alarm_at: float) -> None:
+    def _on_alarm(self, alarm_at: float) -> None:
         if alarm_at == self._alarm_at:
             self._alarm_at = self._alarm_for = inf
             if not self.over and not self._inbox.paused:
@@ -216,12 +217,12 @@ class Life:
             self.replica.tick(now)
             if self.replica.deadline <= now:
                 raise Violation("Ready", f"replica {self.me}: tick leaves its deadline in the past")
-            self._turn()
+            self._iterate()
         self.set_alarm()
 
-    # A turn: send, append, sync, send, apply, answer
+    # One iteration: send, append, sync, send, apply, respond
 
-    def _turn(self) -> None:
+    def _iterate(self) -> None:
         replica = self.replica
         ready = replica.ready()
         self._execution.believed(self.me, replica.decided_through)
@@ -229,7 +230,7 @@ class Life:
             self._notice_role()
         if ready:
             self._begin(ready)
-        if replica.deadline < self._alarm_for:  # else the alarm that is set comes early enough
+        if replica.deadline < self._alarm_for:  # Otherwise the current alarm is early enough.
             self.set_alarm()
 
     def _notice_role(self) -> None:
@@ -247,23 +248,23 @@ class Life:
 
     def _begin(self, ready: Ready) -> None:
         for send in ready.before_sync:
-            check_at_once(self.me, send)
+            check_before_sync(self.me, send)
             self._send(send)
-        if self.doomed is Boundary.BEFORE_APPEND:
+        if self.crash_point is Boundary.BEFORE_APPEND:
             return self._end()
         if ready.must_sync():
             self._disk.append(_records(ready, self._decided))
             self._needed = self._disk.end
-        if self.doomed is Boundary.BEFORE_SYNC:
+        if self.crash_point is Boundary.BEFORE_SYNC:
             return self._end()
-        self._turns.append((self._needed, ready))
+        self._iterations.append((self._needed, ready))
         self._advance()
 
     def _advance(self) -> None:
-        """Finish the turns whose records are durable; sync for the others."""
-        while not self.over and self._turns and self._turns[0][0] <= self._disk.synced:
-            self._finish(self._turns.popleft()[1])
-        if not self.over and self._turns and not self._syncing:
+        """Finish the iterations whose records are durable, and start a sync for the others."""
+        while not self.over and self._iterations and self._iterations[0][0] <= self._disk.synced:
+            self._finish(self._iterations.popleft()[1])
+        if not self.over and self._iterations and not self._syncing:
             self._syncing = True
             took = self._random.uniform(*self._world.plan.sync_s) + self.sync_delay_s
             self._world.timeline.after(took, partial(self._synced, self._disk.end))
@@ -271,12 +272,12 @@ class Life:
     def _synced(self, end: int) -> None:
         if not self.over:
             self._disk.sync(end)
-            self._happen("disk", self._after_sync)
+            self._handle("disk", self._after_sync)
 
     def _after_sync(self) -> None:
         self._syncing = False
         self._note(f"synced {self._disk.synced} records")
-        if self.doomed is Boundary.BEFORE_SEND:
+        if self.crash_point is Boundary.BEFORE_SEND:
             return self._end()
         self._advance()
 
@@ -285,7 +286,7 @@ class Life:
             self.replica.synced(ready.promise)
         for send in ready.after_sync:
             self._send(send)
-        if self.doomed is Boundary.BEFORE_APPLY:
+        if self.crash_point is Boundary.BEFORE_APPLY:
             return self._end()
         if ready.decided or ready.confirmed:
             self._decided = max([self._decided] + [entry.slot for entry in ready.decided])
@@ -302,8 +303,8 @@ class Life:
             self._disk.append([Mark(self._marked)])
 
     def _end(self) -> None:
-        assert self.doomed is not None
-        self._trace.count(self.doomed.value)
+        assert self.crash_point is not None
+        self._trace.count(self.crash_point.value)
         self._die()
 
     def _send(self, send: Send) -> None:
@@ -349,11 +350,11 @@ class Life:
                 self._report_new_leader()
 
     def _configure(self) -> None:
-        if self.doomed is Boundary.BEFORE_ENTER:
+        if self.crash_point is Boundary.BEFORE_ENTER:
             return self._end()
         self._note(f"configures {self.state.configuration}")
         self.replica.configure(self.state.configuration, self._clock.now())
-        self._turn()
+        self._iterate()
 
     def _request_snapshot(self) -> None:
         if self._disk.lacks_store:
@@ -388,7 +389,7 @@ class Life:
 
 
 def _records(ready: Ready, decided_through: int) -> list[Record]:
-    """What a turn appends: the promise first, since votes rely on it."""
+    """Return the records that an iteration appends. The promise comes first, because the votes depend on it."""
     promise: list[Record] = []
     if ready.promise is not None:
         promise.append(Promised(ready.promise, decided_through if ready.promise.epoch > FIRST_EPOCH else 0))

@@ -1,4 +1,4 @@
-"""A replica's machine: its disk, its clock, and one life after another."""
+"""The machine of a replica: its disk, its clock, and its successive incarnations."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.simulation.recorder import State
 
 
 class Host:
-    """Starts up; every later life begins from what the disk kept."""
+    """A machine that starts when it is created. Each later incarnation recovers from the disk."""
 
     def __init__(self, me: int, world: World, base: int = 0) -> None:
         """Create a host. If its log is truncated through a slot `base`, it needs a snapshot."""
@@ -29,7 +29,7 @@ class Host:
         self.start()
 
     def start(self) -> None:
-        """Start, unless up: as a new incarnation with randomness of its own."""
+        """Start a new incarnation with its own random stream, unless one is running."""
         if self.life is None and not self._is_destroyed:
             self._lives += 1
             self._world.watch.trace.note(f"{self.me} starts, life {self._lives}")
@@ -37,7 +37,7 @@ class Host:
             self.life = Life(self.me, self._world, self.disk, self.clock, Random(self._random.random()), self._die)
 
     def crash(self) -> bool:
-        """Stop at once, and with it lose everything in memory. Returns whether it was up."""
+        """Stop immediately and lose all state in memory. Return whether the host was running."""
         if self.life is None:
             return False
         self.life.over = True
@@ -61,7 +61,7 @@ class Host:
             self.life.replica.set_peers(self._world.admitted)
 
     def receive(self, sender: int, message: Packet) -> None:
-        """A message arrives; nobody hears it while down."""
+        """Deliver a message, or drop it if the host is down."""
         if self.life is not None:
             self.life.receive(sender, message)
 

@@ -1,4 +1,4 @@
-"""The sudden faults of the protocol tier: what each class does, and how all of it ends."""
+"""The injectors for the timed faults of the protocol tier."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from tests.simulation.recorder import Link
 
 
 def _lasting(random: Random) -> float:
-    """How long something lasts, in seconds: from a hiccup to several election timeouts."""
+    """Draw the duration of a fault in seconds, from a brief interruption to several election timeouts."""
     return random.choice((0.1, 1.0, 6.0)) * random.uniform(0.5, 1.0)
 
 
 class Injectors:
-    """`by_fault` holds them all. What they begin ends by itself in time, or at once with `calm`."""
+    """Holds an injector for each class in `by_fault`. Faults end after some time, or immediately on `calm`."""
 
     def __init__(self, world: World, network: Network[Packet], membership: Membership) -> None:
         self._world = world
@@ -41,7 +41,7 @@ class Injectors:
             Fault.CLOG: self._clog,
             Fault.CRASH: self._crash,
             Fault.CRASH_ALL: self._crash_all,
-            Fault.CRASH_AT_BOUNDARY: self._doom,
+            Fault.CRASH_AT_BOUNDARY: self._crash_at_boundary,
             Fault.PAUSE: self._pause,
             Fault.DRIFT: self._drift,
             Fault.JUMP: self._jump,
@@ -55,14 +55,14 @@ class Injectors:
         }
 
     def calm(self) -> None:
-        """Every fault off, everybody up and awake."""
+        """End all faults, and restart or resume every host."""
         self._calm = True
         self._membership.active = False
         self._network.calm()
         for host in self._hosts:
             host.start()
             assert host.life is not None
-            host.life.doomed = None
+            host.life.crash_point = None
             host.life.sync_delay_s = 0.0
             host.clock.run_at(1.0)
             host.life.resume()
@@ -112,13 +112,13 @@ class Injectors:
         self._world.timeline.after(3.0, partial(end, chases=False))
 
     def _asymmetric(self, random: Random) -> None:
-        """Somebody cannot be heard, or cannot hear."""
+        """Block either all outgoing or all incoming links of one host."""
         mute = self._target(random).me
         end = random.randrange(2)
         self._block(Fault.ASYMMETRIC, random, (link for link in self._links() if link[end] == mute))
 
     def _ring(self, random: Random) -> None:
-        """Everybody hears only the neighbours in some order; of three, two do not hear each other."""
+        """Let each host reach only its neighbors in a random ring. With three hosts, disconnect one pair."""
         order = self._members()
         random.shuffle(order)
         near = {frozenset(pair) for pair in pairwise(order)}
@@ -138,7 +138,7 @@ class Injectors:
             self._network.unblock(links)
 
     def _flicker(self, random: Random) -> None:
-        """Somebody is badly heard."""
+        """Drop most outgoing messages of one host."""
         flickering = self._target(random).me
         links = [link for link in self._links() if link[0] == flickering]
         self._network.flicker(links, self._world.timeline.now + _lasting(random))
@@ -164,11 +164,11 @@ class Injectors:
         self._world.timeline.after(_lasting(random), host.start)
         return host.crash()
 
-    def _doom(self, random: Random) -> None:
+    def _crash_at_boundary(self, random: Random) -> None:
         life = self._target(random).life
         if life is not None:
             self._fired(Fault.CRASH_AT_BOUNDARY)
-            life.doomed = random.choice(list(Boundary))
+            life.crash_point = random.choice(list(Boundary))
 
     def _pause(self, random: Random) -> None:
         life = self._target(random).life
@@ -178,7 +178,7 @@ class Injectors:
             self._world.timeline.after(_lasting(random), life.resume)
 
     def _drift(self, random: Random) -> None:
-        """Somebody's clock runs at another rate from now on."""
+        """Change the rate of one host's clock."""
         self._fired(Fault.DRIFT)
         host = self._target(random)
         host.clock.run_at(random.choice((0.1, 0.5, 0.9, 1.0, 1.1, 2.0, 10.0)))
@@ -186,7 +186,7 @@ class Injectors:
             host.life.set_alarm()
 
     def _jump(self, random: Random) -> None:
-        """Somebody's clock jumps ahead."""
+        """Make one host's clock jump ahead."""
         self._fired(Fault.JUMP)
         host = self._target(random)
         host.clock.jump(_lasting(random))
@@ -206,7 +206,7 @@ class Injectors:
                 host.life.transfer(random.choice(self._members()))
 
     def _decay(self, random: Random) -> None:
-        """Somebody goes down, and its disk has lost entries; of no slot is the last readable copy among them."""
+        """Crash one host and damage some of its entries, but never the last readable copy of a slot."""
         if len(self._hosts) < 3:
             return
         host = random.choice(self._hosts)
@@ -251,7 +251,7 @@ class Injectors:
     # Choices
 
     def _target(self, random: Random) -> Host:
-        """Half the time one that leads, if any does, since most that can go wrong goes wrong there."""
+        """Choose a host. Half of the time it is a leader, if there is one, because most bugs involve the leader."""
         leading = [host for host in self._hosts if host.life is not None and host.life.replica.leads]
         return random.choice(leading if leading and random.random() < 0.5 else self._hosts)
 

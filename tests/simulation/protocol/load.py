@@ -1,6 +1,6 @@
-"""Clients: commands with unique payloads, each sent once and never again, and reads.
+"""Clients that send reads, and commands with unique payloads. They never retry a command.
 
-They ask whoever claims to lead, among them the deposed that do not know it yet; now and then anybody.
+They call any replica that claims to lead, including deposed leaders, and occasionally a random replica.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from tests.simulation.protocol.plan import ProtocolPlan
 from tests.simulation.timeline import Timeline
 
 BURSTS = (1, 1, 1, 1, 8)
-"""How many come at once: several under way together make pipelines, and losses make holes in them."""
+"""The sizes of bursts. Concurrent commands are pipelined, and lost messages then leave holes in the log."""
 MEAN_BURST = sum(BURSTS) / len(BURSTS)
 
 
 class Load:
-    """Keeps coming, at moments that the plan's mean rates give, until the run ends."""
+    """Generates requests at random times, at the plan's mean rates, until the run ends."""
 
     def __init__(self, plan: ProtocolPlan, timeline: Timeline, hosts: Sequence[Host]) -> None:
         self._timeline = timeline
@@ -29,13 +29,13 @@ class Load:
         self._repeat(plan.reads_per_s * plan.load, Life.read)
         self._repeat(plan.reads_per_s * plan.load / 2, self._read_at_a_follower)
 
-    def insist(self, every_s: float) -> None:
-        """From now on also one command and one read in each such time, so that progress is not left to chance."""
-        for ask in (self._write, Life.read):
-            life = self._somebody()
+    def add_periodic_requests(self, every_s: float) -> None:
+        """Also send one command and one read every `every_s` seconds, so that progress does not depend on chance."""
+        for send_request in (self._write, Life.read):
+            life = self._choose_replica()
             if life is not None:
-                ask(life)
-        self._timeline.after(every_s, lambda: self.insist(every_s))
+                send_request(life)
+        self._timeline.after(every_s, lambda: self.add_periodic_requests(every_s))
 
     def read_everywhere(self) -> None:
         """Read at every replica. Stale reads are most likely just after a change of leader."""
@@ -53,19 +53,19 @@ class Load:
         if (life := self._random.choice(self._hosts).life) is not None:
             life.request_read_index()
 
-    def _repeat(self, rate: float, ask: Callable[[Life], None]) -> None:
+    def _repeat(self, rate: float, send_request: Callable[[Life], None]) -> None:
         def once() -> None:
             for _ in range(self._random.choice(BURSTS)):
-                life = self._somebody()
+                life = self._choose_replica()
                 if life is not None:
-                    ask(life)
-            self._repeat(rate, ask)
+                    send_request(life)
+            self._repeat(rate, send_request)
 
         self._timeline.after(self._random.expovariate(rate / MEAN_BURST), once)
 
-    def _somebody(self) -> Life | None:
+    def _choose_replica(self) -> Life | None:
         up = [host.life for host in self._hosts if host.life is not None]
         leaders = [life for life in up if life.replica.leads]
-        anybody = not leaders or self._random.random() < 0.05
-        candidates = up if anybody else leaders
+        use_any = not leaders or self._random.random() < 0.05
+        candidates = up if use_any else leaders
         return self._random.choice(candidates) if candidates else None

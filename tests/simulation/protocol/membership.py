@@ -129,10 +129,10 @@ class Membership:
     # Limits for damage
 
     def expendable(self, host: Host, slots: Collection[int]) -> list[int]:
-        """Return those of a host's slots that may be damaged.
+        """Return the slots of a host that may be damaged.
 
-        Resolving a damaged slot can take a promise from every voter, so none is damaged while a voter is gone for good.
-        The vote of a sole voter is never damaged.
+        Resolving a damaged slot can require a promise from every voter, so no slot is damaged while a voter is
+        permanently gone. The vote of a sole voter is never damaged.
         """
         if not all(self._world.admitted.issuperset(voters) for voters in self._needed_voters()):
             return []

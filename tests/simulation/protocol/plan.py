@@ -1,4 +1,4 @@
-"""What a seed stands for in the protocol tier: a group, its bounds, and what befalls it."""
+"""The plan of a seed in the protocol tier: a group, its limits and its faults."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.simulation.plan import Plan, draw_faults, draw_injections
 from tests.simulation.protocol.disk import Loss
 
 LASTING = frozenset({Fault.LOSS, Fault.DELAY, Fault.REORDER, Fault.DUPLICATE, Fault.POWER_LOSS, Fault.SHORT_LOG})
-"""Conditions that hold for the whole run; the others come at moments."""
+"""The conditions that hold for the whole run. The other faults are injected at specific times."""
 
 SUDDEN = frozenset({
     Fault.FLICKER, Fault.REPLAY, Fault.PARTITION, Fault.ASYMMETRIC, Fault.RING, Fault.CLOG,
@@ -31,15 +31,15 @@ class ProtocolPlan(Plan):
 
     config: PaxosConfig
     rough: Conditions
-    """How the network treats messages, as far as `lasting` says."""
+    """The network conditions. Only those whose class is in `lasting` apply."""
     loss: Loss
-    """What a crash does to unsynced records, if `lasting` has `POWER_LOSS`."""
+    """The effect of a crash on unsynced records, if `lasting` contains `POWER_LOSS`."""
     sync_s: tuple[float, float]
-    """A sync takes between these."""
+    """The minimum and maximum duration of a sync."""
     mark_entries: int
-    """`decided_through` is written to the log once it has moved by so many."""
+    """`decided_through` is written to the log once it has advanced by this number of slots."""
     decided_entries_max: int
-    """Entries in one `Decided`."""
+    """The maximum number of entries in one `Decided`."""
     commands_per_s: float
     reads_per_s: float
     checkpoint_entries: int
@@ -49,17 +49,17 @@ class ProtocolPlan(Plan):
 
     @property
     def conditions(self) -> Conditions:
-        """How every message is treated."""
+        """The network conditions that apply."""
         return self.rough.only(self.lasting)
 
     @property
     def crash_loss(self) -> Loss:
-        """What becomes of unsynced records in a crash."""
+        """The effect of a crash on unsynced records."""
         return self.loss if Fault.POWER_LOSS in self.lasting else Loss.NONE
 
 
 def draw(seed: int, always: frozenset[Fault] = frozenset()) -> ProtocolPlan:
-    """The plan of a seed: a random subset of the fault classes, and those of `always`."""
+    """Return the plan of a seed, with a random subset of the fault classes plus those in `always`."""
     random = Random(f"{seed} plan")
     faults = draw_faults(random, LASTING | SUDDEN, always)
     if Random(f"{seed} membership").random() < MEMBERSHIP_SHARE:
@@ -86,7 +86,7 @@ def draw(seed: int, always: frozenset[Fault] = frozenset()) -> ProtocolPlan:
 
 
 def _config(random: Random) -> PaxosConfig:
-    """Bounds small enough to be met."""
+    """Draw a configuration whose limits are small enough to be reached."""
     election_timeout_s = random.uniform(0.3, 1.0)
     return PaxosConfig(
         heartbeat_s=election_timeout_s / random.uniform(2.5, 6),

@@ -1,4 +1,4 @@
-"""The protocol lives through seeded faults without breaking an invariant, and the simulator is not blind."""
+"""Tests that the protocol keeps its invariants under seeded faults, and that every fault and event occurs."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ def summary(request: pytest.FixtureRequest) -> Summary:
     return campaign(SUBJECT, Size(len(request.param), Unit.SEEDS), first=request.param.start)
 
 
-def test_no_invariant_breaks(summary: Summary) -> None:
+def test_no_invariant_is_violated(summary: Summary) -> None:
     assert not summary.failed, "\n".join(describe(outcome, SUBJECT) for outcome in summary.failed[:3])
 
 
-def test_a_run_is_the_same_in_another_process_with_another_string_hash(summary: Summary) -> None:
+def test_run_is_reproducible_in_a_process_with_another_string_hash_seed(summary: Summary) -> None:
     assert summary.repeated > 0
     assert summary.unrepeatable == []
 
 
 @pytest.mark.parametrize("name", [*sorted(ProtocolTier.faults), *(each.value for each in Boundary), *EVENTS])
-def test_everything_that_can_happen_happens(summary: Summary, name: str) -> None:
+def test_every_fault_and_event_occurs(summary: Summary, name: str) -> None:
     assert summary.counts[name] > 0

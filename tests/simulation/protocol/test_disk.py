@@ -1,4 +1,4 @@
-"""What a crash leaves, and what a replica starts from."""
+"""Tests of crashes and recovery on the simulated disk."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def disk_of(*records: Record, synced: int = 0) -> tuple[Disk, list[Record]]:
     return disk, durable
 
 
-def test_records_are_durable_from_the_sync_on_in_order_and_once() -> None:
+def test_sync_reports_each_durable_record_once_and_in_order() -> None:
     records: list[Record] = [Promised(LOW), Accepted(entry(1)), Accepted(entry(2))]
     disk, durable = disk_of(*records)
     assert durable == []
@@ -36,7 +36,7 @@ def test_records_are_durable_from_the_sync_on_in_order_and_once() -> None:
     assert durable == records
 
 
-def test_an_empty_disk_recovers_to_nothing() -> None:
+def test_empty_disk_recovers_an_empty_state() -> None:
     assert disk_of()[0].recover() == Durable(NO_BALLOT, 0, ())
 
 
@@ -54,7 +54,7 @@ def test_a_vote_implies_its_promise() -> None:
 
 @pytest.mark.parametrize("loss", Loss)
 @pytest.mark.parametrize("seed", range(20))
-def test_a_crash_never_takes_what_was_synced(loss: Loss, seed: int) -> None:
+def test_crash_never_loses_synced_records(loss: Loss, seed: int) -> None:
     records = [Accepted(entry(slot)) for slot in range(1, 11)]
     disk, durable = disk_of(*records, synced=4)
     lost = disk.crash(loss, Random(seed))
@@ -68,7 +68,7 @@ def test_a_crash_never_takes_what_was_synced(loss: Loss, seed: int) -> None:
         assert survived == list(range(1, 11 - lost))
 
 
-def test_what_is_lost_may_leave_gaps_only_where_any_subset_survives() -> None:
+def test_crash_leaves_gaps_only_if_any_subset_can_survive() -> None:
     def gap(loss: Loss, seed: int) -> bool:
         disk, _ = disk_of(*(Accepted(entry(slot)) for slot in range(1, 6)))
         disk.crash(loss, Random(seed))
@@ -86,7 +86,7 @@ def test_the_log_serves_the_last_record_of_each_slot() -> None:
         disk.entries(2, 3)
 
 
-def test_a_damaged_entry_is_faulty_and_what_is_decided_ends_before_it() -> None:
+def test_damaged_entry_is_faulty_and_ends_the_decided_prefix() -> None:
     disk = disk_of(*(Accepted(entry(slot)) for slot in (1, 2, 3, 4)), Mark(3), synced=5)[0]
     disk.damage(2)
     assert disk.recover() == Durable(LOW, 1, (entry(3), entry(4)), (Faulty(2, LOW),), marked_through=3)
@@ -95,7 +95,7 @@ def test_a_damaged_entry_is_faulty_and_what_is_decided_ends_before_it() -> None:
         disk.entries(1, 2)
 
 
-def test_damage_outlives_a_crash_and_ends_with_the_next_entry_of_its_slot() -> None:
+def test_damage_survives_a_crash_until_the_slot_is_rewritten() -> None:
     disk = disk_of(Accepted(entry(1)), synced=1)[0]
     disk.damage(1)
     disk.crash(Loss.ANY, Random(1))

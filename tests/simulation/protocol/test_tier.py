@@ -1,4 +1,4 @@
-"""What the runner relies on: a plan is its seed's, a run is its plan's, and no run raises."""
+"""Tests that a seed determines its plan, and that a run reports errors instead of raising them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def failure() -> Failure:
     return found
 
 
-def test_an_error_of_the_code_under_test_is_a_failure_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exception_in_the_product_fails_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(self: Replica, now: float) -> None:
         raise AssertionError("a round too many")
 
@@ -28,12 +28,12 @@ def test_an_error_of_the_code_under_test_is_a_failure_too(monkeypatch: pytest.Mo
     assert "a round too many" in failure().detail
 
 
-def test_a_clock_that_is_never_satisfied_does_not_hang_the_simulator(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deadline_that_never_advances_does_not_hang_the_simulator(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Replica, "tick", lambda self, now: None)
     assert "deadline in the past" in failure().detail
 
 
-def test_seeds_differ_in_what_they_stand_for() -> None:
+def test_seeds_draw_different_plans() -> None:
     plans = [draw(seed) for seed in range(50)]
     assert {plan.members for plan in plans} == {1, 3, 4, 5}
     assert len({plan.faults for plan in plans}) > 35
@@ -41,5 +41,5 @@ def test_seeds_differ_in_what_they_stand_for() -> None:
     assert draw(3) == draw(3)
 
 
-def test_a_plan_has_the_faults_that_it_must_have() -> None:
+def test_plan_includes_the_required_faults() -> None:
     assert {Fault.DECAY, Fault.LOSS} <= draw(3, frozenset({Fault.DECAY, Fault.LOSS})).faults

@@ -1,4 +1,4 @@
-"""An event's text of a message is that of the message itself, however it is made."""
+"""Tests that the fast formatting of messages equals `str`."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ MESSAGES: tuple[m.Message, ...] = (
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
-def test_the_text_is_that_of_str(message: m.Message) -> None:
+def test_text_equals_str(message: m.Message) -> None:
     assert text(message) == str(message)
 
 
-def test_no_kind_is_left_out() -> None:
+def test_every_message_type_is_tested() -> None:
     assert {type(message) for message in MESSAGES} == set(get_args(m.Message))

@@ -1,4 +1,4 @@
-"""The protocol tier: replicas of one group, without anything around them. Fast."""
+"""The protocol tier, which is fast because it runs only the replicas of one group."""
 
 from __future__ import annotations
 

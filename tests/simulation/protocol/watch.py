@@ -1,4 +1,4 @@
-"""All that watches a run: turns what replicas write and say into what the checkers judge and the trace counts."""
+"""The observer of a run. It passes the records and messages of replicas to the checkers and counters."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ COUNTED: dict[type, str] = {Nack: "nack", Decided: "catch-up", TakeOver: "take-o
 
 
 class Watch:
-    """One per run."""
+    """Holds the checkers of one run."""
 
     def __init__(self, trace: Trace, members: int) -> None:
         self.trace = trace
@@ -29,9 +29,9 @@ class Watch:
         self._seal_ballots: dict[bytes, Ballot] = {}
 
     def durable(self, replica: int) -> Callable[[Record], None]:
-        """What that replica's disk calls with each record that became durable."""
+        """Return the callback that the replica's disk calls with each record that becomes durable."""
 
-        def judge(record: Record) -> None:
+        def check(record: Record) -> None:
             match record:
                 case Promised(ballot):
                     self.agreement.promised(replica, ballot)
@@ -40,7 +40,7 @@ class Watch:
                 case Learned(entry):
                     self.execution.learned(replica, entry.slot, entry.payload)
 
-        return judge
+        return check
 
     def _voted(self, replica: int, entry: Entry) -> None:
         """Count a vote, and the membership change that it completes."""
@@ -57,7 +57,7 @@ class Watch:
             self.trace.count("all voters replaced", set(before.voters).isdisjoint(agreement.epoch.voters))
 
     def sent(self, replica: int, send: Send) -> None:
-        """A message leaves `replica`."""
+        """Check and count a message that `replica` sends."""
         message = send.message
         if isinstance(message, Accept):
             self._count_fills(message)
@@ -69,7 +69,7 @@ class Watch:
             self.trace.count(name)
 
     def _count_fills(self, accept: Accept) -> None:
-        """No-ops for holes. The last entry is no such: at the end of what a new leader adopts stands its barrier."""
+        """Count the no-ops that fill holes. The last entry is skipped, because it is the new leader's barrier."""
         for entry in accept.entries[:-1]:
             if self.agreement.replaces_command(entry.slot, entry.ballot, entry.payload):
                 self.trace.count("no-op fill")

@@ -1,4 +1,4 @@
-"""What an event says of a message: its `str`, of those that most events are about in a third of the time."""
+"""Formats messages for the trace like `str`, but about three times faster for the most frequent types."""
 
 from __future__ import annotations
 
@@ -12,20 +12,24 @@ from tests.simulation.protocol.machine import Packet
 
 
 def text(message: Packet) -> str:
-    """The same as `str(message)`."""
+    """Return the same text as `str(message)`."""
     return _TEXTS.get(type(message), str)(message)
 
 
 @lru_cache(maxsize=64)
-def _told(ballot: Ballot) -> str:
+def _ballot_text(ballot: Ballot) -> str:
     return repr(ballot)
 
 
 _TEXTS: dict[type, Callable[[Any], str]] = {
-    Accept: lambda x: f"Accept(ballot={_told(x.ballot)}, entries={x.entries!r}, decided_through={x.decided_through})",
-    Accepted: lambda x: f"Accepted(ballot={_told(x.ballot)}, slots={x.slots!r})",
-    Heartbeat: lambda x: f"Heartbeat(ballot={_told(x.ballot)}, nonce={x.nonce}, decided_through={x.decided_through})",
+    Accept: lambda x: (
+        f"Accept(ballot={_ballot_text(x.ballot)}, entries={x.entries!r}, decided_through={x.decided_through})"
+    ),
+    Accepted: lambda x: f"Accepted(ballot={_ballot_text(x.ballot)}, slots={x.slots!r})",
+    Heartbeat: lambda x: (
+        f"Heartbeat(ballot={_ballot_text(x.ballot)}, nonce={x.nonce}, decided_through={x.decided_through})"
+    ),
     HeartbeatAck: lambda x: (
-        f"HeartbeatAck(ballot={_told(x.ballot)}, nonce={x.nonce}, decided_through={x.decided_through})"
+        f"HeartbeatAck(ballot={_ballot_text(x.ballot)}, nonce={x.nonce}, decided_through={x.decided_through})"
     ),
 }

@@ -1,4 +1,4 @@
-"""What all replicas of a run share."""
+"""The state that all replicas of a run share."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from tests.simulation.timeline import Timeline
 
 @dataclass(frozen=True, slots=True)
 class World:
-    """Handed to everything that takes part."""
+    """The environment that is passed to every component of a run."""
 
     plan: ProtocolPlan
     timeline: Timeline
     watch: Watch
     transmit: Callable[[int, int, Packet], None]
-    """(source, target, message) into the network."""
+    """Sends (source, target, message) over the network."""
     admitted: set[int]
     """The IDs of the hosts that exist. Each host learns of a change with its own delay."""
     on_new_leader: list[Callable[[], None]] = field(default_factory=list)
