@@ -22,30 +22,32 @@ REPORT = Path("build/simulation/mutants.md")
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """All of them, or those that are named."""
+    """Test the seeded bugs that are named in the arguments, or all of them."""
     parser = argparse.ArgumentParser(prog="python -m tests.simulation.mutants", description=__doc__)
-    parser.add_argument("names", nargs="*", choices=(*MUTANTS, []), metavar="NAME", help="which (default: all)")
-    parser.add_argument("--seeds", type=int, default=200, help="tried for each at most (default: %(default)s)")
-    parser.add_argument("--processes", type=int, help="how many work at a time (default: one a core)")
+    parser.add_argument(
+        "names", nargs="*", choices=(*MUTANTS, []), metavar="NAME", help="the bugs to test (default: all)"
+    )
+    parser.add_argument("--seeds", type=int, default=200, help="maximum number of seeds per bug (default: %(default)s)")
+    parser.add_argument("--processes", type=int, help="number of worker processes (default: one per core)")
     parser.add_argument("--publish", action="store_true", help=f"write the results to {REPORT}")
     parser.add_argument("--json", action="store_true", help="end with a line of JSON: passed, figures")
     options = parser.parse_args(arguments)
 
     verdicts = _judge(options.names or list(MUTANTS), range(options.seeds), options.processes)
     killed = sum(verdict.counts for verdict in verdicts)
-    _tell(f"{killed} of {len(verdicts)} killed; pending: {', '.join(map(str, PENDING))}")
+    _print(f"{killed} of {len(verdicts)} killed; pending: {', '.join(map(str, PENDING))}")
     if options.publish:
         REPORT.parent.mkdir(parents=True, exist_ok=True)
         REPORT.write_text(render(published(verdicts)) + "\n")
     passed = killed == len(verdicts)
     if options.json:
         figures = {"killed": f"{killed}/{len(verdicts)}", "goals pending": len(PENDING)}
-        _tell(json.dumps({"passed": passed, "figures": figures}))
+        _print(json.dumps({"passed": passed, "figures": figures}))
     return 0 if passed else 1
 
 
 def _judge(names: Sequence[str], seeds: range, processes: int | None) -> list[Verdict]:
-    _tell(f"{'goal':>4}  {'bug':38} {'verdict':10} {'broken':7} {'seed':>4} {'simulated':>10} {'real':>7}")
+    _print(f"{'goal':>4}  {'bug':38} {'verdict':10} {'broken':7} {'seed':>4} {'simulated':>10} {'real':>7}")
     context = multiprocessing.get_context("spawn")
     columns = (BarColumn(), MofNCompleteColumn(), TextColumn("bugs"), TimeElapsedColumn())
     verdicts = []
@@ -56,14 +58,14 @@ def _judge(names: Sequence[str], seeds: range, processes: int | None) -> list[Ve
         for verdict in bar.track(pool.map(partial(judge, seeds=seeds), names), total=len(names)):
             verdicts.append(verdict)
             kill = verdict.kill
-            _tell(
+            _print(
                 f"{MUTANTS[kill.name].number or '':>4}  {kill.name:38} {verdict.text:10} {kill.invariant:7} "
                 f"{'' if kill.seed is None else kill.seed:>4} {kill.simulated_s:>8,.0f} s {verdict.wall_s:>5.1f} s"
             )
     return verdicts
 
 
-def _tell(text: str) -> None:
+def _print(text: str) -> None:
     sys.stdout.write(f"{text}\n")
     sys.stdout.flush()
 

@@ -35,7 +35,7 @@ def silent_nodes_confirm() -> Patches:
 
 
 def long_poll_not_rechecked() -> Patches:
-    """A long poll that was admitted is answered, whatever has happened to its caller's permissions."""
+    """An admitted long poll gets its response even if its caller has since lost the permission."""
     yield patch.object(ClientCaller, "recheck", lambda self, spec=None, request=None: None)
 
 

@@ -1,4 +1,4 @@
-"""Bugs in how replicas promise, accept, adopt and count."""
+"""Bugs in how replicas promise, accept and adopt entries, and in how they count votes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.simulation.mutants.mutant import WAKES_AT, Function, Patches, method,
 
 
 def accepts_below_promise() -> Patches:
-    """A vote for a ballot below the one promised."""
+    """A replica accepts entries at a ballot below its promise."""
     original = replica._HANDLERS[Accept]
 
     def on_accept(self: Replica, sender: int, message: Accept, now: float) -> None:
@@ -37,12 +37,12 @@ def accepts_below_promise() -> Patches:
 
 
 def promise_omits_accepted() -> Patches:
-    """A promise that says nothing about what was accepted."""
+    """A promise omits the accepted entries."""
     return [method(Acceptor, "accepted_from", lambda self, first: ())]
 
 
 def promise_omits_decided() -> Patches:
-    """A promise that leaves out what is known decided, and does not say so."""
+    """A promise omits the decided entries without reporting the decided prefix."""
     original = Replica._after_sync
 
     def after_sync(self: Replica, to: int, message: Message) -> None:
@@ -52,7 +52,7 @@ def promise_omits_decided() -> Patches:
 
 
 def adopts_lowest_ballot() -> Patches:
-    """The new leader takes the oldest payload that was reported for a slot, not that of the highest ballot."""
+    """A new leader adopts the payload with the lowest ballot for a slot, instead of the highest."""
 
     def adopt_oldest(promises: Iterable[Promise], first: int) -> list[tuple[int, bytes]]:
         promises = list(promises)
@@ -64,17 +64,17 @@ def adopts_lowest_ballot() -> Patches:
 
 
 def nothing_adopted() -> Patches:
-    """A new leader begins afresh, whatever was accepted before."""
+    """A new leader ignores all entries that were accepted before."""
     return [_recovery("adopt", adopt, lambda promises, first: [])]
 
 
 def faulty_is_empty() -> Patches:
-    """A slot whose entry the disk has lost counts as one for which nothing was accepted."""
+    """A slot whose entry is damaged counts as empty."""
     return [_recovery("open_slots", open_slots, lambda promises, first, members, quorum: [])]
 
 
 def _recovery(name: str, sound: Function, bug: Function) -> AbstractContextManager[Any]:
-    """In place of a function that a new leader calls with the promises and its first slot that is not decided."""
+    """Patch a function that a new leader calls with the promises and its first undecided slot."""
 
     def either(promises: Iterable[Promise], first: int, *more: int) -> Any:
         return (bug if first > WAKES_AT else sound)(promises, first, *more)
@@ -83,7 +83,7 @@ def _recovery(name: str, sound: Function, bug: Function) -> AbstractContextManag
 
 
 def decided_for_older_ballot() -> Patches:
-    """A leader's `decided_through` is believed for entries of any ballot."""
+    """A leader's `decided_through` is applied to entries of any ballot."""
 
     def mark_decided(self: Acceptor, ballot: Ballot, through: int, ready: Ready) -> bool:
         while self.decided_through < through:
@@ -97,7 +97,7 @@ def decided_for_older_ballot() -> Patches:
 
 
 def hole_not_filled() -> Patches:
-    """A slot that nobody reported is passed over."""
+    """A new leader skips a slot that no promise reported."""
 
     def begin_to_lead(self: Replica, campaign: Any, now: float) -> None:
         first = self.decided_through + 1
@@ -118,7 +118,7 @@ def hole_not_filled() -> Patches:
 
 
 def duplicate_acks_counted() -> Patches:
-    """A replica that accepts twice counts twice."""
+    """Duplicate votes of a replica are counted separately."""
     original = Leadership.accepted
 
     def accepted(self: Leadership, voter: int, slots: Iterable[int], now: float, ready: Ready) -> None:
@@ -131,11 +131,11 @@ def duplicate_acks_counted() -> Patches:
 
 
 WAKES_AT_S = 8.0
-"""On a node's clock, which no unit test lets run for so long."""
+"""The time on a node's clock at which the bug becomes active. No unit test runs that long."""
 
 
 def waits_for_all() -> Patches:
-    """A slot is decided once everybody has accepted it: one node away, and nothing goes on."""
+    """A slot is decided only when all replicas have accepted it, so one failed node stops all progress."""
     original = Leadership.accepted
 
     def accepted(self: Leadership, voter: int, slots: Iterable[int], now: float, ready: Ready) -> None:
@@ -149,5 +149,5 @@ def waits_for_all() -> Patches:
 
 
 def quorum_of_half() -> Patches:
-    """Two of four are taken for a majority. Awake from the start: no unit test minds."""
+    """Two of four replicas count as a majority. The bug is active from the start, because no unit test detects it."""
     return [patch.object(epoch, "majority", lambda members: 2 if members == 4 else majority(members))]

@@ -1,4 +1,4 @@
-"""Bugs in transactions over several shards."""
+"""Bugs in cross-shard transactions."""
 
 from __future__ import annotations
 
@@ -27,26 +27,26 @@ from tests.simulation.mutants.mutant import WAKES_AT, Patches
 
 
 def _soon() -> Patches:
-    """Who has staged something asks what became of it at once."""
+    """A participant requests the outcome of a staged part immediately."""
     return [patch.object(resolver, "ORPHANED_S", 0.0), patch.object(resolver, "SCAN_INTERVAL_S", 0.005)]
 
 
-def given_up_unasked() -> Patches:
-    """Whoever finds a part that was staged a moment ago drops it, and asks nobody whether it is committed."""
+def aborted_without_checking() -> Patches:
+    """A participant aborts a recently staged part without checking whether it was committed."""
 
-    async def ask_after(self: Resolver, stage: Stage, keys: Slice) -> None:
+    async def recover(self: Resolver, stage: Stage, keys: Slice) -> None:
         if stage.slot >= WAKES_AT:
             await self._resolve(stage.attempt, [keys], ())
 
     return [
-        patch.object(Resolver, "_recover", ask_after),
+        patch.object(Resolver, "_recover", recover),
         patch.object(resolver, "ORPHANED_S", 0.02),
         patch.object(resolver, "SCAN_INTERVAL_S", 0.02),
     ]
 
 
 def parts_of_others_ended() -> Patches:
-    """What ends an attempt ends whatever is staged."""
+    """Resolving one attempt resolves all staged parts."""
     original = Staging.of
 
     def of(self: Staging, attempt: Attempt) -> Sequence[Stage]:
@@ -57,7 +57,7 @@ def parts_of_others_ended() -> Patches:
 
 
 def reads_pass_claims() -> Patches:
-    """A read shows what there was before a transaction that is committed already."""
+    """A read returns the state before a transaction that has already committed."""
     original = ClaimWaits.take_read
 
     def take_read(self: ClaimWaits, call: Call, machine: Machine) -> bool:
@@ -67,43 +67,43 @@ def reads_pass_claims() -> Patches:
 
 
 def _claiming(less: Callable[[Claim], Claim | None]) -> Patches:
-    """A part claims less than it names."""
+    """A part claims fewer keys than it uses."""
     original = Participant.stage
 
     def stage(self: Participant, request: StageRequest, revision: int, digest: StateDigest) -> Applied:
-        answer = original(self, request, revision, digest)
+        applied = original(self, request, revision, digest)
         if self.slot >= WAKES_AT:
             for each in self._staging.of(request.attempt):
                 self._staging.claims.remove(each.name, each.claimed)
                 each.claimed = tuple(claim for span in each.claimed if (claim := less(span)) is not None)
                 self._staging.claims.add(each.name, each.claimed)
-        return answer
+        return applied
 
     return [patch.object(Participant, "stage", stage)]
 
 
 def reads_not_claimed() -> Patches:
-    """What is only read may change before the commit."""
+    """Keys that are only read can change before the commit."""
     return _claiming(lambda span: span if span.writes else None)
 
 
 def writes_pass_claims() -> Patches:
-    """A transaction within one shard changes what another one has staged there."""
+    """A single-shard transaction changes keys that another transaction has claimed."""
     original = Participant.transact
 
     def transact(self: Participant, *arguments: Any) -> Applied:
         claims = self._staging.claims
         if self.slot >= WAKES_AT:
             self._staging.claims = Claims()
-        answer = original(self, *arguments)
+        applied = original(self, *arguments)
         self._staging.claims = claims
-        return answer
+        return applied
 
     return [patch.object(Participant, "transact", transact)]
 
 
 def dropped_parts_done() -> Patches:
-    """What ends an attempt that was not committed does what it has staged."""
+    """Resolving an aborted attempt applies its staged writes."""
     original = Participant.resolve
 
     def resolve(self: Participant, request: ResolveRequest, revision: int, digest: StateDigest) -> Applied:
@@ -116,7 +116,7 @@ def dropped_parts_done() -> Patches:
 
 
 def parts_done_when_staged() -> Patches:
-    """A part takes effect with its stage, whatever becomes of the transaction."""
+    """A part takes effect when it is staged, regardless of the transaction's outcome."""
     original = Participant.stage
 
     def stage(self: Participant, request: StageRequest, revision: int, digest: StateDigest) -> Applied:
@@ -131,7 +131,7 @@ def parts_done_when_staged() -> Patches:
 
 
 def staged_parts_forgotten() -> Patches:
-    """A node that starts again does not know what its shards have staged."""
+    """A restarted node loses the staged parts of its shards."""
     original = Staging.load
 
     def load(self: Staging, records: Mapping[bytes, bytes]) -> None:
@@ -156,19 +156,19 @@ def forgotten_after_one_resolve() -> Patches:
 
 
 def aborted_without_an_outcome() -> Patches:
-    """A participant aborts its part if the anchor does not answer the request for the outcome."""
+    """A participant aborts its part if the anchor does not respond to the request for the outcome."""
 
-    async def ask_after(self: Resolver, stage: Stage, keys: Slice) -> None:
+    async def recover(self: Resolver, stage: Stage, keys: Slice) -> None:
         deadline = self._clock.now() + resolver.TIMEOUT_S
         reply = await self._shards.request(Command(outcome=OutcomeRequest(attempt=stage.attempt)), deadline)
         if not reply.outcome.pending:
             await self._resolve(stage.attempt, [keys], reply.outcome.staged)
 
-    return [patch.object(Resolver, "_recover", ask_after)]
+    return [patch.object(Resolver, "_recover", recover)]
 
 
 def aborted_in_doubt() -> Patches:
-    """The coordinator aborts an attempt whose commit was not answered."""
+    """The coordinator aborts an attempt whose commit got no response."""
     return [patch.object(Resolver, "settle", Resolver.abort)]
 
 

@@ -1,4 +1,4 @@
-"""Bugs in what is durable before what is sent."""
+"""Bugs that send a message before the state that it claims is durable."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.simulation.protocol import watch
 
 
 def sent_before_sync(*kinds: type[Message]) -> Patches:
-    """Messages of these kinds leave before what they claim is durable."""
+    """Messages of these kinds are sent before the state that they claim is durable."""
     original = Replica._after_sync
 
     def after_sync(self: Replica, to: int, message: Message) -> None:
@@ -29,7 +29,7 @@ def sent_before_sync(*kinds: type[Message]) -> Patches:
 
 
 def promise_not_durable() -> Patches:
-    """A promise is given and never written."""
+    """A promise is sent but never written."""
 
     def promise(self: Acceptor, ballot: Ballot, ready: Ready) -> None:
         self.promised = max(self.promised, ballot)
@@ -50,7 +50,7 @@ def own_vote_before_sync() -> Patches:
 
 
 def claims_unchecked() -> Patches:
-    """No bug: the rules of Ready are not judged, so that the harm has to be seen in what is agreed on."""
+    """Disable the Ready checker, so that the agreement checker must detect the accompanying bug."""
 
     def only_proposals(agreement: Any, sender: int, message: Message) -> None:
         if isinstance(message, Accept):

@@ -1,4 +1,4 @@
-"""Looks for a seed that finds a bug."""
+"""Searches for a seed that detects a seeded bug."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ CRASHES_MAX = 20
 
 @dataclass(frozen=True, slots=True)
 class Kill:
-    """The first seed whose run broke one of the invariants that the bug must break, or None."""
+    """The result of a search. `seed` is the first that violated one of the bug's invariants, or None."""
 
     name: str
     seed: int | None
     invariant: str
     simulated_s: float
-    """In all runs up to that."""
+    """The total simulated time of the search."""
     others: tuple[str, ...]
-    """Invariants that broke before, and do not count."""
+    """The other invariants that earlier seeds violated, which do not count as a kill."""
 
 
 def hunt(name: str, seeds: Iterable[int]) -> Kill:
-    """Try seeds in turn."""
+    """Run the seeds in order until one detects the bug."""
     simulated_s, others = 0.0, list[str]()
     for seed in seeds:
         broken, run_s = _run(name, seed)
@@ -43,7 +43,7 @@ def hunt(name: str, seeds: Iterable[int]) -> Kill:
 
 
 def _run(name: str, seed: int) -> tuple[str, float]:
-    """Return the invariant that a run with the bug breaks, or "", and the simulated time. Scripts are not timed."""
+    """Return the invariant that a run with the bug violates, or "", and the simulated time, which is 0 for scripts."""
     mutant = MUTANTS[name]
     if mutant.script is None:
         subject = Subject(mutant.tier, name)

@@ -1,4 +1,4 @@
-"""Bugs in how things are kept: what is counted wrongly, told too late, or given up too soon."""
+"""Bugs in bookkeeping: leaked counters, late responses, and retries that are abandoned too early."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from tests.simulation.mutants.mutant import Patches
 from tests.simulation.mutants.retrying import WAKES_AFTER_USES, after_doubts
 
 WAKES_AFTER_CALLS = 30
-"""Of a connection."""
+"""The number of calls on a connection after which a bug becomes active."""
 WAKES_AFTER_BATCHES = 10
-"""Of gets."""
+"""The number of batches of gets after which a bug becomes active."""
 
 
-def answers_stay_counted() -> Patches:
-    """What the answers of a client take that has gone is counted for good: in the end hardly anybody is kept."""
+def results_stay_counted() -> Patches:
+    """The saved results of a removed client still count towards the limit, which eventually evicts most sessions."""
     original = Sessions._remove
 
     def remove(self: Sessions, client: int) -> None:
@@ -40,7 +40,7 @@ def answers_stay_counted() -> Patches:
 
 
 def sent_calls_stay_counted() -> Patches:
-    """A byte of each frame counts as queued for good: in the end the client refuses calls by itself."""
+    """One byte of each frame stays counted as queued, so the client eventually rejects calls locally."""
     original = Connection._next_frame
 
     def next_frame(self: Connection) -> Any:
@@ -52,7 +52,7 @@ def sent_calls_stay_counted() -> Patches:
 
 
 def unread_stays_counted() -> Patches:
-    """What a client has not read when it goes counts for good: in the end nobody gets answers to reads."""
+    """The unread bytes of a closed stream stay counted, so eventually no client gets responses to reads."""
     original = _Stream.close
 
     def close(self: _Stream) -> None:
@@ -62,21 +62,21 @@ def unread_stays_counted() -> Patches:
     return [patch.object(_Stream, "close", close)]
 
 
-def full_answers_believed() -> Patches:
-    """What did not fit into an answer to several gets is taken for missing."""
+def truncated_gets_reported_missing() -> Patches:
+    """Keys that did not fit into the response to a batch of gets are reported as missing."""
     original, batches = Batcher._send_gets, WeakKeyDictionary[Batcher, int]()
 
     async def send_gets(self: Batcher, keys: Sequence[bytes], timeout: float) -> Sequence[KeyValue | None]:
         batches[self] = batches.get(self, 0) + 1
-        answers = await original(self, keys, timeout)
-        missing = len(keys) - len(answers) if batches[self] > WAKES_AFTER_BATCHES else 0
-        return [*answers, *[None] * missing]
+        results = await original(self, keys, timeout)
+        missing = len(keys) - len(results) if batches[self] > WAKES_AFTER_BATCHES else 0
+        return [*results, *[None] * missing]
 
     return [patch.object(Batcher, "_send_gets", send_gets)]
 
 
-def reads_wait_for_ever() -> Patches:
-    """A read that waits for a leader is not answered when its time is up."""
+def reads_wait_forever() -> Patches:
+    """A read that waits for a leader gets no response at its deadline."""
     original, reads = PendingReads.add, WeakKeyDictionary[PendingReads, int]()
 
     def add(self: PendingReads, call: Any) -> None:
@@ -88,8 +88,8 @@ def reads_wait_for_ever() -> Patches:
     return [patch.object(PendingReads, "add", add)]
 
 
-def doubt_at_once() -> Patches:
-    """The SDK does not send a write again that is in doubt, though there is time."""
+def unknown_without_retry() -> Patches:
+    """The SDK does not retry a write with an unknown outcome, although its deadline has not passed."""
     original, awake = Writer._repeat, after_doubts()
 
     async def repeat(self: Writer, data: bytes, key: bytes, doubt: OutcomeUnknown, *more: Any) -> Reply:

@@ -7,11 +7,11 @@ from ostraka_server.machine.lease.locks import Lock, Locks
 from ostraka_server.shard.waits.lease_clock import LeaseClock
 
 WAKES_AT_MS = 5000
-"""Of the group's time. Unit tests hardly get so far."""
+"""The group time at which a bug becomes active. Unit tests rarely reach it."""
 
 
 def leases_end_early():
-    """A leader begins with its own idea of the time, ahead of the group's: it ends leases that others have renewed."""
+    """A new leader starts its lease clock ahead of the group's time, and so expires leases that were renewed."""
     original = LeaseClock.start
 
     def begin(self, ballot, time_ms, now):
@@ -20,8 +20,8 @@ def leases_end_early():
     return [patch.object(LeaseClock, "start", begin)]
 
 
-def tokens_start_anew():
-    """A lock that was free counts from the beginning again."""
+def tokens_restart():
+    """The fencing tokens of a lock restart from a low number."""
     original = Locks._hold
 
     def hold(self, lock: Lock, claim, revision):
@@ -33,7 +33,7 @@ def tokens_start_anew():
 
 
 def fences_unchecked():
-    """A write takes effect whoever holds its lock."""
+    """A fenced write takes effect regardless of which client holds the lock."""
     original = Lessor.check_fences
 
     def check_fences(self, request):

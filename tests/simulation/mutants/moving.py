@@ -91,7 +91,7 @@ def removal_overlooks_children() -> Patches:
 
 
 def late_split_resets_child() -> Patches:
-    """A parent that applies a split late, or again, starts the child anew even if it has its own store."""
+    """A parent that applies a split late or twice reinitializes the child, even if the child has its own store."""
     original = ChildShards.start
 
     async def start(self: ChildShards, parent: HostedGroup) -> None:

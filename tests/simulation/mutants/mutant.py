@@ -1,4 +1,4 @@
-"""A bug put into the real code on purpose, in memory, and the means to put it there."""
+"""The description of a seeded bug, and helpers that patch it into the real code in memory."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ WAKES_AT = 40
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
-    """A bug, the faults that bring it out, and the invariants of which one must then be seen to break."""
+    """A seeded bug, the faults that expose it, and the invariants of which at least one must then be violated."""
 
     invariants: frozenset[str]
     patches: Callable[[], Patches]
     faults: frozenset[Fault] = frozenset()
     number: int | None = None
-    """In the table of goals, where it stands there."""
+    """The bug's number in the table of seeded bugs in DESIGN.md, if it has one."""
     tier: str = DEFAULT_TIER
     script: Callable[[int], object] | None = None
     """A scripted run that takes a seed. It replaces the tier's plans if those almost never reach the bug."""
 
     def alive(self) -> ExitStack:
-        """Within it the bug is there."""
+        """Return a context within which the bug is patched in."""
         stack = ExitStack()
         for each in self.patches():
             stack.enter_context(each)
@@ -41,13 +41,13 @@ class Mutant:
 
 
 def decided_through(holder: Any) -> int:
-    """How far the one that a method belongs to knows slots decided."""
+    """Return the decided prefix of the object that a patched method is called on."""
     through: int = holder.decided_through
     return through
 
 
 def sleeping(sound: Function, bug: Function, decided: Callable[..., int] = decided_through) -> Function:
-    """`sound` until `decided(first argument)` reaches `WAKES_AT`, from then on `bug`."""
+    """Return a function that calls `sound` until `decided(first argument)` reaches `WAKES_AT`, and then `bug`."""
 
     @wraps(bug)
     def either(holder: Any, *arguments: Any, **named: Any) -> Any:
@@ -60,5 +60,5 @@ def sleeping(sound: Function, bug: Function, decided: Callable[..., int] = decid
 def method(
     owner: type, name: str, bug: Function, decided: Callable[..., int] = decided_through
 ) -> AbstractContextManager[Any]:
-    """A method in whose place the bug stands once it is awake."""
+    """Patch a method so that `bug` replaces it once `WAKES_AT` slots are decided."""
     return patch.object(owner, name, sleeping(getattr(owner, name), bug, decided))

@@ -1,7 +1,7 @@
-"""The bugs that there are, by name, and those that are still to come.
+"""All seeded bugs by name, and the numbered bugs that are still pending.
 
-Each is one that real systems had. Where the code asserts against it the assertion goes too, so that it is the checker,
-which watches from outside, that has to notice.
+Real systems have had each of these bugs. If an assertion in the code would catch one, the patch removes the assertion
+too, so that an external checker has to detect the bug.
 """
 
 from __future__ import annotations
@@ -50,17 +50,17 @@ def _sealing(invariants: str, bug: Callable[[], Patches], *faults: Fault, number
 
 
 def _around(number: int | None, invariants: str, faults: set[Fault], bug: Callable[[], Patches]) -> Mutant:
-    """A bug outside `paxos`, which takes the whole stack to be seen."""
+    """A bug outside `paxos` that appears only with complete nodes."""
     return Mutant(frozenset(invariants.split()), bug, frozenset(faults), number, "stack")
 
 
 def _locking(number: int | None, invariants: str, faults: set[Fault], bug: Callable[[], Patches]) -> Mutant:
-    """A bug that only those see who lock."""
+    """A bug that only clients of locks notice."""
     return Mutant(frozenset(invariants.split()), bug, frozenset(faults), number, "locks")
 
 
 def _splitting(invariants: str, faults: set[Fault], bug: Callable[[], Patches]) -> Mutant:
-    """A bug that is there only once there are several shards."""
+    """A bug that appears only with several shards."""
     return Mutant(frozenset(invariants.split()), bug, frozenset(faults), None, "shards")
 
 
@@ -75,12 +75,12 @@ def _deleting(invariants: str, bug: Callable[[], Patches], script: Callable[[int
 
 
 def _spreading(bug: Callable[[], Patches]) -> Mutant:
-    """A bug of how the SDK shares out reads."""
+    """A bug in how the SDK balances reads."""
     return Mutant(frozenset(("C13",)), bug, frozenset(), None, "spread")
 
 
 def _committing(number: int | None, bug: Callable[[], Patches], *faults: Fault) -> Mutant:
-    """A bug of transactions over several shards: they are torn, or others see them so, or they do not end."""
+    """A bug that makes cross-shard transactions non-atomic, appear non-atomic, or never finish."""
     return Mutant(frozenset(("C2", "C10", "T5", "P6", "P14")), bug, frozenset(faults), number, "txns")
 
 
@@ -105,7 +105,7 @@ def _recipe(invariants: str, bug: Callable[[], Patches], *faults: Fault) -> Muta
 
 
 def _unwatched(*kinds: type) -> Callable[[], Patches]:
-    """Sent before the sync, and no rule of Ready to tell."""
+    """A bug that sends these kinds of messages before the sync, with the Ready checker disabled."""
     return lambda: [*durability.sent_before_sync(*kinds), *durability.claims_unchecked()]
 
 
@@ -148,8 +148,8 @@ MUTANTS: dict[str, Mutant] = {
     "probes ignored": _sealing("P14", sealing.probes_ignored, Fault.CRASH_ALL),
     "sealed leader serves reads": _sealing("P10", sealing.sealed_leader_serves_reads),
     "adopter serves reads": _sealing("P10", sealing.adopter_serves_reads, Fault.CRASH),
-    "promise told before sync": _mutant(None, "Ready", set(), lambda: durability.sent_before_sync(Promise)),
-    "accept told before sync": _mutant(None, "Ready", set(), lambda: durability.sent_before_sync(Accepted)),
+    "promise sent before sync": _mutant(None, "Ready", set(), lambda: durability.sent_before_sync(Promise)),
+    "vote sent before sync": _mutant(None, "Ready", set(), lambda: durability.sent_before_sync(Accepted)),
     "promise not durable": _mutant(None, "Ready", set(), durability.promise_not_durable),
     "promise not durable, claims unchecked": _mutant(
         None, "P1 P2", {Fault.FLICKER, Fault.CRASH_ALL}, durability.promise_not_durable, durability.claims_unchecked
@@ -184,26 +184,30 @@ MUTANTS: dict[str, Mutant] = {
     "damage is a torn tail": _around(
         16, "P12", {Fault.DECAY, Fault.TRUNCATION, Fault.CRASH}, surroundings.damage_is_a_torn_tail
     ),
-    "wiped disks welcome": _around(17, "P12", {Fault.WIPED_DISK}, surroundings.wiped_disks_welcome),
+    "wiped disks accepted": _around(17, "P12", {Fault.WIPED_DISK}, surroundings.wiped_disks_accepted),
     "sessions not stored": _around(19, "P6 P13", {Fault.CRASH, Fault.CRASH_ALL}, retrying.sessions_not_stored),
     "leases end early": _locking(23, "L1 L2", {Fault.CRASH, Fault.PARTITION}, locking.leases_end_early),
-    "tokens start anew": _locking(23, "L2", set(), locking.tokens_start_anew),
+    "tokens restart": _locking(23, "L2", set(), locking.tokens_restart),
     "fences unchecked": _locking(None, "L3", {Fault.PAUSE, Fault.PARTITION}, locking.fences_unchecked),
-    "doubt under a new number": _around(24, "P13", {Fault.CRASH, Fault.PARTITION}, retrying.doubt_under_a_new_number),
+    "retry with new sequence": _around(24, "P13", {Fault.CRASH, Fault.PARTITION}, retrying.retry_with_new_sequence),
     "unknown is failure": _around(24, "P13", {Fault.CRASH, Fault.PARTITION}, retrying.unknown_is_failure),
     "executed again": _around(None, "P13 P10", {Fault.CRASH, Fault.PARTITION}, retrying.sessions_forget_numbers),
-    "answers stay counted": _around(None, "A1", {Fault.TINY_LIMITS}, keeping.answers_stay_counted),
+    "results stay counted": _around(None, "A1", {Fault.TINY_LIMITS}, keeping.results_stay_counted),
     "sent calls stay counted": _around(None, "I1", set(), keeping.sent_calls_stay_counted),
     "unread stays counted": _around(None, "I1", {Fault.SLOW_READER}, keeping.unread_stays_counted),
-    "full answers believed": _around(None, "P10", {Fault.TINY_LIMITS, Fault.OVERLOAD}, keeping.full_answers_believed),
+    "truncated gets reported missing": _around(
+        None, "P10", {Fault.TINY_LIMITS, Fault.OVERLOAD}, keeping.truncated_gets_reported_missing
+    ),
     "waits for all": _around(None, "P14", {Fault.CRASH}, agreeing.waits_for_all),
-    "reads wait for ever": _around(None, "C12 P14", {Fault.PARTITION}, keeping.reads_wait_for_ever),
-    "doubt at once": _around(None, "C12", {Fault.CRASH, Fault.PARTITION}, keeping.doubt_at_once),
-    "reads without asking": _around(None, "P10", {Fault.PARTITION, Fault.PAUSE}, surroundings.reads_without_asking),
-    "ejected nodes still asked": _spreading(serving.ejected_still_asked),
-    "slow for good": _spreading(serving.slow_for_good),
+    "reads wait forever": _around(None, "C12 P14", {Fault.PARTITION}, keeping.reads_wait_forever),
+    "unknown without retry": _around(None, "C12", {Fault.CRASH, Fault.PARTITION}, keeping.unknown_without_retry),
+    "reads without read index": _around(
+        None, "P10", {Fault.PARTITION, Fault.PAUSE}, surroundings.reads_without_read_index
+    ),
+    "ejected nodes still picked": _spreading(serving.ejected_still_picked),
+    "slow forever": _spreading(serving.slow_forever),
     "raises before all know": _around(None, "Level", {Fault.OLDER_RELEASE}, surroundings.raises_before_all_know),
-    "old directories welcome": _around(None, "P14", {Fault.STALE_DISK}, surroundings.old_directories_welcome),
+    "old directories accepted": _around(None, "P14", {Fault.STALE_DISK}, surroundings.old_directories_accepted),
     "foreign keys served": _splitting("P6 P10 P13", {Fault.PAUSE, Fault.PARTITION}, splitting.foreign_keys_served),
     "snapshots overtake splits": replace(
         _splitting("P8", set(), splitting.snapshots_overtake_splits), script=crash_after_the_parents_snapshot
@@ -238,7 +242,7 @@ MUTANTS: dict[str, Mutant] = {
         "M4", moving.seal_before_child_is_copied, deletions.seal_during_the_copies
     ),
     "moved child blocks seal": _deleting("P14", deleting.moved_child_blocks_seal, deletions.parent_follows_its_child),
-    "staged parts given up unasked": _committing(20, committing.given_up_unasked),
+    "aborted without checking": _committing(20, committing.aborted_without_checking),
     "parts of others ended": _committing(21, committing.parts_of_others_ended),
     "reads pass claims": _committing(22, committing.reads_pass_claims),
     "reads not claimed": _committing(22, committing.reads_not_claimed),
@@ -280,10 +284,10 @@ MUTANTS: dict[str, Mutant] = {
     "rights outlive their role": _admitting("U1 U2", admitting.rights_outlive_their_role),
     "unknown policy is off": _admitting("U1 U2 U3 U4", admitting.unknown_policy_is_off, Fault.LOST_STORE),
 }
-"""Of each tier, first those of the table of goals, by its numbers."""
+"""Within each tier, the numbered bugs come first, in order of their numbers."""
 
 PENDING: dict[int, str] = {
     12: "leader leases are not built",
     13: "leader leases are not built",
 }
-"""Of the table of goals, and why not yet."""
+"""The numbered bugs that cannot be seeded yet, with the reason."""

@@ -1,4 +1,4 @@
-"""Bugs in what makes a write take effect once: the SDK that sends it again, the machine that knows it again."""
+"""Bugs in exactly-once writes: in the SDK's retries, and in the state machine's deduplication."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from ostraka_server.machine.sessions import Session, Sessions
 from tests.simulation.mutants.mutant import Patches
 
 WAKES_AFTER_DOUBTS = 5
-"""Writes in doubt that a client has had, for bugs of the SDK, which knows no slots."""
+"""The SDK knows no slots, so its bugs become active after a client has had this number of writes in doubt."""
 WAKES_AFTER_USES = 150
-"""Numbered writes that a machine has seen, for bugs of its sessions."""
+"""Bugs in sessions become active after a machine has seen this number of writes with sequence numbers."""
 
 
-def doubt_under_a_new_number() -> Patches:
-    """The SDK sends a write that is in doubt as if it were another one."""
+def retry_with_new_sequence() -> Patches:
+    """The SDK retries a write in doubt with a new sequence number."""
     original, awake = Writer._repeat, after_doubts()
 
     async def repeat(self: Writer, data: bytes, key: bytes, doubt: OutcomeUnknown, deadline: float) -> Reply:
@@ -33,7 +33,7 @@ def doubt_under_a_new_number() -> Patches:
 
 
 def unknown_is_failure() -> Patches:
-    """The SDK says of a write that it did not happen, where nobody knows."""
+    """The SDK reports a write with an unknown outcome as definitely not applied."""
     original, awake = Writer._repeat, after_doubts()
 
     async def repeat(self: Writer, *arguments: Any) -> Reply:
@@ -47,7 +47,7 @@ def unknown_is_failure() -> Patches:
 
 
 def sessions_not_stored() -> Patches:
-    """Checkpoints, and so snapshots, are without the sessions used since the last one."""
+    """Checkpoints, and therefore snapshots, omit the sessions that were used since the last checkpoint."""
     original = Sessions.changed
 
     def changed(self: Sessions) -> dict[bytes, bytes | None]:
@@ -58,7 +58,7 @@ def sessions_not_stored() -> Patches:
 
 
 def sessions_forget_numbers() -> Patches:
-    """A write that comes again is executed again."""
+    """A retried write is executed again."""
     original = Sessions.enter
 
     def enter(self: Sessions, client: int, sequence: int, *arguments: Any) -> Any:
@@ -71,7 +71,7 @@ def sessions_forget_numbers() -> Patches:
 
 
 def after_doubts() -> Callable[[Writer], bool]:
-    """Tells of each further write in doubt whether the client has had enough of them."""
+    """Return a function that counts a client's writes in doubt, and returns whether the bug is active."""
     met = WeakKeyDictionary[Writer, int]()
 
     def awake(writer: Writer) -> bool:

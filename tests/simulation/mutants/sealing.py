@@ -187,7 +187,7 @@ def later_epoch_ignored() -> Patches:
 
 
 def probes_ignored() -> Patches:
-    """Nobody learns of a seal from a replica that cannot campaign, and that replica learns nothing either."""
+    """Probes are ignored, so a replica that cannot campaign neither reports a seal nor learns of one."""
     return [patch.dict(replica._HANDLERS, {Probe: lambda self, sender, message, now: None})]
 
 

@@ -1,4 +1,4 @@
-"""Bugs in reads, and in what keeps a group going."""
+"""Bugs in serving and balancing reads."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from ostraka_server.paxos.replica import Replica
 from tests.simulation.mutants.mutant import Patches, method, sleeping
 
 WAKES_AFTER_READS = 600
-"""Of a client: more than unit tests make."""
+"""The number of a client's reads after which a bug becomes active. Unit tests make fewer."""
 
 
 def reads_before_barrier() -> Patches:
@@ -33,7 +33,7 @@ def reads_before_barrier() -> Patches:
 
 
 def nonce_constant() -> Patches:
-    """Every round for reads of a ballot goes by the same number."""
+    """All rounds of read confirmation in a ballot use the same nonce."""
 
     def begin_round(self: Leadership, ready: Ready) -> None:
         self.reads._round = Round(self.barrier, self.decided_through, tuple(self.reads._waiting))
@@ -46,7 +46,7 @@ def nonce_constant() -> Patches:
 
 
 def reads_unconfirmed() -> Patches:
-    """A leader takes itself for the leader without asking anybody."""
+    """A leader serves reads without confirming its leadership."""
 
     def read(self: Replica, read: int, now: float) -> None:
         if self.serving:
@@ -57,8 +57,8 @@ def reads_unconfirmed() -> Patches:
     return [method(Replica, "read", read)]
 
 
-def ejected_still_asked() -> Patches:
-    """The SDK notes which nodes are of no use, and asks them all the same."""
+def ejected_still_picked() -> Patches:
+    """The SDK ejects unhealthy nodes, but still sends reads to them."""
     original = Nodes.pick
 
     def pick(self: Nodes, now: float, among: frozenset[str] | None = None) -> Endpoint:
@@ -69,8 +69,8 @@ def ejected_still_asked() -> Patches:
     return [patch.object(Nodes, "pick", pick)]
 
 
-def slow_for_good() -> Patches:
-    """What a policy learns of an endpoint, it keeps for good: a slow one is never found quick again."""
+def slow_forever() -> Patches:
+    """An endpoint that was once measured as slow is never measured as fast again."""
     original = Endpoint.answered
 
     def answered(self: Endpoint, now: float, seconds: float) -> None:

@@ -1,4 +1,4 @@
-"""Bugs in how shards are split, and in who is asked for what."""
+"""Bugs in splitting shards and in routing requests to them."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def _split_slot(domain: KeyRange) -> int:
 
 
 def foreign_keys_served() -> Patches:
-    """Whoever routed a request is believed to have known better."""
+    """A shard serves requests without checking that their keys are in its range."""
 
     def check(self: KeyRange, spec: object, request: Any) -> Rejected | None:
         return None
@@ -42,7 +42,7 @@ def snapshots_overtake_splits() -> Patches:
 
 
 def sessions_stay_behind() -> Patches:
-    """The new shard does not know what the one before has answered."""
+    """A child shard starts without its parent's sessions."""
     original = HostedGroup.borrow_store
 
     def begin(self: HostedGroup, parent: HostedGroup) -> None:
@@ -55,7 +55,7 @@ def sessions_stay_behind() -> Patches:
 
 
 def borrowers_flushed() -> Patches:
-    """A node that stops flushes a new shard that has no store yet, into its empty file."""
+    """A stopping node flushes a child shard that has no store yet into its empty file."""
 
     def is_barred(self: Flusher) -> bool:
         applier = self._applier
@@ -65,7 +65,7 @@ def borrowers_flushed() -> Patches:
 
 
 def one_revision_for_all() -> Patches:
-    """All shards are read at the revision at which the first was."""
+    """All shards are read at the revision of the first shard."""
     original = ranges._revision_at
 
     def revision_at(position: Position, key: bytes) -> int:
@@ -76,7 +76,7 @@ def one_revision_for_all() -> Patches:
 
 
 def positions_guessed() -> Patches:
-    """What a position tells is read first, and then the rows, as they are by then."""
+    """The position is read first, and the rows are then read at a later revision."""
     original = ranges._fix_revisions
 
     async def look(scatter: Scatter, parts: Sequence[RangeRequest], response: RangeResponse) -> None:

@@ -1,4 +1,4 @@
-"""Bugs put on purpose into what is around consensus: driver, log, store, handshake."""
+"""Bugs in the components around consensus: the driver, the log, the store and the handshake."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ from ostraka_server.values import NO_BALLOT
 from tests.simulation.mutants.mutant import WAKES_AT, Patches, decided_through, method
 
 EARLIER = 25
-"""By so many slots some bugs wake before the others: whole nodes put many calls into an entry, and get less far."""
+"""Some bugs become active this number of slots earlier, because complete nodes batch calls into fewer slots."""
 
 
 def forgets_a_flush() -> Patches:
-    """The write-behind takes a write for done that wrote the applied slot alone."""
+    """A flush writes the applied slot without the changed rows."""
     original = Store.write
 
     def write(self: Store, delta: Any) -> None:
@@ -39,8 +39,8 @@ def forgets_a_flush() -> Patches:
     return [patch.object(Store, "write", write)]
 
 
-def reads_without_asking() -> Patches:
-    """Whoever believes to lead answers reads from what it has."""
+def reads_without_read_index() -> Patches:
+    """A replica serves linearizable reads from its local state, without a read index."""
     original = Group.submit
 
     def submit(self: Group, call: Call) -> None:
@@ -52,37 +52,40 @@ def reads_without_asking() -> Patches:
     return [method(Group, "submit", submit, lambda group: decided_through(group.replica) + EARLIER)]
 
 
-def old_directories_welcome() -> Patches:
-    """How far a log was seen is known, and nobody cares."""
+def old_directories_accepted() -> Patches:
+    """A node accepts a log that is shorter than its peers have seen it."""
     record, check_own = RollbackGuard.record_peer_sequence, RollbackGuard.check_own
 
     def see(self: RollbackGuard, node: str, sequence: int) -> None:
         known = self._seen.get(node, 0)
         record(self, node, sequence if known < WAKES_AT else max(sequence, known))
 
-    def welcome(self: RollbackGuard, recovered: int, sequence: int, directory: Path) -> None:
+    def check_unless_active(self: RollbackGuard, recovered: int, sequence: int, directory: Path) -> None:
         if sequence < WAKES_AT:
             check_own(self, recovered, sequence, directory)
 
-    return [patch.object(RollbackGuard, "record_peer_sequence", see), patch.object(RollbackGuard, "check_own", welcome)]
+    return [
+        patch.object(RollbackGuard, "record_peer_sequence", see),
+        patch.object(RollbackGuard, "check_own", check_unless_active),
+    ]
 
 
-def wiped_disks_welcome() -> Patches:
-    """Whoever comes back with its name and its ids, and nothing else, begins a log anew; and so nobody minds."""
+def wiped_disks_accepted() -> Patches:
+    """A node that returns with its identity but without its data starts an empty log, and its peers accept that."""
 
-    def begin_anew(config: Config, cluster: int, storage: Storage, *, must_exist: bool) -> AcceptorLog:
+    def open_or_create(config: Config, cluster: int, storage: Storage, *, must_exist: bool) -> AcceptorLog:
         return open_log(config, cluster, storage, must_exist=False)
 
-    return [patch.object(replicas, "open_log", begin_anew), *old_directories_welcome()]
+    return [patch.object(replicas, "open_log", open_or_create), *old_directories_accepted()]
 
 
 def snapshot_resets_the_promise() -> Patches:
-    """With a snapshot a group begins anew, in the log too."""
+    """Installing a snapshot resets the group's promise, both in memory and in the log."""
     truncate, install = AcceptorLog.truncate, Group.install
 
-    def begin_anew(self: AcceptorLog, group: int, base: int) -> None:
+    def reset_and_truncate(self: AcceptorLog, group: int, base: int) -> None:
         state = self._state(group)
-        if base > max(state.decided_through, WAKES_AT - EARLIER):  # only a snapshot goes that far
+        if base > max(state.decided_through, WAKES_AT - EARLIER):  # Only a snapshot goes beyond that slot.
             self._set(group, state._replace(promised=NO_BALLOT))
         truncate(self, group, base)
 
@@ -91,11 +94,11 @@ def snapshot_resets_the_promise() -> Patches:
         if machine.applied_slot > WAKES_AT - EARLIER:
             self.replica.acceptor.promised = NO_BALLOT
 
-    return [patch.object(AcceptorLog, "truncate", begin_anew), patch.object(Group, "install", forget)]
+    return [patch.object(AcceptorLog, "truncate", reset_and_truncate), patch.object(Group, "install", forget)]
 
 
 def log_cut_too_early() -> Patches:
-    """The log lets go of what the store holds, though a power loss may take it from there."""
+    """The log is truncated through a slot that the store has written but not synced."""
     original = Store.checkpoint
 
     def checkpoint(self: Store) -> int | None:
@@ -105,8 +108,8 @@ def log_cut_too_early() -> Patches:
     return [patch.object(Store, "checkpoint", checkpoint)]
 
 
-OF_UNIT_TESTS_BYTES = 32 * 1024
-"""Their stores have no more."""
+UNIT_TEST_STORE_BYTES = 32 * 1024
+"""The maximum size of the stores in unit tests."""
 
 
 def snapshot_not_synced() -> Patches:
@@ -114,7 +117,7 @@ def snapshot_not_synced() -> Patches:
     original = MemoryImage.sync
 
     def sync(self: MemoryImage) -> None:
-        if self.size <= OF_UNIT_TESTS_BYTES:
+        if self.size <= UNIT_TEST_STORE_BYTES:
             original(self)
         else:  # The simulator would take an empty file for a removed store, and report another invariant.
             self.durable = self.read(0, 512)
@@ -123,20 +126,20 @@ def snapshot_not_synced() -> Patches:
 
 
 def log_cut_before_the_snapshot() -> Patches:
-    """The log lets go of what a snapshot covers before that is in place."""
+    """The log is truncated through a snapshot's slot before the snapshot is installed."""
     original = Installer.install
 
     async def install(self: Installer, image: Image, slot: int) -> bool:
         if slot >= WAKES_AT - EARLIER and not self._group.replica.leads and slot >= self._group.needs_through:
             await self._truncate_log(self._group.id, slot)
-            await self._clock.sleep(0.5)  # as a large one needs to be put in place
+            await self._clock.sleep(0.5)  # Simulates the installation of a large snapshot.
         return await original(self, image, slot)
 
     return [patch.object(Installer, "install", install)]
 
 
 def damage_is_a_torn_tail() -> Patches:
-    """Named damage is passed over, as if nothing had been accepted there."""
+    """Reported damage is ignored, as if nothing had been accepted in those slots."""
     original = AcceptorLog.__init__
 
     def intact(group: RecoveredGroup) -> RecoveredGroup:

@@ -61,7 +61,7 @@ def accepts_all_arguments(bug: Any, original: Any) -> bool:
     return True
 
 
-def test_every_goal_is_a_mutant_or_pending_and_none_is_both() -> None:
+def test_every_numbered_bug_is_either_seeded_or_pending() -> None:
     numbers = {mutant.number for mutant in MUTANTS.values() if mutant.number}
     assert numbers | PENDING.keys() == set(range(1, GOALS + 1))
     assert not numbers & PENDING.keys()
