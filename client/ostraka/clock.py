@@ -3,22 +3,30 @@
 In production, time comes from `BootClock`, which keeps counting while the machine is suspended. `time.monotonic` and
 `loop.time` stop during a suspend, so a client that used them could consider an expired lease valid. In the simulator,
 each process has its own clock, which can drift, jump and stop.
+
+An application's tests may replace `time.monotonic`, as freezegun does, which stops the timers of asyncio. The nodes
+keep running in real time, so `BootClock` and its timers do too.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
+import selectors
 import sys
+import threading
 import time
 import types
 from collections.abc import AsyncIterator, Callable, Generator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Final, Protocol
 
 TICK_S: Final = 0.001
 """The resolution of uvloop's timers. A timer below half a tick fires immediately, so waiting with one would
 busy-loop."""
+THREAD_TIMER_S_MAX: Final = 60.0
+"""The longest wait of a `_ThreadTimer`. It bounds the time for which that thread can outlive its event loop."""
 
 
 class Timer(Protocol):
@@ -58,7 +66,7 @@ def next_turn() -> Generator[None]:
 async def time_limit(clock: Clock, seconds: float) -> AsyncIterator[None]:
     """Cancel an `async with` block after `seconds` on `clock`, and raise TimeoutError, as `asyncio.timeout` does."""
     async with asyncio.timeout(None) as limit:
-        timer = clock.call_at(clock.now() + seconds, lambda: limit.reschedule(0.0))
+        timer = clock.call_at(clock.now() + seconds, lambda: limit.reschedule(-math.inf))
         try:
             yield
         finally:
@@ -72,7 +80,9 @@ class BootClock:
     """
 
     def __init__(self) -> None:
-        self._read: Callable[[], float] = time.perf_counter
+        self._read: Callable[[], float] = getattr(
+            sys.modules.get("freezegun.api"), "real_perf_counter", time.perf_counter
+        )
         if sys.platform != "win32" and hasattr(time, "clock_gettime"):
             self._read = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
@@ -91,6 +101,30 @@ class BootClock:
             alarm.cancel()
 
 
+class BootClockLoop(asyncio.SelectorEventLoop):
+    """An event loop whose timers follow `BootClock`, even if `time.monotonic` has been replaced."""
+
+    def __init__(self, selector: selectors.BaseSelector) -> None:
+        super().__init__(selector)
+        vars(self)["time"] = BootClock()._read
+
+
+class _ThreadTimer:
+    """Schedules a callback on an event loop after a delay, which a thread measures in real time."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, seconds: float, callback: Callable[[], object]) -> None:
+        def expire() -> None:
+            with suppress(RuntimeError):  # The loop has been closed.
+                loop.call_soon_threadsafe(callback)
+
+        self._thread = threading.Timer(min(seconds, THREAD_TIMER_S_MAX), expire)
+        self._thread.name, self._thread.daemon = "ostraka-timer", True
+        self._thread.start()
+
+    def cancel(self) -> None:
+        self._thread.cancel()
+
+
 class _Alarm:
     """A timer that never fires early, unlike the event loop's own timers, which in uvloop can be up to 1 ms early.
 
@@ -105,16 +139,22 @@ class _Alarm:
         self._when = when
         self._callback = callback
         self._loop = asyncio.get_running_loop()
-        self._timer = self._loop.call_later(max(0.0, when - clock.now()), self._fire)
+        self._set(max(0.0, when - clock.now()))
 
     def cancel(self) -> None:
         self._timer.cancel()
         self._callback = _nothing
 
+    def _set(self, seconds: float) -> None:
+        if type(time.monotonic) is types.BuiltinFunctionType or isinstance(self._loop, BootClockLoop):
+            self._timer: Timer = self._loop.call_later(seconds, self._fire)
+        else:
+            self._timer = _ThreadTimer(self._loop, seconds, self._fire)
+
     def _fire(self) -> None:
         left = self._when - self._clock.now()
         if left > 0:
-            self._timer = self._loop.call_later(max(left, TICK_S), self._fire)
+            self._set(max(left, TICK_S))
         else:
             callback, self._callback = self._callback, _nothing
             callback()
