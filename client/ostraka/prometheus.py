@@ -73,7 +73,7 @@ class _Clients(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Yield the current metric families. The registry calls this on each scrape."""
-        seen = [(name, each) for name, balancer in tuple(self.balancers.items()) for each in balancer.snapshot()]
+        seen = [(name, each) for name, balancer in self.balancers.copy().items() for each in balancer.snapshot()]
         labels = ("client", "endpoint", "node")
         for kind, definitions in ((CounterMetricFamily, _COUNTERS), (GaugeMetricFamily, _GAUGES)):
             for metric, meaning, read in definitions:

@@ -41,7 +41,7 @@ class Interrupt:
         """Interrupt the block if it is still running. Call this on the block's event loop."""
         if self.is_armed:
             self.is_armed = False
-            self._scope.reschedule(0.0)
+            self._scope.reschedule(-math.inf)
 
     def fire_threadsafe(self) -> None:
         """Call `fire` from any thread or signal handler, unless the block belongs to the parent of this process."""
@@ -82,7 +82,7 @@ class Waits:
     def cancel(self) -> None:
         """Make the waits in progress raise WaitCancelled. Any thread can call this."""
         self.cancellations += 1
-        for interrupt in tuple(self._interrupts):
+        for interrupt in self._interrupts.copy():
             interrupt.fire_threadsafe()
 
     @asynccontextmanager

@@ -106,7 +106,7 @@ class WeightedByLoad(SmoothWeighted):
             self._offered |= dict.fromkeys(endpoints)
         if now >= self._updated_at + UPDATE_S:
             offered, self._offered = self._offered, dict.fromkeys(endpoints)
-            self._weights |= _live_weights([*offered], now)
+            self._weights |= _live_weights([*offered.copy()], now)  # Another thread may still add to it.
             self._updated_at = now
         return super().pick(endpoints, now)
 
