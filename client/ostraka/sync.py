@@ -35,6 +35,8 @@ from ostraka.sync_queue import Queue
 from ostraka.sync_recipes import Barrier, ReadWriteLock, Semaphore
 from ostraka.sync_transactions import Transaction, transact
 from ostraka.sync_watches import Cache, Subscription, Watch
+from ostraka.transport.credentials import WithToken
+from ostraka.transport.grpc import GrpcTransport
 from ostraka.v1 import cluster_pb2
 from ostraka.values import Event, KeyValue
 
@@ -59,6 +61,22 @@ def _made_like(
         return functools.wraps(aio.Client.__init__)(init)
 
     return decorated
+
+
+def _standby_of(client: aio.Client) -> aio.Client:
+    """Return a client with the same cluster, credentials and timeout, which can run on another event loop."""
+    caller, certificate = client._caller, None
+    with_token = caller._any_cluster if isinstance(caller._any_cluster, WithToken) else None
+    transport: Any = caller._any_cluster if with_token is None else with_token._transport
+    if isinstance(transport, GrpcTransport):
+        tls = transport._connector._tls
+        transport, certificate = GrpcTransport(tls=tls), None if tls is None else tls.cert
+    if with_token is not None:
+        transport = WithToken(transport, with_token._source)
+    standby = aio.Client(caller.router.nodes.seeds, timeout=client._timeout, cert=certificate, _transport=transport)
+    standby._caller.router.update(caller.router._members, ())  # The nodes at the endpoints may have been removed.
+    standby._caller.router.stale = True
+    return standby
 
 
 class Rows(Iterator[KeyValue]):
@@ -109,6 +127,7 @@ def _iterating(
     @documented_like(method)
     @functools.wraps(method)
     def call(self: Client, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Rows:
+        self = self._here()
         return Rows(self._portal, method(self._inner, *args, **kwargs))
 
     vars(call)["__signature__"] = inspect.signature(method).replace(return_annotation="Iterator[KeyValue]")
@@ -124,6 +143,7 @@ def _making(
     @functools.wraps(method)
     def call(self: Client, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Made:
         made: Made
+        self = self._here()
         if "on_lost" in kwargs:
             kwargs["on_lost"] = in_a_thread(cast(Any, kwargs["on_lost"]), lambda: made)
         made = kind(self._portal, method(self._inner, *args, **kwargs))
@@ -144,6 +164,7 @@ def _changing(
     def call(self: Client, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> cluster_pb2.ChangeResponse:
         options: dict[str, Any] = dict(kwargs)
         kwargs["wait"] = False
+        self = self._here()
         change = self._portal.run(method(self._inner, *args, **kwargs))
         if options.get("wait", True) and not options.get("dry_run"):
             self.wait_for_change(
@@ -177,10 +198,23 @@ class Client(Wrapper[aio.Client], ClientFactories):
             found = client.get("greeting")
     """
 
+    _standby: tuple[Client, object] | None = None
+    """The standby client, and the `Caller` from which it was derived. The test kit and a fork replace that caller."""
+
     @_made_like(aio.Client)
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         inner = aio.Client(*args, **kwargs)
         super().__init__(Portal(inner), inner)
+
+    def _here(self) -> Self:
+        """Return this client, or its standby client if a finalizer is blocking its event loop."""
+        if not self._portal.needs_standby():
+            return self
+        if self._standby is None or self._standby[1] is not self._inner._caller:
+            standby, inner = Client.__new__(Client), _standby_of(self._inner)
+            Wrapper.__init__(standby, Portal(inner, is_standby=True), inner)
+            self._standby = standby, self._inner._caller
+        return cast(Self, self._standby[0])
 
     def __repr__(self) -> str:
         return f"<ostraka.Client of {self._inner._name}>"
@@ -193,7 +227,8 @@ class Client(Wrapper[aio.Client], ClientFactories):
     @property
     def access(self) -> Access:
         """The methods that manage users, roles and tokens."""
-        return Access(self._portal, self._inner.access)
+        here = self._here()
+        return Access(here._portal, here._inner.access)
 
     def __enter__(self) -> Self:
         return self
@@ -205,7 +240,11 @@ class Client(Wrapper[aio.Client], ClientFactories):
 
     @documented_like(aio.Client.close)
     def close(self) -> None:
-        self._portal.close()
+        try:
+            self._portal.close()
+        finally:
+            if self._standby is not None:
+                self._standby[0].close()
 
     @documented_like(aio.Client.get_many)
     def get_many(
@@ -219,6 +258,7 @@ class Client(Wrapper[aio.Client], ClientFactories):
         min_revision: int | Position | None = None,
         timeout: Duration | None = None,
     ) -> list[KeyValue | None]:
+        self = self._here()
         with span_of("get_many"):
             get = self._inner._bulk_get(ReadOptions(revision, at, serializable, max_staleness, min_revision), timeout)
             return [found for window in key_windows(keys) for found in self._portal.run(read_window(get, window))]
@@ -233,6 +273,7 @@ class Client(Wrapper[aio.Client], ClientFactories):
         fence: Fence | Iterable[Fence] | None = None,
         timeout: Duration | None = None,
     ) -> None:
+        self = self._here()
         with span_of("put_many"), self._inner._bulk_put(ttl, lease, fence, timeout) as bulk:
             for window in item_windows(items, is_fenced=fence is not None):
                 self._portal.run(bulk.write(window))
@@ -245,6 +286,7 @@ class Client(Wrapper[aio.Client], ClientFactories):
         fence: Fence | Iterable[Fence] | None = None,
         timeout: Duration | None = None,
     ) -> Result:
+        self = self._here()
         with span_of("transact", is_parent=True):
             return transact(self._portal, self._inner._attempts(fence, timeout), function)
 
@@ -273,6 +315,7 @@ class Client(Wrapper[aio.Client], ClientFactories):
         wait_timeout: Duration | None = None,
         timeout: Duration | None = None,
     ) -> cluster_pb2.NodesResponse:
+        self = self._here()
         waiter = self._inner._waiter(change, wait_timeout, timeout)
         while True:
             report = self._portal.run(waiter.poll())
@@ -295,6 +338,7 @@ class Client(Wrapper[aio.Client], ClientFactories):
         on_error: Callable[[Exception], object] | None = None,
         timeout: Duration | None = None,
     ) -> Callable[[Callable[[Event], object]], Subscription]:
+        self = self._here()
         watch = functools.partial(
             self._inner.watch, key, end, prefix=prefix, after=after, initial=initial, prev_kv=prev_kv, only=only
         )

@@ -124,7 +124,7 @@ def _releasing(method: Callable[[Any], Coroutine[Any, Any, Result]]) -> Callable
         release = None
         try:
             release = _Once(method, self._inner)
-            return self._portal.run(release.run())
+            return self._portal.complete(release.run())
         except BaseException:
             self._portal.start((release or _Once(method, self._inner)).run())
             raise
@@ -232,7 +232,7 @@ class _Locking(_Resource[Inner]):
         try:
             release = _Once(self._lock._leave, CallSite())
             with logging_failure(unless=self._lock.raise_on_release_error and error is None):
-                self._portal.run(release.run())
+                self._portal.complete(release.run())
         except BaseException:
             self._portal.start((release or _Once(self._lock._leave, CallSite())).run())
             raise

@@ -55,7 +55,7 @@ def test_an_object_keeps_its_client_open_until_it_is_collected(cluster, make, us
     link = made._portal.run.__self__
     del made
     gc.collect()
-    link._thread._join()
+    link._thread._joins[0]()
     assert cluster.closed
 
 
@@ -120,13 +120,9 @@ def interrupted_at(step, work, *, spares=lambda frame: False):
     def trace(frame, event, _):
         if not frame.f_globals["__name__"].startswith("ostraka."):
             return None
-        if event in ("call", "line") and not spares(frame) and not is_unlocking(frame) and next(steps) == step:
+        if event in ("call", "line") and not spares(frame) and next(steps) == step:
             raise TimeIsUp
         return trace
-
-    def is_unlocking(frame):
-        """Python handles no signal between the body of `with mutex` and the release of the mutex."""
-        return frame.f_code.co_name == "run" and "self" in frame.f_locals and frame.f_locals["self"]._lock._is_owned()
 
     before = sys.gettrace()
     gc.disable()  # A finalizer would swallow the exception.

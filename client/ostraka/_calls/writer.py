@@ -94,7 +94,7 @@ class Writer:
         self._sessions = Sessions(caller, clock, rng)
         self._orphaned: dict[asyncio.Task[None], list[bytes]] = {}
         """The tasks that are still sending a batch of partly cancelled writes, with the cancelled writes' keys."""
-        self._abandoned = AbandonedWrites[Session]()
+        self._abandoned: AbandonedWrites[Session] = AbandonedWrites()  # Subscripting fails at interpreter exit.
         self._fencing = 0
         """The number of writes that have chosen a session, but wait for abandoned writes before they use it."""
 

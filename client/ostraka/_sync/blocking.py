@@ -5,9 +5,9 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import Callable, Coroutine
-from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
-from ostraka._sync.loop_thread import Portal
+from ostraka._sync.loop_thread import LoopBlocked, Portal, is_loop_thread
 
 Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")
@@ -25,6 +25,10 @@ class Wrapper(Generic[Inner]):
         """
         self._portal = portal
         self._inner = inner
+
+    def _here(self) -> Self:
+        """Return the object that serves the calls of the current thread."""
+        return self
 
 
 def documented_like(original: object) -> Callable[[Documented], Documented]:
@@ -47,6 +51,12 @@ def blocking_method(
     @documented_like(method)
     @functools.wraps(method)
     def call(self: Wrapper[Any], /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Result:
-        return self._portal.run(method(self._inner, *args, **kwargs), is_short=is_short)
+        try:
+            return self._portal.run(method(self._inner, *args, **kwargs), is_short=is_short)
+        except LoopBlocked:
+            if not is_loop_thread():  # The call has run, and a callback has raised the exception.
+                raise
+        here = self._here()
+        return here._portal.complete(method(here._inner, *args, **kwargs))
 
     return call

@@ -14,12 +14,15 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 from ostraka.transport import process
 
 new_lock: Final[Callable[[], _thread.LockType]] = process.original(_thread, "allocate_lock")
 """Creates a lock of the operating system, which gevent does not replace."""
+thread_id: Final[Callable[[], int]] = process.original(_thread, "get_ident")
+"""Returns the id of the operating system's thread, even in a greenlet."""
 
 _main_hub: Any = None
 """The hub of the main thread, once one of its greenlets has made a call."""
@@ -47,7 +50,7 @@ def spawn(function: Callable[[], object], name: str) -> None:
     if _main_hub is not None and _main_hub.loop is not None:
         _main_hub.loop.run_callback_threadsafe(sys.modules["gevent"].spawn, function)
     else:
-        process.start_thread(function, name)
+        process.start_thread(partial(process.start_thread, function, name))
 
 
 def new_signal() -> tuple[Callable[[], object], Callable[[], object]]:

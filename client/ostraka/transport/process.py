@@ -17,7 +17,6 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable
-from contextlib import suppress
 from types import ModuleType
 from typing import Any, Final, NoReturn, Protocol
 
@@ -91,9 +90,17 @@ def original(module: ModuleType, name: str) -> Any:
     return getattr(module, name) if monkey is None else monkey.get_original(module.__name__, name)
 
 
-def start_thread(function: Callable[[], object], name: str) -> Callable[[], object]:
-    """Run a function on a new daemon thread of the operating system. Return a function that waits for its end."""
-    if (start := original(_thread, "start_new_thread")) is _thread.start_new_thread:
+def start_thread(function: Callable[[], object], name: str | None = None) -> Callable[[], object]:
+    """Run a function on a new daemon thread of the operating system. Return a function that waits for its end.
+
+    With a `name`, this waits until the thread runs. The background event loop must not do that, because the new thread
+    could first run a finalizer that waits for the loop.
+
+    Raises RuntimeError if there are too many threads, or if the interpreter is exiting.
+    """
+    if sys.is_finalizing():  # Python 3.11 would wait forever.
+        raise RuntimeError("a thread cannot be started while the interpreter is exiting")
+    if (start := original(_thread, "start_new_thread")) is _thread.start_new_thread and name is not None:
         thread = threading.Thread(target=function, name=name, daemon=True)
         thread.start()
         return thread.join
@@ -114,14 +121,21 @@ def start_thread(function: Callable[[], object], name: str) -> Callable[[], obje
     return join
 
 
+def leaker() -> Callable[[object], object]:
+    """Return a function that keeps an object referenced even while the interpreter clears its modules."""
+    try:
+        import ctypes
+
+        increment, reference = ctypes.pythonapi.Py_IncRef, ctypes.py_object
+    except (ImportError, AttributeError):
+        return retain
+    return lambda state: increment(reference(state))
+
+
 @atexit.register
 def _leak_inherited() -> None:
-    """Keep the parent's objects referenced even while the interpreter clears its modules."""
     if _inherited:
-        with suppress(ImportError, AttributeError):
-            import ctypes
-
-            ctypes.pythonapi.Py_IncRef(ctypes.py_object(_inherited))
+        leaker()(_inherited)
 
 
 def _restart() -> None:

@@ -88,7 +88,7 @@ def loop_blocked():
         has_stopped.set()
         was_released.append(may_continue.wait(WAIT_S / 6))
 
-    loop_thread._shared._loop.call_soon_threadsafe(block)
+    loop_thread._shared[loop_thread.THREAD_NAME]._loop.call_soon_threadsafe(block)
     assert has_stopped.wait(WAIT_S)
     try:
         yield

@@ -111,15 +111,16 @@ def test_clients_share_a_thread_that_ends_with_the_last() -> None:
     assert loop_threads() == []
 
 
-def test_a_call_on_the_loop_thread_is_refused_and_closing_there_does_not_wait() -> None:
+def test_an_acquisition_on_the_loop_thread_is_rejected_and_closing_there_does_not_wait() -> None:
     cluster = FakeCluster(1)
     node = cluster.nodes[0]
     client = client_of(cluster)
     refusals: list[BaseException] = []
+    lock = client.lock("door")
 
     def call_back(call: Call) -> None:
         try:
-            client.get("k")
+            lock.acquire()
         except RuntimeError as error:
             refusals.append(error)
         client.close()
