@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from math import floor
 from operator import attrgetter
@@ -17,12 +18,12 @@ from ostraka._calls.caller import Caller
 from ostraka._calls.scatter import scatter
 from ostraka._codec import ms_of
 from ostraka._leases.keepalive import LeaseKeeper
-from ostraka._leases.protocol import FIRST_KEY, LeaseProtocol
+from ostraka._leases.protocol import FIRST_KEY, LeaseProtocol, Renewal
 from ostraka._leases.validity import HeldLease, PendingTtl
 from ostraka.clock import Clock
-from ostraka.errors import OutcomeUnknown, PermissionDenied
+from ostraka.errors import OstrakaError, OutcomeUnknown, PermissionDenied
 from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest
+from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest, RenewResponse
 
 SHORTEST_TTL_MS: Final = 100
 """The minimum TTL of a lease that the nodes accept."""
@@ -53,8 +54,18 @@ class LeaseCall:
         `ttl_ms` and `add` have the meanings of the fields of `RenewRequest`.
         """
         change = f"the TTL of lease {held.id} was changed in some shards" if ttl_ms else None
-        lefts = await scatter(partial(self._renew, ttl_ms=ttl_ms, add=add), held.copies, lambda _: change, key=_KEY)
-        return min(each for each in lefts if each is not None)
+        responses = dict[bytes, RenewResponse]()
+        renew = partial(self._renew, ttl_ms=ttl_ms, add=add, responses=responses)
+        left = min(each for each in await scatter(renew, held.copies, lambda _: change, key=_KEY) if each is not None)
+        renewal = Renewal([held.id], responses)
+        if renewal.missing(0) or renewal.may_be_orphaned(0):
+            with suppress(*() if left else (OstrakaError,)):  # Only a search of all shards can decide, and clean up.
+                _, (is_alive,) = await self._protocol.renew(RenewRequest(leases=[held.id], add=True))
+                if not is_alive:
+                    left = held.valid_until = 0.0
+        else:
+            await self._protocol.confirm(renewal)
+        return left if renewal.remaining_ms(0) else 0.0
 
     async def revoke(self, held: HeldLease) -> bool:
         """Revoke the lease in every shard, and return whether it existed in any.
@@ -96,12 +107,16 @@ class LeaseCall:
         return await self._protocol.put(leased, lambda: write(self._shards.left()), self._copy)
 
     async def _copy(self, lease: HeldLease | int, keys: Mapping[int, bytes]) -> bool:
-        if isinstance(lease, HeldLease):
-            return await self._protocol.copy(lease.id, ms_of(lease.ttl), lease.key, keys, partial(self.renew, lease))
-        return await self._protocol.copy_by_id(lease, keys)
+        if not isinstance(lease, HeldLease):
+            return await self._protocol.copy_by_id(lease, keys)
+        if lease.renewed_at and not await self.renew(lease, add=True):
+            return False
+        return await self._protocol.copy(lease.id, ms_of(lease.ttl), lease.key, keys, partial(self.renew, lease))
 
-    async def _renew(self, held: HeldLease, ttl_ms: int, *, add: bool) -> float | None:
-        """Renew a lease in one shard, and return the seconds left.
+    async def _renew(
+        self, held: HeldLease, ttl_ms: int, *, add: bool, responses: dict[bytes, RenewResponse]
+    ) -> float | None:
+        """Renew a lease in one shard, add the response to `responses`, and return the seconds left.
 
         Return None if the shard was only presumed to have a copy of the lease and has none.
         """
@@ -113,7 +128,7 @@ class LeaseCall:
             with self._keeper.rescheduling(held):
                 held.expect(new, sent_at)
         try:
-            response = (await self._shards.write(Command(renew=request), held.key)).renew
+            response = responses[held.key] = (await self._shards.write(Command(renew=request), held.key)).renew
             for shard in (response.header.shard, *response.shards) if response.shards else ():
                 await self._shards.key_in(shard)
             self._keeper.name_shards(held, response.shards)

@@ -15,6 +15,10 @@ Each of those shards has a copy of the lease, which expires independently and na
    if the source has ended. The caller may crash first, so a new copy is also marked as *derived*: it names its own
    shard from the start. If only derived copies remain and a shard that they name has none, the lease has ended.
 8. A shard is revoked again after each copy that names it, because that copy may have been the source of a new one.
+9. Because of rule 2, a name alone does not reveal that a copy has expired. Every renewal therefore *confirms* the
+   derived copies in the other copies, and a split confirms the copies that it makes. If a confirmed copy is missing,
+   the lease has ended, and the renewal revokes the rest. Shards record confirmations from feature level 11 on.
+10. A lease is not reported as renewed if access control has denied that in any shard. It has not ended, though.
 """
 
 from __future__ import annotations
@@ -23,11 +27,12 @@ import asyncio
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple, Protocol, TypeVar
 
 from ostraka._calls.scatter import scatter
-from ostraka.errors import InvalidRequest, NoSuchLease, OstrakaError, OutcomeUnknown, from_wire
+from ostraka.errors import InvalidRequest, NoSuchLease, NotUpgraded, OstrakaError, OutcomeUnknown, from_wire
 from ostraka.v1.common_pb2 import INVALID
 from ostraka.v1.exchange_pb2 import BatchRequest, Command, Reply
 from ostraka.v1.lease_pb2 import (
@@ -95,26 +100,49 @@ class _Visited(NamedTuple):
     lacks_lease: bool
 
 
-class Renewal(NamedTuple):
+class Renewal:
     """The result of renewing leases in all their shards."""
 
-    leases: Sequence[int]
-    responses: Mapping[bytes, RenewResponse]
-    """The response of each shard that was written to, by a key in that shard."""
+    def __init__(self, leases: Sequence[int], responses: Mapping[bytes, RenewResponse]) -> None:
+        self.leases = leases
+        self.responses = responses
+        """The response of each shard that was written to, by a key in that shard."""
+        self._denied = {index for response in responses.values() for index in response.denied_indexes}
+        self._confirmed = defaultdict[tuple[bytes, int], set[int]](set)
+        """The shards that a copy has confirmed, by the key of its response and the index of its lease."""
+        for key, response in responses.items():
+            for index, shard in zip(response.confirmed_indexes, response.confirmed_shards, strict=True):
+                self._confirmed[key, index].add(shard)
 
     def copies(self, index: int) -> Mapping[bytes, RenewResponse]:
         """Return the responses of the shards that have the lease at `index`."""
         return {key: response for key, response in self.responses.items() if response.remaining_ms[index]}
 
     def remaining_ms(self, index: int) -> int:
-        """Return the time until the first copy of the lease at `index` expires, or 0 if there is no copy."""
+        """Return the time until the first copy of the lease at `index` expires, or 0 if it was not renewed."""
+        if index in self._denied:
+            return 0
         return min((response.remaining_ms[index] for response in self.copies(index).values()), default=0)
 
     def may_be_orphaned(self, index: int) -> bool:
         """Return whether rule 7 may apply to a lease. The result is exact if only that lease was renewed."""
         copies = self.copies(index).values()
         named = {shard for copy in copies for shard in copy.shards}
-        return all(map(_is_derived, copies)) and not named <= {copy.header.shard for copy in copies}
+        lacks_a_copy = not named <= {copy.header.shard for copy in copies}
+        return lacks_a_copy and all(map(_is_derived, copies)) and index not in self._denied
+
+    def missing(self, index: int) -> list[int]:
+        """Return the shards that have not reported their confirmed copy of a lease (rule 9)."""
+        copies = self.copies(index)
+        confirmed = {shard for key in copies for shard in self._confirmed[key, index]}
+        return [] if index in self._denied else sorted(confirmed - {copy.header.shard for copy in copies.values()})
+
+    def unconfirmed(self, index: int) -> list[tuple[bytes, int]]:
+        """Return the key of each original copy of a lease, with each shard whose derived copy it has yet to confirm."""
+        copies = self.copies(index)
+        derived = {key: shard for key in copies if (shard := copies[key].header.shard) in self._confirmed[key, index]}
+        pairs = ((key, shard) for key in copies if key not in derived for shard in derived.values())
+        return [(key, shard) for key, shard in pairs if shard not in self._confirmed[key, index]]
 
 
 class LeaseProtocol:
@@ -143,9 +171,28 @@ class LeaseProtocol:
         Return the responses, and for each lease the remaining milliseconds, which are 0 if it has ended.
         """
         renewal = await self._renew_copies(request, on_renewed)
-        orphans = await self._orphans(renewal)
-        await scatter(self.revoke, lambda: orphans)
-        return renewal, [0 if each in orphans else renewal.remaining_ms(at) for at, each in enumerate(request.leases)]
+        ended = await self._orphans(renewal) | await self._incomplete(renewal)
+        await scatter(self.revoke, lambda: ended)
+        await self.confirm(renewal)
+        return renewal, [0 if each in ended else renewal.remaining_ms(at) for at, each in enumerate(request.leases)]
+
+    async def confirm(self, renewal: Renewal) -> None:
+        """Confirm the derived copies that a renewal has found (rule 9)."""
+        leases = defaultdict[tuple[bytes, int], list[int]](list)
+        for index, lease in enumerate(renewal.leases):
+            for pair in renewal.unconfirmed(index):
+                leases[pair].append(lease)
+
+        async def confirm_in(pair: tuple[bytes, int]) -> None:
+            key, shard = pair
+            request = RenewRequest(key=key, leases=leases[pair], add=True, shards=[shard], confirm=True)
+            with suppress(NotUpgraded):
+                await self._shards.write(Command(renew=request), key)
+
+        try:
+            await scatter(confirm_in, leases.keys)
+        except OstrakaError as error:
+            raise OutcomeUnknown(f"the leases were renewed, but a shard then failed: {error.why}") from error
 
     async def revoke(
         self, lease: int, keys: Iterable[bytes] | None = None, on_named: Callable[[bytes], object] = lambda _: None
@@ -253,6 +300,20 @@ class LeaseProtocol:
             orphans |= await self._orphans(await self._renew_copies(RenewRequest(leases=half, add=True)))
         return orphans
 
+    async def _incomplete(self, renewal: Renewal) -> set[int]:
+        """Return the leases that have lost a confirmed copy (rule 9).
+
+        The shard is read again, because the copy may have been created and confirmed after its first response.
+        """
+
+        async def lost(copy: tuple[int, int]) -> int:
+            lease, key = copy[0], await self._shards.key_in(copy[1])
+            info = await self._describe(LeasesRequest(key=key, lease=lease), key)
+            return 0 if info is not None and info.remaining_ms else lease
+
+        missing = [(lease, shard) for at, lease in enumerate(renewal.leases) for shard in renewal.missing(at)]
+        return set(await scatter(lost, lambda: missing)) - {0}
+
     # Copying
 
     async def put(
@@ -305,16 +366,16 @@ class LeaseProtocol:
 
     async def copy_by_id(self, lease: int, keys: Mapping[int, bytes]) -> bool:
         """Copy a lease that is known only by its id to the shards of `keys`. Return False if it has ended."""
-        found = await self._renew_copies(RenewRequest(leases=[lease], add=True))
-        copies = found.copies(0)
-        if not copies or found.may_be_orphaned(0):
+        found, (remaining_ms,) = await self.renew(RenewRequest(leases=[lease], add=True))
+        if not remaining_ms:
             return False
+        copies = found.copies(0)
         source = min(copies, key=lambda key: _is_derived(copies[key]))
         if (info := await self._search(lease, source)) is None:
             return False
 
         async def renew() -> bool:
-            return bool((await self._renew_copies(RenewRequest(leases=[lease]))).copies(0))
+            return all((await self.renew(RenewRequest(leases=[lease])))[1])
 
         return await self.copy(lease, info.ttl_ms, info.lock or next(iter(info.keys), source), keys, renew)
 
@@ -323,7 +384,8 @@ class LeaseProtocol:
     ) -> bool:
         """Copy a lease from the shard of `source` to the shards of `keys`. Return False if the lease has ended.
 
-        `renew` renews all copies, and returns a false value if the lease has ended.
+        `renew` renews and confirms all copies, and returns a false value if the lease has ended. The caller must have
+        checked that beforehand too, because a new copy would hide that its predecessor has expired.
         """
         keys = {shard: key for shard, key in keys.items() if shard != self._shards.shard_of(source)}
         if not keys:

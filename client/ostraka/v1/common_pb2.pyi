@@ -235,8 +235,13 @@ class Position(_message.Message):
 
     PARTS_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
+    CLUSTER_FIELD_NUMBER: _builtins.int
     end: _builtins.bytes
     """The exclusive end of the last part. Empty means the end of the key space."""
+    cluster: _builtins.int
+    """The id of the cluster whose revisions these are, or 0 if it is unknown. Since 0.4, the KV and Watch services set
+    it, and reject a position of another cluster with COMPACTED. Exchange leaves both to the client.
+    """
     @_builtins.property
     def parts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Position.Part]:
         """The parts in ascending order of `start`."""
@@ -246,10 +251,11 @@ class Position(_message.Message):
         *,
         parts: _abc.Iterable[Global___Position.Part] | None = ...,
         end: _builtins.bytes = ...,
+        cluster: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "parts", b"parts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "end", b"end", "parts", b"parts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

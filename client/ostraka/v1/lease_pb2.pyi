@@ -88,12 +88,17 @@ class RenewRequest(_message.Message):
     TTL_MS_FIELD_NUMBER: _builtins.int
     ADD_FIELD_NUMBER: _builtins.int
     SHARDS_FIELD_NUMBER: _builtins.int
+    CONFIRM_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """Any key of the shard whose copy is meant. If it is empty, all copies are meant, except in a Command."""
     ttl_ms: _builtins.int
     """A new TTL for this and later renewals. 0 keeps the current TTL."""
     add: _builtins.bool
     """Adds `ttl_ms` to the remaining time once, and leaves the TTL unchanged."""
+    confirm: _builtins.bool
+    """Records that `shards` are known to have copies, so that a lease has ended if one of those is missing. It is
+    available since 0.4.
+    """
     @_builtins.property
     def leases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The ids of the leases to renew, 1 to 4096."""
@@ -110,10 +115,11 @@ class RenewRequest(_message.Message):
         ttl_ms: _builtins.int = ...,
         add: _builtins.bool = ...,
         shards: _abc.Iterable[_builtins.int] | None = ...,
+        confirm: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "key", b"key", "leases", b"leases", "shards", b"shards", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "confirm", b"confirm", "key", b"key", "leases", b"leases", "shards", b"shards", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -126,12 +132,16 @@ class RenewResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     REMAINING_MS_FIELD_NUMBER: _builtins.int
     SHARDS_FIELD_NUMBER: _builtins.int
+    CONFIRMED_INDEXES_FIELD_NUMBER: _builtins.int
+    CONFIRMED_SHARDS_FIELD_NUMBER: _builtins.int
+    DENIED_INDEXES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
     def remaining_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The remaining time of each lease, in the order of the request. 0 means that the lease does not exist. Count it from
-        the time at which the request was sent. Without `key`, it is that of the copy that expires first.
+        the time at which the request was sent. Without `key`, it is that of the copy that expires first, and 0 if any copy
+        has ended or may not be renewed.
         """
 
     @_builtins.property
@@ -140,16 +150,34 @@ class RenewResponse(_message.Message):
         if the request had no `key`. The reply to a Command may also list the responding shard.
         """
 
+    @_builtins.property
+    def confirmed_indexes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Two lists of equal length, which pair the index of a lease in the request with a shard that is known to have had a
+        copy of it. The responding shard is listed if its own copy depends on another. Both are empty if the request had no
+        `key`, and before 0.4.
+        """
+
+    @_builtins.property
+    def confirmed_shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def denied_indexes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The indexes of the leases that were not renewed because the user lacks a permission. It is empty if the request had
+        no `key`, and before 0.4.
+        """
+
     def __init__(
         self,
         *,
         header: _common_pb2.ResponseHeader | None = ...,
         remaining_ms: _abc.Iterable[_builtins.int] | None = ...,
         shards: _abc.Iterable[_builtins.int] | None = ...,
+        confirmed_indexes: _abc.Iterable[_builtins.int] | None = ...,
+        confirmed_shards: _abc.Iterable[_builtins.int] | None = ...,
+        denied_indexes: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "remaining_ms", b"remaining_ms", "shards", b"shards"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["confirmed_indexes", b"confirmed_indexes", "confirmed_shards", b"confirmed_shards", "denied_indexes", b"denied_indexes", "header", b"header", "remaining_ms", b"remaining_ms", "shards", b"shards"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

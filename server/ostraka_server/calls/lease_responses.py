@@ -9,10 +9,11 @@ from typing import Any
 
 from ostraka.v1.common_pb2 import ResponseHeader
 from ostraka.v1.exchange_pb2 import Actor, Command, Reply
-from ostraka.v1.lease_pb2 import LeaseInfo, LeasesRequest
+from ostraka.v1.lease_pb2 import LeaseInfo, LeasesRequest, RenewResponse
 from ostraka.v1.lock_pb2 import LockInfo, LockOwner
 from ostraka_server.calls import backup_responses
 from ostraka_server.calls.stamping import actor_of
+from ostraka_server.commands.results import CONFIRMED_COPY
 from ostraka_server.commands.spec import CommandSpec
 from ostraka_server.commands.table import (
     ACQUIRE,
@@ -55,14 +56,26 @@ _NUMBERS: Mapping[CommandSpec[Any], Sequence[str]] = {
 """For each lease or lock command, the response fields that receive the numbers in its result, in order."""
 
 
+def _fill_renewal(response: RenewResponse, leases: Sequence[int], numbers: Sequence[int]) -> None:
+    response.remaining_ms.extend(left := numbers[: len(leases)])
+    if not all(left):  # Access control has replaced the id of each denied lease with 0.
+        response.denied_indexes.extend(index for index, lease in enumerate(leases) if not lease)
+    for number in numbers[len(leases) :]:
+        ordinal, shard = divmod(number, CONFIRMED_COPY)
+        if ordinal:
+            response.confirmed_indexes.append(ordinal - 1)
+            response.confirmed_shards.append(shard)
+        else:
+            response.shards.append(shard)
+
+
 def fill_numbers(reply: Reply, spec: CommandSpec[Any], request: Any, numbers: Sequence[int]) -> ResponseHeader:
     """Copy the `numbers` that a lease or lock command returned into `reply`, and return the reply's unfilled header.
 
     Raises KeyError if `spec` is not such a command.
     """
     if spec is RENEW:
-        reply.renew.remaining_ms.extend(numbers[: len(request.leases)])
-        reply.renew.shards.extend(numbers[len(request.leases) :])
+        _fill_renewal(reply.renew, request.leases, numbers)
         return reply.renew.header
     if spec is REVOKE:
         reply.revoke.shards.extend(numbers[2:])

@@ -57,6 +57,10 @@ class NumbersResult(NamedTuple):
     numbers: Sequence[int]
 
 
+CONFIRMED_COPY = 1 << 32
+"""A renewal's result lists a confirmed copy as `(index of the lease + 1) * CONFIRMED_COPY + shard`."""
+
+
 class BatchResult(NamedTuple):
     """The result of each command or transaction in a batch."""
 

@@ -232,6 +232,7 @@ class Machine:
             self._sessions.is_incomplete = True
         self._layers.begin_entry()
         self.lessor.locks.changes.clear()
+        self.lessor.confirms_copies = self._level >= Level.RELEASE_0_4
         if not key_range.has_all_keys and slot == key_range.split_slot + 1:
             self.lessor.finish_split()
             self.staging.finish_split()

@@ -120,7 +120,8 @@ class Restore:
                 self._lessor.attach(row.key, row.value, held, digest)
         for link in request.leases:
             if link.shards and (held := leases.get(link.lease)) is not None:
-                leases.add_shards(held, (shard for shard in link.shards if shard != self._key_range.group))
+                others = [shard for shard in link.shards if shard != self._key_range.group]
+                leases.add_shards(held, others, confirm=self._lessor.confirms_copies and not held.of_key)
         if rows:
             digest.put_many(rows)
         if rows or new_leases:

@@ -901,6 +901,7 @@ class Lease(_message.Message):
     OF_KEY_FIELD_NUMBER: _builtins.int
     ALSO_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
+    CONFIRMED_FIELD_NUMBER: _builtins.int
     ttl_ms: _builtins.int
     deadline_ms: _builtins.int
     """The expiry time, in group time."""
@@ -914,6 +915,10 @@ class Lease(_message.Message):
     def also(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Other shards that have some of the lease's keys, or its lock, because of a split."""
 
+    @_builtins.property
+    def confirmed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The shards in `also` that are known to have had a copy, from feature level 11 on."""
+
     def __init__(
         self,
         *,
@@ -923,10 +928,11 @@ class Lease(_message.Message):
         of_key: _builtins.bool = ...,
         also: _abc.Iterable[_builtins.int] | None = ...,
         owner: _builtins.str = ...,
+        confirmed: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["also", b"also", "deadline_ms", b"deadline_ms", "lock", b"lock", "of_key", b"of_key", "owner", b"owner", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["also", b"also", "confirmed", b"confirmed", "deadline_ms", b"deadline_ms", "lock", b"lock", "of_key", b"of_key", "owner", b"owner", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -4,6 +4,7 @@ L4   While its holder does not take a lease for lost, its keys are there. Not ju
 L5   Once a lease was revoked, its keys are gone in all shards.
 L6   Where nothing but splits befalls the cluster, no lease is lost.
 L7   After a successful `Revoke` without a key, no renewal succeeds.
+L8   If a late renewal by id succeeds, the keys that existed before an earlier successful renewal still exist.
 
 Each client holds leases through the SDK, and one more through the unary RPCs of random nodes, by its id alone.
 """
@@ -33,6 +34,8 @@ class LeaseById:
         self._clock = client.process.clock
         self._id = 0
         self._valid_until = 0.0
+        self._keys = []
+        self._renewed_keys = []
 
     def __str__(self):
         return f"lease {self._id}, held by its id"
@@ -48,6 +51,7 @@ class LeaseById:
 
     async def put(self, key):
         await self._call("Put", kv_pb2.LeasedPutRequest(put={"key": key.encode()}, lease=self._id), kv_pb2.PutResponse)
+        self._keys.append(key)
 
     async def renew(self):
         """Return whether the lease was renewed. A late response does not restore a lost lease."""
@@ -55,7 +59,17 @@ class LeaseById:
         response = await self._call("Renew", lease_pb2.RenewRequest(leases=[self._id]), lease_pb2.RenewResponse)
         if not self.lost:
             self._valid_until = sent_at + response.remaining_ms[0] / 1000 * (1 - DRIFT)
+        if response.remaining_ms[0]:
+            self._renewed_keys = list(self._keys)
         return bool(response.remaining_ms[0])
+
+    async def renew_late(self, pause_s):
+        """Renew after a pause, in which copies may expire. If that succeeds, return the keys that are missing."""
+        await self._clock.sleep(pause_s)
+        keys, sent_at = self._renewed_keys, self._clock.now()
+        response = await self._call("Renew", lease_pb2.RenewRequest(leases=[self._id]), lease_pb2.RenewResponse)
+        missing = [key for key in keys if await self._client.get(key) is None]
+        return missing if self._clock.now() < sent_at + response.remaining_ms[0] / 1000 * (1 - DRIFT) else []
 
     async def revoke(self):
         await self._call("Revoke", lease_pb2.RevokeRequest(lease=self._id), lease_pb2.RevokeResponse)
@@ -124,6 +138,8 @@ class LeaseLoad(LockLoad):
                 await lease.renew()
         if lease.lost and self._is_only_split():
             self._violated("L6", f"{lease} was lost")
+        if lease.lost and (missing := await lease.renew_late(random.uniform(0, 2))) and self._true_clocks:
+            self._violated("L8", f"{lease} was renewed, although {missing[0]} had expired")
         await lease.revoke()
         for key in keys:
             if await client.get(key) is not None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
+from functools import partial
 
 from ostraka.errors import Status
 from ostraka.v1.common_pb2 import PERMISSION_DENIED
@@ -13,6 +14,7 @@ from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply
 from ostraka_server.api.etcd.keyspace import Keyspace, Rpc, signed, unsigned
 from ostraka_server.calls.caller import current_caller
 from ostraka_server.commands.expiry import TTL_MS_MAX
+from ostraka_server.gateway.leases import Leases
 from ostraka_server.wire import etcd_pb2 as etcd
 
 TTL_S_MIN = 2
@@ -30,6 +32,7 @@ class LeaseService:
 
     def __init__(self, keyspace: Keyspace) -> None:
         self._keyspace = keyspace
+        self._copies = Leases(keyspace.gateway, keyspace.clock)
 
     async def grant(self, request: etcd.LeaseGrantRequest, rpc: Rpc) -> etcd.LeaseResponse:
         """Create a lease.
@@ -78,11 +81,16 @@ class LeaseService:
         renew = RenewRequest(key=keyspace.routing_key, leases=map(unsigned, leases))
         try:
             result = (await keyspace.execute(Command(renew=renew), rpc, idempotent=True)).renew
+            header = result.header
+            if result.shards:  # A lease also has native keys in other shards, where it must be renewed too.
+                attempt = partial(self._copies.execute, Command(renew=RenewRequest(leases=renew.leases)))
+                reply: Reply = await keyspace.retry(attempt, rpc, idempotent=True)
+                result = reply.renew
         except EtcdError as error:
             if error.reason != PERMISSION_DENIED:
                 raise
             return await keyspace.current_header(rpc), [0] * len(leases)  # The stream also serves other leases.
-        return keyspace.header(result.header), result.remaining_ms
+        return keyspace.header(header), result.remaining_ms
 
     async def time_to_live(self, request: etcd.LeaseTimeToLiveRequest, rpc: Rpc) -> etcd.LeaseTimeToLiveResponse:
         """Describe a lease. The TTL is the number of whole seconds that are left, or -1 if there is no such lease."""

@@ -13,7 +13,7 @@ All limits in this module are part of the entry format, as in `sessions.py`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from heapq import heapify, heappop, heappush, heapreplace
 from sys import intern
 
@@ -37,7 +37,19 @@ PREFIX, KEY_PREFIX, TIME = b"lease/", b"leased/", b"group time"
 class Lease:
     """A lease that was granted and has not been ended."""
 
-    __slots__ = ("also", "deadline_ms", "due_ms", "id", "keys", "lock", "of_key", "owner", "size", "ttl_ms")
+    __slots__ = (
+        "also",
+        "confirmed",
+        "deadline_ms",
+        "due_ms",
+        "id",
+        "keys",
+        "lock",
+        "of_key",
+        "owner",
+        "size",
+        "ttl_ms",
+    )
 
     def __init__(
         self, lease: int, ttl_ms: int, deadline_ms: int, lock: bytes = b"", *, of_key: bool = False, owner: str = ""
@@ -52,6 +64,8 @@ class Lease:
         """The user whom the lease belongs to, or empty if there is none. `owners.py` has the rules."""
         self.also: tuple[int, ...] = ()
         """Other shards that have keys or the lock of this lease after a split. The client must renew it there too."""
+        self.confirmed: tuple[int, ...] = ()
+        """The shards in `also` that have had a copy which ends only with the whole lease."""
         self.keys: dict[bytes, int] = {}
         """Maps each attached key to the estimated memory needed to delete it."""
         self.size = 0
@@ -114,7 +128,7 @@ class Leases:
                 of_key=record.of_key,
                 owner=record.owner,
             )
-            lease.also = tuple(record.also)
+            lease.also, lease.confirmed = tuple(record.also), tuple(record.confirmed)
             self._add(lease)
         self._ids.update(self._table)
         for key, data in named(records, KEY_PREFIX):
@@ -137,7 +151,7 @@ class Leases:
             if lease is not None:
                 record.ttl_ms, record.deadline_ms = lease.ttl_ms, lease.deadline_ms
                 record.lock, record.of_key, record.owner = lease.lock, lease.of_key, lease.owner
-                record.also[:] = lease.also
+                record.also[:], record.confirmed[:] = lease.also, lease.confirmed
                 data = record.SerializeToString()
             changed[PREFIX + each.to_bytes(8)] = data
         self._touched.clear()
@@ -295,9 +309,11 @@ class Leases:
             if not (shared.keys or self._is_claimed(lease)):
                 self.end(shared)
 
-    def add_shards(self, lease: Lease, shards: Iterable[int]) -> None:
-        """Record that these shards also have keys or the lock of the lease."""
+    def add_shards(self, lease: Lease, shards: Sequence[int], *, confirm: bool = False) -> None:
+        """Record that these shards may have keys or the lock of the lease, or with `confirm` that they have a copy."""
         lease.also = tuple(dict.fromkeys((*lease.also, *shards)))
+        if confirm:
+            lease.confirmed = tuple(dict.fromkeys((*lease.confirmed, *shards)))
         self._touched[lease.id] = None
 
     def _add(self, lease: Lease) -> Lease:

@@ -16,7 +16,7 @@ from ostraka.v1.exchange_pb2 import Actor
 from ostraka.v1.kv_pb2 import LeasedPutRequest, PutRequest
 from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest, RevokeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, FencedRequest, ProclaimRequest, ReleaseRequest, TokenFloorRequest
-from ostraka_server.commands.results import NumbersResult, Rejected
+from ostraka_server.commands.results import CONFIRMED_COPY, NumbersResult, Rejected
 from ostraka_server.commands.spec import CommandSpec
 from ostraka_server.commands.table import RELEASE, REVOKE
 from ostraka_server.levels import Level
@@ -56,6 +56,8 @@ class Lessor:
         self.locks = Locks(self.leases)
         self.actor: Actor | None = None
         """The stamp of the command that is being executed, or None if it has none."""
+        self.confirms_copies = False
+        """Whether the entry that is being applied has the feature level at which `Lease.confirmed` is maintained."""
         self.expired = 0
         """The number of leases that have expired since this replica loaded the shard's state."""
         self._layers = layers
@@ -80,6 +82,8 @@ class Lessor:
         keys = [key for key in leases.attached if not key_range.has(key)]
         shared = dict.fromkeys(leases.attached[key] for key in keys)
         for each in leases.after(0):
+            if self.confirms_copies:
+                self._mark_for_split(each, has_keys_there=each.id in shared)
             if not (each.of_key or each.lock) or self._is_claimed(each.id):
                 shared[each.id] = None
         leases.detach(keys)
@@ -88,6 +92,18 @@ class Lessor:
             leases.share(lease, key_range.sibling, had_lock=False)
         for owner in holders:
             leases.share(owner, key_range.sibling, had_lock=True)
+
+    def _mark_for_split(self, lease: Lease, *, has_keys_there: bool) -> None:
+        """Record what shows later that the lease has ended in the other shard (rules 7 and 9 of the lease protocol).
+
+        A copy that holds a lock, or that a put created, can disappear while the lease lives, so it is not confirmed.
+        """
+        key_range = self._key_range
+        loses_lock = bool(lease.lock) and not key_range.has(lease.lock)
+        if loses_lock or key_range.sibling in lease.also:  # The latter is the parent's mark of a derived copy.
+            self.leases.add_shards(lease, [key_range.group])
+        if not (lease.of_key or loses_lock) and (has_keys_there or not lease.lock):
+            self.leases.add_shards(lease, [key_range.sibling], confirm=True)
 
     def advance_time(self, time_ms: int, revision: int, digest: StateDigest) -> int:
         """Advance the group time (the clock for leases) and end the leases that have expired.
@@ -251,13 +267,13 @@ class Lessor:
         return _TOO_MANY_LEASES if len(self.leases) >= LEASES_MAX else None
 
     def renew(self, request: RenewRequest, revision: int, digest: StateDigest) -> Applied:
-        """Renew leases. The result is the remaining time of each, followed by the other shards that they name.
+        """Renew leases. The result is the time left of each, the shards that they name, and their confirmed copies.
 
         A forced release of a lock finds those shards with a renewal that changes nothing, which an admin may send.
         """
         leases, actor, user = self.leases, self.actor, self._user
         is_allowed = may_manage if request.add and not (request.ttl_ms or request.shards) else may_use
-        left, elsewhere = list[int](), set[int]()
+        left, elsewhere, group = list[int](), set[int](), self._key_range.group
         for each in request.leases:
             lease = leases.get(each)
             if lease is None or not is_allowed(actor, lease.owner):
@@ -266,8 +282,11 @@ class Lessor:
             left.append(leases.renew(lease, request.ttl_ms, add=request.add))
             leases.adopt(lease, user)
             if request.shards and not self._key_range.has_all_keys:
-                leases.add_shards(lease, request.shards)
+                leases.add_shards(lease, request.shards, confirm=request.confirm and self.confirms_copies)
             elsewhere.update(lease.also)
+            if lease.also and self.confirms_copies:
+                confirmed = (*lease.confirmed, group) if group in lease.also else lease.confirmed
+                elsewhere.update(len(left) * CONFIRMED_COPY + shard for shard in confirmed)
             digest.lease(lease.id, lease.deadline_ms, lease.owner)
         return NumbersResult(revision, (*left, *sorted(elsewhere))), revision
 
