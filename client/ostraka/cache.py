@@ -2,7 +2,10 @@
 
 Rule 1. The copy changes by whole revisions of a shard, and a reload replaces it in one step. No reader on any thread
 sees a part of either.
-Rule 2. The copy stays readable during an outage and during a reload. Only `sync` shows whether it is current.
+Rule 2. The copy stays readable during an outage and during a reload. It is not readable from a denial until the next
+successful reload, because its user may no longer see the keys.
+Rule 3. After any interruption, the copy counts as current only once it has reached a position that was read later.
+Rule 4. Only closing the cache or its client ends the attempts to update it.
 """
 
 from __future__ import annotations
@@ -10,10 +13,12 @@ from __future__ import annotations
 import _thread
 import asyncio
 import logging
-from collections.abc import Generator, ItemsView, Iterator, KeysView, Mapping, Sequence, ValuesView
+from collections.abc import Callable, Generator, ItemsView, Iterator, KeysView, Mapping, Sequence, ValuesView
+from contextlib import suppress
 from types import TracebackType
-from typing import Any, Final, Self
+from typing import Any, Final, Self, TypeVar, overload
 
+from ostraka._calls.watching import RETRY_PAUSE_S
 from ostraka._codec import Bytes, Duration, as_bytes, key_value, seconds_of
 from ostraka._feed.cursor import Cursor
 from ostraka._feed.feed import Batch, Feed, InitialPage
@@ -23,6 +28,7 @@ from ostraka.errors import (
     FutureRevision,
     OstrakaError,
     PermissionDenied,
+    Retryable,
     Unauthenticated,
 )
 from ostraka.position import Position
@@ -33,6 +39,12 @@ from ostraka.watches import Startup, Watching, close_when_dropped, describe_keys
 
 RELOAD_PAUSE_S: Final = 1.0
 """The time between two attempts to reload a cache."""
+DENIED_PAUSE_S: Final = 5.0
+"""The same time after a denial. It is longer, because each attempt adds a line to the audit log."""
+INHERITED_WAIT_S: Final = 1.0
+"""The time for which a forked process waits for the cluster to respond, before it reads the inherited keys."""
+
+Default = TypeVar("Default")
 
 _logger: Final = logging.getLogger("ostraka")
 
@@ -48,7 +60,7 @@ class Mirror:
         """The position of `entries`, or None before they are loaded."""
         self.is_closed = False
         self.denial: OstrakaError | None = None
-        """The error with which access control has ended the cache."""
+        """The error with which access control has rejected the latest attempt to update the cache."""
         self._watching = watching
         self._request = request
         self._timeout = timeout
@@ -57,22 +69,56 @@ class Mirror:
         self._startup = Startup(watching.background)
         self._task: asyncio.Task[None] | None = None
         self._waiting: dict[asyncio.Event, None] = {}
+        self._applying: Sequence[Batch | InitialPage] = ()
+        """The batches that are being applied. A process that is forked meanwhile must finish that."""
+        self._interruptions = self._overcome = 0
+        """The number of interruptions, and the number of them after which the entries have caught up."""
+        self._catching_up: asyncio.Task[None] | None = None
+        self._retry: asyncio.Future[None] | None = None
+        """Ends the pause before the next reload."""
+        self._has_response = False
+        """Whether the cluster has responded to a load."""
         process.restart_after_fork(self)
 
     def _restart_in_child(self) -> None:
         self.lock = _thread.RLock()  # Another thread may have held it.
+        self._advance(self._applying)
 
     @property
     def is_inherited(self) -> bool:
         """Whether the cache is open but no longer updated, because this process was forked."""
         return self._watching.successor is not None and not self.is_closed
 
+    @property
+    def _is_loading(self) -> bool:
+        return self.cursor is None or self._is_reloading
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the entries follow the cluster's changes, as far as the client knows."""
+        return not (self.is_closed or self._is_loading or self.is_inherited) and self._overcome == self._interruptions
+
     def replacement(self) -> Cache:
-        """Return a new cache of the same keys for this process."""
+        """Return a cache for this process that has the inherited entries. `resume` makes it follow the changes."""
         watching = self._watching
         while watching.successor is not None:
             watching = watching.successor
-        return Cache(watching, self._request, self._timeout)
+        heir = (cache := Cache(watching, self._request, self._timeout))._mirror
+        heir.entries, heir.cursor, heir.denial, heir._is_reloading = self.entries, self.cursor, self.denial, True
+        return cache
+
+    async def resume(self, owner: Cache) -> None:
+        """Reload inherited entries in the background, and wait for that unless the cluster is unavailable."""
+        if self._task is None:
+            close_when_dropped(owner, self.close)
+            self._task = self._watching.background.start(self._follow())
+        began = self._watching.clock.now()
+
+        def has_ended() -> bool:
+            return self.is_closed or not self._is_reloading or bool(self._interruptions)
+
+        if not await self._wait(has_ended, began + INHERITED_WAIT_S) and self._has_response:
+            await self._wait(has_ended, began + self._timeout)
 
     async def start(self) -> None:
         """Load the keys, unless they are loaded, and follow their changes from then on."""
@@ -86,22 +132,22 @@ class Mirror:
         timeout = seconds_of(timeout)
         if timeout is not None and not timeout > 0:
             raise ValueError(f"timeout must be positive; got {timeout}")
-        self._check_open()
-        clock, seconds = self._watching.clock, timeout or self._timeout
-        deadline, changed = clock.now() + seconds, asyncio.Event()
+        self._check_open(tolerated := self.denial)
+        if tolerated is not None and self._retry is not None and not self._retry.done():
+            self._retry.set_result(None)  # The permission may have been granted again.
+        seconds = timeout or self._timeout
+        deadline = self._watching.clock.now() + seconds
         reader = self._watching.feed(self._request, seconds, self.name)
-        goal = await reader.current_position()
-        timer, self._waiting[changed] = clock.call_at(deadline, changed.set), None
         try:
-            while not self._has_reached(goal, reader.cluster):
-                if clock.now() >= deadline:
-                    why = f"{self.name} did not catch up with the cluster within {seconds:g} s"
-                    raise self._watching.caller.timed_out(why)
-                changed.clear()
-                await changed.wait()
-        finally:
-            timer.cancel()
-            del self._waiting[changed]
+            goal, interruptions = await reader.current_position(), self._interruptions
+            if not await self._wait(lambda: self._has_reached(goal, reader.cluster, tolerated), deadline):
+                why = f"{self.name} did not catch up with the cluster within {seconds:g} s"
+                raise self._watching.caller.timed_out(why)
+        except Retryable:
+            if self.is_current:
+                self._interrupted()
+            raise
+        self._overcome = max(self._overcome, interruptions)
 
     def close(self) -> None:
         """Stop following the changes."""
@@ -110,19 +156,46 @@ class Mirror:
             return
         self._startup.cancel()
         self._feed.close()
-        if self._task is not None:
-            self._task.cancel()
+        for task in filter(None, (self._task, self._catching_up)):
+            task.cancel()
         self._notify()
 
-    def _check_open(self) -> None:
-        if self.denial is not None:
+    async def _wait(self, condition: Callable[[], bool], deadline: float) -> bool:
+        """Wait until a condition on the state is true. Return False if the deadline passes first."""
+        clock, changed = self._watching.clock, asyncio.Event()
+        timer, self._waiting[changed] = clock.call_at(deadline, changed.set), None
+        try:
+            while not (is_true := condition()) and clock.now() < deadline:
+                changed.clear()
+                await changed.wait()
+            return is_true
+        finally:
+            timer.cancel()
+            del self._waiting[changed]
+
+    def _interrupted(self) -> None:
+        self._interruptions += 1
+        if not self.is_closed and (self._catching_up is None or self._catching_up.done()):
+            self._catching_up = self._watching.background.start(self._catch_up())
+        self._notify()
+
+    async def _catch_up(self) -> None:
+        """Find out when the entries are current again. A reload does that itself."""
+        while not (self.is_current or self._is_loading or self._watching.caller.is_closed):
+            with suppress(OstrakaError):
+                await self.sync(None)
+            if not self.is_current:
+                await self._watching.caller.pause(self._watching.clock.now() + RETRY_PAUSE_S)
+
+    def _check_open(self, tolerated: OstrakaError | None) -> None:
+        if self.denial is not None and (self.denial is not tolerated or self.is_closed):
             raise self.denial.again()
         if self.is_closed:
             raise ClientClosed(f"{self.name} is closed, so it is no longer updated")
 
-    def _has_reached(self, goal: Cursor, cluster: int) -> bool:
+    def _has_reached(self, goal: Cursor, cluster: int, tolerated: OstrakaError | None) -> bool:
         """Return whether the entries have reached a position of this cluster. If not, make the feed catch up."""
-        self._check_open()
+        self._check_open(tolerated)
         if self.cursor is None or self._is_reloading or cluster != self._feed.cluster:
             return False
         if self.cursor.has_reached(goal):
@@ -135,14 +208,19 @@ class Mirror:
         self._task = self._watching.background.start(self._follow())
 
     async def _load(self) -> None:
-        feed = self._watching.feed(self._request, self._timeout, self.name)
+        feed = self._watching.feed(self._request, self._timeout, self.name, self._interrupted)
         try:
-            cursor, entries = await feed.start(), await self._read_all(feed)
+            interruptions, cursor = self._interruptions, await feed.start()
+            self._has_response = True
+            entries = await self._read_all(feed)
         except BaseException:
             feed.close()
             raise
         with self.lock:
             self._feed, self.entries, self.cursor, self._is_reloading = feed, entries, cursor, False
+            self.denial, self._overcome = None, max(self._overcome, interruptions)
+        if not self.is_current:
+            self._interrupted()
         self._notify()
 
     async def _read_all(self, feed: Feed) -> dict[bytes, KeyValue]:
@@ -165,11 +243,8 @@ class Mirror:
                         await self._load()
                     await self._feed.wait()
                     self._advance(self._feed.take())
+                    self._notify()
                 except ClientClosed:
-                    return
-                except (Unauthenticated, PermissionDenied) as error:
-                    _logger.warning("%s has ended: %s: %s", self.name, error.what, error.why)
-                    self.denial = error.again()
                     return
                 except OstrakaError as error:
                     await self._prepare_reload(error)
@@ -179,20 +254,29 @@ class Mirror:
 
     async def _prepare_reload(self, error: OstrakaError) -> None:
         is_expected = isinstance(error, Compacted | FutureRevision) and not self._is_reloading
-        if not self._is_reloading:
+        if isinstance(error, Unauthenticated | PermissionDenied):
+            if self.denial is None:
+                _logger.warning("%s cannot be read until access is restored: %s: %s", self.name, error.what, error.why)
+            self.denial = error.again()
+        elif not (self._is_reloading and self._interruptions):
             _logger.warning("%s is being reloaded: %s: %s", self.name, error.what, error.why)
         self._is_reloading = True
+        self._interruptions += 1
+        self._notify()
         if not is_expected:
-            await self._watching.caller.pause(self._watching.clock.now() + RELOAD_PAUSE_S)
+            self._retry = asyncio.get_running_loop().create_future()
+            pause = RELOAD_PAUSE_S if self.denial is None else DENIED_PAUSE_S
+            await self._watching.caller.pause(self._watching.clock.now() + pause, self._retry)
 
     def _advance(self, batches: Sequence[Batch | InitialPage]) -> None:
         with self.lock:
+            self._applying = batches
             for batch in batches:
                 assert isinstance(batch, Batch), "the initial state precedes all changes"
                 assert self.cursor is not None
                 _apply(batch.events, self.entries)
                 self.cursor = self.cursor.advanced(batch.start, batch.end, batch.through)
-        self._notify()
+            self._applying = ()
 
     def _notify(self) -> None:
         for changed in self._waiting:
@@ -208,8 +292,11 @@ def _apply(events: Sequence[Event], entries: dict[bytes, KeyValue]) -> None:
             entries[entry.key] = entry
 
 
-class CacheView(Mapping[bytes, bytes]):
-    """The methods for reading a cache, which are the same for asyncio and for threads. None of them blocks."""
+class CacheView(Mapping[Any, bytes]):
+    """The methods for reading a cache, which are the same for asyncio and for threads. None of them sends a request.
+
+    The key type is `Any`, because keys are accepted as str or bytes but returned as bytes.
+    """
 
     def __init__(self, mirror: Mirror) -> None:
         self._mirror = mirror
@@ -229,9 +316,29 @@ class CacheView(Mapping[bytes, bytes]):
         with self._loaded().lock:
             return len(self._mirror.entries)
 
+    @overload
+    def get(self, key: Bytes, default: None = None) -> bytes | None: ...
+
+    @overload
+    def get(self, key: Bytes, default: Default) -> bytes | Default: ...
+
     def get(self, key: Bytes, default: Any = None) -> Any:
         """Return the value of a key, or `default` if the key does not exist. Pass the whole key, with its prefix."""
         return default if (found := self.entry(key)) is None else found.value
+
+    @overload
+    def text(self, key: Bytes, default: None = None) -> str | None: ...
+
+    @overload
+    def text(self, key: Bytes, default: Default) -> str | Default: ...
+
+    def text(self, key: Bytes, default: object = None) -> object:
+        """Like `get`, but decode the value as UTF-8. Raises UnicodeDecodeError if it is not valid UTF-8."""
+        return default if (found := self.entry(key)) is None else found.text
+
+    def json(self, key: Bytes, default: object = None) -> Any:
+        """Like `get`, but parse the value as JSON. Raises ValueError if it is not valid JSON in UTF-8."""
+        return default if (found := self.entry(key)) is None else found.json()
 
     def entry(self, key: Bytes) -> KeyValue | None:
         """Return a key with its value and revisions, or None if it does not exist."""
@@ -268,16 +375,30 @@ class CacheView(Mapping[bytes, bytes]):
         return Position(cursor.wire())
 
     @property
+    def current(self) -> bool:
+        """Whether the cache is following the cluster's changes, as far as the client knows. This never raises.
+
+        It is false from the time that the client notices an outage or a denial until the cache has caught up, and also
+        during a load and after `close`. A current cache can still lag by milliseconds; `sync` gives a guarantee.
+        """
+        with suppress(OstrakaError, RuntimeError):
+            return self._loaded().is_current
+        return False
+
+    @property
     def closed(self) -> bool:
         """Whether the cache or its client was closed. The cache then keeps its last state."""
         return self._mirror.is_closed
 
     def _loaded(self) -> Mirror:
+        if (denial := (mirror := self._opened()).denial) is not None:
+            raise denial.again()
+        return mirror
+
+    def _opened(self) -> Mirror:
         process.check_fork()
         if self._mirror.is_inherited:
             self._reload_in_child()
-        if self._mirror.denial is not None:
-            raise self._mirror.denial.again()
         if self._mirror.cursor is None:
             raise RuntimeError("the cache is not loaded yet: use `await client.cache(...)` or `async with`")
         return self._mirror
@@ -290,9 +411,9 @@ class Cache(CacheView):
     """A read-only mapping from keys to values that a watch keeps up to date. Get one from `Client.cache`.
 
     Keys may be passed as str or bytes, and are returned as bytes. Any task or thread may read the cache. It usually
-    lags by milliseconds, and keeps its last state during an outage; `sync` waits until it is current. If its position
-    is compacted, it reloads itself. It is closed at the end of its block, or when nothing references it any more. If
-    its user loses access, it ends, and every read raises `PermissionDenied` or `Unauthenticated`.
+    lags by milliseconds, and keeps its last state during an outage; `current` shows that, and `sync` waits until it has
+    caught up. If its position is compacted, it reloads itself. It is closed at the end of its block, or when nothing
+    references it any more. While its user lacks access, every read raises `PermissionDenied` or `Unauthenticated`.
 
     Example:
         async with client.cache(prefix="flags/") as flags:
@@ -329,7 +450,7 @@ class Cache(CacheView):
             Retryable: The cluster did not respond in time, so the cache may be stale.
             ClientClosed: The cache or its client was closed.
         """
-        await self._loaded().sync(timeout)
+        await self._opened().sync(timeout)
 
     async def close(self) -> None:
         """Stop updating the cache. It stays readable. Closing a closed cache has no effect."""

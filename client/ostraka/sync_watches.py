@@ -190,14 +190,19 @@ class Cache(cache.CacheView):
 
     @documented_like(cache.Cache.sync)
     def sync(self, timeout: Duration | None = None) -> None:
-        self._loaded()
+        self._opened()
         self._portal.run(self._inner.sync(timeout))
 
     def _reload_in_child(self) -> None:
         with self._mirror.lock:  # Concurrent readers share one load.
             if self._inner._mirror.is_inherited:
                 self._inner = self._inner._mirror.replacement()
-        self._mirror = self._portal.run(self._inner.__aenter__())._mirror
+        inner = self._inner
+        try:
+            self._portal.run(inner._mirror.resume(inner))
+        except ClientClosed:
+            inner._mirror.is_closed = True
+        self._mirror = inner._mirror
 
     @documented_like(cache.Cache.close)
     def close(self) -> None:

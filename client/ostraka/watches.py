@@ -8,26 +8,29 @@ import inspect
 import logging
 import weakref
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
-from itertools import takewhile
+from itertools import count, takewhile
 from math import inf
 from types import TracebackType
 from typing import Any, Final, Literal, Self
 
 from ostraka._calls.caller import Caller
-from ostraka._calls.watching import WatchSource
+from ostraka._calls.watching import RETRY_PAUSE_S, WatchSource
 from ostraka._codec import Bytes, Duration, check_revision, key_or_range, key_value, prefix_end, seconds_of
 from ostraka._feed.cursor import Cursor
 from ostraka._feed.feed import Batch, Feed, InitialPage
 from ostraka.background import Background
-from ostraka.clock import Clock
-from ostraka.errors import ClientClosed
+from ostraka.clock import Clock, next_turn
+from ostraka.errors import ClientClosed, Retryable
 from ostraka.position import Position
 from ostraka.v1 import watch_pb2
 from ostraka.v1.watch_pb2 import WatchRequest
 from ostraka.values import Event
+
+BUSY_S_MAX: Final = 0.005
+"""The time for which a loop over a watch gets events that have already arrived, before other tasks get to run."""
 
 _MISSING_ARGUMENTS: Final = 'on_change needs the keys to watch: write, for example, @client.on_change(prefix="flags/")'
 
@@ -90,9 +93,12 @@ class Watching:
         self.subscriptions = weakref.WeakSet[Any]()
         """The subscriptions of a blocking client, which the test kit redirects."""
 
-    def feed(self, request: WatchRequest, timeout: float, name: str) -> Feed:
+    def feed(
+        self, request: WatchRequest, timeout: float, name: str, on_interrupted: Callable[[], None] = lambda: None
+    ) -> Feed:
         """Create the feed of a watch. Raises ValueError."""
-        return Feed(request, WatchSource(self.caller, self.clock, timeout, name), self.background, self.clock)
+        source = WatchSource(self.caller, self.clock, timeout, name, on_interrupted)
+        return Feed(request, source, self.background, self.clock)
 
 
 class Startup:
@@ -240,6 +246,7 @@ class Watch(AsyncIterator[Event]):
         self._startup = Startup(watching.background)
         self._delivery: Delivery | None = None
         self._is_closed = False
+        self._yields_at = -inf
 
     def __repr__(self) -> str:
         return f"<ostraka.Watch: {self._name}>"
@@ -294,6 +301,7 @@ class Watch(AsyncIterator[Event]):
             ClientClosed: The client was closed.
         """
         until = self._deadline(timeout)
+        await self._share_the_loop()
         while (event := self._take()) is None and await self._receive(until):
             pass
         return event
@@ -308,6 +316,7 @@ class Watch(AsyncIterator[Event]):
             The events in key order. There are none if none arrived in time or the watch is `closed`.
         """
         until = self._deadline(timeout)
+        await self._share_the_loop()
         while not (events := self._take_revision()) and await self._receive(until):
             pass
         return events
@@ -356,6 +365,13 @@ class Watch(AsyncIterator[Event]):
         if not (timeout := seconds_of(timeout)) >= 0:
             raise ValueError(f"timeout must be 0 or more seconds, or None to wait indefinitely; got {timeout}")
         return self._watching.clock.now() + timeout
+
+    async def _share_the_loop(self) -> None:
+        """Let other tasks run during a backlog. This precedes taking an event, so that a cancellation loses none."""
+        clock = self._watching.clock
+        if self._delivery is not None and self._delivery.batches and clock.now() >= self._yields_at:
+            await next_turn()
+            self._yields_at = clock.now() + BUSY_S_MAX
 
     def _take(self) -> Event | None:
         if self._is_closed or self._delivery is None or self._watching.caller.is_closed:
@@ -422,6 +438,9 @@ class Subscription(BaseSubscription):
 
     The function may be a coroutine function. The subscription runs until it or its client is closed, even if nothing
     references it. It starts in the background; await `started` before you make a change that it must see.
+
+    If the cluster is unavailable at the start, `started`, `wait` or `on_error` gets the error. If there is no such
+    recipient, the subscription keeps trying to start.
     """
 
     def __init__(
@@ -438,6 +457,7 @@ class Subscription(BaseSubscription):
         self._watch = watch
         self._has_started = asyncio.Event()
         self._start_error: Exception | None = None
+        self._waiters = 0
         self._task = watch._watching.callbacks.start(self._run())
 
     @property
@@ -448,14 +468,14 @@ class Subscription(BaseSubscription):
     async def started(self) -> None:
         """Wait until the watch has started. Raises the exceptions of `Client.watch`."""
         self._watch._check_not_inherited()
-        await self._has_started.wait()
+        await self._attend(self._has_started.wait())
         if self._start_error is not None:
             raise self._start_error
 
     async def wait(self) -> None:
         """Wait until the subscription has ended, and raise its `error` if it has one."""
         self._watch._check_not_inherited()
-        await asyncio.wait((self._task,))
+        await self._attend(asyncio.wait((self._task,)))
         if self.error is not None:
             raise self.error
 
@@ -465,13 +485,35 @@ class Subscription(BaseSubscription):
         if _calling.get() is not self and not self._watch._is_inherited:
             await asyncio.wait((self._task,))
 
+    async def _attend(self, wait: Awaitable[object]) -> None:
+        """Wait, and count as a recipient of the subscription's error meanwhile."""
+        self._waiters += 1
+        try:
+            await wait
+        finally:
+            self._waiters -= 1
+
+    async def _start(self) -> None:
+        watching = self._watch._watching
+        for attempt in count():
+            try:
+                return await self._watch._start()
+            except Retryable as error:
+                if self._waiters or self._on_error is not None:
+                    raise
+                if not attempt:
+                    _logger.warning("%s could not start, and keeps trying: %s", self._name, error)
+            await watching.caller.pause(watching.clock.now() + RETRY_PAUSE_S)
+
     async def _run(self) -> None:
         _calling.set(self)
         try:
+            await self._start()
             async with self._watch as watch:
                 self._has_started.set()
                 async for event in watch:
                     await self._call(self._function, event)
+                    await next_turn()
         except Exception as error:
             if not self._has_started.is_set():
                 self._start_error = error

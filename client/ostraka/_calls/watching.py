@@ -11,6 +11,7 @@ Rule 4. A watch ends if the client moves to another cluster, whose revisions are
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from typing import Final
 
 from ostraka._calls.caller import Caller
@@ -28,9 +29,15 @@ _logger: Final = logging.getLogger("ostraka")
 
 
 class WatchSource:
-    """The `Source` of one watch's feed. `name` describes the watch in log messages."""
+    """The `Source` of one watch's feed. `name` describes the watch in log messages.
 
-    def __init__(self, caller: Caller, clock: Clock, timeout: float, name: str) -> None:
+    `on_interrupted` is called whenever a request for changes fails, after which the watch may be behind.
+    """
+
+    def __init__(
+        self, caller: Caller, clock: Clock, timeout: float, name: str, on_interrupted: Callable[[], None]
+    ) -> None:
+        self._on_interrupted = on_interrupted
         self._caller = caller
         self._clock = clock
         self._timeout = timeout
@@ -54,6 +61,7 @@ class WatchSource:
                 if not self._failing:
                     _logger.warning("%s is interrupted, and will continue where it stopped: %s", self._name, error)
                 self._failing.add(key)
+                self._on_interrupted()
                 await self._caller.pause(self._clock.now() + RETRY_PAUSE_S)
                 continue
             if reply is not None:
@@ -102,6 +110,8 @@ class WatchSource:
         self._check_cluster()
         data, address = command.SerializeToString(), self._addresses[key]
         reply = await self._caller.long_poll(address, data, key, LONG_POLL_S, attempt)
+        if reply is None:
+            self._on_interrupted()
         if reply is None or not self._caller.router.is_good_for_reads(address, key):
             self._addresses.pop(key, None)
         return reply

@@ -9,6 +9,7 @@ import os
 import random
 import socket
 import weakref
+from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -24,7 +25,7 @@ from ostraka._leases.copies import LeaseCall
 from ostraka._leases.keepalive import LeaseKeeper
 from ostraka._leases.validity import HeldLease
 from ostraka.background import ignore_outcome, shielded
-from ostraka.clock import Clock
+from ostraka.clock import Clock, next_turn
 from ostraka.errors import ClientClosed, DeadlineExceeded, OstrakaError
 from ostraka.transport import process
 from ostraka.v1.exchange_pb2 import Command, Reply
@@ -95,6 +96,9 @@ class Leasing(process.Local):
         self._batcher = batcher
         self._callbacks: set[asyncio.Future[Any]] = set()
         self._tasks: set[asyncio.Task[Any]] = set()
+        self._reports: deque[tuple[Callable[[], object], str]] = deque()
+        """The `on_lost` callbacks that wait for an iteration of the event loop, each with the name of its lease."""
+        self._reporting: asyncio.Task[None] | None = None
 
     def draw(self) -> int:
         """Return a random id for a lease or lock owner."""
@@ -139,12 +143,25 @@ class Leasing(process.Local):
         The function keeps a reference to `subject` only if there is an `on_lost` callback.
         """
         if on_lost is not None:
-            return partial(self._call_back, partial(on_lost, subject), name)
+            return partial(self._report, partial(on_lost, subject), name)
         return partial(self._log_loss, name) if is_renewed else lambda: None
 
     def _log_loss(self, name: str) -> None:
         if not self.is_closed:
             _logger.warning("%s was lost and is no longer renewed", name)
+
+    def _report(self, on_lost: Callable[[], object], name: str) -> None:
+        """Run a callback now, or in a later iteration if one has just run, so that many cannot delay the renewals."""
+        if self._reporting is not None and not self._reporting.done():
+            self._reports.append((on_lost, name))
+        else:
+            self._reporting = self.begin(self._report_the_rest())
+            self._call_back(on_lost, name)
+
+    async def _report_the_rest(self) -> None:
+        while self._reports:
+            self._call_back(*self._reports.popleft())
+            await next_turn()
 
     def _call_back(self, on_lost: Callable[[], object], name: str) -> None:
         try:
@@ -163,6 +180,8 @@ class Leasing(process.Local):
         held = self.keeper.held
         await self.keeper.close()
         leaving = [self.begin(release(owner, timeout=seconds)) for owner, release in self.waiting.items()]
+        if self._reporting is not None:
+            await asyncio.wait((self._reporting,))
         await self._wait_for([each for each in self._callbacks if each is not asyncio.current_task()], seconds)
         # The waiters have been withdrawn first, so that they are not granted the locks that are released here.
         endings = [self.begin(self.call(seconds).revoke(each)) for each in held]

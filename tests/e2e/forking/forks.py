@@ -148,6 +148,7 @@ def watches_and_scans() -> None:
     def work() -> None:
         assert first + [row.key for row in rows] == keys
         client.put(PREFIX + "k", "child")
+        cache.sync()  # On a slow machine, the first read can return the inherited value.
         assert cache[PREFIX + "k"] == b"child"
         for call in (watch.poll, subscription.wait):
             with raises(ClientClosed):
