@@ -15,6 +15,7 @@ from ostraka._calls.scatter import scatter
 from ostraka._calls.tracing import traced
 from ostraka._calls.writer import Writer
 from ostraka._codec import SMALLEST_KEY, Bytes, Duration, as_bytes, check_revision, seconds_of
+from ostraka._feed.cursor import check_same_cluster
 from ostraka._routing.endpoints import checked
 from ostraka.balancing import Balancing
 from ostraka.clock import Clock
@@ -632,6 +633,7 @@ class AdminClient(process.Local):
         while True:  # The node that responds may not know the newest shards yet.
             request, left = cluster_pb2.ShardsRequest(), deadline - self._clock.now()
             response = await self._caller.call_any(SHARDS, request, write=False, timeout=left)
+            check_same_cluster([position.cluster], response.header.cluster)
             starts = {shard.shard: shard.start or SMALLEST_KEY for shard in response.shards}
             if not (unknown := wanted.difference(starts.values())):
                 return [(shard, start, position.revision_of(start)) for shard, start in starts.items()]

@@ -22,7 +22,15 @@ from ostraka.v1 import kv_pb2
 from ostraka.v1.common_pb2 import BOUNDED, SERIALIZABLE
 from ostraka.v1.common_pb2 import KeyValue as WireKeyValue
 from ostraka.v1.exchange_pb2 import Command
-from ostraka.v1.kv_pb2 import DeleteResponse, GetRequest, GetResponse, PutResponse, RangeRequest, TxnRequest
+from ostraka.v1.kv_pb2 import (
+    DeleteResponse,
+    GetRequest,
+    GetResponse,
+    PutResponse,
+    RangeRequest,
+    RangeResponse,
+    TxnRequest,
+)
 from ostraka.v1.lock_pb2 import FencedRequest, LockClient
 from ostraka.values import DeleteResult, KeyValue, PutResult
 
@@ -302,6 +310,11 @@ class ReadOptions:
         if self.max_staleness is not None and not 0 <= seconds_of(self.max_staleness) < math.inf:
             raise ValueError(f"max_staleness must be finite and 0 or more seconds; got {self.max_staleness}")
 
+    @property
+    def clusters(self) -> list[int]:
+        """The clusters that the positions among the options name."""
+        return [each.cluster for each in (self.revision, self.min_revision) if isinstance(each, Position)]
+
     def put_into(self, request: GetRequest | RangeRequest) -> None:
         """Copy the revision and consistency options of a read into the protobuf message `request`."""
         if self.serializable:
@@ -339,6 +352,13 @@ def _revision_of(revision: int | Position, key: bytes) -> int:
 def position_range(request: RangeRequest) -> tuple[bytes, bytes]:
     """Return a range request's start and end keys in the form that `Position` uses, where b"" means no end."""
     return request.key, b"" if request.range_end == END_OF_KEYS else request.range_end
+
+
+def position_of(response: RangeResponse, request: RangeRequest) -> Position:
+    """Return the position at which a range was read."""
+    if response.HasField("position"):
+        return Position(response.position)._in_cluster(response.header.cluster)
+    return Position.at(response.read_revision, *position_range(request))._in_cluster(response.header.cluster)
 
 
 def single_revision(request: RangeRequest) -> int:

@@ -13,6 +13,7 @@ from ostraka._calls.bulk import BulkPut, Items, item_windows, key_windows, read_
 from ostraka._calls.conditions import conditions_of, current_of
 from ostraka._calls.discovery import probe_of
 from ostraka._calls.scan import PAGE_KEYS, Scan
+from ostraka._calls.snapshots import check_cluster, read_atomically, read_in, read_range
 from ostraka._calls.tracing import traced, untraced
 from ostraka._codec import (
     END_OF_KEYS,
@@ -32,16 +33,15 @@ from ostraka._codec import (
     key_range,
     leased_put,
     lowest,
-    position_range,
+    position_of,
     put_increment,
     put_order_and_filters,
     put_result,
     routing_key,
-    single_revision,
 )
 from ostraka._leases.lease import Leasing
 from ostraka._watch_client import WatchClient
-from ostraka.errors import AnswerLost, NotUpgraded, OutcomeUnknown
+from ostraka.errors import AnswerLost, OutcomeUnknown
 from ostraka.position import Position
 from ostraka.txn import Compare, Delete, Expire, Get, Increment, Operation, Put, Txn
 from ostraka.v1 import kv_pb2
@@ -535,6 +535,10 @@ class KeyClient(WatchClient):
         if transaction.writes and fence is None and (keys := transaction.single_keys()):
             return transaction.read(await self._batcher.txn(command, keys, seconds))
         key = routing_key(command.txn) or SMALLEST_KEY
+        if clusters := set(transaction._clusters()):
+            began = self._clock.now()
+            await check_cluster(clusters, self._caller, key, seconds)
+            seconds -= self._clock.now() - began
         if transaction.writes or fence is not None:
             write = fenced(fence, txn=command.txn)
             send = partial(self._writer.write, write, lowest(key, write))
@@ -559,16 +563,13 @@ class KeyClient(WatchClient):
         request = kv_pb2.RangeRequest(key=SMALLEST_KEY, range_end=END_OF_KEYS, count_only=True, without_count=True)
         ReadOptions(at=at).put_into(request)
         seconds, began = self._seconds(timeout), self._clock.now()
-        answer = (
-            await self._range_atomically(request, seconds) if at is None and self._caller.router.is_sharded else None
-        )
+        caller = self._caller
+        answer = await read_atomically(caller, request, seconds) if at is None and caller.router.is_sharded else None
         if answer is None:
             answer = await self._range(request, seconds)
             if answer.HasField("position") and at is None:
-                answer = await self._range_atomically(request, began + seconds - self._clock.now()) or answer
-        if answer.HasField("position"):
-            return Position(answer.position)
-        return Position.at(answer.read_revision, SMALLEST_KEY, b"")
+                answer = await read_atomically(caller, request, began + seconds - self._clock.now()) or answer
+        return position_of(answer, request)
 
     @traced("ping")
     async def ping(self, *, timeout: Duration | None = None) -> float:
@@ -667,28 +668,8 @@ class KeyClient(WatchClient):
         request = command.get
         request.key = raw
         options.put_into(request)
-        return self._caller.read(command.SerializeToString(), raw, timeout=self._seconds(timeout))
+        read = self._caller.read(command.SerializeToString(), raw, timeout=self._seconds(timeout))
+        return read_in(clusters, self._caller, read) if (clusters := options.clusters) else read
 
-    async def _range(self, request: kv_pb2.RangeRequest, timeout: float) -> kv_pb2.RangeResponse:
-        command = Command(range=request)
-        if request.HasField("position"):  # A node of the first release ignores the position and reads the revision.
-            command.range.revision = single_revision(request)
-        key = request.key
-        if request.sort_order == kv_pb2.DESCENDING and request.sort_target == kv_pb2.BY_KEY:
-            key = self._caller.router.last_key_of(*position_range(request))  # The page begins in that shard.
-        reply = await self._caller.read(command.SerializeToString(), key, timeout=timeout, is_small=False)
-        if request.HasField("position") and not command.range.revision and not reply.range.HasField("position"):
-            raise NotUpgraded(
-                f"node {reply.range.header.node} runs release 0.1, and reading at a position with several revisions "
-                "in the range is available since 0.2"
-            )
-        return reply.range
-
-    async def _range_atomically(self, request: kv_pb2.RangeRequest, timeout: float) -> kv_pb2.RangeResponse | None:
-        """Read a range of several shards atomically. Return None if the cluster has no cross-shard transactions."""
-        command = Command(txn=kv_pb2.TxnRequest(then=[kv_pb2.Operation(range=request)]))
-        try:
-            reply = await self._caller.call(command.SerializeToString(), request.key, write=False, timeout=timeout)
-        except NotUpgraded:
-            return None
-        return reply.txn.responses[0].range
+    def _range(self, request: kv_pb2.RangeRequest, timeout: float) -> Awaitable[kv_pb2.RangeResponse]:
+        return read_range(self._caller, request, timeout)

@@ -27,6 +27,9 @@ class Position:
 
     Positions are hashable and can be compared for equality. To store or send one, convert it with `str` and restore it
     with `Position.parse`. Treat the text as opaque.
+
+    A position names its cluster, and raises `Compacted` in any other. One that was saved before 0.4 or made with `at`
+    names none, so every cluster accepts it.
     """
 
     __slots__ = ("_wire",)
@@ -73,10 +76,23 @@ class Position:
         return f"Position.parse({str(self)!r})"
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Position) and str(self) == str(other)
+        if not isinstance(other, Position):
+            return False
+        return len({self.cluster, other.cluster} - {0}) < 2 and self._revisions_by_key() == other._revisions_by_key()
 
     def __hash__(self) -> int:
-        return hash(str(self))
+        return hash(self._revisions_by_key())
+
+    def _revisions_by_key(self) -> tuple[object, ...]:
+        return *((part.start, part.revision) for part in self._wire.parts), self._wire.end
+
+    def _in_cluster(self, cluster: int) -> Self:
+        return type(self)(Wire(parts=self._wire.parts, end=self._wire.end, cluster=cluster))
+
+    @property
+    def cluster(self) -> int:
+        """The id of the cluster whose revisions these are, or 0 if the position names none."""
+        return self._wire.cluster
 
     @property
     def wire(self) -> Wire:

@@ -523,6 +523,14 @@ class Txn(Operation[TxnResult]):
             elif isinstance(operation, Put) and operation.lease is not None:
                 yield as_bytes(operation.key), operation.lease
 
+    def _clusters(self) -> Iterator[int]:
+        """Yield the cluster of each position at which the transaction reads."""
+        for operation in (*self.then, *self.otherwise):
+            if type(operation) is Txn:
+                yield from operation._clusters()
+            elif isinstance(revision := getattr(operation, "revision", None), Position):
+                yield revision.cluster
+
     def single_keys(self) -> list[bytes] | None:
         """Return the transaction's keys and lock names, or None if it may be unsuitable for a batch.
 

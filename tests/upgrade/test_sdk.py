@@ -287,7 +287,8 @@ def test_every_method_of_the_client_is_compared():
 
 async def outcome(call, client):
     try:
-        return await call(client)
+        result = await call(client)
+        return result._in_cluster(0) if isinstance(result, Position) else result  # The two clusters have different ids.
     except NotUpgraded:
         return NotUpgraded
     except (OstrakaError, ValueError, TypeError) as error:

@@ -13,7 +13,8 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any, Final, Self
 
-from ostraka._codec import key_values, next_key, position_range
+from ostraka._codec import key_values, next_key, position_of, position_range
+from ostraka._feed.cursor import check_same_cluster
 from ostraka.background import ignore_outcome
 from ostraka.clock import next_turn
 from ostraka.errors import ServerFault, TooLarge
@@ -125,17 +126,17 @@ class Scan(AsyncIterator[KeyValue]):
     def _advance(self, answer: RangeResponse) -> None:
         """Update the scan's request so that it reads the page of keys that follows the response `answer`."""
         request = self._request
+        if self.position is not None:
+            check_same_cluster([self.position.cluster], answer.header.cluster)
         self._more = answer.more
         self._left -= len(answer.kvs)
         if answer.more and not answer.kvs:
             raise ServerFault("the node returned an empty page of a range scan but reported that more keys follow")
         if self.position is None:
             self.revision = max((part.revision for part in answer.position.parts), default=answer.read_revision)
+            self.position = position_of(answer, request)
             if answer.HasField("position"):
-                self.position = Position(answer.position)
-                request.position.CopyFrom(answer.position)
-            else:
-                self.position = Position.at(answer.read_revision, *position_range(request))
+                request.position.CopyFrom(self.position.wire)
         if self.ended:
             return
         if request.sort_target != BY_KEY:

@@ -7,7 +7,21 @@ from collections.abc import Iterable, Iterator
 from itertools import pairwise
 from typing import NamedTuple
 
+from ostraka.errors import Compacted
 from ostraka.v1.common_pb2 import Position
+
+
+def check_same_cluster(expected: Iterable[int], found: int) -> None:
+    """Raise Compacted if a position of one of the clusters `expected` is used in `found`. An unknown id is 0.
+
+    The remedy is the same as after a compaction, and as for a position from before a restore: read the state again.
+    """
+    for cluster in expected:
+        if cluster and found and cluster != found:
+            raise Compacted(
+                f"the position belongs to another cluster ({cluster:016x} instead of {found:016x}), whose history this "
+                "cluster does not have. A cluster that was restored or formed again is another cluster"
+            ) from None
 
 
 class Cursor(NamedTuple):
@@ -20,6 +34,8 @@ class Cursor(NamedTuple):
     starts: tuple[bytes, ...]
     revisions: tuple[int, ...]
     end: bytes
+    cluster: int = 0
+    """The id of the cluster whose revisions these are, or 0 if it is unknown."""
 
     @classmethod
     def within(cls, position: Position, start: bytes, end: bytes) -> Cursor:
@@ -38,7 +54,7 @@ class Cursor(NamedTuple):
     def wire(self) -> Position:
         """Return the cursor as a protobuf message."""
         parts = [Position.Part(start=start, revision=revision) for start, _, revision in self.parts()]
-        return Position(parts=parts, end=self.end)
+        return Position(parts=parts, end=self.end, cluster=self.cluster)
 
     def parts(self) -> Iterator[tuple[bytes, bytes, int]]:
         """Return the start, the end and the revision of each part, in key order."""
@@ -56,12 +72,12 @@ class Cursor(NamedTuple):
     def advanced(self, start: bytes, end: bytes, revision: int) -> Cursor:
         """Return a cursor in which the keys `[start, end)` have reached at least `revision`."""
         if len(self.starts) == 1 and (start, end) == (self.starts[0], self.end):  # This is the common case.
-            return Cursor(self.starts, (max(revision, self.revisions[0]),), end)
+            return Cursor(self.starts, (max(revision, self.revisions[0]),), end, self.cluster)
         is_aligned = start in self.starts and (end == self.end or end in self.starts)
-        starts, revisions, own_end = self if is_aligned else self.divided((start, end))
+        starts, revisions, own_end, cluster = self if is_aligned else self.divided((start, end))
         first, last = bisect_left(starts, start), bisect_left(starts, end) if end else len(starts)
         raised = (max(revision, own) for own in revisions[first:last])
-        return Cursor(starts, (*revisions[:first], *raised, *revisions[last:]), own_end)
+        return Cursor(starts, (*revisions[:first], *raised, *revisions[last:]), own_end, cluster)
 
     def has_reached(self, other: Cursor) -> bool:
         """Return whether no key is at a lower revision than in `other`, which must cover the same keys."""

@@ -18,10 +18,10 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any, Final, Literal, NamedTuple, Protocol
 
-from ostraka._feed.cursor import Cursor
+from ostraka._feed.cursor import Cursor, check_same_cluster
 from ostraka.background import Background
 from ostraka.clock import Clock
-from ostraka.errors import Compacted, ServerFault
+from ostraka.errors import Compacted, FutureRevision, InvalidRequest, ServerFault
 from ostraka.v1.common_pb2 import SERIALIZABLE, ResponseHeader
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import RangeRequest
@@ -84,7 +84,9 @@ class Feed:
         self._start = request.key
         self._end = {b"": request.key + b"\0", _END_OF_KEYS: b""}.get(request.range_end, request.range_end)
         self._after, self._until = self._cursor("after"), self._cursor("until")
-        if self._after and self._until and not self._until.has_reached(self._after):
+        self._origins = {request.after.cluster, request.until.cluster} - {0}
+        """The clusters that the request's positions name. If there are two, `start` fails."""
+        if self._after and self._until and len(self._origins) < 2 and not self._until.has_reached(self._after):
             raise ValueError("the end position precedes the start position: `until` must not be older than `after`")
         self.cluster = 0
         """The id of the cluster that has responded, or 0."""
@@ -98,6 +100,14 @@ class Feed:
 
     async def start(self) -> Cursor:
         """Determine and return the position at which the watch starts, and check that it can start there."""
+        try:
+            return (await self._begin())._replace(cluster=self.cluster)
+        except (Compacted, FutureRevision, InvalidRequest):
+            if self._origins and not self.cluster:
+                await self.current_position()  # If this is another cluster, report that as the cause.
+            raise
+
+    async def _begin(self) -> Cursor:
         request = self._request
         for revision in filter(None, (request.after_revision, request.until_revision)):
             await self._check_unambiguous(revision)
@@ -281,6 +291,7 @@ class Feed:
         return upper
 
     def _check_cluster(self, header: ResponseHeader) -> None:
+        check_same_cluster(self._origins, header.cluster)
         self.cluster = self.cluster or header.cluster
         if header.cluster != self.cluster:
             raise Compacted(CLUSTER_REPLACED)

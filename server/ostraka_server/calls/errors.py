@@ -63,6 +63,11 @@ def several_shards(kind: str, shards: Sequence[int]) -> Reply:
     )
 
 
+def other_cluster(message: str) -> Reply:
+    """Build the error for a position of another cluster, whose history this cluster lacks as if it were compacted."""
+    return Condition.COMPACTED.reply(message)
+
+
 def future_revision(message: str) -> Reply:
     """Build the error for a read at a revision that this replica has not reached yet."""
     return Condition.FUTURE_REVISION.reply(message)

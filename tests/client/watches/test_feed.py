@@ -89,7 +89,7 @@ async def started(clock: VirtualClock, after: Cursor, **options) -> Script:
 @virtual_time
 async def test_a_position_from_before_splits_starts_one_part_for_each_shard(clock: VirtualClock) -> None:
     script = Script(clock, at(a=5), shard_starts=(b"g", b"p"))
-    assert await script.feed.start() == at(a=5, g=5, p=5)
+    assert await script.feed.start() == at(a=5, g=5, p=5)._replace(cluster=7)
     assert await script.requests() == ["a-g after 5", "g-p after 5", "p-z after 5"]
 
 

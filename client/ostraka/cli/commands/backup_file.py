@@ -7,7 +7,7 @@ import io
 import math
 import sys
 from collections.abc import Iterable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from datetime import datetime
 from itertools import count
 from pathlib import Path
@@ -112,7 +112,10 @@ def _info_document(backup: BackupReader, selected: Cut, listed: Iterable[Cut]) -
         for shard in selected.shards
     ]
     missing = [dict([text_field("start", start), text_field("end", end)]) for start, end in selected.missing]
-    details = {"position": str(selected.position), "shards": shards, "missing": missing}
+    position = selected.position
+    with suppress(ValueError):  # A file that another program has written may have any id.
+        position = position._in_cluster(int(backup.meta.get("cluster_id", ""), 16))
+    details = {"position": str(position), "shards": shards, "missing": missing}
     return {
         "format": backup.format,
         "file_bytes": backup.size_bytes,

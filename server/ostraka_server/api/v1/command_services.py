@@ -7,18 +7,22 @@ from collections.abc import AsyncIterable, AsyncIterator
 from random import Random
 from typing import Any, TypeVar
 
+from ostraka._feed.cursor import check_same_cluster
 from ostraka._leases.protocol import FIRST_KEY
 from ostraka.clock import Clock
+from ostraka.errors import Compacted
 from ostraka.v1 import kv_pb2 as kv
 from ostraka.v1 import lease_pb2 as lease
 from ostraka.v1 import lock_pb2 as lock
 from ostraka.v1 import session_pb2 as session
+from ostraka.v1.common_pb2 import SERIALIZABLE
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2_grpc import KVServicer
 from ostraka.v1.lease_pb2_grpc import LeaseServicer
 from ostraka.v1.lock_pb2_grpc import LockServicer
 from ostraka.v1.session_pb2_grpc import SessionServicer
 from ostraka_server.api.grpc.context import abort, seconds_left
+from ostraka_server.calls import errors
 from ostraka_server.calls.caller import current_caller
 from ostraka_server.gateway.batcher import Batcher
 from ostraka_server.gateway.gateway import Gateway
@@ -70,7 +74,17 @@ class KvService(_LeasingService, KVServicer):
         return await _response(context, await self._batcher.put(request, seconds_left(context)))
 
     async def Range(self, request: kv.RangeRequest, context: Any) -> kv.RangeResponse:
-        return (await self._execute(context, Command(range=request))).range
+        if cluster := request.position.cluster:
+            request.position.cluster = 0  # It must not reach the nodes of older releases.
+            probe = kv.RangeRequest(key=request.key, count_only=True, without_count=True, strength=SERIALIZABLE)
+            try:
+                check_same_cluster([cluster], (await self._execute(context, Command(range=probe))).range.header.cluster)
+            except Compacted as error:
+                await abort(context, errors.other_cluster(error.why).error)
+        response = (await self._execute(context, Command(range=request))).range
+        if response.HasField("position"):
+            response.position.cluster = response.header.cluster
+        return response
 
     async def Delete(self, request: kv.DeleteRequest, context: Any) -> kv.DeleteResponse:
         return (await self._execute(context, Command(delete=request))).delete
@@ -82,7 +96,9 @@ class KvService(_LeasingService, KVServicer):
         return (await self._execute(context, Command(ttl=request))).ttl
 
     async def Txn(self, request: kv.TxnRequest, context: Any) -> kv.TxnResponse:
-        return (await self._execute(context, Command(txn=request))).txn
+        response = (await self._execute(context, Command(txn=request))).txn
+        _name_cluster(response, response.header.cluster)
+        return response
 
     async def Compact(self, request: kv.CompactRequest, context: Any) -> kv.CompactResponse:
         return (await self._execute(context, Command(compact=request))).compact
@@ -216,6 +232,15 @@ async def _response(context: Any, result: Response | Reply) -> Response:
     if isinstance(result, Reply):
         await abort(context, result.error)
     return result
+
+
+def _name_cluster(response: kv.TxnResponse, cluster: int) -> None:
+    """Add the cluster's id to the positions in a transaction's response."""
+    for each in response.responses:
+        if each.HasField("txn"):
+            _name_cluster(each.txn, cluster)
+        elif each.range.HasField("position"):
+            each.range.position.cluster = cluster
 
 
 def _new_id(random: Random) -> int:

@@ -66,8 +66,8 @@ class WatchService(WatchServicer):
                     for response in _responses(batch, cursor, self._limits.range_response_bytes_max):
                         await check()
                         yield response
-        except OstrakaError as failure:
-            await abort(context, source.errors[failure])
+        except OstrakaError as failure:  # The feed's own errors concern positions.
+            await abort(context, source.errors.get(failure) or errors.other_cluster(failure.why).error)
         finally:
             feed.close()
 

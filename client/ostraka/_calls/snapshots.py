@@ -1,0 +1,66 @@
+"""Sends the reads that return or take a position, and rejects a position of another cluster.
+
+The client compares the ids itself, because nodes before 0.4 would ignore one in the request. It does so after the
+response, because a client may not know its cluster before that, and can move to another one during the call.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Collection
+
+from ostraka._calls.caller import Caller
+from ostraka._codec import position_range, single_revision
+from ostraka._feed.cursor import check_same_cluster
+from ostraka.errors import ClientClosed, NotUpgraded, OstrakaError
+from ostraka.v1 import kv_pb2
+from ostraka.v1.exchange_pb2 import Command, Reply
+
+
+async def read_in(clusters: Collection[int], caller: Caller, read: Awaitable[Reply]) -> Reply:
+    """Return the reply to a read at positions of `clusters`. Raises Compacted if another cluster has responded."""
+    try:
+        reply = await read
+    except ClientClosed:
+        raise
+    except OstrakaError:
+        check_same_cluster(clusters, caller.cluster)  # Another cluster rejects the revisions for a misleading reason.
+        raise
+    check_same_cluster(clusters, (reply.get if reply.HasField("get") else reply.range).header.cluster)
+    return reply
+
+
+async def check_cluster(clusters: Collection[int], caller: Caller, key: bytes, timeout: float) -> None:
+    """Raise Compacted unless the client uses `clusters`. Call it before a request that may write."""
+    if any(cluster not in (0, caller.cluster) for cluster in clusters):
+        command = Command(range=kv_pb2.RangeRequest(key=key, count_only=True, without_count=True))
+        await read_in(clusters, caller, caller.read(command.SerializeToString(), key, timeout=timeout))
+
+
+async def read_range(caller: Caller, request: kv_pb2.RangeRequest, timeout: float) -> kv_pb2.RangeResponse:
+    """Read one page of a range."""
+    command = Command(range=request)
+    if request.HasField("position"):  # A node of the first release ignores the position and reads the revision.
+        command.range.revision, command.range.position.cluster = single_revision(request), 0
+    key = request.key
+    if request.sort_order == kv_pb2.DESCENDING and request.sort_target == kv_pb2.BY_KEY:
+        key = caller.router.last_key_of(*position_range(request))  # The page begins in that shard.
+    read = caller.read(command.SerializeToString(), key, timeout=timeout, is_small=False)
+    reply = await read_in((request.position.cluster,), caller, read)
+    if request.HasField("position") and not command.range.revision and not reply.range.HasField("position"):
+        raise NotUpgraded(
+            f"node {reply.range.header.node} runs release 0.1, and reading at a position with several revisions "
+            "in the range is available since 0.2"
+        )
+    return reply.range
+
+
+async def read_atomically(caller: Caller, request: kv_pb2.RangeRequest, timeout: float) -> kv_pb2.RangeResponse | None:
+    """Read a range of several shards atomically. Return None if the cluster has no cross-shard transactions."""
+    command = Command(txn=kv_pb2.TxnRequest(then=[kv_pb2.Operation(range=request)]))
+    try:
+        reply = await caller.call(command.SerializeToString(), request.key, write=False, timeout=timeout)
+    except NotUpgraded:
+        return None
+    response = reply.txn.responses[0].range
+    response.header.cluster = reply.txn.header.cluster
+    return response
