@@ -13,7 +13,7 @@ from __future__ import annotations
 import _thread
 import asyncio
 import logging
-from collections.abc import Callable, Generator, ItemsView, Iterator, KeysView, Mapping, Sequence, ValuesView
+from collections.abc import Callable, Container, Generator, ItemsView, Iterator, KeysView, Mapping, Sequence, ValuesView
 from contextlib import suppress
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar, overload
@@ -78,11 +78,13 @@ class Mirror:
         """Ends the pause before the next reload."""
         self._has_response = False
         """Whether the cluster has responded to a load."""
+        self._was_forked = False
         process.restart_after_fork(self)
 
     def _restart_in_child(self) -> None:
         self.lock = _thread.RLock()  # Another thread may have held it.
         self._advance(self._applying)
+        self._was_forked = True
 
     @property
     def is_inherited(self) -> bool:
@@ -99,17 +101,23 @@ class Mirror:
         return not (self.is_closed or self._is_loading or self.is_inherited) and self._overcome == self._interruptions
 
     def replacement(self) -> Cache:
-        """Return a cache for this process that has the inherited entries. `resume` makes it follow the changes."""
+        """Return a cache of the same keys for the client's new connections. `resume` starts it.
+
+        After a fork it has the inherited entries. After a redirection by the test kit, they are another cluster's.
+        """
         watching = self._watching
         while watching.successor is not None:
             watching = watching.successor
         heir = (cache := Cache(watching, self._request, self._timeout))._mirror
-        heir.entries, heir.cursor, heir.denial, heir._is_reloading = self.entries, self.cursor, self.denial, True
+        if self._was_forked:
+            heir.entries, heir.cursor, heir.denial, heir._is_reloading = self.entries, self.cursor, self.denial, True
         return cache
 
     async def resume(self, owner: Cache) -> None:
         """Reload inherited entries in the background, and wait for that unless the cluster is unavailable."""
-        if self._task is None:
+        if self.cursor is None:
+            await owner
+        elif self._task is None:
             close_when_dropped(owner, self.close)
             self._task = self._watching.background.start(self._follow())
         began = self._watching.clock.now()
@@ -292,11 +300,12 @@ def _apply(events: Sequence[Event], entries: dict[bytes, KeyValue]) -> None:
             entries[entry.key] = entry
 
 
-class CacheView(Mapping[Any, bytes]):
-    """The methods for reading a cache, which are the same for asyncio and for threads. None of them sends a request.
+class _KeyContainer(Container[Bytes]):
+    """Tells type checkers that `in` also accepts a str, although the keys of the mapping are bytes."""
 
-    The key type is `Any`, because keys are accepted as str or bytes but returned as bytes.
-    """
+
+class CacheView(_KeyContainer, Mapping[bytes, bytes]):
+    """The methods for reading a cache, which are the same for asyncio and for threads. None of them sends a request."""
 
     def __init__(self, mirror: Mirror) -> None:
         self._mirror = mirror

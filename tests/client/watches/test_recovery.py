@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 
 import pytest
 
@@ -91,6 +90,7 @@ async def test_a_cache_recovers_when_its_permission_is_granted_again(cluster, cl
 async def test_an_inherited_cache_waits_only_briefly_for_the_cluster(cluster, client, clock, has_outage) -> None:
     await client.put("a", "old")
     async with client.cache(prefix="") as parent:
+        parent._mirror._restart_in_child()
         heir = parent._mirror.replacement()
     await client.put("a", "new")
     set_behavior(cluster, OUTAGE if has_outage else None)
@@ -153,8 +153,9 @@ async def test_a_subscription_that_nothing_waits_for_starts_after_the_outage(clu
     set_behavior(cluster, OUTAGE)
     keys = []
     subscription = client.on_change(prefix="", initial=True)(lambda event: keys.append(event.key))
-    with suppress(TimeoutError):  # A caller that has stopped waiting is no recipient of the error.
-        await asyncio.wait_for(subscription.started(), 0)
+    waiting = asyncio.create_task(subscription.started())
+    await turns()
+    waiting.cancel()  # A caller that has stopped waiting is no recipient of the error.
     await clock.sleep(60)
     set_behavior(cluster, None)
     await clock.sleep(15)
@@ -206,7 +207,7 @@ async def test_other_tasks_run_during_a_slow_loop_over_a_watch(cluster, client, 
     iterations, seen, now = Iterations(), [], clock.now
     async with client.watch(prefix="", after=1, until=6) as watch:
         monkeypatch.setattr(clock, "now", lambda: now() + 2 * BUSY_S_MAX * len(seen))
-        async for _ in watch:
+        while await watch.poll():
             seen.append(iterations.count)
     iterations.stop()
     monkeypatch.undo()

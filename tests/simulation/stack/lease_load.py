@@ -16,6 +16,7 @@ from ostraka._leases.validity import DRIFT
 from ostraka.errors import OstrakaError
 from ostraka.transport import TransportError
 from ostraka.v1 import kv_pb2, lease_pb2
+from ostraka_server.levels import Level
 from tests.simulation.faults import Fault
 from tests.simulation.stack.lock_load import LockLoad
 
@@ -127,7 +128,7 @@ class LeaseLoad(LockLoad):
 
     async def _hold_by_id(self, client, random):
         """Hold a lease as a plain gRPC client would, from its grant to its end."""
-        keys, lease = [], LeaseById(client, self._cluster, random)
+        keys, lease, is_upgraded = [], LeaseById(client, self._cluster, random), self._is_upgraded()
         await lease.grant(random.choice(TTLS_S))
         for _ in range(random.choice(STEPS)):
             if lease.lost or self._stopped:
@@ -138,7 +139,12 @@ class LeaseLoad(LockLoad):
                 await lease.renew()
         if lease.lost and self._is_only_split():
             self._violated("L6", f"{lease} was lost")
-        if lease.lost and (missing := await lease.renew_late(random.uniform(0, 2))) and self._true_clocks:
+        if (
+            lease.lost
+            and is_upgraded
+            and (missing := await lease.renew_late(random.uniform(0, 2)))
+            and self._true_clocks
+        ):
             self._violated("L8", f"{lease} was renewed, although {missing[0]} had expired")
         await lease.revoke()
         for key in keys:
@@ -147,6 +153,11 @@ class LeaseLoad(LockLoad):
         if await lease.renew():
             self._violated("L7", f"{lease} was renewed after it was revoked")
         self._cluster.trace.count("lease revoked by id")
+
+    def _is_upgraded(self):
+        """Return whether all shards confirm the copies of leases."""
+        replicas = map(self._cluster.groups, self._cluster.group_numbers)
+        return all(any(group.machine.level >= Level.RELEASE_0_4 for group in groups) for groups in replicas)
 
     def _is_only_split(self):
         """Whether nothing else has befallen the cluster: the healing of a run may kill a node, too."""
