@@ -65,7 +65,7 @@ _OSTRAKA: Mapping[str, Mapping[Effect, str]] = {
         VIEW: f"{_FRESHNESS} position limit keys_only sort_order sort_target "
         "min_mod_revision max_mod_revision min_create_revision max_create_revision",
     },
-    "Position": {VIEW: "parts end"},
+    "Position": {VIEW: "parts end cluster"},
     "Position.Part": {VIEW: "start revision"},
     "TtlRequest": {READ: "key"},
     "PutRequest": {WRITE: "key", READ: "prev_kv", DATA: "value"},
@@ -92,7 +92,7 @@ _OSTRAKA: Mapping[str, Mapping[Effect, str]] = {
     },
     # Leases and locks
     "GrantRequest": {ROUTE: "key", LEASE: "lease ttl_ms"},
-    "RenewRequest": {ROUTE: "key", LEASE: "leases ttl_ms add shards"},
+    "RenewRequest": {ROUTE: "key", LEASE: "leases ttl_ms add shards confirm"},
     "RevokeRequest": {ROUTE: "key", LEASE: "lease"},
     "LeasesRequest": {ROUTE: "key start end", LEASE: "lease after limit"},
     "LeaseKeysRequest": {ROUTE: "key", LEASE: "lease after"},

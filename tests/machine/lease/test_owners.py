@@ -12,7 +12,7 @@ from ostraka.v1.kv_pb2 import UpdateRequest
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.lease_responses import LEASE_READERS
 from ostraka_server.calls.stamping import actor_of, stamp
-from ostraka_server.commands.results import BatchResult, Rejected
+from ostraka_server.commands.results import CONFIRMED_COPY, BatchResult, Rejected
 from ostraka_server.commands.table import LEASES
 from ostraka_server.levels import Level
 from ostraka_server.machine.lease.leases import Leases
@@ -155,7 +155,8 @@ def test_an_admin_can_find_the_shards_of_a_lease_and_revoke_it_but_cannot_renew_
     shard.splits(b"m")
     commands = renew([LEASE], 0, add=False), renew([LEASE], 5, add=True), renew([LEASE], 0, add=True), revoke()
     results = shard.does(*(by(ADMIN, each) for each in commands))
-    assert [tuple(each.numbers) for each in results] == [(0,), (0,), (1000, CHILD), (1, 1, CHILD)]
+    renewed = (1000, CHILD, CONFIRMED_COPY + CHILD)
+    assert [tuple(each.numbers) for each in results] == [(0,), (0,), renewed, (1, 1, CHILD)]
 
 
 @pytest.mark.parametrize("renewal", [grant(), renew([LEASE], 0, add=False)], ids=["grant", "renew"])
