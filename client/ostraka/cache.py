@@ -301,7 +301,7 @@ def _apply(events: Sequence[Event], entries: dict[bytes, KeyValue]) -> None:
 
 
 class _KeyContainer(Container[Bytes]):
-    """Tells type checkers that `in` also accepts a str, although the keys of the mapping are bytes."""
+    """Makes type checkers accept a str before `in`, although the keys of the mapping are bytes."""
 
 
 class CacheView(_KeyContainer, Mapping[bytes, bytes]):

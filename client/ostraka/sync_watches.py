@@ -201,7 +201,9 @@ class Cache(cache.CacheView):
         try:
             self._portal.run(inner._mirror.resume(inner))
         except ClientClosed:
-            inner._mirror.is_closed = True
+            if inner._mirror.cursor is None:
+                raise
+            inner._mirror.is_closed = True  # Like any cache of a closed client, it keeps its last state.
         self._mirror = inner._mirror
 
     @documented_like(cache.Cache.close)

@@ -128,7 +128,8 @@ class LeaseLoad(LockLoad):
 
     async def _hold_by_id(self, client, random):
         """Hold a lease as a plain gRPC client would, from its grant to its end."""
-        keys, lease, is_upgraded = [], LeaseById(client, self._cluster, random), self._is_upgraded()
+        keys, lease = [], LeaseById(client, self._cluster, random)
+        is_judged = self._true_clocks and self._is_upgraded()
         await lease.grant(random.choice(TTLS_S))
         for _ in range(random.choice(STEPS)):
             if lease.lost or self._stopped:
@@ -139,12 +140,7 @@ class LeaseLoad(LockLoad):
                 await lease.renew()
         if lease.lost and self._is_only_split():
             self._violated("L6", f"{lease} was lost")
-        if (
-            lease.lost
-            and is_upgraded
-            and (missing := await lease.renew_late(random.uniform(0, 2)))
-            and self._true_clocks
-        ):
+        if lease.lost and is_judged and (missing := await lease.renew_late(random.uniform(0, 2))):
             self._violated("L8", f"{lease} was renewed, although {missing[0]} had expired")
         await lease.revoke()
         for key in keys:
