@@ -38,6 +38,11 @@ CA_KEY_TYPES: Final = (*KEY_TYPES, "ECDSA P-224", "ECDSA P-521", "Ed25519")
 NODE_NAME: Final = "node.ostraka.internal"
 """The name that `ostraka certs` puts into every node's certificate, for the setting `tls.node_names`."""
 
+_IP_ADDRESS_REMEDY: Final = (
+    "it does not list this address as a subject alternative name of type IP, and an address that is listed as a DNS "
+    "name or as the common name does not count; reissue the certificate, or connect by a host name that it lists"
+)
+
 _logger: Final = logging.getLogger("ostraka")
 
 Made = TypeVar("Made")
@@ -345,7 +350,8 @@ def why_not_connected(cause: Exception, tls: Tls | None) -> str | None:
     """
     if isinstance(cause, ssl.SSLCertVerificationError):
         if found := re.search("certificate is not valid for '(.*)'", cause.verify_message):
-            return f"the node's certificate is not valid for {found[1]}"
+            remedy = f" ({_IP_ADDRESS_REMEDY})" if cause.verify_message.startswith("IP address") else ""
+            return f"the node's certificate is not valid for {found[1]}{remedy}"
         if cause.verify_message.startswith(("unable to get", "self signed", "self-signed")):
             trusted = "trusted by this system" if tls is None or tls.ca is None else f"in {tls.ca}"
             return f"the node's certificate is not signed by a CA {trusted} (set `ca` to the cluster's CA file)"

@@ -19,6 +19,7 @@ from ostraka._calls.direct import DirectCall, DirectCalls, Sent
 from ostraka._calls.discovery import REFRESH_TIMEOUT_S, Discovery
 from ostraka._calls.failover import LONG_OVERDUE_S, OVERDUE_S, RECHECK_S, Failover
 from ostraka._calls.hedging import HedgedReads
+from ostraka._calls.reconnection import Reconnection
 from ostraka._routing.failures import Failures, TimeoutWithoutLeader, no_node
 from ostraka._routing.retries import BACKOFF_MAX_S
 from ostraka._routing.router import Router
@@ -35,7 +36,7 @@ from ostraka.errors import (
     from_wire,
     to_wire,
 )
-from ostraka.transport import INIT, MEMBERS, Method, Transport, TransportError, process
+from ostraka.transport import INIT, MEMBERS, NODES, SHARDS, Method, Reconnectable, Transport, TransportError, process
 from ostraka.transport.connection import Connection, ConnectionPool, Pending
 from ostraka.transport.identity import OneCluster, OtherCluster
 from ostraka.v1.cluster_pb2 import MembersRequest, MembersResponse, SplitRequest, TransferLeaderRequest
@@ -87,14 +88,25 @@ class Caller:
         self.has_credentials = has_credentials
         self._nodes = router.nodes
         self._any_cluster = transport
+        reconnectable = transport if isinstance(transport, Reconnectable) else None
         self._transport = transport = OneCluster(transport)
         self._clock = clock
         self._connections = ConnectionPool(
             transport, clock, self._nodes.reported, _log_connection_failure, self._stream_ended
         )
-        self._discovery = Discovery(router, self._connections, transport, clock, has_credentials=has_credentials)
+        self._reconnection = Reconnection(
+            router, self._connections, reconnectable, clock, has_credentials=has_credentials
+        )
+        self._discovery = Discovery(
+            router,
+            self._connections,
+            transport,
+            clock,
+            on_timeout=self._reconnection.check,
+            has_credentials=has_credentials,
+        )
         self._hedged_reads = HedgedReads(router, self._connections, clock, early=hedge, probe=self._discovery.probe)
-        self._failover = Failover(router, self._connections, transport, clock)
+        self._failover = Failover(router, self._connections, transport, clock, self._reconnection.check)
         self.direct = DirectCalls(router, self._connections)
         self._reads_directly = reads_directly and not hedge
         self._loop: asyncio.AbstractEventLoop | None = None  # The first call determines the loop.
@@ -170,6 +182,7 @@ class Caller:
         except TransportError as failed:
             now = self._clock.now()
             step = self.router.after_failure(failed.error, address, None, write=False, attempt=attempt, now=now)
+            self._suspect_stream(address, failed.error, step, attempt, now - timeout)
         self._check_usable()
         self._discovery.poll()
         if isinstance(step, float):
@@ -315,6 +328,7 @@ class Caller:
         await self._discovery.close()
         await self._hedged_reads.close()
         await self._failover.close()
+        await self._reconnection.close()
         await self._connections.close()
         await self._transport.close()
 
@@ -386,6 +400,7 @@ class Caller:
 
         cancellations = task.cancelling()
         attempt = self._failover.watch(address, self._key_of(request), self._clock.now(), abandon)
+        attempt.is_query = method in (MEMBERS, SHARDS, NODES)
         try:
             response = await method.call(self._transport, address, request, timeout)
         except asyncio.CancelledError:
@@ -509,11 +524,12 @@ class Caller:
         step = self.router.after_failure(error, address, key, write=write, attempt=attempt, now=now)
         if key is None and error.detail.reason == NO_LEADER and not self._nodes.is_ejected(address):
             self._discovery.probe(address)
+        self._suspect_stream(address, error, step, attempt, deadline - timeout)
         self._discovery.poll()
         if self._closed and isinstance(step, float | Retryable):
             raise ClientClosed("close() was called during the call")
         if isinstance(step, DeadlineExceeded) and failures.has_cause:
-            raise failures.as_timeout(timeout, self._nodes.unreachable)
+            raise self._out_of_time(failures, timeout)
         if type(step) is DeadlineExceeded:
             step = self.timed_out(step.why, step.detail)
         if isinstance(step, OstrakaError):
@@ -527,10 +543,34 @@ class Caller:
         if now + step >= deadline and deadline - now > BACKOFF_MAX_S:
             step = (deadline - now) / 2  # Leave time for one more attempt.
         if now + step >= deadline:
-            raise failures.as_timeout(timeout, self._nodes.unreachable)
+            raise self._out_of_time(failures, timeout)
         if now - (deadline - timeout) >= UNREACHABLE_WARNING_S and not self._has_warned:
             self._warn_unreachable(deadline - now)
         return step
+
+    def _suspect_stream(
+        self, address: str, error: Error, step: float | OstrakaError, attempt: int, began: float
+    ) -> None:
+        """Check the stream of a failed attempt if a new one could do better. `step` is the router's decision.
+
+        A new stream to a load balancer may reach another node. To any other address, it helps only if a proxy has lost
+        its connection to the node, in which case nothing has arrived since the call `began`. A call's first
+        failure needs no check if there is time for a retry.
+        """
+        is_timeout = error.detail.reason == DEADLINE
+        is_silent = is_timeout and self._connections.heard_at(address) < began
+        persists = is_timeout or (attempt > 1 and isinstance(step, float | Retryable | OutcomeUnknown))
+        if is_silent or (persists and self._nodes.is_shared(address)):
+            self._reconnection.check(address)
+
+    def _out_of_time(self, failures: Failures, timeout: float) -> OstrakaError:
+        """Return the exception for a call that is not retried again.
+
+        A proxy's denial is transient like its other responses. If it has never let this client through, however, the
+        client's credentials are the likely cause.
+        """
+        denial = None if self._connections.has_heard else failures.as_denial()
+        return denial or failures.as_timeout(timeout, self._nodes.unreachable)
 
     def _warn_unreachable(self, left: float) -> None:
         if reasons := self._nodes.unreachable:

@@ -11,6 +11,7 @@ import asyncio
 import logging
 import weakref
 from collections import Counter
+from collections.abc import Callable
 from typing import Final
 
 from ostraka._codec import SMALLEST_KEY
@@ -19,7 +20,7 @@ from ostraka.background import Background
 from ostraka.clock import Clock, Timer
 from ostraka.errors import DENIALS
 from ostraka.transport import MEMBERS, SHARDS, TransportError
-from ostraka.transport.connection import ConnectionPool
+from ostraka.transport.connection import Connection, ConnectionPool
 from ostraka.transport.identity import OneCluster, OtherCluster
 from ostraka.v1.cluster_pb2 import MembersRequest, ShardsRequest
 from ostraka.v1.common_pb2 import DEADLINE, OVERLOADED, REASON_UNSPECIFIED
@@ -47,6 +48,14 @@ def probe_of(key: bytes, *, has_credentials: bool) -> bytes:
     return Command(get=GetRequest(key=key)).SerializeToString()
 
 
+async def probe(connection: Connection, key: bytes, timeout: float, *, has_credentials: bool) -> Error | None:
+    """Read from the key's shard on a stream, and return the error if it shows that the node cannot serve that shard."""
+    command = probe_of(key or SMALLEST_KEY, has_credentials=has_credentials)
+    reply = await connection.call(command, timeout, elsewhere=True)
+    is_caused_by_client = reply.error.detail.reason == OVERLOADED or reply.error.code in DENIALS
+    return reply.error if reply.WhichOneof("result") in (None, "error") and not is_caused_by_client else None
+
+
 class Discovery:
     """Refreshes one client's list of nodes and shards, and probes unhealthy nodes to detect their recovery."""
 
@@ -57,8 +66,11 @@ class Discovery:
         transport: OneCluster,
         clock: Clock,
         *,
+        on_timeout: Callable[[str], None],
         has_credentials: bool = False,
     ) -> None:
+        """Create the component. `on_timeout` receives each address at which a probe has timed out."""
+        self._on_timeout = on_timeout
         self._has_credentials = has_credentials
         self._router = router
         self._nodes = router.nodes
@@ -199,17 +211,16 @@ class Discovery:
         One success is enough, as a shard may have no leader.
         """
         keys = self._router.sample_keys(PROBED_SHARDS_MAX)
-        found = await asyncio.gather(*(self._read(address, key or SMALLEST_KEY) for key in keys))
+        found = await asyncio.gather(*(self._read(address, key) for key in keys))
         errors = [error for error in found if error is not None]
         if len(errors) == len(keys):
             reachable = errors[0].detail.reason not in (REASON_UNSPECIFIED, DEADLINE)
             self._nodes.eject(address, self._clock.now(), errors[0].message, reachable=reachable)
+            if errors[0].detail.reason == DEADLINE:
+                self._on_timeout(address)
 
     async def _read(self, address: str, key: bytes) -> Error | None:
-        command = probe_of(key, has_credentials=self._has_credentials)
-        reply = await self._connections.to(address).call(command, PROBE_TIMEOUT_S, elsewhere=True)
-        is_caused_by_client = reply.error.detail.reason == OVERLOADED or reply.error.code in DENIALS
-        if reply.WhichOneof("result") in (None, "error") and not is_caused_by_client:
-            return reply.error
-        self._nodes.reached(address)
-        return None
+        connection = self._connections.to(address)
+        if (error := await probe(connection, key, PROBE_TIMEOUT_S, has_credentials=self._has_credentials)) is None:
+            self._nodes.reached(address)
+        return error

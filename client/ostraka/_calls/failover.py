@@ -9,8 +9,10 @@ An attempt is abandoned only on one of these findings:
    the node that the client took for the leader says so itself: it is running, and it forwards the command.
 2. The attempt's node knows no leader for the shard, but the witness does.
 3. The attempt's node has sent nothing since it was asked, but a witness that was asked `SILENT_S` later has responded.
+4. The attempt is a simple query to a load balancer, which has answered a query that was sent `SILENT_S` later.
 
-The request of a watch depends on no leader, so only finding 3 applies to it.
+The request of a watch depends on no leader, so only finding 3 applies to it. A load balancer may send a query to
+another node than the attempt, so the stream of an overdue attempt is tested there as well (`reconnection.py`).
 
 An abandoned attempt ends as if its connection had broken: its outcome is unknown unless it was never sent. The layers
 above decide whether it can be repeated. At most one query per node is in flight, however many attempts are overdue.
@@ -70,6 +72,8 @@ class Attempt:
     It is computed when the attempt becomes overdue, and is None before.
     """
     node_lacks_leader: bool = False
+    is_query: bool = False
+    """Whether this is a unary call that a running node answers immediately."""
 
 
 class Failover:
@@ -78,7 +82,15 @@ class Failover:
     Call `watch` when an attempt begins and `forget` when it ends.
     """
 
-    def __init__(self, router: Router, connections: ConnectionPool, transport: Transport, clock: Clock) -> None:
+    def __init__(
+        self,
+        router: Router,
+        connections: ConnectionPool,
+        transport: Transport,
+        clock: Clock,
+        check_stream: Callable[[str], None],
+    ) -> None:
+        self._check_stream = check_stream
         self._router = router
         self._connections = connections
         self._transport = transport
@@ -132,6 +144,8 @@ class Failover:
         self._unanswered_since = {each.address: self._unanswered_since.get(each.address, now) for each in overdue}
         for address in self._unanswered_since:
             self._query(address, now)
+            if self._router.nodes.is_shared(address):
+                self._check_stream(address)
         if suspects:
             keys = {each.key for each in suspects if each.key is not None}
             voters = {address for key in keys for address in self._router.voters_of(key) or ()}
@@ -184,7 +198,7 @@ class Failover:
                 )
                 error.detail.leader_address = leader
                 self._abandon(attempt, error)
-            elif attempt.address in silent:
+            elif attempt.address in silent or (attempt.address == source and self._was_overtaken(attempt, asked_at)):
                 self._abandon(attempt, to_wire(Status.UNAVAILABLE, "the node has stopped responding"))
             elif attempt.address == source and not attempt.node_lacks_leader:
                 attempt.due = asked_at + (attempt.recheck_s or RECHECK_S)
@@ -199,6 +213,10 @@ class Failover:
             if now - max(since, self._connections.heard_at(address))
             >= SILENT_S + sizes[address] // SLOW_LINK_BYTES_PER_S
         }
+
+    def _was_overtaken(self, attempt: Attempt, asked_at: float) -> bool:
+        is_late = attempt.is_query and asked_at - attempt.began >= SILENT_S
+        return is_late and self._router.nodes.is_shared(attempt.address)
 
     def _abandon(self, attempt: Attempt, error: Error) -> None:
         self.forget(attempt)

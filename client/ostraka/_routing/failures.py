@@ -16,8 +16,9 @@ from __future__ import annotations
 from typing import Final
 
 from ostraka import errors
-from ostraka.errors import ConnectionLost, DeadlineExceeded, NoLeader, OstrakaError, from_wire
+from ostraka.errors import DENIALS, ConnectionLost, DeadlineExceeded, NoLeader, OstrakaError, from_wire
 from ostraka.transport import TransportError
+from ostraka.transport.statuses import original_status
 from ostraka.v1.common_pb2 import DEADLINE, NO_LEADER, REASON_UNSPECIFIED
 from ostraka.v1.exchange_pb2 import Error
 
@@ -92,6 +93,13 @@ class Failures:
         if self._last_was_connection_lost and type(failure) in _ALSO_CONNECTION_LOST:
             return _ALSO_CONNECTION_LOST[type(failure)](failure.why, detail=failure.detail)
         return errors._NoLeaderTimeout(failure.why, detail=failure.detail) if isinstance(failure, NoLeader) else failure
+
+    def as_denial(self) -> OstrakaError | None:
+        """Return Unauthenticated or PermissionDenied if a proxy's denial was the latest error at any address."""
+        for address, error in self._causes.items():
+            if (status := original_status(error)) in DENIALS:
+                return from_wire(Error(code=status, message=error.message), write=False, origin=address)
+        return None
 
     def _best_cause(self, unreachable: dict[str, str]) -> tuple[str, Error]:
         latest = self.address, self.error

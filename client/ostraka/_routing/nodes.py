@@ -7,18 +7,21 @@ This module does no I/O. `now` is always the time on the client's clock, in seco
 2. An endpoint is ejected if it is unreachable, or if it knows no leader for any shard, which suggests that it is cut
    off. It receives no calls until it has passed a probe. Probes use exponential backoff with jitter, and are sent only
    while the client is making calls.
-3. If every endpoint is ejected, those that still respond are used. If none responds, all are used.
+3. If every endpoint is ejected, those that still respond are used. If none responds, all are used, or only
+   the seeds if the client has been reaching the cluster through a seed because it can reach no member.
 4. An endpoint is also ejected if it is silent for `SILENT_S` while others respond, but only as long as fewer than half
    of the members are then ejected.
 5. A node that is no longer a member is forgotten. If its address is a seed, it remains one, because another node may
    take it over, but it is not probed while a member is usable.
 6. Requests that any node can serve go to `CONTACTS` nodes, so that a client of a large cluster needs few connections. A
    contact is replaced when it is ejected, or when its view of the cluster is incomplete.
+7. An address is shared unless exactly one member advertises it. A new connection to it may reach another node.
 """
 
 from __future__ import annotations
 
 import random
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -84,6 +87,11 @@ class Nodes:
         self._all = {address: self._new_endpoint(address) for address in seeds}
         self._seeds = tuple(self._all)
         self._members: tuple[str, ...] = ()
+        self._exclusive: frozenset[str] = frozenset()
+        """The addresses that exactly one member advertises."""
+        self._has_several_members = False
+        self._depends_on_seeds = False
+        """Whether the latest response came from a seed while every member was ejected."""
         self._learners: frozenset[str] = frozenset()
         """The addresses of the members that vote in no shard."""
         self._ejections: dict[str, _Ejection] = {}
@@ -120,6 +128,9 @@ class Nodes:
             if member.client_address not in self._weights:
                 endpoint.weight = self._node_weights.get(member.node, DEFAULT_WEIGHT)
         self._members = tuple(dict.fromkeys(member.client_address for member in present))
+        advertised = Counter(member.client_address for member in present)
+        self._exclusive = frozenset(address for address, count in advertised.items() if count == 1)
+        self._has_several_members = len(present) > 1
         self._all = {address: self._all[address] for address in (*self._members, *self._seeds)}
         self._learners = frozenset(self._members) - voters if voters else frozenset()
         for seed in self._all.keys() - self._members:
@@ -177,8 +188,14 @@ class Nodes:
         return None
 
     def has_alternative(self, address: str) -> bool:
-        """Return whether a call could be sent to another endpoint than this one."""
-        return len(self._candidates) > 1 or self._candidates[0].address != address or bool(self._zone)
+        """Return whether a call could be sent to another node than the one that it reaches at this address."""
+        if len(self._candidates) > 1 or self._candidates[0].address != address or self._zone:
+            return True
+        return self._has_several_members and address not in self._exclusive
+
+    def is_shared(self, address: str) -> bool:
+        """Return whether the address may stand for several nodes, as that of a load balancer does."""
+        return address not in self._exclusive
 
     def each(self, first: Collection[str] | None = None) -> Iterator[str]:
         """Yield the address of every known node, with the usable ones first and otherwise in random order.
@@ -210,6 +227,7 @@ class Nodes:
 
     def reached(self, address: str) -> None:
         """Record that the endpoint at `address` can serve calls, so that it is no longer excluded as unhealthy."""
+        self._depends_on_seeds = address not in self._members and self._are_members_ejected()
         if self._ejections.pop(address, None) is not None:
             self.at(address).forget()
             self._update_candidates()
@@ -296,7 +314,10 @@ class Nodes:
             if usable := [each for each in endpoints if each.address not in self._ejections]:
                 return tuple(usable)
         responding = [each for each in self._all.values() if self._responds(each)]
-        return tuple(responding or self._all.values())
+        return tuple(responding or (seeds if self._depends_on_seeds else self._all.values()))
+
+    def _are_members_ejected(self) -> bool:
+        return bool(self._members) and all(map(self._ejections.__contains__, self._members))
 
     def _choose_contacts(self, without: str = "") -> None:
         if len(self._candidates) <= CONTACTS:

@@ -25,7 +25,7 @@ from itertools import takewhile
 from typing import Final
 
 from ostraka._routing.failures import root_cause
-from ostraka._routing.nodes import Nodes
+from ostraka._routing.nodes import JITTER, Nodes
 from ostraka._routing.retries import BACKOFF_MAX_S, BACKOFF_THROTTLED_S, RetryBudget, backoff
 from ostraka.balancing import Endpoint
 from ostraka.errors import DeadlineExceeded, OstrakaError, Overloaded, Retryable, SessionExpired, Status, from_wire
@@ -264,6 +264,10 @@ class Router:
     def backoff(self, attempt: int) -> float:
         """Return the number of seconds to wait after this many tries, and charge the retry to the client's budget."""
         return backoff(self._rng, attempt, limit=BACKOFF_MAX_S if self.budget.spend() else BACKOFF_THROTTLED_S)
+
+    def jitter(self) -> float:
+        """Return a random factor for a pause, so that clients do not all act together."""
+        return self._rng.uniform(*JITTER)
 
     def _learn(self, error: Error, address: str, key: bytes | None, now: float) -> None:
         detail = error.detail

@@ -4,6 +4,7 @@
 - `ostraka.transport.grpc` implements the transport. Tests and the simulator have their own transports.
 - `connector`, `link`, `http2` and `loan` are its parts: establishing a connection, running it on the event loop, its
   protocol without I/O, and lending it to threads.
+- `ostraka.transport.statuses` distinguishes the errors of a node from those of a proxy.
 - `ostraka.transport.connection` multiplexes many concurrent calls over one stream to each node.
 - `ostraka.transport.identity` is a wrapper that rejects the nodes of other clusters.
 - `ostraka.transport.credentials` is a wrapper that sends an access token.
@@ -18,7 +19,7 @@ Applications use `ostraka.Client`. This package is internal, and may change in a
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Generic, Protocol, TypeVar, runtime_checkable
 
 from google.protobuf.message import DecodeError, Message
 
@@ -95,6 +96,17 @@ class Transport(Protocol):
 
     async def close(self) -> None:
         """Close every connection. Open streams and calls end with TransportError."""
+
+
+@runtime_checkable
+class Reconnectable(Protocol):
+    """A transport whose streams and unary calls to one address share a connection."""
+
+    def reconnect(self, address: str) -> None:
+        """Use a new connection for the next stream or call to the address. The running ones continue."""
+
+    def partial_bytes(self, address: str) -> int:
+        """Return how many bytes have arrived from the address for messages that are still incomplete."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,8 +12,8 @@ Rules:
    follows it.
 4. A connection is never reopened. When its stream ends, all its calls fail, and so does each later one.
    `ConnectionPool` creates a new connection for the next call.
-5. A node asks an old stream to retire. New calls then use a new connection. The old one ends when its calls have their
-   responses, so none of them is lost or in doubt.
+5. A node asks an old stream to retire, and the client retires a useless one. New calls then use a new connection. The
+   old one ends when its calls have their responses, so none of them is lost or in doubt.
 6. The queue and the calls in flight are bounded. Beyond the bounds, a call immediately fails with OVERLOADED. The
    requests of watches do not count as calls in flight, because they wait by design and the node limits their number.
 7. A call waits at most `CONNECT_TIMEOUT_S` for the stream to open and then fails unsent, so that it can go to another
@@ -133,6 +133,21 @@ class Connection:
         """Whether the stream is still open, and the node has not asked the client to replace it."""
         return self._end_error is None and not self._retiring
 
+    @property
+    def is_connecting(self) -> bool:
+        """Whether the attempt to open the stream is still running."""
+        return self._connecting is not None and self._end_error is None
+
+    @property
+    def was_rejected(self) -> bool:
+        """Whether the node has ended the stream because it has too many."""
+        return self._end_error is not None and self._end_error.code == Status.RESOURCE_EXHAUSTED
+
+    @property
+    def request_bytes(self) -> int:
+        """The total size of the calls that have no reply yet."""
+        return sum(len(each.command) for each in self._unanswered.values())
+
     async def call(self, command: bytes, timeout: float, *, forwarded: bool = False, elsewhere: bool = False) -> Reply:
         """Send a serialized `ostraka.v1.Command`, and return the reply within `timeout` seconds.
 
@@ -182,9 +197,14 @@ class Connection:
             _resolve(pending, _ended_reply(error, sent=pending.sent))
             self.withdraw(pending)
 
-    async def close(self) -> None:
+    def retire(self) -> None:
+        """Let new calls use another stream, and end this one when its calls have ended."""
+        self._retiring = True
+        self._end_if_retired()
+
+    async def close(self, why: str = "the connection was closed on this side") -> None:
         """End the stream, and fail every call that has no reply yet."""
-        self._end(to_wire(Status.UNAVAILABLE, "the connection was closed on this side"))
+        self._end(to_wire(Status.UNAVAILABLE, why))
         await asyncio.gather(self._task, return_exceptions=True)
 
     # -- calls that a thread sends
@@ -262,7 +282,7 @@ class Connection:
 
     def _end_if_retired(self) -> None:
         if self._retiring and not self._unanswered:
-            self._end(to_wire(Status.UNAVAILABLE, "the node retired this connection because of its age"))
+            self._end(to_wire(Status.UNAVAILABLE, "the connection was retired"))
 
     def _retire_if_outdated(self) -> bool:
         """Let new calls use another stream if this one's token has been replaced, and return whether it has been."""
@@ -325,6 +345,7 @@ class Connection:
         finally:
             if self._connecting is not None:
                 self._connecting.cancel()
+                self._connecting = None
 
     def _check_connecting_later(self, waited_s: float) -> None:
         check = functools.partial(self._still_connecting, waited_s)
@@ -471,6 +492,11 @@ class ConnectionPool:
     def heard_at(self, address: str) -> float:
         """Return when the last frame arrived from this node on any connection, or minus infinity if none has."""
         return self._heard_at.get(address, -math.inf)
+
+    @property
+    def has_heard(self) -> bool:
+        """Whether any node has ever sent a frame."""
+        return bool(self._heard_at)
 
     def _frame_arrived(self, address: str, frame: ExchangeResponse) -> None:
         now = self._heard_at[address] = self._clock.now()

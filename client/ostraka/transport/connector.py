@@ -3,8 +3,9 @@
 1. The IP addresses of a name are tried in a race with staggered starts (RFC 8305), so a dead one costs `STAGGER_S`.
 2. If all fail, the error of an address that accepted the connection is reported, because it describes the node.
 3. The result of a name lookup is reused for `LOOKUP_REUSED_S`, so a node that is down does not cost a lookup per call.
-4. Failed TLS handshakes are repeated with exponential backoff, because they are expensive for the node and fill its
-   log. New certificate files end the backoff. Other failures have none, because a restarted node must be found quickly.
+4. Every failed attempt backs off exponentially, and so does a connection that ends before a node has responded. The
+   more an attempt costs the server, the longer the pause is. New certificate files end the backoff.
+5. If a connection was replaced because its node was of no use, the next attempt begins with the name's next IP address.
 """
 
 from __future__ import annotations
@@ -30,6 +31,11 @@ HANDSHAKE_TIMEOUT_S: Final = 5.0
 LOOKUP_REUSED_S: Final = 0.5
 HANDSHAKE_PAUSE_MIN_S: Final = 1.0
 HANDSHAKE_PAUSE_MAX_S: Final = 5.0
+"""The bounds of the pause after a failed TLS handshake, which is expensive for the node and fills its log."""
+ACCEPTED_PAUSES_S: Final = 0.1, 1.0
+"""The bounds of the pause after any other failure of an accepted connection, as at a proxy without a healthy node."""
+REFUSED_PAUSES_S: Final = 0.05, 0.25
+"""The bounds of the pause if nothing accepted the connection. They are short, so a restarted node is found quickly."""
 
 _Target = tuple[socket.AddressFamily, tuple[Any, ...]]
 """An address family, and a socket address of that family."""
@@ -38,6 +44,7 @@ _Target = tuple[socket.AddressFamily, tuple[Any, ...]]
 class _Failure(NamedTuple):
     cause: Exception
     was_accepted: bool
+    has_received: bool = False
 
 
 class _Backoff(NamedTuple):
@@ -45,10 +52,12 @@ class _Backoff(NamedTuple):
     until: float
     seconds: float
     context: ssl.SSLContext | None
+    link: Link | None
+    """The connection that the attempt has established. The backoff then applies only if that turns out useless."""
 
 
 class Connector:
-    """Opens connections, and remembers recent name lookups and failed TLS handshakes."""
+    """Opens connections, and remembers recent name lookups and failed attempts."""
 
     def __init__(self, clock: Clock, tls: Tls | None) -> None:
         """Create a connector, whose connections are unencrypted if `tls` is None. Raises CertificateError."""
@@ -57,28 +66,45 @@ class Connector:
         self._contexts = None if tls is None else client_contexts(tls)
         self._lookups: dict[str, tuple[float, list[_Target] | Exception]] = {}
         self._backoffs: dict[str, _Backoff] = {}
+        self._avoided: dict[str, str] = {}
 
     def context(self) -> ssl.SSLContext | None:
         """Return the TLS settings for a new connection. They are the same object until the certificates change."""
         return None if self._contexts is None else self._contexts.get()
 
+    def avoid(self, address: str, ip: str) -> None:
+        """Try this IP address of a name last from now on."""
+        self._avoided[address] = ip
+
     async def connect(self, address: str) -> Link:
         """Return a new connection on which calls can start. Raises TransportError."""
-        context, backoff = self.context(), self._backoffs.get(address)
-        if backoff is not None and backoff.context is not context:
-            backoff = None
-        if backoff is not None and self._clock.now() < backoff.until:
-            raise _unavailable(backoff.message)
-        outcome = await self._race(address, await self._resolve(address), context)
+        context, last = self.context(), self._backoffs.get(address)
+        if last is not None and (last.context is not context or (last.link is not None and not last.link.was_useless)):
+            last = None
+        if last is not None and self._clock.now() < last.until:
+            raise _unavailable(last.message)
+
+        def back_off(message: str, shortest_s: float, longest_s: float, link: Link | None = None) -> None:
+            seconds = min(max(shortest_s, 0.0 if last is None else 2 * last.seconds), longest_s)
+            self._backoffs[address] = _Backoff(message, self._clock.now() + seconds, seconds, context, link)
+
+        targets = _starting_after(self._avoided.get(address), await self._resolve(address))
+        outcome = await self._race(address, targets, context)
         if isinstance(outcome, Link):
-            self._backoffs.pop(address, None)
+            back_off("the connection was closed before a node responded", *ACCEPTED_PAUSES_S, link=outcome)
+            outcome.closed.add_done_callback(lambda _: self._forget_if_useful(address, outcome))
             return outcome
         explained = why_not_connected(outcome.cause, self._tls) if outcome.was_accepted else None
         message = explained or f"failed to connect: {describe(outcome.cause)}"
-        if isinstance(outcome.cause, ssl.SSLError):
-            seconds = HANDSHAKE_PAUSE_MIN_S if backoff is None else min(2 * backoff.seconds, HANDSHAKE_PAUSE_MAX_S)
-            self._backoffs[address] = _Backoff(message, self._clock.now() + seconds, seconds, context)
+        if context is not None and outcome.has_received:
+            back_off(message, HANDSHAKE_PAUSE_MIN_S, HANDSHAKE_PAUSE_MAX_S)
+        else:
+            back_off(message, *(ACCEPTED_PAUSES_S if outcome.was_accepted else REFUSED_PAUSES_S))
         raise _unavailable(message)
+
+    def _forget_if_useful(self, address: str, link: Link) -> None:
+        if (backoff := self._backoffs.get(address)) is not None and backoff.link is link and not link.was_useless:
+            del self._backoffs[address]
 
     async def _resolve(self, address: str) -> list[_Target]:
         now = self._clock.now()
@@ -98,7 +124,7 @@ class Connector:
                 if winner := next((each for each in outcomes if isinstance(each, Link)), None):
                     return winner
                 if len(outcomes) == len(targets):
-                    return max((each for each in outcomes if isinstance(each, _Failure)), key=lambda each: each[1])
+                    return max((each for each in outcomes if isinstance(each, _Failure)), key=lambda each: each[1:])
                 if len(attempts) < len(targets):
                     attempts.append(asyncio.create_task(self._attempt(address, targets[len(attempts)], context)))
                     attempts[-1].add_done_callback(lambda _: ended.set())
@@ -126,7 +152,7 @@ class Connector:
                 made = Link(sock, http2, self._clock, sock.getpeername()[0])
                 _, link = await loop.create_connection(lambda: made, sock=sock)
                 cause = await link.handshake()
-                return link if cause is None else _Failure(cause, was_accepted)
+                return link if cause is None else _Failure(cause, was_accepted, link.has_received)
         except BaseException as error:
             if link is not None:
                 link.close(ConnectionError("the connection attempt was abandoned"))
@@ -168,6 +194,12 @@ def _targets_of(address: str, flags: int) -> list[_Target] | Exception:
     for family, _, _, _, target in found:
         families.setdefault(family, []).append((family, target))
     return list(dict.fromkeys(filter(None, itertools.chain(*itertools.zip_longest(*families.values())))))
+
+
+def _starting_after(ip: str | None, targets: list[_Target]) -> list[_Target]:
+    """Rotate the IP addresses of a name so that `ip` comes last, if it is one of them."""
+    start = next((number for number, (_, target) in enumerate(targets, 1) if target[0] == ip), 0)
+    return targets[start:] + targets[:start]
 
 
 def _unavailable(message: str) -> TransportError:

@@ -16,7 +16,7 @@ from typing import Final, Protocol, cast
 from ostraka import tokens
 from ostraka.errors import Status, to_wire
 from ostraka.tokens import Secret
-from ostraka.transport import Stream, Transport, TransportError
+from ostraka.transport import Reconnectable, Stream, Transport, TransportError
 from ostraka.transport.loan import Lendable, Loan
 from ostraka.v1.common_pb2 import OVERLOADED
 from ostraka.v1.exchange_pb2 import Error
@@ -94,6 +94,13 @@ class WithToken:
             if failed.error.code == Status.UNAUTHENTICATED and self._source.current() != token:
                 raise TransportError(as_replaced(failed.error)) from None
             raise
+
+    def reconnect(self, address: str) -> None:
+        if isinstance(self._transport, Reconnectable):
+            self._transport.reconnect(address)
+
+    def partial_bytes(self, address: str) -> int:
+        return self._transport.partial_bytes(address) if isinstance(self._transport, Reconnectable) else 0
 
     async def close(self) -> None:
         await self._transport.close()

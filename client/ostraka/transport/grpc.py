@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 from ostraka.clock import BootClock, Clock, time_limit
 from ostraka.errors import Status, to_wire
 from ostraka.tls import Tls
-from ostraka.transport import EXCHANGE, TransportError, process
+from ostraka.transport import EXCHANGE, TransportError, process, statuses
 from ostraka.transport.connector import Connector
 from ostraka.transport.http2 import Rpc
 from ostraka.transport.link import Link
@@ -26,9 +26,9 @@ from ostraka.v1.exchange_pb2 import Error
 CONNECTIONS_TRIED_MAX: Final = 3
 """The number of connections on which a call is tried if they turn out to accept no more calls."""
 CLOSE_TIMEOUT_S: Final = 0.5
+DEADLINE_SHARE: Final = 0.9
+"""The fraction of a call's timeout before which the status DEADLINE_EXCEEDED can only be a proxy's own time limit."""
 
-_BREAKS: Final = frozenset((0, Status.CANCELLED, Status.UNKNOWN, Status.INTERNAL))
-"""The statuses that mean only that a stream has ended. An error from a node always has an ErrorDetail."""
 _CLOSED: Final = "the connection was closed on this side"
 
 
@@ -42,13 +42,13 @@ class GrpcStream:
     async def send(self, frame: bytes) -> None:
         await self._link.send(self._rpc, frame)
         if (status := self._link.status_of(self._rpc)) is not None:
-            raise TransportError(_stream_error(status))
+            raise statuses.of_stream(status)
 
     async def receive(self) -> bytes:
         try:
             return await self._link.receive(self._rpc)
         except TransportError as ended:
-            raise TransportError(_stream_error(ended.error)) from None
+            raise statuses.of_stream(ended.error) from None
 
     def close(self) -> None:
         self._link.cancel(self._rpc)
@@ -64,13 +64,19 @@ class _Current(NamedTuple):
     link: asyncio.Task[Link]
     context: ssl.SSLContext | None
 
+    @property
+    def established(self) -> Link | None:
+        """The connection, unless the attempt is still running or has failed."""
+        has_succeeded = self.link.done() and not self.link.cancelled() and self.link.exception() is None
+        return self.link.result() if has_succeeded else None
+
 
 class GrpcTransport:
     """A `Transport` that keeps one connection to each node.
 
-    The connection is replaced when it breaks, when the node asks for that, and when the certificates change. Its
-    running calls continue in the last two cases. Without TLS, a token is sent only on a connection whose socket is
-    connected to a loopback address, whatever name was used for it.
+    The connection is replaced when it breaks, when the node or the client asks for that, and when the certificates
+    change. Its running calls continue unless it has broken. Without TLS, a token is sent only on a connection whose
+    socket is connected to a loopback address, whatever name was used for it.
     """
 
     def __init__(self, clock: Clock | None = None, tls: Tls | None = None) -> None:
@@ -92,11 +98,24 @@ class GrpcTransport:
     async def unary(
         self, address: str, method: str, request: bytes, timeout: float, *, token: str | None = None
     ) -> bytes:
+        began = self._clock.now()
         try:
             async with time_limit(self._clock, timeout):
-                return await self._unary(address, method, request, self._clock.now() + timeout, token)
+                return await self._unary(address, method, request, began + timeout, token)
+        except TransportError as failed:
+            if failed.error.code == Status.DEADLINE_EXCEEDED and self._clock.now() >= began + DEADLINE_SHARE * timeout:
+                raise
+            raise statuses.of_unary(failed.error) from None
         except TimeoutError:
             raise TransportError(to_wire(Status.DEADLINE_EXCEEDED, "no response in time")) from None
+
+    def reconnect(self, address: str) -> None:
+        if (current := self._current.get(address)) is not None and (link := current.established) is not None:
+            self._connector.avoid(address, link.peer)
+            link.drain()
+
+    def partial_bytes(self, address: str) -> int:
+        return sum(link.partial_bytes(address) for link in self._open)
 
     async def close(self) -> None:
         attempts, links = [each.link for each in self._current.values()], list(self._open)
@@ -134,7 +153,7 @@ class GrpcTransport:
             finally:
                 link.cancel(rpc)
             break
-        raise TransportError(to_wire(Status.INTERNAL, f"the server sent {len(responses)} responses to a unary call"))
+        raise TransportError(to_wire(Status.UNAVAILABLE, f"the server sent {len(responses)} responses to a unary call"))
 
     async def _start(self, address: str, method: str, deadline: float | None, token: str | None) -> tuple[Link, Rpc]:
         """Start a call on the node's current connection, or on a new one. Raises TransportError."""
@@ -161,8 +180,8 @@ class GrpcTransport:
     def _connection_to(self, address: str) -> _Current:
         context, current = self._connector.context(), self._current.get(address)
         if current is not None and current.context is not context and current.link.done():
-            if not current.link.cancelled() and current.link.exception() is None:
-                current.link.result().drain()
+            if (link := current.established) is not None:
+                link.drain()
             current = None
         if current is None:
             current = self._current[address] = _Current(asyncio.create_task(self._connect(address)), context)
@@ -201,10 +220,3 @@ def _token_withheld(ip: str) -> Error:
 
 def _copy(error: Error) -> Error:
     return Error(code=error.code, message=error.message, detail=error.detail)
-
-
-def _stream_error(status: Error) -> Error:
-    """Return the error for a stream that has ended. A status that only means a broken stream becomes UNAVAILABLE."""
-    if status.code in _BREAKS and status.detail.reason == REASON_UNSPECIFIED:
-        return to_wire(Status.UNAVAILABLE, status.message if status.code else "the node ended the stream")
-    return _copy(status)

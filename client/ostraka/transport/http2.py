@@ -31,7 +31,7 @@ from h2.exceptions import H2Error, ProtocolError
 from h2.settings import SettingCodes, Settings
 
 from ostraka.errors import Status, to_wire
-from ostraka.transport import DETAIL_KEY
+from ostraka.transport import DETAIL_KEY, statuses
 from ostraka.v1.common_pb2 import ErrorDetail
 from ostraka.v1.exchange_pb2 import Error
 
@@ -50,8 +50,6 @@ _FRAME: Final = struct.Struct(">IBI")
 _DATA, _SETTINGS, _GOAWAY, _WINDOW_UPDATE = 0, 4, 7, 8
 _END_STREAM, _PADDED = 1, 8
 _FIRST_WINDOW_BYTES: Final = 65_535
-_STATUS_OF_HTTP: Final = {b"400": 13, b"401": 16, b"403": 7, b"404": 12, b"429": 14, b"502": 14, b"503": 14, b"504": 14}
-"""The gRPC status that stands for a proxy's HTTP status, as the gRPC specification defines it."""
 
 
 class Rpc:
@@ -154,12 +152,15 @@ class Http2:
     """The gRPC calls on one connection. No method raises: a failure sets `failure` and ends every call."""
 
     def __init__(self, authority: str, tls: TlsSession | None) -> None:
+        self.authority: Final = authority
         self.rpcs: dict[int, Rpc] = {}
         """The calls that have not ended."""
         self.is_ready = False
         """Whether the server has completed the handshakes, so that calls can start."""
         self.is_draining = False
         """Whether the server accepts no further calls on this connection."""
+        self.has_reached_node = False
+        """Whether a node, as opposed to a proxy, has responded to any call."""
         self.failure: Exception | None = None
         self.reads = 0
         """The number of times that bytes have arrived."""
@@ -277,7 +278,9 @@ class Http2:
         """Process the complete frames in `data`, and keep the rest."""
         if not self.is_ready and len(data) > 3 and data[3] != _SETTINGS:
             what = "speaks HTTP/1" if data.startswith(b"HTTP") else "does not speak HTTP/2"
-            return self.fail(ConnectionError(f"the server {what}, so this is not a node's client address"))
+            return self.fail(
+                ConnectionError(f"the server {what}, so it is neither a node's client port nor a gRPC proxy")
+            )
         start = 0
         while len(data) - start >= _FRAME.size and self.failure is None:
             size_and_kind, flags, stream = _FRAME.unpack_from(data, start)
@@ -323,7 +326,9 @@ class Http2:
             return
         elif isinstance(event, events.ResponseReceived | events.TrailersReceived):
             rpc.has_response = True
-            if (status := status_of(event.headers)) is not None:
+            status = status_of(event.headers)
+            self.has_reached_node |= status is None or bool(status.detail.reason)
+            if status is not None:
                 self.end(rpc, status)
         elif isinstance(event, events.StreamEnded):
             self.end(rpc, _ended_without_status())
@@ -399,25 +404,27 @@ def describe(cause: Exception) -> str:
 
 
 def status_of(headers: Iterable[tuple[bytes, bytes]]) -> Error | None:
-    """Return the status with which these response headers or trailers end a call, or None if the call continues."""
+    """Return the status with which these response headers or trailers end a call, or None if the call continues.
+
+    A gRPC status has the field `detail` only if the server has sent one.
+    """
     fields = dict(headers)
     if (code := fields.get(b"grpc-status")) is not None:
         number = int(code) if code.isdigit() and len(code) <= 2 else Status.UNKNOWN
         message = unquote(fields.get(b"grpc-message", b"").decode(errors="replace"))
         return Error(code=number, message=message or f"gRPC status {number}", detail=_detail_of(fields))
     if (http := fields.get(b":status", b"200")) != b"200":
-        why = f"the server responded with HTTP status {http.decode(errors='replace'):.10} instead of a gRPC response"
-        return Error(code=_STATUS_OF_HTTP.get(http, Status.UNKNOWN), message=why)
+        return statuses.of_http(http.decode(errors="replace"))
     if b":status" in fields and not fields.get(b"content-type", b"").startswith(b"application/grpc"):
-        return to_wire(Status.UNKNOWN, "the response is not gRPC, so this is not a node's client address")
+        return to_wire(Status.UNAVAILABLE, "the response is not gRPC, so this is not a node's client address")
     return None
 
 
-def _detail_of(fields: Mapping[bytes, bytes]) -> ErrorDetail:
+def _detail_of(fields: Mapping[bytes, bytes]) -> ErrorDetail | None:
     try:
-        return ErrorDetail.FromString(base64.b64decode(fields.get(DETAIL_KEY.encode(), b"") + b"=="))
-    except (DecodeError, ValueError):  # The metadata did not come from a node, so only the status is used.
-        return ErrorDetail()
+        return ErrorDetail.FromString(base64.b64decode(fields[DETAIL_KEY.encode()] + b"=="))
+    except (KeyError, DecodeError, ValueError):  # The status did not come from a node.
+        return None
 
 
 def _encode_timeout(seconds: float) -> bytes:

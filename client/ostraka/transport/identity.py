@@ -17,6 +17,7 @@ from google.protobuf.message import DecodeError
 
 from ostraka.errors import Status, to_wire
 from ostraka.transport import SHARDS, Stream, Transport, TransportError
+from ostraka.transport.statuses import original_status
 from ostraka.v1.cluster_pb2 import TransferLeaderResponse
 
 IDENTIFY_TIMEOUT_S: Final = 3.0
@@ -48,7 +49,10 @@ class OneCluster:
     async def open(self, address: str) -> Stream:
         stream = await self._transport.open(address)
         try:
-            await self._identify(address)
+            if not await self._identify(address):
+                await stream.send(
+                    b""
+                )  # This raises if the proxy has rejected the stream too, before a write is in doubt.
         except BaseException:
             stream.close()
             raise
@@ -65,16 +69,16 @@ class OneCluster:
     async def close(self) -> None:
         await self._transport.close()
 
-    async def _identify(self, address: str) -> None:
-        """Verify that the node at `address` belongs to the expected cluster.
+    async def _identify(self, address: str) -> bool:
+        """Verify that the node at `address` belongs to the expected cluster. Return False if a proxy prevents that.
 
         This uses the Shards RPC, which a node rejects until it has joined a cluster and thus has a cluster id.
         """
         try:
             await self.unary(address, SHARDS.path, b"", IDENTIFY_TIMEOUT_S)
         except TransportError as failed:
-            if failed.error.code in _NOT_OFFERED:
-                return
+            if original_status(failed.error) in _NOT_OFFERED:
+                return False
             if failed.error.code == Status.DEADLINE_EXCEEDED:
                 why = f"the node accepted the connection but did not respond within {IDENTIFY_TIMEOUT_S:g} s"
                 raise TransportError(to_wire(Status.UNAVAILABLE, why)) from None
@@ -83,6 +87,7 @@ class OneCluster:
             if not failed.error.detail.reason:  # The connection broke, whatever status gRPC chose for that.
                 failed.error.code = Status.UNAVAILABLE
             raise
+        return True
 
 
 def _cluster_of(response: bytes) -> int:

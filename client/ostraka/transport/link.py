@@ -52,6 +52,22 @@ class Link(asyncio.BufferedProtocol):
         self.closed: Final[asyncio.Future[None]] = self._loop.create_future()
         """Completes when the event loop no longer uses the socket."""
 
+    @property
+    def was_useless(self) -> bool:
+        """Whether the connection has ended before a node responded to any call."""
+        return self._failure is not None and not self._http2.has_reached_node
+
+    @property
+    def has_received(self) -> bool:
+        """Whether the server has sent any bytes."""
+        return self._http2.reads > 0
+
+    def partial_bytes(self, address: str) -> int:
+        """Return the size of the incomplete messages if this is a connection to `address`, and otherwise 0."""
+        if self._http2.authority != address or self._loan is not None:
+            return 0
+        return sum(len(rpc.partial) for rpc in self._http2.rpcs.values())
+
     # -- calls
 
     async def handshake(self) -> Exception | None:

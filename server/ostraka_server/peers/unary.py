@@ -19,6 +19,7 @@ from typing import Final
 from ostraka.clock import Clock, time_limit
 from ostraka.errors import Status, to_wire
 from ostraka.transport import Stream, Transport, TransportError
+from ostraka.transport.statuses import original_status
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.gateway.shard_client import Relays
 from ostraka_server.peers.connections import Peers
@@ -122,5 +123,5 @@ async def probe_client_port(client_ports: Transport, address: str, timeout_s: fl
     try:
         await client_ports.unary(address, HEALTH_CHECK, b"", timeout_s)
     except TransportError as failed:
-        if failed.error.code != Status.UNIMPLEMENTED and not failed.error.detail.reason:
+        if original_status(failed.error) != Status.UNIMPLEMENTED and not failed.error.detail.reason:
             raise

@@ -75,13 +75,13 @@ def test_an_ip_address_without_a_listener_does_not_hide_the_error_of_the_node(
 
 
 @pytest.mark.parametrize("resets", [False, True])
-def test_a_close_during_the_handshake_suggests_a_client_certificate_and_has_no_backoff(resets, certs):
+def test_a_close_during_the_handshake_suggests_a_client_certificate_and_backs_off(resets, certs):
     async def main():
         transport = GrpcTransport(SetClock(), Tls(certs / "ca.crt"))
         async with responding(b"", resets=resets) as (port, accepted):
             for _ in range(3):
                 assert "requires a client certificate" in await message_of(transport, f"{NODE}:{port}")
-            assert len(accepted) == 3
+            assert len(accepted) == 1
 
     asyncio.run(main())
 

@@ -267,7 +267,8 @@ def test_nothing_is_kept_for_a_removed_node_and_a_working_connection_is_reused()
 @pytest.mark.parametrize("message", [" padded ", "100% \u00e4\n\tb"])
 def test_any_error_message_arrives_unchanged(message: str) -> None:
     async def fail(frames: Frames, context: Context) -> AsyncIterator[ExchangeResponse]:
-        await context.abort(grpc.StatusCode.INVALID_ARGUMENT, message)
+        detail = pb.ErrorDetail(reason=pb.INVALID).SerializeToString()
+        await context.abort(grpc.StatusCode.INVALID_ARGUMENT, message, ((DETAIL_KEY, detail),))
         yield ExchangeResponse()
 
     async def test(address: str, server: grpc.aio.Server) -> None:

@@ -1,0 +1,108 @@
+"""Replaces the stream and the connection to an address when the node behind them is of no use.
+
+A load balancer chooses a node for each connection or for each RPC, and leaves an open stream where it is. It also
+answers pings itself, and may send a unary query to another node. Only a read on the stream tests the stream's node.
+
+1. A check begins when a call at the address has failed or is overdue. It sends a probe on the current stream.
+2. If the probe fails for any reason, the stream and its connection take no new calls. Their calls continue.
+3. Those calls are abandoned only after a probe on a new stream has succeeded. While the whole cluster is unavailable,
+   they stay where they are, and so keep their chance of a definite response.
+4. Replacements back off, and stop when no call is waiting or failing.
+5. A probe may be queued behind large messages. It waits for large requests, and is repeated while a response arrives.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from ostraka._calls.discovery import PROBE_TIMEOUT_S, PROBED_SHARDS_MAX, probe
+from ostraka._calls.failover import SLOW_LINK_BYTES_PER_S
+from ostraka._routing.router import Router
+from ostraka.background import Background
+from ostraka.clock import Clock
+from ostraka.transport import Reconnectable
+from ostraka.transport.connection import Connection, ConnectionPool
+
+PAUSE_MIN_S: Final = 0.25
+PAUSE_MAX_S: Final = 4.0
+"""The bounds of the pause between two probes of one address. It doubles with each replacement that has not helped."""
+
+_ABANDONED: Final = "the node behind this address could not serve calls"
+
+
+class Reconnection:
+    """Checks the streams at which calls fail or wait, and replaces those whose nodes cannot serve a read."""
+
+    def __init__(
+        self,
+        router: Router,
+        connections: ConnectionPool,
+        transport: Reconnectable | None,
+        clock: Clock,
+        *,
+        has_credentials: bool,
+    ) -> None:
+        self._router = router
+        self._connections = connections
+        self._transport = transport
+        self._clock = clock
+        self._has_credentials = has_credentials
+        self._is_due: dict[str, bool] = {}
+        """For each address that is being checked, whether another check was requested since its last probe began."""
+        self._background = Background()
+        self._closed = False
+
+    def check(self, address: str) -> None:
+        """Test the stream to an address in the background, and replace it if its node is of no use."""
+        if address not in self._is_due and not self._closed:
+            self._background.start(self._check(address))
+        self._is_due[address] = True
+
+    async def close(self) -> None:
+        """Cancel the checks, and start no new ones."""
+        self._closed = True
+        await self._background.cancel()
+
+    async def _check(self, address: str) -> None:
+        replaced: list[Connection] = []
+        pause_s = PAUSE_MIN_S
+        try:
+            while self._is_due[address] or replaced:
+                self._is_due[address] = False
+                connection, arrived = self._connections.to(address), self._partial_bytes(address)
+                if await self._can_serve(connection):
+                    await asyncio.gather(*(each.close(_ABANDONED) for each in replaced))
+                    self._router.nodes.reached(address)
+                    pause_s = PAUSE_MIN_S
+                elif not connection.is_connecting and self._partial_bytes(address) in (0, arrived):
+                    self._replace(connection)
+                    replaced.append(connection)
+                await self._clock.sleep(pause_s * self._router.jitter())
+                if connection in replaced:
+                    pause_s = min(2 * pause_s, PAUSE_MAX_S)
+                replaced = [each for each in replaced if not each.ended]
+        finally:
+            del self._is_due[address]
+
+    async def _can_serve(self, connection: Connection) -> bool:
+        """Return whether the stream's node serves any shard. A healthy node is asked for only one."""
+        first, *others = self._router.sample_keys(PROBED_SHARDS_MAX)
+        began, timeout = self._clock.now(), PROBE_TIMEOUT_S + connection.request_bytes // SLOW_LINK_BYTES_PER_S
+
+        async def serves(key: bytes) -> bool:
+            error = await probe(connection, key, timeout, has_credentials=self._has_credentials)
+            return error is None and not connection.was_rejected
+
+        if await serves(first):
+            return True
+        has_responded = self._connections.heard_at(connection.address) >= began
+        return has_responded and any(await asyncio.gather(*map(serves, others)))
+
+    def _replace(self, connection: Connection) -> None:
+        if self._transport is not None:
+            self._transport.reconnect(connection.address)
+        connection.retire()
+
+    def _partial_bytes(self, address: str) -> int:
+        return 0 if self._transport is None else self._transport.partial_bytes(address)

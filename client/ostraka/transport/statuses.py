@@ -1,0 +1,67 @@
+"""Distinguishes the statuses with which a node ends a call from those of a proxy. This module does no I/O.
+
+A node attaches an `ErrorDetail` to each of its errors, and so does this package. A status without one comes from a
+proxy, apart from a few that the node's gRPC library produces. A proxy's status says nothing about the request: another
+address may serve it, and the node may have applied it. It therefore becomes UNAVAILABLE, like a broken connection.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from ostraka.errors import Status, to_wire
+from ostraka.transport import TransportError
+from ostraka.v1.common_pb2 import REASON_UNSPECIFIED
+from ostraka.v1.exchange_pb2 import Error
+
+_BREAKS: Final = frozenset((Status.CANCELLED, Status.UNKNOWN, Status.INTERNAL, Status.UNAVAILABLE))
+"""The statuses that mean only that a call has ended, unless they have a reason."""
+_FROM_GRPCIO: Final[dict[int, re.Pattern[str]]] = {
+    Status.RESOURCE_EXHAUSTED: re.compile("message larger than max|metadata size exceeds"),
+    Status.UNIMPLEMENTED: re.compile("^Method not found"),
+    Status.UNKNOWN: re.compile("^Unexpected "),
+}
+"""The messages of a node's gRPC library for a request that is too large, an RPC of a later release, and a bug."""
+_OF_HTTP: Final = {"401": Status.UNAUTHENTICATED, "403": Status.PERMISSION_DENIED, "404": Status.UNIMPLEMENTED}
+_PROXY_MESSAGE: Final = re.compile(r"responded with (?:HTTP status (\d{3}) instead|gRPC status (\d\d?): )")
+
+
+def of_http(status: str) -> Error:
+    """Return the error for a response with an HTTP status other than 200."""
+    return to_wire(Status.UNAVAILABLE, f"the server responded with HTTP status {status:.10} instead of a gRPC response")
+
+
+def of_unary(status: Error) -> TransportError:
+    """Return the exception for a unary call that has failed with `status`."""
+    return TransportError(status if status.HasField("detail") or _is_from_grpcio(status) else _of_proxy(status))
+
+
+def of_stream(status: Error) -> TransportError:
+    """Return the exception for an Exchange stream that has ended with `status`. Every release implements that RPC."""
+    if not status.code:
+        return TransportError(to_wire(Status.UNAVAILABLE, "the node ended the stream"))
+    is_break = status.code in _BREAKS and status.detail.reason == REASON_UNSPECIFIED
+    is_too_large = status.code == Status.RESOURCE_EXHAUSTED and _is_from_grpcio(status)
+    if is_break or not (status.HasField("detail") or is_too_large):
+        return TransportError(_of_proxy(status))
+    return TransportError(Error(code=status.code, message=status.message, detail=status.detail))
+
+
+def original_status(error: Error) -> int:
+    """Return the gRPC status that a proxy meant before its response became UNAVAILABLE, or else the error's own status.
+
+    An error travels in a `Reply`, which has no field for that status, so it is read from the message.
+    """
+    if error.code != Status.UNAVAILABLE or (found := _PROXY_MESSAGE.search(error.message)) is None:
+        return error.code
+    return _OF_HTTP.get(found[1], Status.UNAVAILABLE) if found[1] else int(found[2])
+
+
+def _is_from_grpcio(status: Error) -> bool:
+    return status.code in _FROM_GRPCIO and _FROM_GRPCIO[status.code].search(status.message) is not None
+
+
+def _of_proxy(status: Error) -> Error:
+    prefix = "" if status.code in _BREAKS else f"a proxy responded with gRPC status {status.code}: "
+    return to_wire(Status.UNAVAILABLE, prefix + status.message)
