@@ -50,9 +50,10 @@ INTERPRETER = {
     "toml": [".venv/bin/python", "-c", _READ_SETTINGS],
     "json": [".venv/bin/python", "-m", "json.tool"],
 }
-NOT_EXECUTED = ("text", "mermaid", "promql", "sql", "nginx")
+NOT_EXECUTED = ("text", "mermaid", "promql", "sql", "nginx", "haproxy")
 """Languages whose blocks are not programs. test_monitoring.py runs the PromQL queries, test_backup.py runs the
-SQL queries, and tests/upgrade/test_transport.py runs nginx with a similar configuration."""
+SQL queries, test_haproxy.py runs HAProxy, and tests/upgrade/test_transport.py runs nginx with a similar
+configuration."""
 SECONDS_MAX = 120
 INSTALLS = "pip install"
 """A block that contains this text runs outside the private network, because it downloads packages."""
