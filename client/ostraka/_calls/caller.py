@@ -554,9 +554,12 @@ class Caller:
         """Check the stream of a failed attempt if a new one could do better. `step` is the router's decision.
 
         A new stream to a load balancer may reach another node. To any other address, it helps only if a proxy has lost
-        its connection to the node, in which case nothing has arrived since the call `began`. A call's first
-        failure needs no check if there is time for a retry.
+        its connection to the node, in which case nothing has arrived since the call `began`. A first failure needs no
+        check if the call is retried. Neither does an overloaded node, unless it rejects the stream itself.
         """
+        connection = self._connections.existing(address)
+        if error.detail.reason == OVERLOADED and not (connection and connection.was_rejected):
+            return
         is_timeout = error.detail.reason == DEADLINE
         is_silent = is_timeout and self._connections.heard_at(address) < began
         persists = is_timeout or (attempt > 1 and isinstance(step, float | Retryable | OutcomeUnknown))

@@ -95,6 +95,8 @@ class Connector:
             outcome.closed.add_done_callback(lambda _: self._forget_if_useful(address, outcome))
             return outcome
         explained = why_not_connected(outcome.cause, self._tls) if outcome.was_accepted else None
+        if explained and not outcome.has_received:
+            explained += ", or the address belongs to a proxy that reaches no node"
         message = explained or f"failed to connect: {describe(outcome.cause)}"
         if context is not None and outcome.has_received:
             back_off(message, HANDSHAKE_PAUSE_MIN_S, HANDSHAKE_PAUSE_MAX_S)

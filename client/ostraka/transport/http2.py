@@ -278,9 +278,8 @@ class Http2:
         """Process the complete frames in `data`, and keep the rest."""
         if not self.is_ready and len(data) > 3 and data[3] != _SETTINGS:
             what = "speaks HTTP/1" if data.startswith(b"HTTP") else "does not speak HTTP/2"
-            return self.fail(
-                ConnectionError(f"the server {what}, so it is neither a node's client port nor a gRPC proxy")
-            )
+            why = f"the server {what}, so it is neither a node's client port nor a gRPC proxy"
+            return self.fail(ConnectionError(why))
         start = 0
         while len(data) - start >= _FRAME.size and self.failure is None:
             size_and_kind, flags, stream = _FRAME.unpack_from(data, start)

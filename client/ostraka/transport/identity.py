@@ -50,9 +50,8 @@ class OneCluster:
         stream = await self._transport.open(address)
         try:
             if not await self._identify(address):
-                await stream.send(
-                    b""
-                )  # This raises if the proxy has rejected the stream too, before a write is in doubt.
+                # This raises if the proxy has rejected the stream too, so that no write is needlessly in doubt.
+                await stream.send(b"")
         except BaseException:
             stream.close()
             raise

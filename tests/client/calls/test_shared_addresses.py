@@ -111,6 +111,20 @@ async def test_calls_that_time_out_before_they_are_overdue_also_replace_the_stre
 
 
 @virtual_time
+async def test_a_node_that_has_too_many_streams_is_left_but_a_busy_one_is_not(clock):
+    cluster = Balanced(clock, per_connection=True)
+    async with await cluster.client() as client:
+        node, cluster.preferred = cluster.named("n1"), "n2"
+        node.behaviour = failing(Status.RESOURCE_EXHAUSTED, pb.OVERLOADED, retry_after_ms=50)
+        with pytest.raises(errors.Overloaded):
+            await client.get("k", timeout=3)
+        assert not any(command.get.key == b"\0" for command in cluster.commands[-10:])
+        rejection = to_wire(Status.RESOURCE_EXHAUSTED, "too many streams", reason=pb.OVERLOADED, retry_after_ms=50)
+        node.receive = lambda stream, frame: stream.break_off(rejection)
+        await client.get("k", timeout=3)
+
+
+@virtual_time
 async def test_the_long_poll_of_a_watch_leaves_a_frozen_node(clock):
     cluster = Balanced(clock)
     async with await cluster.client() as client:
