@@ -20,7 +20,7 @@ TABLE_HEAD = """
 ## What a server's answer becomes
 
 The SDK chooses the exception from the `reason` in the server's error detail. If there is no reason, it uses the gRPC
-status. Any other response raises `ServerFault`.
+status. Any other response raises `ServerFault`. A [proxy's own response](proxies.md) always counts as UNAVAILABLE.
 
 | Reason | gRPC status | Exception | Exception if a write may have been applied |
 |---|---|---|---|
