@@ -62,11 +62,13 @@ def test_without_a_conda_client_the_script_succeeds_and_explains_the_options(che
     assert "Put grpcurl on the PATH" in run_tools(checkout).stderr
 
 
-def test_etcd_is_extracted_once(checkout: Path) -> None:
-    write_program(checkout / "scripts" / "apt-extract", 'echo "$@" >> calls; cp "$0" "$1/etcd"; cp "$0" "$1/etcdctl"')
+def test_etcd_and_haproxy_are_extracted_once(checkout: Path) -> None:
+    extract = 'echo "$@" >> calls; case $* in *etcd*) set etcd etcdctl ;; *) set haproxy ;; esac'
+    write_program(checkout / "scripts" / "apt-extract", f'{extract}; for each; do cp "$0" .venv/bin/$each; done')
     run_tools(checkout)
     run_tools(checkout)
-    assert (checkout / "calls").read_text() == ".venv/bin etcd-server etcd-client\n"
+    calls = (checkout / "calls").read_text().splitlines()
+    assert calls == [".venv/bin etcd-server etcd-client", "--with-libraries .venv/bin haproxy"]
 
 
 def test_the_script_succeeds_if_etcd_cannot_be_downloaded(checkout: Path) -> None:
