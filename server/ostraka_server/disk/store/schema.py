@@ -145,7 +145,7 @@ def adopt(connection: sqlite3.Connection, name: str, owner: Owner, slot: int, *,
 
 def is_unconfirmed(connection: sqlite3.Connection) -> bool:
     """Return whether the store came from a snapshot, and has not been confirmed since. Raises sqlite3.Error."""
-    return connection.execute("PRAGMA user_version").fetchone() != (0,)
+    return bool(connection.execute("PRAGMA user_version").fetchone()[0])
 
 
 def confirm(connection: sqlite3.Connection) -> None:
