@@ -16,6 +16,7 @@ from ostraka import Client, aio
 client = Client.from_env(timeout=60)
 by_hand = Client(os.environ["OSTRAKA_ENDPOINTS"], timeout=60, token_file=os.environ["OSTRAKA_TOKEN_FILE"])
 default = Client(timeout=60)
+configured = Client("localhost:" + os.environ["OSTRAKA_ENDPOINTS"].split(":")[1], timeout=60)
 secure = Client("ostrakas://" + os.environ["OSTRAKA_ENDPOINTS"], timeout=60)
 aio_client = aio.Client.from_env(timeout=60)
 assert client.get("order").text == "paid"
@@ -35,6 +36,7 @@ import asyncio, functools, os, pytest, ostraka, shop
 from ostraka.testing import Cluster
 
 REAL, TOKEN_FILE = os.environ["OSTRAKA_ENDPOINTS"], os.environ["OSTRAKA_TOKEN_FILE"]
+explicit = ostraka.Client("localhost:" + REAL.split(":")[1])
 lazy = functools.cache(lambda: ostraka.Client.from_env(timeout=60))
 
 @pytest.fixture
@@ -54,11 +56,12 @@ def seeded():
 
 @pytest.mark.parametrize("ostraka_options", [{"nodes": 1}, {"nodes": 1}, {"nodes": 1, "zones": 1}])
 def test_clients_follow(real, seeded, ostraka_cluster, ostraka_client):
-    for client in (shop.client, shop.by_hand, shop.default, shop.secure, lazy()):
+    for client in (shop.client, shop.by_hand, shop.default, shop.configured, shop.secure, lazy()):
         assert ostraka_cluster.endpoints in repr(client)
         client.increment("count")
     assert ostraka_cluster.endpoints in repr(ostraka.Client())
-    assert asyncio.run(shop.aio_client.increment("count")) == 6
+    assert ostraka_cluster.endpoints not in repr(explicit)
+    assert asyncio.run(shop.aio_client.increment("count")) == 7
     assert (ostraka_client.get("seed").text, real.get("order").text) == ("1", "paid")
     shop.jobs.put("job")
     with shop.jobs.take(timeout=60) as job:

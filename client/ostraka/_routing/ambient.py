@@ -1,7 +1,7 @@
-"""Records the clients that use whichever cluster the environment names, so that the test kit can redirect them.
+"""Records the clients of an application, so that the test kit can redirect them.
 
-Such an *ambient* client was created by `from_env`, or without endpoints, or by a module that was being imported and
-passed an address from OSTRAKA_ENDPOINTS or a default address.
+Such an *ambient* client was created by `from_env`, or without endpoints, or by a module that was being imported. A test
+module counts only if it passed an address from OSTRAKA_ENDPOINTS or a default address.
 """
 
 from __future__ import annotations
@@ -24,10 +24,16 @@ def announce(client: object) -> None:
         observe(client)
 
 
-def is_importing() -> bool:
-    """Return whether the caller runs as a part of the import of a module."""
-    # The main module of a pytest-xdist worker is named "__channelexec__".
+def importing_module() -> str:
+    """Return the name, without its package, of the module whose import is running the caller, or "" if none is."""
     frame = inspect.currentframe()
     while frame is not None and frame.f_code.co_name != "<module>":
         frame = frame.f_back
-    return frame is not None and frame.f_globals.get("__name__") not in ("__main__", "__channelexec__", None)
+    name = "" if frame is None else frame.f_globals.get("__name__") or ""
+    # The main module of a pytest-xdist worker is named "__channelexec__".
+    return "" if name in ("__main__", "__channelexec__") else name.rpartition(".")[2]
+
+
+def is_test_module(name: str) -> bool:
+    """Return whether a module's name follows the conventions for tests."""
+    return name in ("conftest", "tests") or name.startswith("test_") or name.endswith("_test")

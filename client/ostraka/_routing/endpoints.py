@@ -132,8 +132,10 @@ def environment_endpoints() -> list[str]:
 
 
 def announce_if_ambient(client: object, seeds: Iterable[str], *, is_default: bool) -> None:
-    """Record a new client for the test kit if it was given no endpoints, or the usual ones during an import."""
-    if is_default or (not {*LOCAL_ENDPOINTS, *environment_endpoints()}.isdisjoint(seeds) and ambient.is_importing()):
+    """Record a new client for the test kit if it is ambient, as `ambient.py` defines it."""
+    module = ambient.importing_module()
+    has_usual_address = not {*LOCAL_ENDPOINTS, *environment_endpoints()}.isdisjoint(seeds)
+    if is_default or (module and (has_usual_address or not ambient.is_test_module(module))):
         ambient.announce(client)
 
 
