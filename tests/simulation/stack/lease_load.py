@@ -1,12 +1,12 @@
-"""Clients whose leases and locks are in shards that are split all the while. Beside L1 to L3 of `lock_load.py`:
+"""The lease workload, for a cluster whose shards are split continually. It adds to L1 to L3 of `lock_load.py`.
 
-L4   While its holder does not take a lease for lost, its keys are there. Not judged where the plan bends clocks.
-L5   Once a lease was revoked, its keys are gone in all shards.
-L6   Where nothing but splits befalls the cluster, no lease is lost.
+L4   A lease's keys exist while its holder considers it valid. This is not checked if the plan distorts clocks.
+L5   After a lease is revoked, its keys are deleted in all shards.
+L6   If the only faults are splits, no lease is lost.
 L7   After a successful `Revoke` without a key, no renewal succeeds.
 L8   If a late renewal by id succeeds, the keys that existed before an earlier successful renewal still exist.
 
-Each client holds leases through the SDK, and one more through the unary RPCs of random nodes, by its id alone.
+Each client holds leases through the SDK, and one more through the unary RPCs of random nodes, by its ID alone.
 """
 
 from contextlib import suppress
@@ -21,10 +21,10 @@ from tests.simulation.faults import Fault
 from tests.simulation.stack.lock_load import LockLoad
 
 LEASES = 2
-"""That each client holds at a time: they are renewed together."""
+"""The number of leases that each client holds at a time. They are renewed together."""
 TTLS_S = 2.0, 4.0
 STEPS = 2, 6, 20
-"""Of a lease's life."""
+"""The numbers of steps in a lease's lifetime."""
 
 
 class LeaseById:
@@ -81,7 +81,7 @@ class LeaseById:
 
 
 class LeaseLoad(LockLoad):
-    """See `LockLoad`."""
+    """A `LockLoad` whose clients also hold leases."""
 
     def __init__(self, plan, cluster):
         self._numbers = count()
@@ -92,15 +92,15 @@ class LeaseLoad(LockLoad):
     def hire(self, random):
         client = super().hire(random)
         for _ in range(LEASES):
-            client.process.start(self._lease_on(client, random, self._hold))
-        client.process.start(self._lease_on(client, random, self._hold_by_id))
+            client.process.start(self._keep_leasing(client, random, self._hold))
+        client.process.start(self._keep_leasing(client, random, self._hold_by_id))
         return client
 
     def _new_key(self, random):
-        """Among those at which shards are split."""
+        """Return a new key in the range in which shards are split."""
         return f"key {random.randrange(self._plan.keys):03}{random.choice(' #')}{next(self._numbers)}"
 
-    async def _lease_on(self, client, random, hold):
+    async def _keep_leasing(self, client, random, hold):
         while not self._stopped:
             await client.process.clock.sleep(random.expovariate(1))
             try:
@@ -109,7 +109,7 @@ class LeaseLoad(LockLoad):
                 self._cluster.trace.count(f"lease {type(error).__name__}")
 
     async def _hold(self, client, random):
-        """A lease, from its grant to its end."""
+        """Hold a lease through the SDK, from its grant to its end."""
         keys = []
         async with client.lease(random.choice(TTLS_S), near=self._new_key(random)) as lease:
             for _ in range(random.choice(STEPS)):
@@ -120,10 +120,10 @@ class LeaseLoad(LockLoad):
             if lease.lost and self._is_only_split():
                 self._violated("L6", f"{lease} was lost")
         if lease.lost or not self._true_clocks:
-            return  # a shard in which it has run out names no others: there it runs out, too
+            return  # A shard in which the lease has expired names no other shards. The lease expires in those too.
         for key in keys:
             if await client.get(key) is not None:
-                self._violated("L5", f"{key} is there, and {lease} was revoked")
+                self._violated("L5", f"{key} exists, although {lease} was revoked")
         self._cluster.trace.count("lease revoked")
 
     async def _hold_by_id(self, client, random):
@@ -145,7 +145,7 @@ class LeaseLoad(LockLoad):
         await lease.revoke()
         for key in keys:
             if await client.get(key) is not None:
-                self._violated("L5", f"{key} is there, and {lease} was revoked")
+                self._violated("L5", f"{key} exists, although {lease} was revoked")
         if await lease.renew():
             self._violated("L7", f"{lease} was renewed after it was revoked")
         self._cluster.trace.count("lease revoked by id")
@@ -156,17 +156,17 @@ class LeaseLoad(LockLoad):
         return all(any(group.machine.level >= Level.RELEASE_0_4 for group in groups) for groups in replicas)
 
     def _is_only_split(self):
-        """Whether nothing else has befallen the cluster: the healing of a run may kill a node, too."""
+        """Return whether the only faults were splits. The healing phase of a run can also kill a node."""
         return self._plan.faults <= {Fault.SPLIT} and not self._cluster.trace.counts["healed but for one that is down"]
 
     async def _step(self, client, lease, keys, random):
-        """Put another key with the lease, or look for one."""
+        """Put another key with the lease, or check that one of its keys exists."""
         try:
             if random.random() < 1 / (1 + len(keys)):
                 key = self._new_key(random)
                 await (lease.put(key) if isinstance(lease, LeaseById) else client.put(key, "", lease=lease))
                 keys.append(key)
             elif await client.get(key := random.choice(keys)) is None and not lease.lost and self._true_clocks:
-                self._violated("L4", f"{key} is gone, and {lease} is not lost")
+                self._violated("L4", f"{key} is missing, although {lease} is not lost")
         except (OstrakaError, TransportError) as error:
             self._cluster.trace.count(f"lease {type(error).__name__}")
