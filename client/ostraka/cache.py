@@ -45,6 +45,9 @@ INHERITED_WAIT_S: Final = 1.0
 """The time for which a forked process waits for the cluster to respond, before it reads the inherited keys."""
 
 Default = TypeVar("Default")
+READER_WAIT_S: Final = 0.05
+"""The time after which the event loop updates a copy of the entries instead of waiting for a reader. That reader may be
+running a finalizer or signal handler that is waiting for the loop."""
 
 _logger: Final = logging.getLogger("ostraka")
 
@@ -224,9 +227,8 @@ class Mirror:
         except BaseException:
             feed.close()
             raise
-        with self.lock:
-            self._feed, self.entries, self.cursor, self._is_reloading = feed, entries, cursor, False
-            self.denial, self._overcome = None, max(self._overcome, interruptions)
+        self._feed, self.entries, self.cursor, self._is_reloading = feed, entries, cursor, False
+        self.denial, self._overcome = None, max(self._overcome, interruptions)
         if not self.is_current:
             self._interrupted()
         self._notify()
@@ -277,14 +279,19 @@ class Mirror:
             await self._watching.caller.pause(self._watching.clock.now() + pause, self._retry)
 
     def _advance(self, batches: Sequence[Batch | InitialPage]) -> None:
-        with self.lock:
+        is_locked = (lock := self.lock).acquire(timeout=READER_WAIT_S)  # A fork replaces the lock.
+        try:
             self._applying = batches
+            entries, cursor = self.entries if is_locked else self.entries.copy(), self.cursor
             for batch in batches:
                 assert isinstance(batch, Batch), "the initial state precedes all changes"
-                assert self.cursor is not None
-                _apply(batch.events, self.entries)
-                self.cursor = self.cursor.advanced(batch.start, batch.end, batch.through)
-            self._applying = ()
+                assert cursor is not None
+                _apply(batch.events, entries)
+                cursor = cursor.advanced(batch.start, batch.end, batch.through)
+            self.entries, self.cursor, self._applying = entries, cursor, ()
+        finally:
+            if is_locked:
+                lock.release()
 
     def _notify(self) -> None:
         for changed in self._waiting:

@@ -17,7 +17,7 @@ from typing import Any, Self
 from ostraka import cache, watches
 from ostraka._codec import Duration
 from ostraka._sync.blocking import Wrapper, documented_like
-from ostraka._sync.loop_thread import Portal
+from ostraka._sync.loop_thread import Portal, is_loop_thread
 from ostraka.errors import ClientClosed
 from ostraka.position import Position
 from ostraka.values import Event
@@ -130,7 +130,8 @@ class Subscription(watches.BaseSubscription):
     @documented_like(watches.Subscription.close)
     def close(self) -> None:
         self._watch.close()
-        if self._thread is not threading.current_thread() and not self._watch._inner._is_inherited:
+        may_wait = self._thread is not threading.current_thread() and not is_loop_thread()
+        if may_wait and not self._watch._inner._is_inherited:
             self._thread.join()
 
     @contextmanager

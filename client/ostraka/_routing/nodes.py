@@ -178,7 +178,8 @@ class Nodes:
 
         The addresses `among` are preferred, then the client's zone, and then nodes that vote in some shard.
         """
-        choices = [self._candidates, [self._all[address] for address in self._members]]
+        members = filter(None, map(self._all.get, self._members))  # The loop may be replacing both meanwhile.
+        choices = [self._candidates, list(members)]
         if among is not None:
             choices[:0] = [[each for each in endpoints if each.address in among] for endpoints in choices]
         for endpoints in choices:
@@ -284,7 +285,7 @@ class Nodes:
 
     def snapshot(self, now: float) -> list[EndpointState]:
         """Return the current state of every known endpoint. Any thread may call this method."""
-        return [self._state(each, now) for each in tuple(self._all.values())]
+        return [self._state(each, now) for each in self._all.copy().values()]
 
     # -- internals
 
@@ -292,9 +293,10 @@ class Nodes:
         return Endpoint(address, self._weights.get(address, DEFAULT_WEIGHT))
 
     def _restricted_to(self, addresses: frozenset[str]) -> tuple[Endpoint, ...]:
-        if (found := self._candidates_among.get(addresses)) is None:
+        known = self._candidates_among  # If the loop changes the candidates meanwhile, it discards this dict.
+        if (found := known.get(addresses)) is None:
             found = tuple(each for each in self._candidates if each.address in addresses) or self._candidates
-            self._candidates_among[addresses] = found
+            known[addresses] = found
         return found
 
     def _update_candidates(self) -> None:
@@ -303,7 +305,7 @@ class Nodes:
         Members are preferred to the configured addresses. Ejected endpoints are used only if all are ejected.
         """
         self._candidates = self._best_endpoints()
-        self._candidates_among.clear()
+        self._candidates_among = {}
         self._choose_contacts()
 
     def _best_endpoints(self) -> tuple[Endpoint, ...]:

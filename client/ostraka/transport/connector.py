@@ -180,7 +180,7 @@ async def _look_up(address: str) -> list[_Target] | Exception:
             loop.call_soon_threadsafe(lambda: None if result.done() else result.set_result(found))
 
     try:
-        process.start_thread(look_up, "ostraka-name-lookup")
+        process.start_thread(look_up)
     except RuntimeError:  # The process has reached its limit of threads, or is exiting and still has to release locks.
         look_up()
     return await result

@@ -20,6 +20,7 @@ from tests.client.fake_cluster import FakeCluster
 from tests.client.lock_cluster import LockCluster
 from tests.client.sync.served_cluster import WAIT_S, ServedCluster
 from tests.client.sync.test_loop_thread import loop_threads, started
+from tests.client.watches.watched_cluster import WatchedCluster
 
 
 @pytest.fixture
@@ -231,6 +232,24 @@ def test_close_can_interrupt_a_call_at_any_line(is_first):
         return has_run
 
     assert len(list(itertools.takewhile(attempt, itertools.count()))) > 10
+
+
+def test_a_call_that_interrupts_a_read_of_a_cache_does_not_block_its_updates():
+    with Client("a1:1", _transport=WatchedCluster()) as client, client.cache(prefix="") as cache:
+        with cache._mirror.lock:
+            being_read = cache._mirror.entries
+            started(lambda: (client.put("key", "value"), cache.sync())).result(WAIT_S)
+        assert (being_read, cache["key"]) == ({}, b"value")
+
+
+def test_a_subscription_can_be_closed_on_the_background_thread():
+    with Client("a1:1", _transport=WatchedCluster()) as client:
+        called, may_call = threading.Event(), threading.Event()
+        subscription = client.on_change("key")(lambda _: (called.set(), may_call.wait(WAIT_S), client.get("key")))
+        client.put("key", "")
+        assert called.wait(WAIT_S)
+        on_loop_thread(lambda: (may_call.set(), subscription.close()))
+        subscription.wait()
 
 
 def test_the_loop_does_not_wait_for_the_thread_of_a_callback(monkeypatch):

@@ -9,9 +9,11 @@ import random
 
 from ostraka import Client
 from ostraka._leases.waits import Waits
-from ostraka._routing.policies import WeightedByLoad
+from ostraka._routing.nodes import Nodes
+from ostraka._routing.policies import SmoothWeighted, WeightedByLoad
 from ostraka._sync.call import Call
 from ostraka.balancing import Endpoint
+from ostraka.v1.cluster_pb2 import Member
 from tests.client.fake_cluster import FakeCluster
 
 
@@ -37,6 +39,36 @@ def test_weights_are_updated_while_another_thread_picks():
     policy, endpoints = WeightedByLoad(random.Random(1)), [Endpoint("a1:1")]
     policy._offered = contended({})
     assert policy.pick(endpoints, 0.0) is endpoints[0]
+
+
+def nodes_of(*addresses):
+    nodes = Nodes(["seed:1"], SmoothWeighted(rng := random.Random(1)), rng, weights={})
+    nodes.learn([Member(node=address, client_address=address) for address in addresses])
+    return nodes
+
+
+def test_a_snapshot_is_taken_while_the_loop_adds_a_node():
+    nodes = nodes_of("a1:1")
+    nodes._all = contended(nodes._all)
+    assert [each.address for each in nodes.snapshot(0.0)] == ["a1:1", "seed:1"]
+
+
+def test_a_thread_chooses_another_node_while_the_loop_removes_one():
+    nodes = nodes_of("a1:1")
+    nodes._members = ("removed:1", "a1:1")  # The thread has read the old members, and reads the new endpoints.
+    assert nodes.another(()).address == "a1:1"
+
+
+def test_a_pick_during_an_ejection_does_not_keep_the_node_in_use():
+    class Ejecting(frozenset):
+        def __contains__(self, address):
+            if address == "a2:1":
+                nodes.eject("a1:1", 0.0, "connection refused", reachable=False)
+            return super().__contains__(address)
+
+    nodes, voters = nodes_of("a1:1", "a2:1"), Ejecting({"a1:1", "a2:1"})
+    nodes.pick(0.0, voters)
+    assert {nodes.pick(0.0, frozenset(voters)).address for _ in range(4)} == {"a2:1"}
 
 
 def test_waits_are_cancelled_while_the_loop_begins_another():
