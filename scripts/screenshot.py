@@ -23,10 +23,10 @@ from ostraka.cli.dev.plan import Node
 from ostraka.cli.dev.ports import HOST
 from ostraka.clock import BootClock
 from scripts.documents import ROOT
-from tests.e2e.browser import browser
 from tests.e2e.foreground import in_foreground
 from tests.e2e.harness import configured, tool, until
 from tests.e2e.member import environment
+from tests.e2e.tools.browser import browser
 
 PICTURE = ROOT / "docs" / "status-page.png"
 WIDTH = 1200

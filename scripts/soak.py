@@ -65,7 +65,7 @@ PARTS = (
     _scenario("clean-clone", "Runs `make run` and its examples in a clean clone and environment."),
     Part(
         "flips",
-        "tests.simulation.stack.flips --cases=2100",
+        "tests.simulation.stack.scenarios.bit_rot_campaign --cases=2100",
         "Corrupts a node's log or store. The node must recover, repair the file or fail to start with a clear error.",
     ),
     Part(
@@ -80,12 +80,12 @@ PARTS = (
     ),
     Part(
         "moves",
-        "tests.simulation.stack.scale_out",
+        "tests.simulation.stack.scenarios.scale_out",
         "Simulates repeated moves, a lost zone in a cluster of 32 nodes, and a crash at every point of a deletion.",
     ),
     Part(
         "recovery",
-        "tests.simulation.stack.recovery --runs=200",
+        "tests.simulation.stack.scenarios.recovery --runs=200",
         "Simulates the permanent loss of a quorum, and checks the result of `ostraka recover`.",
     ),
     _simulation("protocol", "hours", 500),
@@ -102,7 +102,7 @@ PARTS = (
     _simulation("access", "seeds", 200),
     Part(
         "moments",
-        "tests.simulation.stack.sweep",
+        "tests.simulation.stack.scenarios.crash_sweep",
         "Crashes a simulated node at every crash point, often followed by a second crash.",
     ),
     Part("mutants", "tests.simulation.mutants", "Checks that the simulator finds each seeded bug."),

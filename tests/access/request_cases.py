@@ -27,7 +27,7 @@ from ostraka.v1.exchange_pb2 import BatchRequest, Call, Command, ExchangeRequest
 from ostraka.v1.watch_pb2 import ChangesRequest, WatchRequest
 from ostraka_server.commands.table import request_in
 from tests.access.request_fields import FIELDS, NEUTRAL
-from tests.simulation.stack.rpcs import EXCHANGE, method_at
+from tests.simulation.stack.helpers.rpcs import EXCHANGE, method_at
 
 
 class Grant(NamedTuple):

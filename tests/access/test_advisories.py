@@ -18,9 +18,9 @@ from ostraka.v1.access_pb2 import LOCK, READ, WRITE, AccessGrant, PolicyChange
 from ostraka.v1.common_pb2 import PERMISSION_DENIED
 from ostraka.v1.exchange_pb2 import Command, Error
 from ostraka.v1.watch_pb2 import WatchRequest
-from tests.simulation.stack.access_setup import ROOT, as_user, change, is_denial, new_user, turn_on
-from tests.simulation.stack.cluster import Cluster, run
-from tests.simulation.stack.rpcs import Rpc, call, execute
+from tests.simulation.stack.helpers.access_setup import ROOT, as_user, change, is_denial, new_user, turn_on
+from tests.simulation.stack.helpers.rpcs import Rpc, call, execute
+from tests.simulation.stack.simulator.cluster import Cluster, run
 
 pytestmark = pytest.mark.simulation
 

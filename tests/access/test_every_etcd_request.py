@@ -21,12 +21,12 @@ from ostraka_server.api.etcd.methods import _ALTERNATIVES
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.access.request_cases import ADMIN, NOTHING, Grant, Probe, read, write
 from tests.access.test_every_request import lacking
-from tests.simulation.stack.access_setup import ROOT, as_user, change, new_user, token_of, turn_on
-from tests.simulation.stack.cluster import Cluster, run
-from tests.simulation.stack.etcd_rpcs import ANONYMOUS, enable, etcd_call, is_error
-from tests.simulation.stack.host import Host
-from tests.simulation.stack.rpcs import Rpc, is_etcd
-from tests.simulation.stack.streams import Credentials
+from tests.simulation.stack.helpers.access_setup import ROOT, as_user, change, new_user, token_of, turn_on
+from tests.simulation.stack.helpers.etcd_rpcs import ANONYMOUS, enable, etcd_call, is_error
+from tests.simulation.stack.helpers.rpcs import Rpc, is_etcd
+from tests.simulation.stack.simulator.cluster import Cluster, run
+from tests.simulation.stack.simulator.host import Host
+from tests.simulation.stack.simulator.streams import Credentials
 
 pytestmark = pytest.mark.simulation
 

@@ -34,11 +34,19 @@ from ostraka_server.node.surroundings import this_machine
 from tests.access import request_cases as cases
 from tests.access.request_cases import Grant, Probe, messages_in
 from tests.access.request_fields import FIELDS, NEUTRAL, NODES, PUBLIC
-from tests.simulation.stack import cluster as simulated
-from tests.simulation.stack.access_setup import CHANGE_POLICY, ROOT, as_user, change, is_denial, new_user, turn_on
-from tests.simulation.stack.cluster import Cluster, run
-from tests.simulation.stack.rpcs import EXCHANGE, call, is_etcd, method_at
-from tests.simulation.stack.streams import Credentials, RpcContext
+from tests.simulation.stack.helpers.access_setup import (
+    CHANGE_POLICY,
+    ROOT,
+    as_user,
+    change,
+    is_denial,
+    new_user,
+    turn_on,
+)
+from tests.simulation.stack.helpers.rpcs import EXCHANGE, call, is_etcd, method_at
+from tests.simulation.stack.simulator import cluster as simulated
+from tests.simulation.stack.simulator.cluster import Cluster, run
+from tests.simulation.stack.simulator.streams import Credentials, RpcContext
 
 pytestmark = pytest.mark.simulation
 

@@ -19,9 +19,9 @@ from ostraka.v1.exchange_pb2 import Command, Error, Reply
 from ostraka.v1.kv_pb2 import TxnRequest, UpdateRequest
 from ostraka_server.commands.table import request_in
 from tests.access.request_fields import FIELDS, NESTS
-from tests.simulation.stack.access_setup import ROOT, as_user, new_user, turn_on
-from tests.simulation.stack.cluster import LIMITS, Cluster, run
-from tests.simulation.stack.rpcs import execute
+from tests.simulation.stack.helpers.access_setup import ROOT, as_user, new_user, turn_on
+from tests.simulation.stack.helpers.rpcs import execute
+from tests.simulation.stack.simulator.cluster import LIMITS, Cluster, run
 
 pytestmark = [pytest.mark.simulation, pytest.mark.long]
 

@@ -8,7 +8,7 @@ from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from tests.machine.commands import txn
-from tests.shard.asking import Asked, delete, get, local_get, put, whole_range
+from tests.shard.calls import Asked, delete, get, local_get, put, whole_range
 
 
 def test_only_the_first_reply_counts() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from ostraka_server.calls import errors
 from ostraka_server.calls.deadlines import RESOLUTION_S, DeadlineQueue
 from tests.client.virtual_time import virtual_time
-from tests.shard.asking import Asked, put
+from tests.shard.calls import Asked, put
 
 
 def unknown(call):

@@ -18,7 +18,7 @@ from ostraka_server.values import Row
 from ostraka_server.wire.entry_pb2 import Entry
 from tests.machine.bases import apply, empty
 from tests.machine.commands import compact, entry, gets, puts, txn
-from tests.shard.asking import Asked, delete, get, put
+from tests.shard.calls import Asked, delete, get, put
 from tests.shard.script import ANSWERS
 
 

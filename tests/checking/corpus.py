@@ -14,8 +14,8 @@ from tests.checking import reference, test_linearizability
 from tests.checking.histories import get, mutated, put, simulated
 from tests.checking.transactions import classics
 from tests.checking.transactions import reference as transactions_reference
+from tests.checking.transactions.corrupt import spoiled as spoiled_transactions
 from tests.checking.transactions.executor import Isolation, Shape, executed
-from tests.checking.transactions.spoil import spoiled as spoiled_transactions
 from tests.checking.witness import reference as witness_reference
 from tests.checking.witness import test_witness
 from tests.checking.witness.stores import Run, served, spoiled

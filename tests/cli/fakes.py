@@ -22,7 +22,7 @@ from ostraka.values import DeleteResult, KeyValue, PutResult
 from ostraka_server.machine import Machine
 from tests.machine.bases import apply, empty
 from tests.machine.commands import entry
-from tests.shard.asking import Asked
+from tests.shard.calls import Asked
 from tests.shard.script import ANSWERS
 
 

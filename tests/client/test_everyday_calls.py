@@ -18,7 +18,7 @@ from tests.client.fake_cluster import client_of
 from tests.client.lone_cluster import LoneCluster
 from tests.client.test_transactions import contents, over_shards
 from tests.client.virtual_time import virtual_time
-from tests.simulation.stack.cluster import run
+from tests.simulation.stack.simulator.cluster import run
 
 
 @virtual_time

@@ -23,8 +23,8 @@ from tests.client.lone_cluster import ADDRESS, LoneCluster
 from tests.client.virtual_time import turns, virtual_time
 from tests.gateway.test_gateway import Entrance
 from tests.machine.splitting import split_shard
-from tests.shard.asking import whole_range
-from tests.simulation.stack.cluster import run
+from tests.shard.calls import whole_range
+from tests.simulation.stack.simulator.cluster import run
 
 
 def test_no_shard_begins_with_a_key_over_key_bytes_max():

@@ -32,7 +32,7 @@ from ostraka_server.machine import Machine
 from tests.client.fake_cluster import FakeCluster
 from tests.machine.bases import apply, empty
 from tests.machine.commands import entry
-from tests.shard.asking import Asked
+from tests.shard.calls import Asked
 from tests.shard.script import ANSWERS
 
 

@@ -21,7 +21,7 @@ from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.restore_pb2 import RestoreSettingsRequest
 from ostraka_server.cluster.upgrade import Upgrade
 from ostraka_server.levels import HIGHEST
-from tests.simulation.stack.cluster import Cluster, run
+from tests.simulation.stack.simulator.cluster import Cluster, run
 
 pytestmark = pytest.mark.simulation
 

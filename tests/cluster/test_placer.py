@@ -10,9 +10,9 @@ from ostraka_server.cluster import placer
 from ostraka_server.config.sections import Placement
 from ostraka_server.hosting.mover import Mover
 from ostraka_server.placement import history
-from tests.simulation.stack.cluster import Cluster, run
-from tests.simulation.stack.host import Host
-from tests.simulation.stack.placing import epochs, outsiders, settled, sharded
+from tests.simulation.stack.helpers.placement import epochs, outsiders, settled, sharded
+from tests.simulation.stack.simulator.cluster import Cluster, run
+from tests.simulation.stack.simulator.host import Host
 
 pytestmark = pytest.mark.simulation
 

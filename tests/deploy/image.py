@@ -16,7 +16,7 @@ from pathlib import Path
 
 from tests.deploy.container import Container, Mount
 from tests.deploy.hosts import Host
-from tests.e2e.packages import tracked
+from tests.e2e.tools.packages import tracked
 from tests.repo.sources import ROOT
 
 DOCKERFILE = ROOT / "deploy" / "container" / "Dockerfile"

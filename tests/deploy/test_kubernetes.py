@@ -22,7 +22,7 @@ from tests.deploy.image import Image
 from tests.e2e.commands import run
 from tests.e2e.harness import tool, until
 from tests.e2e.member import DIES_WITH_US
-from tests.e2e.prometheus import OFFERED
+from tests.e2e.tools.prometheus import OFFERED
 
 CERT_MANAGER_API = "cert-manager.io/v1"
 """The API version of the resources that exist only if cert-manager is installed."""

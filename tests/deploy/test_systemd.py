@@ -18,7 +18,7 @@ from tests.deploy.hosts import Host, network
 from tests.deploy.image import PATH, pip_settings
 from tests.e2e.commands import output
 from tests.e2e.harness import tool
-from tests.e2e.packages import export
+from tests.e2e.tools.packages import export
 from tests.repo.sources import ROOT
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.first]

@@ -9,9 +9,9 @@ from ostraka_server.paxos.leadership import SPARE_RESET_ENTRIES
 from ostraka_server.paxos.messages import Accept
 from ostraka_server.shard.reads.read_index import ReadIndexRequest, ReadIndexResponse
 from tests.client.virtual_time import turns, virtual_time
-from tests.shard.asking import Asked, put
+from tests.shard.calls import Asked, put
+from tests.shard.driver_rig import Turner
 from tests.shard.script import new_group
-from tests.shard.turner import Turner
 
 
 @asynccontextmanager

@@ -20,9 +20,9 @@ from ostraka_server.shard.snapshots.messages import WantSnapshot
 from ostraka_server.values import EMPTY_STATE, Entry
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.machine.bases import DictBase
-from tests.shard.asking import Asked, get, put
+from tests.shard.calls import Asked, get, put
+from tests.shard.driver_rig import LEADER, Turner
 from tests.shard.script import new_group, peer
-from tests.shard.turner import LEADER, Turner
 
 
 @virtual_time

@@ -11,9 +11,9 @@ from ostraka_server.values import Entry
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.machine import commands
 from tests.machine.commands import entry
-from tests.shard.asking import Asked, put
+from tests.shard.calls import Asked, put
+from tests.shard.driver_rig import LEADER, Turner
 from tests.shard.script import new_group, peer
-from tests.shard.turner import LEADER, Turner
 
 
 @virtual_time

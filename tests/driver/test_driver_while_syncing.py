@@ -7,8 +7,8 @@ from unittest.mock import patch
 from ostraka_server.paxos import messages as m
 from ostraka_server.values import Entry
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
-from tests.shard.asking import Asked, bounded_get
-from tests.shard.turner import LEADER, Turner
+from tests.shard.calls import Asked, bounded_get
+from tests.shard.driver_rig import LEADER, Turner
 
 
 @virtual_time

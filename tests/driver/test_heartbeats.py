@@ -8,9 +8,9 @@ from ostraka_server.driver import codec
 from ostraka_server.paxos import messages as m
 from ostraka_server.values import Ballot
 from tests.client.virtual_time import turns, virtual_time
-from tests.shard.asking import Asked, put
+from tests.shard.calls import Asked, put
+from tests.shard.driver_rig import Turner
 from tests.shard.script import new_group, peer
-from tests.shard.turner import Turner
 
 GROUPS = (1, 2, 3)
 

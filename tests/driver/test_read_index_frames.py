@@ -7,9 +7,9 @@ from ostraka_server.paxos.messages import Heartbeat
 from ostraka_server.shard.reads.read_index import ReadIndexRequest, ReadIndexResponse
 from ostraka_server.wire import replica_pb2 as wire
 from tests.client.virtual_time import turns, virtual_time
-from tests.shard.asking import Asked, get
+from tests.shard.calls import Asked, get
+from tests.shard.driver_rig import LEADER, Turner
 from tests.shard.script import FIRST_NONCE, new_group, peer
-from tests.shard.turner import LEADER, Turner
 
 GROUPS = (1, 2, 3, 4)
 

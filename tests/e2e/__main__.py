@@ -16,24 +16,24 @@ from collections.abc import Coroutine
 from functools import partial
 from pathlib import Path
 
-from tests.e2e.away import catch_up_from_snapshot
-from tests.e2e.clean_clone import clean_clone
-from tests.e2e.compaction import compacts_under_load
-from tests.e2e.idle import idle
-from tests.e2e.kills import Victims, kill_rounds
-from tests.e2e.many_keys import holds_many_keys
-from tests.e2e.membership import replace_every_node
-from tests.e2e.overload import survives_overload
-from tests.e2e.power_loss import survives_power_losses
-from tests.e2e.real_data import load_kill_dump
-from tests.e2e.scale_out import grow_and_shrink
-from tests.e2e.splits import splits_and_kills
-from tests.e2e.stop import stops_and_transfers
-from tests.e2e.traced import traced_writes
-from tests.e2e.txns import die_between_steps
-from tests.e2e.upgrade import rolls
-from tests.e2e.watch_faults import follow_through_faults
-from tests.e2e.watch_sizes import large_delete, many_watchers, on_new_cluster, stopped_consumers
+from tests.e2e.scenarios.catch_up import catch_up_from_snapshot
+from tests.e2e.scenarios.clean_clone import clean_clone
+from tests.e2e.scenarios.compaction import compacts_under_load
+from tests.e2e.scenarios.idle import idle
+from tests.e2e.scenarios.kills import Victims, kill_rounds
+from tests.e2e.scenarios.many_keys import holds_many_keys
+from tests.e2e.scenarios.membership import replace_every_node
+from tests.e2e.scenarios.overload import survives_overload
+from tests.e2e.scenarios.power_loss import survives_power_losses
+from tests.e2e.scenarios.real_data import load_kill_dump
+from tests.e2e.scenarios.scale_out import grow_and_shrink
+from tests.e2e.scenarios.splits import splits_and_kills
+from tests.e2e.scenarios.stop import stops_and_transfers
+from tests.e2e.scenarios.traced import traced_writes
+from tests.e2e.scenarios.txns import die_between_steps
+from tests.e2e.scenarios.upgrade import rolls
+from tests.e2e.scenarios.watch_faults import follow_through_faults
+from tests.e2e.scenarios.watch_sizes import large_delete, many_watchers, on_new_cluster, stopped_consumers
 from tests.upgrade import releases
 
 SEED = random.getrandbits(32)

@@ -38,7 +38,7 @@ from tests.fuzz.traffic import Traffic
 from tests.gateway.wiring import connect, hosting
 from tests.machine.bases import DictBase, apply, empty, flush
 from tests.machine.commands import delete, entry, put
-from tests.shard.receiving import answers
+from tests.shard.snapshot_sink import answers
 
 OWNER = Owner("cluster", "n1", 1)
 

@@ -16,7 +16,7 @@ from ostraka_server.wire.membership_pb2 import SetAlarmRequest, SetAlarmResponse
 from tests.fuzz.mutation import mutate
 from tests.fuzz.shapes import fill
 from tests.peers.test_unary import responder, send
-from tests.simulation.stack.cluster import Cluster, run
+from tests.simulation.stack.simulator.cluster import Cluster, run
 
 pytestmark = [pytest.mark.fuzz, pytest.mark.long]
 

@@ -19,9 +19,9 @@ from ostraka_server.paxos.messages import Probe, Progress
 from ostraka_server.peers.frames import FrameReader
 from ostraka_server.values import Ballot, Entry
 from ostraka_server.wire.replica_pb2 import Message
-from tests.simulation.stack.callers import Load
-from tests.simulation.stack.cluster import ROUGH, Cluster, run
-from tests.simulation.stack.lines import Line
+from tests.simulation.stack.simulator.cluster import ROUGH, Cluster, run
+from tests.simulation.stack.simulator.tcp import Line
+from tests.simulation.stack.workloads.background import Load
 
 SEED = 1
 SECONDS = 1.0

@@ -23,7 +23,7 @@ from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.gateway.wiring import OtherNodes, connect
 from tests.machine.commands import batch, delete, gets, puts
 from tests.machine.splitting import split_shard
-from tests.shard.asking import bounded_get, get, local_get, put
+from tests.shard.calls import bounded_get, get, local_get, put
 from tests.shard.script import Script, new_group
 
 LIMITS = Limits(calls_in_flight_max=3, default_timeout_ms=2000, timeout_ms_max=4000)

@@ -19,7 +19,7 @@ from ostraka_server.gateway.routing import FIRST_LAYOUT
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.gateway.lone_node import LoneNode
 from tests.machine.commands import batch, close, get, gets, numbered, put, puts, register, txn
-from tests.shard.asking import whole_range
+from tests.shard.calls import whole_range
 
 
 def two_shards(clock: VirtualClock) -> LoneNode:

@@ -18,7 +18,7 @@ from ostraka_server.gateway.shard_client import REDIRECTS_MAX
 from ostraka_server.wire.replica_pb2 import Request
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.gateway.wiring import OtherNodes, connect, hosting
-from tests.shard.asking import get, local_get, put
+from tests.shard.calls import get, local_get, put
 
 DONE = Reply(put={})
 STAGE = Command(stage={"start": b"a", "end": b"z"})

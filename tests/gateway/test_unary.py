@@ -7,7 +7,7 @@ import pytest
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.lock_pb2 import AcquireRequest, AcquireResponse, LocksRequest
 from ostraka_server.gateway.unary import acquire, execute, observe
-from tests.simulation.stack.cluster import run
+from tests.simulation.stack.simulator.cluster import run
 
 pytestmark = pytest.mark.simulation
 

@@ -7,7 +7,7 @@ from ostraka.v1.kv_pb2 import BY_VALUE, RangeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, LocksRequest, WaitRequest
 from ostraka_server.levels import Level
 from ostraka_server.paxos.messages import Accepted, Heartbeat
-from tests.shard.asking import Asked, get, local_get, put, whole_range
+from tests.shard.calls import Asked, get, local_get, put, whole_range
 from tests.shard.script import Script
 
 NEW, AT = 5, b"m"

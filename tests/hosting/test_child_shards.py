@@ -12,7 +12,7 @@ from ostraka_server.hosting.child_shards import CAMPAIGN_INTERVAL_S, CAMPAIGNS_M
 from ostraka_server.machine import ChildShard
 from ostraka_server.wire.entry_pb2 import Split
 from tests.client.virtual_time import turns, virtual_time
-from tests.shard.asking import get, put
+from tests.shard.calls import get, put
 from tests.shard.one_node import NEW, OneNode
 
 

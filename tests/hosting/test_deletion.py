@@ -15,7 +15,7 @@ from ostraka_server.wire.membership_pb2 import Notices
 from tests.client.virtual_time import virtual_time
 from tests.hosting.nodes import started
 from tests.hosting.test_learners import has_caught_up
-from tests.shard.asking import get, put
+from tests.shard.calls import get, put
 from tests.shard.one_node import CONFIG
 
 

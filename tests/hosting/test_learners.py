@@ -10,7 +10,7 @@ from ostraka_server.shard.snapshots.sink import SnapshotSink
 from ostraka_server.shard.snapshots.source import KEPT_S
 from tests.client.virtual_time import virtual_time
 from tests.hosting.nodes import started
-from tests.shard.asking import get, local_get, put
+from tests.shard.calls import get, local_get, put
 
 
 def has_caught_up(nodes, node, shards):

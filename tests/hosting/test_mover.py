@@ -12,7 +12,7 @@ from ostraka_server.membership.directory import State
 from ostraka_server.paxos.messages import TakeOver
 from tests.client.virtual_time import virtual_time
 from tests.hosting.nodes import started
-from tests.shard.asking import get, put
+from tests.shard.calls import get, put
 
 CHILD = 5
 

@@ -6,7 +6,7 @@ import asyncio
 
 from ostraka_server.disk.store import DamagedStore, complete, take
 from tests.client.virtual_time import virtual_time
-from tests.shard.asking import get, put
+from tests.shard.calls import get, put
 from tests.shard.one_node import OneNode
 
 

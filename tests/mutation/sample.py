@@ -27,8 +27,11 @@ class Package:
         return [path for path in map(name, python_files(self.folder)) if not path.startswith(unwanted)]
 
 
-LOCKS = ("tests/simulation/stack/test_lock_api.py", "tests/simulation/stack/test_locks.py")
-SNAPSHOTS = "tests/simulation/stack/test_snapshots.py"
+LOCKS = (
+    "tests/simulation/stack/tests/coordination/test_lock_api.py",
+    "tests/simulation/stack/tests/coordination/test_locks.py",
+)
+SNAPSHOTS = "tests/simulation/stack/tests/storage/test_snapshots.py"
 """Tests that run complete nodes and clients in simulated time."""
 REPLICATION = ("tests/shard", "tests/driver", "tests/hosting", SNAPSHOTS, *LOCKS)
 

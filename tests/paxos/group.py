@@ -10,7 +10,7 @@ from collections.abc import Callable
 from ostraka_server.paxos import PaxosConfig
 from ostraka_server.paxos.messages import Message
 from ostraka_server.values import Entry
-from tests.paxos import wording
+from tests.paxos import formatting
 from tests.paxos.member import Member
 
 Flight = tuple[int, int, Message]
@@ -69,9 +69,9 @@ class Group:
         sender, receiver, message = flight
         member = self.members[receiver]
         if member.replica is None or not self._reaches(sender, receiver):
-            self.out.append(f"lost {sender} -> {receiver}: {wording.title(message)}")
+            self.out.append(f"lost {sender} -> {receiver}: {formatting.title(message)}")
             return
-        self.out.append(f"{receiver} takes {wording.title(message)} of {sender}")
+        self.out.append(f"{receiver} takes {formatting.title(message)} of {sender}")
         member.step(sender, message, self.now)
         self._check()
 

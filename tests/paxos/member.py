@@ -13,7 +13,7 @@ from ostraka_server.epochs import Configuration, ends_epoch, next_configuration
 from ostraka_server.paxos import Durable, PaxosConfig, Ready, Replica, ServeDecided
 from ostraka_server.paxos.messages import Decided, Message, Send
 from ostraka_server.values import NO_BALLOT, Ballot, Entry, Faulty
-from tests.paxos import wording
+from tests.paxos import formatting
 
 Outbox = Callable[[int, int, Message], None]
 """Sends a message, given (sender, receiver, message)."""
@@ -176,7 +176,7 @@ class Member:
         self._post(ready.after_sync)
         if ready.decided:
             self.decided.extend(ready.decided)
-            self.out.append(f"  {self.number} decides {wording.values(ready.decided)}")
+            self.out.append(f"  {self.number} decides {formatting.values(ready.decided)}")
         for serve in ready.serve:
             self._post([Send(serve.to, self._piece(serve))])
         self.out.extend(f"  {self.number} confirms read {read} at {point}" for read, point in ready.confirmed)
@@ -192,7 +192,7 @@ class Member:
         for send in sends:
             receivers.setdefault(send.message, []).append(send.to)
         for message, numbers in receivers.items():
-            self.out.append(f"  {self.number} -> {' '.join(map(str, numbers))}: {wording.message(message)}")
+            self.out.append(f"  {self.number} -> {' '.join(map(str, numbers))}: {formatting.message(message)}")
         for send in sends:
             if send.to == self.number:
                 self._own.append(send.message)
@@ -201,7 +201,7 @@ class Member:
 
 
 def _persisted(ready: Ready) -> list[str]:
-    promise = [f"promise {wording.ballot(ready.promise)}"] if ready.promise else []
-    accepted = [f"accepted {wording.entries(ready.entries)}"] if ready.entries else []
-    learned = [f"learned {wording.entries(ready.learned)}"] if ready.learned else []
+    promise = [f"promise {formatting.ballot(ready.promise)}"] if ready.promise else []
+    accepted = [f"accepted {formatting.entries(ready.entries)}"] if ready.entries else []
+    learned = [f"learned {formatting.entries(ready.learned)}"] if ready.learned else []
     return promise + accepted + learned

@@ -21,7 +21,7 @@ from ostraka_server.epochs import encode_seal
 from ostraka_server.paxos import PaxosConfig
 from ostraka_server.paxos.messages import Heartbeat, HeartbeatAck, Message, Prepare, TakeOver
 from ostraka_server.values import Ballot
-from tests.paxos import wording
+from tests.paxos import formatting
 from tests.paxos.group import Flight, Group
 
 RULE = "----"
@@ -236,9 +236,9 @@ class Script:
     def _show(self, number: int) -> str:
         member = self.group.members[number]
         durable = member.disk.durable()
-        disk = f"promise {wording.ballot(durable.promised)}, mark {durable.decided_through}, "
-        disk += f"above it {wording.entries(durable.entries)}"
-        disk += wording.faulty(durable.faulty)
+        disk = f"promise {formatting.ballot(durable.promised)}, mark {durable.decided_through}, "
+        disk += f"above it {formatting.entries(durable.entries)}"
+        disk += formatting.faulty(durable.faulty)
         if member.replica is None:
             return f"  {number} is down; on disk: {disk}"
         return f"  {number} {member.standing()}, decided through {member.up.decided_through}; on disk: {disk}"
@@ -312,4 +312,4 @@ def _wanted(words: list[str]) -> Callable[[Flight], bool]:
 
 def _flight(flight: Flight) -> str:
     sender, receiver, message = flight
-    return f"{sender} -> {receiver}: {wording.message(message)}"
+    return f"{sender} -> {receiver}: {formatting.message(message)}"

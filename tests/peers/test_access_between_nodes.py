@@ -18,7 +18,7 @@ from ostraka_server.commands.spec import CommandSpec
 from ostraka_server.status.readiness import node_problems
 from tests.peers.test_joining import readyz, scenario
 from tests.peers.test_operator_mistakes import status_page
-from tests.simulation.stack.cluster import Cluster
+from tests.simulation.stack.simulator.cluster import Cluster
 
 pytestmark = pytest.mark.simulation
 

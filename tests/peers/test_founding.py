@@ -14,9 +14,9 @@ from ostraka_server.config import Address, Member
 from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.paxos.formation import Stage
 from tests.peers.test_joining import readyz, scenario
-from tests.simulation.stack.cluster import Cluster
-from tests.simulation.stack.host import Host
-from tests.simulation.stack.watch import Watch
+from tests.simulation.stack.checkers.observer import Watch
+from tests.simulation.stack.simulator.cluster import Cluster
+from tests.simulation.stack.simulator.host import Host
 
 
 def founders(cluster: Cluster, names: str = "abc", **others: Any) -> list[Host]:

@@ -13,8 +13,8 @@ from ostraka_server.paxos.formation import Stage
 from ostraka_server.peers import applicants
 from ostraka_server.peers.standing import NodeRemoved
 from ostraka_server.status.readiness import node_problems
-from tests.simulation.stack.cluster import Cluster, run
-from tests.simulation.stack.host import Host
+from tests.simulation.stack.simulator.cluster import Cluster, run
+from tests.simulation.stack.simulator.host import Host
 
 
 def scenario(test: Any) -> Any:

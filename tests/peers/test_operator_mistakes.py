@@ -15,9 +15,9 @@ from ostraka.errors import ChangeRejected
 from ostraka_server.config import Address, Member
 from ostraka_server.status.overview import Overview
 from tests.peers.test_joining import admit, are_linked, problems, readyz, scenario
-from tests.simulation.stack.cluster import Cluster
-from tests.simulation.stack.host import Host
-from tests.simulation.stack.watch import Watch
+from tests.simulation.stack.checkers.observer import Watch
+from tests.simulation.stack.simulator.cluster import Cluster
+from tests.simulation.stack.simulator.host import Host
 
 
 async def status_page(host: Host) -> dict[str, object]:

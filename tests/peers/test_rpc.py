@@ -13,7 +13,7 @@ from ostraka_server.peers.frames import FrameReader
 from ostraka_server.peers.rpc import RpcClient, RpcServer
 from ostraka_server.wire.replica_pb2 import Frame, Request
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
-from tests.shard.asking import Asked, get, put
+from tests.shard.calls import Asked, get, put
 
 DONE = Reply(put={})
 

@@ -21,7 +21,7 @@ from tests.api.cluster import ManualClock
 from tests.certificates import made
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.peers.test_connections import Handler, listening, no_requests
-from tests.tls.test_listening import LOOPS, of
+from tests.tls.test_listening import LOOPS, certificates_of
 
 
 class NameServer:
@@ -105,7 +105,7 @@ def test_the_tls_handshake_has_its_own_timeout(loop: Any, delay_s: float, tmp_pa
         clock, running = ManualClock(), asyncio.get_running_loop()
         with socket.create_server(("127.0.0.1", 0)) as server:
             server.setblocking(False)
-            sockets = TcpSockets(clock, of(certs, "n1"))
+            sockets = TcpSockets(clock, certificates_of(certs, "n1"))
             connecting = asyncio.create_task(sockets.connect(Connected, Address(*server.getsockname())))
             accepted, _ = await running.sock_accept(server)
         with accepted:
@@ -115,7 +115,7 @@ def test_the_tls_handshake_has_its_own_timeout(loop: Any, delay_s: float, tmp_pa
                 with pytest.raises(TimeoutError, match="TLS handshake"):
                     await connecting
                 return
-            context = of(certs, "n2").replicas.get()
+            context = certificates_of(certs, "n2").replicas.get()
             theirs, _ = await running.connect_accepted_socket(asyncio.Protocol, accepted.dup(), ssl=context)
             ours = (await connecting).transport
             assert ours.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)

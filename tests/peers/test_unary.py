@@ -14,8 +14,8 @@ from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.peers.unary import HEALTH_CHECK
 from tests.peers.test_joining import scenario
-from tests.simulation.stack.cluster import Cluster, run
-from tests.simulation.stack.host import Host
+from tests.simulation.stack.simulator.cluster import Cluster, run
+from tests.simulation.stack.simulator.host import Host
 
 pytestmark = pytest.mark.simulation
 

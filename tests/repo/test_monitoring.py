@@ -8,7 +8,7 @@ import pytest
 
 from ostraka_server.status.problems import Kind
 from scripts import dashboard
-from tests.e2e.monitored import ALERTS, DASHBOARD, RUNBOOK
+from tests.e2e.tools.monitored import ALERTS, DASHBOARD, RUNBOOK
 
 
 def test_the_dashboard_is_up_to_date(request: pytest.FixtureRequest) -> None:

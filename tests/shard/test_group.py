@@ -15,7 +15,7 @@ from ostraka_server.wire.entry_pb2 import Entry as EntryPayload
 from tests.machine.bases import DictBase, flush
 from tests.machine.commands import entry as entry_of
 from tests.machine.commands import txn
-from tests.shard.asking import Asked, delete, get, local_get, put
+from tests.shard.calls import Asked, delete, get, local_get, put
 from tests.shard.script import Script, new_group
 
 

@@ -7,7 +7,7 @@ import pytest
 from ostraka_server.levels import Level
 from ostraka_server.wire.entry_pb2 import Entry
 from tests.machine.commands import puts
-from tests.shard.asking import Asked, put
+from tests.shard.calls import Asked, put
 from tests.shard.script import Script
 
 

@@ -13,7 +13,7 @@ from ostraka_server.shard.proposals import ENTRY_COMMANDS_MAX, REPLACED_BYTES_MA
 from ostraka_server.values import Ballot, Entry
 from ostraka_server.wire.entry_pb2 import Entry as EntryPayload
 from tests.machine.commands import puts
-from tests.shard.asking import Asked, put
+from tests.shard.calls import Asked, put
 from tests.shard.script import Script, ScriptClock, StoppedWall, new_group
 
 

@@ -7,7 +7,7 @@ from ostraka_server.paxos.messages import Accept, Heartbeat
 from ostraka_server.shard.status import reaches_quorum, why_not_ready
 from ostraka_server.values import Ballot, Entry
 from tests.machine.commands import entry
-from tests.shard.asking import put
+from tests.shard.calls import put
 from tests.shard.script import Script, new_group
 
 

@@ -14,8 +14,8 @@ from time import process_time
 from tests.simulation.faults import Fault
 from tests.simulation.plan import draw_injections
 from tests.simulation.protocol.tier import ProtocolTier
-from tests.simulation.stack.plan import USUAL_PAXOS
-from tests.simulation.stack.tier import StackTier
+from tests.simulation.stack.tiers.plan import USUAL_PAXOS
+from tests.simulation.stack.tiers.stack import StackTier
 from tests.simulation.tier import Outcome
 
 SECONDS = 60.0

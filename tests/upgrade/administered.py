@@ -9,7 +9,7 @@ import pytest
 from ostraka import PermissionDenied, QueueEmpty, Unauthenticated
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.e2e.commands import output
-from tests.e2e.membership import Operator
+from tests.e2e.scenarios.membership import Operator
 
 ARCHIVES = ("administered-killed.txz", "administered-stopped.txz")
 BACKUP = "administered-backup.txz"

@@ -19,7 +19,7 @@ from ostraka.aio import Client
 from ostraka.v1.cluster_pb2 import ReplicaStatus
 from tests.e2e.harness import Cluster, configured, data_replica, until
 from tests.e2e.member import Member
-from tests.e2e.packages import build
+from tests.e2e.tools.packages import build
 from tests.repo.sources import ROOT
 from tests.upgrade import administered, releases, sharded
 from tests.upgrade.api import Api

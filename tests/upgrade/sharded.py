@@ -5,7 +5,7 @@ import random
 
 from ostraka import Position
 from tests.e2e.harness import until
-from tests.e2e.txns import SHARDS, Bank
+from tests.e2e.scenarios.txns import SHARDS, Bank
 
 ARCHIVE = "sharded.txz"
 YEAR_S = 365 * 86_400

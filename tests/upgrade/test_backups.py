@@ -18,7 +18,7 @@ from ostraka_server.levels import Level
 from tests.backup.files import append, create, delete, sql, verified_cuts
 from tests.e2e.harness import configured
 from tests.repo.sources import ROOT
-from tests.simulation.stack.cluster import run
+from tests.simulation.stack.simulator.cluster import run
 from tests.upgrade import administered, backups, releases
 
 

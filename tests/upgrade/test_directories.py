@@ -12,7 +12,7 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import PutRequest
 from ostraka_server.levels import HIGHEST, SUPPORTED, Level
 from tests.e2e.harness import configured
-from tests.e2e.upgrade import replicas_agree
+from tests.e2e.scenarios.upgrade import replicas_agree
 from tests.repo.sources import ROOT
 from tests.tiers import short_and_long
 from tests.upgrade import administered, releases, sharded

@@ -6,9 +6,9 @@ import sys
 
 import pytest
 
+from tests.e2e.clients.test_leases_by_id import with_stubs
 from tests.e2e.commands import output
 from tests.e2e.harness import running
-from tests.e2e.test_leases_by_id import with_stubs
 from tests.upgrade.conftest import Release
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]

@@ -21,7 +21,7 @@ from tests.api.loads import SteadyLoad
 from tests.api.serving import serving
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.gateway.test_gateway import Entrance
-from tests.shard.asking import get, local_get, put
+from tests.shard.calls import get, local_get, put
 
 
 def exchange_service(entrance: Entrance, limits: Limits | None = None) -> ExchangeService:

@@ -10,7 +10,7 @@ from ostraka_server.api.v1.exchange_service import Intake
 from tests.api.v1.test_exchange_service import Stream, leading
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.gateway.test_gateway import LIMITS
-from tests.shard.asking import put
+from tests.shard.calls import put
 
 FULL = LIMITS.calls_in_flight_max
 

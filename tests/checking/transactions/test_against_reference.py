@@ -9,9 +9,9 @@ import pytest
 
 from ostraka.checking import Outcome
 from ostraka.checking.transactions import Order, Transaction, Write, check_lists, check_registers
+from tests.checking.transactions.corrupt import spoiled
 from tests.checking.transactions.executor import Isolation, Shape, executed
 from tests.checking.transactions.reference import is_serialisable
-from tests.checking.transactions.spoil import spoiled
 
 
 def _reports_all_revisions(history: Sequence[Transaction]) -> bool:

@@ -1,4 +1,4 @@
-"""Tests `locks`, `lock-info` and the arguments of `lock` and `elect`. See also tests/e2e/test_lock_commands.py."""
+"""Tests `locks`, `lock-info` and the arguments of `lock` and `elect`. See also `test_lock_commands.py`."""
 
 from __future__ import annotations
 

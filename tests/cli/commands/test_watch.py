@@ -15,7 +15,7 @@ from ostraka.errors import OstrakaError
 from ostraka.position import Position
 from ostraka.txn import Put
 from tests.cli.fakes import Outcome
-from tests.simulation.stack import cluster as simulator
+from tests.simulation.stack.simulator import cluster as simulator
 
 pytestmark = pytest.mark.simulation
 

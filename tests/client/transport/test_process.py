@@ -1,4 +1,4 @@
-"""Checks of the process in which a client runs. tests/e2e/test_forks.py tests forks and gevent with real nodes."""
+"""Checks of the process in which a client runs. `test_forks.py` tests forks and gevent with real nodes."""
 
 from __future__ import annotations
 

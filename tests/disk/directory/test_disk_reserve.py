@@ -15,7 +15,7 @@ from ostraka_server.disk.directory.disk_reserve import CHECK_INTERVAL_S, DiskRes
 from ostraka_server.gateway.local import Shortage
 from tests.client.virtual_time import VirtualClock, virtual_time
 from tests.gateway.test_gateway import Entrance, reason
-from tests.shard.asking import get, put
+from tests.shard.calls import get, put
 
 T = TypeVar("T")
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from ostraka_server.gateway.routing import FIRST_GROUP
 from tests.client.virtual_time import virtual_time
-from tests.hosting.test_splits_in_trouble import started_on_files
+from tests.hosting.test_split_failures import started_on_files
 from tests.machine.commands import compact, delete
-from tests.shard.asking import get, put
+from tests.shard.calls import get, put
 from tests.shard.one_node import NEW
 
 VALUE = bytes(10_000)

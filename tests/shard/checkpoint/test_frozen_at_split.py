@@ -14,8 +14,8 @@ from tests.client.virtual_time import virtual_time
 from tests.machine.bases import DictBase, apply, flush
 from tests.machine.commands import entry, put
 from tests.machine.splitting import split_entry
-from tests.shard.receiving import FailingRunner, InlineRunner
 from tests.shard.script import new_group
+from tests.shard.snapshot_sink import FailingRunner, InlineRunner
 
 SPLIT = 3
 LOG = [put(b"a"), put(b"z"), None, put(b"a", b"2"), None, put(b"a", b"3")]

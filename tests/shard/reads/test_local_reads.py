@@ -20,9 +20,9 @@ from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.machine.bases import DictBase, flush
 from tests.machine.commands import compact, delete
 from tests.machine.commands import entry as entry_of
-from tests.shard.asking import Asked, local_get, put
+from tests.shard.calls import Asked, local_get, put
+from tests.shard.driver_rig import LEADER, Turner
 from tests.shard.script import Script, new_group
-from tests.shard.turner import LEADER, Turner
 
 KEYS = 100
 STEP_ROWS = 10

@@ -11,7 +11,7 @@ from ostraka_server.paxos.messages import Accept
 from ostraka_server.shard.reads.read_index import ReadIndexRequest, ReadIndexResponse
 from ostraka_server.values import Ballot, Entry
 from tests.machine.commands import entry as entry_of
-from tests.shard.asking import Asked, bounded_get, get, get_many, get_since, put, whole_range
+from tests.shard.calls import Asked, bounded_get, get, get_many, get_since, put, whole_range
 from tests.shard.script import FIRST_NONCE, Script, new_group
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.shard.reads.read_index import PendingReads
-from tests.shard.asking import Asked, get
+from tests.shard.calls import Asked, get
 from tests.shard.script import ScriptClock
 
 

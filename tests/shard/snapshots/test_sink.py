@@ -29,8 +29,8 @@ from ostraka_server.shard.snapshots.sink import (
 )
 from ostraka_server.values import NO_BALLOT, ReplicaId
 from tests.client.virtual_time import VirtualClock, virtual_time
-from tests.shard.receiving import FailingRunner, InlineRunner, answers, reserve_with_spare
 from tests.shard.script import new_group
+from tests.shard.snapshot_sink import FailingRunner, InlineRunner, answers, reserve_with_spare
 
 
 def offer(data: bytes, size: int) -> OfferSnapshot:

@@ -18,9 +18,9 @@ from ostraka_server.shard.snapshots.source import KEPT_S, Request, SnapshotSourc
 from ostraka_server.values import NO_BALLOT, ReplicaId
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.disk.store.histories import some_delta
-from tests.shard.receiving import FailingRunner, InlineRunner
+from tests.shard.driver_rig import HeldRunner
 from tests.shard.script import new_group
-from tests.shard.turner import HeldRunner
+from tests.shard.snapshot_sink import FailingRunner, InlineRunner
 
 WANT = WantSnapshot(NO_BALLOT, 3)
 

@@ -11,7 +11,7 @@ from ostraka_server.machine import Machine
 from ostraka_server.shard.waits.lock_waits import ABSENT_S, LockWaits
 from tests.machine.bases import apply, empty
 from tests.machine.commands import entry
-from tests.shard.asking import Asked
+from tests.shard.calls import Asked
 from tests.shard.script import ScriptClock
 
 

@@ -13,7 +13,7 @@ from ostraka_server.shard.watches.replay import REPLAY_COST_ROWS
 from ostraka_server.values import EMPTY_STATE
 from tests.machine.bases import DictBase
 from tests.machine.commands import delete, entry, put
-from tests.shard.asking import Asked
+from tests.shard.calls import Asked
 from tests.shard.script import Script, new_group
 
 KEYS = 300

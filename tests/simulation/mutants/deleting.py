@@ -1,4 +1,4 @@
-"""Bugs in the deletion of replicas and in splits on nodes that lack a shard. `stack/deletions.py` exposes each one."""
+"""Bugs in the deletion of replicas and in splits on nodes that lack a shard. `deletions.py` exposes each one."""
 
 from __future__ import annotations
 

@@ -14,28 +14,28 @@ from tests.simulation.faults import Fault
 from tests.simulation.mutants import (
     admitting,
     agreeing,
+    bookkeeping,
     committing,
     coordinating,
     counting,
     deleting,
     durability,
-    keeping,
     locking,
     moving,
+    node,
     queueing,
     retrying,
     sealing,
     serving,
     splitting,
-    surroundings,
     watching,
 )
 from tests.simulation.mutants.mutant import Mutant, Patches
-from tests.simulation.stack import deletions
-from tests.simulation.stack.missed_split import crash_after_the_parents_snapshot
-from tests.simulation.stack.resent_increments import resend_increments
-from tests.simulation.stack.slow_child import seal_before_the_copy
-from tests.simulation.stack.unsynced_snapshot import power_loss_after_a_snapshot
+from tests.simulation.stack.scenarios import deletions
+from tests.simulation.stack.scenarios.missed_split import crash_after_the_parents_snapshot
+from tests.simulation.stack.scenarios.resent_increments import resend_increments
+from tests.simulation.stack.scenarios.slow_child import seal_before_the_copy
+from tests.simulation.stack.scenarios.unsynced_snapshot import power_loss_after_a_snapshot
 
 
 def _mutant(number: int | None, invariants: str, faults: set[Fault], *bugs: Callable[[], Patches]) -> Mutant:
@@ -165,26 +165,24 @@ MUTANTS: dict[str, Mutant] = {
         14,
         "P1 P2 P12",
         {Fault.LOST_STORE, Fault.SHORT_LOG, Fault.CRASH_AT_BOUNDARY},
-        surroundings.snapshot_resets_the_promise,
+        node.snapshot_resets_the_promise,
     ),
-    "log cut too early": _around(
-        14, "P8", {Fault.SHORT_LOG, Fault.POWER_LOSS, Fault.CRASH}, surroundings.log_cut_too_early
-    ),
-    "forgets a flush": _around(15, "P6 P10 P13", {Fault.CRASH}, surroundings.forgets_a_flush),
+    "log cut too early": _around(14, "P8", {Fault.SHORT_LOG, Fault.POWER_LOSS, Fault.CRASH}, node.log_cut_too_early),
+    "forgets a flush": _around(15, "P6 P10 P13", {Fault.CRASH}, node.forgets_a_flush),
     "snapshot not synced": replace(
-        _around(None, "P8", {Fault.SHORT_LOG, Fault.POWER_LOSS}, surroundings.snapshot_not_synced),
+        _around(None, "P8", {Fault.SHORT_LOG, Fault.POWER_LOSS}, node.snapshot_not_synced),
         script=power_loss_after_a_snapshot,
     ),
     "log cut before the snapshot": _around(
         None,
         "P8",
         {Fault.LOST_STORE, Fault.SHORT_LOG, Fault.CRASH_AT_BOUNDARY},
-        surroundings.log_cut_before_the_snapshot,
+        node.log_cut_before_the_snapshot,
     ),
     "damage is a torn tail": _around(
-        16, "P12", {Fault.DECAY, Fault.TRUNCATION, Fault.CRASH}, surroundings.damage_is_a_torn_tail
+        16, "P12", {Fault.DECAY, Fault.TRUNCATION, Fault.CRASH}, node.damage_is_a_torn_tail
     ),
-    "wiped disks accepted": _around(17, "P12", {Fault.WIPED_DISK}, surroundings.wiped_disks_accepted),
+    "wiped disks accepted": _around(17, "P12", {Fault.WIPED_DISK}, node.wiped_disks_accepted),
     "sessions not stored": _around(19, "P6 P13", {Fault.CRASH, Fault.CRASH_ALL}, retrying.sessions_not_stored),
     "leases end early": _locking(23, "L1 L2", {Fault.CRASH, Fault.PARTITION}, locking.leases_end_early),
     "tokens restart": _locking(23, "L2", set(), locking.tokens_restart),
@@ -192,22 +190,20 @@ MUTANTS: dict[str, Mutant] = {
     "retry with new sequence": _around(24, "P13", {Fault.CRASH, Fault.PARTITION}, retrying.retry_with_new_sequence),
     "unknown is failure": _around(24, "P13", {Fault.CRASH, Fault.PARTITION}, retrying.unknown_is_failure),
     "executed again": _around(None, "P13 P10", {Fault.CRASH, Fault.PARTITION}, retrying.sessions_forget_numbers),
-    "results stay counted": _around(None, "A1", {Fault.TINY_LIMITS}, keeping.results_stay_counted),
-    "sent calls stay counted": _around(None, "I1", set(), keeping.sent_calls_stay_counted),
-    "unread stays counted": _around(None, "I1", {Fault.SLOW_READER}, keeping.unread_stays_counted),
+    "results stay counted": _around(None, "A1", {Fault.TINY_LIMITS}, bookkeeping.results_stay_counted),
+    "sent calls stay counted": _around(None, "I1", set(), bookkeeping.sent_calls_stay_counted),
+    "unread stays counted": _around(None, "I1", {Fault.SLOW_READER}, bookkeeping.unread_stays_counted),
     "truncated gets reported missing": _around(
-        None, "P10", {Fault.TINY_LIMITS, Fault.OVERLOAD}, keeping.truncated_gets_reported_missing
+        None, "P10", {Fault.TINY_LIMITS, Fault.OVERLOAD}, bookkeeping.truncated_gets_reported_missing
     ),
     "waits for all": _around(None, "P14", {Fault.CRASH}, agreeing.waits_for_all),
-    "reads wait forever": _around(None, "C12 P14", {Fault.PARTITION}, keeping.reads_wait_forever),
-    "unknown without retry": _around(None, "C12", {Fault.CRASH, Fault.PARTITION}, keeping.unknown_without_retry),
-    "reads without read index": _around(
-        None, "P10", {Fault.PARTITION, Fault.PAUSE}, surroundings.reads_without_read_index
-    ),
+    "reads wait forever": _around(None, "C12 P14", {Fault.PARTITION}, bookkeeping.reads_wait_forever),
+    "unknown without retry": _around(None, "C12", {Fault.CRASH, Fault.PARTITION}, bookkeeping.unknown_without_retry),
+    "reads without read index": _around(None, "P10", {Fault.PARTITION, Fault.PAUSE}, node.reads_without_read_index),
     "ejected nodes still picked": _spreading(serving.ejected_still_picked),
     "slow forever": _spreading(serving.slow_forever),
-    "raises before all know": _around(None, "Level", {Fault.OLDER_RELEASE}, surroundings.raises_before_all_know),
-    "old directories accepted": _around(None, "P14", {Fault.STALE_DISK}, surroundings.old_directories_accepted),
+    "raises before all know": _around(None, "Level", {Fault.OLDER_RELEASE}, node.raises_before_all_know),
+    "old directories accepted": _around(None, "P14", {Fault.STALE_DISK}, node.old_directories_accepted),
     "foreign keys served": _splitting("P6 P10 P13", {Fault.PAUSE, Fault.PARTITION}, splitting.foreign_keys_served),
     "snapshots overtake splits": replace(
         _splitting("P8", set(), splitting.snapshots_overtake_splits), script=crash_after_the_parents_snapshot

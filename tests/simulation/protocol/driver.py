@@ -24,8 +24,8 @@ from tests.simulation.faults import Fault
 from tests.simulation.inbox import Inbox
 from tests.simulation.protocol.claims import check_before_sync
 from tests.simulation.protocol.disk import Accepted, Disk, Learned, Mark, Promised, Record
+from tests.simulation.protocol.formatting import text
 from tests.simulation.protocol.machine import Packet, Snapshot, WantReadIndex, WantSnapshot
-from tests.simulation.protocol.words import text
 from tests.simulation.protocol.world import World
 from tests.simulation.recorder import State
 from tests.simulation.violation import Violation

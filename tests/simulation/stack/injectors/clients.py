@@ -8,9 +8,9 @@ from random import Random
 from ostraka.transport import TransportError
 from tests.simulation.faults import Fault
 from tests.simulation.nemesis import Injector
-from tests.simulation.stack.cluster import SimulatedClient
-from tests.simulation.stack.injectors.scene import Scene, lasting
-from tests.simulation.stack.load import Load
+from tests.simulation.stack.injectors.context import Scene, lasting
+from tests.simulation.stack.simulator.cluster import SimulatedClient
+from tests.simulation.stack.workloads.key_value import Load
 
 
 class ClientInjectors:

@@ -14,10 +14,10 @@ from ostraka_server.disk.log.memory import LOST
 from ostraka_server.gateway.routing import SHARDS
 from tests.simulation.faults import Fault
 from tests.simulation.nemesis import Injector
-from tests.simulation.stack.disk import PLENTY, Disk
-from tests.simulation.stack.host import Host
-from tests.simulation.stack.injectors.scene import Scene, lasting
-from tests.simulation.stack.storage import Interrupted
+from tests.simulation.stack.injectors.context import Scene, lasting
+from tests.simulation.stack.simulator.disk import PLENTY, Disk
+from tests.simulation.stack.simulator.host import Host
+from tests.simulation.stack.simulator.storage import Interrupted
 
 MARK_LOST = 0.2
 """The share of the corruptions that hit one of the log's marks."""

@@ -19,12 +19,12 @@ from ostraka.v1.cluster_pb2 import ChangeResponse
 from ostraka_server.membership.directory import State
 from tests.simulation.faults import Fault
 from tests.simulation.plan import draw_injections
-from tests.simulation.stack.cluster import SimulatedClient
-from tests.simulation.stack.host import Host
-from tests.simulation.stack.injectors.scene import Scene
+from tests.simulation.stack.checkers.deadlines import ends_the_run
+from tests.simulation.stack.injectors.context import Scene
 from tests.simulation.stack.injectors.splits import SplitInjectors
-from tests.simulation.stack.plan import StackPlan
-from tests.simulation.stack.promptness import ends_the_run
+from tests.simulation.stack.simulator.cluster import SimulatedClient
+from tests.simulation.stack.simulator.host import Host
+from tests.simulation.stack.tiers.plan import StackPlan
 from tests.simulation.violation import Violation
 
 PlanT = TypeVar("PlanT", bound=StackPlan)

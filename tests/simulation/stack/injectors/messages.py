@@ -18,10 +18,10 @@ from ostraka_server.coordination.txn import resolver
 from ostraka_server.gateway.local import Submit
 from ostraka_server.shard.group import Group
 from tests.simulation.faults import Fault
-from tests.simulation.stack.cluster import Cluster
-from tests.simulation.stack.host import Host
-from tests.simulation.stack.injectors.scene import Scene
-from tests.simulation.stack.process import Process
+from tests.simulation.stack.injectors.context import Scene
+from tests.simulation.stack.simulator.cluster import Cluster
+from tests.simulation.stack.simulator.host import Host
+from tests.simulation.stack.simulator.process import Process
 
 KINDS = tuple(sorted({"abort", *(name for name, spec in SPECS.items() if spec.internal)}))
 """An abort is a resolve request that names no committed part."""

@@ -9,7 +9,7 @@ from random import Random
 from tests.simulation.faults import Fault
 from tests.simulation.nemesis import Injector
 from tests.simulation.recorder import Link
-from tests.simulation.stack.injectors.scene import Scene, lasting
+from tests.simulation.stack.injectors.context import Scene, lasting
 
 
 class NetworkInjectors:

@@ -11,11 +11,11 @@ from ostraka.errors import ChangeRejected, OutcomeUnknown, Retryable
 from ostraka.v1.cluster_pb2 import ChangeResponse
 from tests.simulation.faults import Fault
 from tests.simulation.nemesis import Injector
-from tests.simulation.stack.cluster import SimulatedClient
-from tests.simulation.stack.host import Host
+from tests.simulation.stack.helpers.placement import request_voters
+from tests.simulation.stack.injectors.context import Scene
 from tests.simulation.stack.injectors.members import Operators, Request
-from tests.simulation.stack.injectors.scene import Scene
-from tests.simulation.stack.placing import request_voters
+from tests.simulation.stack.simulator.cluster import SimulatedClient
+from tests.simulation.stack.simulator.host import Host
 from tests.simulation.violation import Violation
 
 WHOLE_MOVES = 0.2

@@ -11,9 +11,9 @@ from ostraka_server.shard.transfer import transfer
 from tests.simulation.faults import Fault
 from tests.simulation.nemesis import Injector
 from tests.simulation.recorder import State
-from tests.simulation.stack.host import Host
-from tests.simulation.stack.injectors.scene import Scene, lasting
-from tests.simulation.stack.process import Process
+from tests.simulation.stack.injectors.context import Scene, lasting
+from tests.simulation.stack.simulator.host import Host
+from tests.simulation.stack.simulator.process import Process
 
 STROBES = 10
 

@@ -8,8 +8,8 @@ from random import Random
 from ostraka_server.gateway.routing import FIRST_GROUP
 from ostraka_server.hosting.replicas import STOP_GRACE_S
 from tests.simulation.faults import Fault
-from tests.simulation.stack.host import Host
-from tests.simulation.stack.injectors.scene import Scene
+from tests.simulation.stack.injectors.context import Scene
+from tests.simulation.stack.simulator.host import Host
 
 SHARDS_MAX = 16
 STOPPED = 0.1

@@ -5,8 +5,8 @@ from __future__ import annotations
 from random import Random
 
 from tests.simulation.faults import Fault
-from tests.simulation.stack.host import Host
-from tests.simulation.stack.injectors.scene import Scene
+from tests.simulation.stack.injectors.context import Scene
+from tests.simulation.stack.simulator.host import Host
 
 SETTLED_S = 6.0
 """The minimum time between a rollback and finishing the upgrade.

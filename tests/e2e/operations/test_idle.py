@@ -1,0 +1,27 @@
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.scenarios.idle import idle
+
+BUSY_LOOP_SHARE = 0.25
+"""This share of a core indicates a busy loop on any machine.
+
+The CPU time of a wake-up varies severalfold between machines, so the 5 % target is checked by `make soak`.
+`tests/simulation/stack/tests/cluster/test_idle_work.py` limits the number of wake-ups.
+"""
+
+
+@pytest.mark.long
+@pytest.mark.e2e
+def test_an_idle_cluster_uses_little_memory_and_has_no_busy_loop(tmp_path: Path) -> None:
+    settings = "[store]\nflush_interval_ms = 1000\n"  # The last flush must end before the measurement begins.
+    figures = asyncio.run(
+        idle(
+            tmp_path / "cluster", settle_seconds=4, window_seconds=4, core_share_max=BUSY_LOOP_SHARE, settings=settings
+        )
+    )
+    assert figures["share of a core"]

@@ -1,0 +1,47 @@
+import asyncio
+import re
+import sys
+import zipfile
+
+import pytest
+
+from tests.e2e.commands import output
+from tests.e2e.scenarios.upgrade import TODAY, rolls
+from tests.e2e.workloads.load import BACKGROUND_PAUSE_S
+from tests.upgrade import releases
+
+pytestmark = [pytest.mark.e2e, pytest.mark.first]
+
+LOAD = {"callers": 4, "records_max": 2000, "pause_s": BACKGROUND_PAUSE_S}
+
+
+def test_the_latest_release_is_upgraded_node_by_node_under_load(tmp_path):
+    figures = asyncio.run(rolls(tmp_path / "upgrade", releases.RELEASED[-1], rounds=0, **LOAD))
+    assert figures["calls"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("level", releases.RELEASED)
+def test_nodes_are_upgraded_and_downgraded_under_load(tmp_path, level):
+    figures = asyncio.run(rolls(tmp_path / "upgrade", level, rounds=1, short_log=True, **LOAD))
+    assert figures["calls"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("level", releases.RELEASED)
+def test_the_examples_of_an_old_release_print_the_same_with_both_sdks(cluster, tmp_path, level):
+    old = releases.install(releases.wheel(level), tmp_path / "old")
+    zipfile.ZipFile(releases.folder(level) / "examples.zip").extractall(tmp_path)
+    programs = sorted((tmp_path / "examples").glob("*.py"))
+    assert programs
+    for program in programs:
+        assert _output_shape(cluster, program, TODAY) == _output_shape(cluster, program, old), program.name
+
+
+def _output_shape(cluster, program, prefix):
+    """Run a program, and return the first words of each line with numbers masked.
+
+    Numbers depend on earlier runs, and the wording of errors may differ between releases.
+    """
+    printed = output(*prefix, "env", f"OSTRAKA_ENDPOINTS={','.join(cluster.endpoints)}", sys.executable, str(program))
+    return [re.sub(r"\d+", "N", line).split()[:3] for line in printed.splitlines()]

@@ -1,0 +1,110 @@
+"""Offers a cluster many times its capacity. It must serve admitted requests quickly, and then recover fully.
+
+All phases are in one run, so that their figures are comparable on a busy machine. The phases are a probe of the
+cluster's capacity, a load of SUSTAINABLE times that capacity, an overload of TIMES that load, and the sustainable load
+again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from ostraka.aio import Client
+from tests.e2e.harness import Cluster, data_replica, running
+from tests.e2e.workloads.flood import Offer, Outcome, flood
+
+VALUE_BYTES = (128, 64 << 10, 1_000_000)
+TIMES = 20
+SUSTAINABLE = 0.7
+"""The share of the capacity that is sustainable. Closer to the capacity, open-loop latency is high and unbounded."""
+PROBE_CALLS_PER_S, PROBE_BYTES_PER_S = 50_000, 200_000_000
+"""Rates per second that exceed the capacity of any cluster on one machine."""
+FRAME_BYTES = 32 << 10
+PROBE_SECONDS, RECOVERY_SECONDS = 10.0, 5.0
+STEADY_SECONDS_MIN, STEADY_SHARE = 8.0, 1 / 3
+"""The length of a steady phase: a minimum, and a share of the overload's length.
+
+Large values occasionally stall the disk, and in a short phase a few stalls would determine the p99 latency.
+"""
+
+SLOWDOWN_MAX = 5.0
+RECOVERED_MIN, RECOVERED_MAX = 0.95, 2.0
+"""The minimum rate and the maximum latency after the overload, relative to those before it.
+
+They allow for the machine's noise, but not for any lasting effect of the overload.
+"""
+NODE_MIB_MAX = 859
+"""The total in docs/limits.md, "Memory of a node", without stored responses and a hanging disk.
+
+This load has neither.
+"""
+
+
+async def survives_overload(directory: Path, seconds: float, sizes: Sequence[int] = VALUE_BYTES) -> dict[str, object]:
+    """Overload a cluster for `seconds` with values of each size, and return figures.
+
+    Raises AssertionError if a check fails.
+    """
+    figures: dict[str, object] = {}
+    for value_bytes in sizes:
+        async with running(directory / str(value_bytes)) as cluster, cluster.client() as client:
+            found = await _overload(cluster, client, value_bytes, seconds)
+        figures |= {f"{value_bytes} bytes, {name}": figure for name, figure in found.items()}
+    return figures
+
+
+async def _overload(cluster: Cluster, client: Client, value_bytes: int, seconds: float) -> dict[str, object]:
+    leader = await cluster.leader(client)
+
+    async def offer(rate: float, seconds: float) -> Outcome:
+        frame_calls = max(1, min(FRAME_BYTES // value_bytes, round(rate / 200)))
+        return await flood(leader.endpoint, Offer(rate, value_bytes, frame_calls), seconds)
+
+    async def ballot() -> int:
+        return data_replica(await client.status(leader.endpoint)).ballot_round
+
+    steady_seconds = max(STEADY_SECONDS_MIN, STEADY_SHARE * seconds)
+    first_ballot = await ballot()
+    probe = await offer(min(PROBE_CALLS_PER_S, PROBE_BYTES_PER_S / value_bytes), PROBE_SECONDS)
+    rate = SUSTAINABLE * probe.done_per_s
+    await offer(rate, RECOVERY_SECONDS)
+    steady = await offer(rate, steady_seconds)
+    over = await offer(TIMES * rate, seconds)
+    mib = [member.peak_mib for member in cluster]
+    await offer(rate, RECOVERY_SECONDS)
+    after = await offer(rate, steady_seconds)
+    figures = _figures(steady, over, after) | {"peak MiB": mib}
+    problems = {
+        "an election": await ballot() != first_ballot,
+        "calls failed for another reason than overload": any(load.failed for load in (steady, over, after)),
+        "over the stated memory": max(mib) > NODE_MIB_MAX,
+        "admitted calls are slow": _slowdown(over, steady) > SLOWDOWN_MAX,
+        "lower throughput after the overload": after.done_per_s < RECOVERED_MIN * steady.done_per_s,
+        "higher latency after the overload": _slowdown(after, steady) > RECOVERED_MAX,
+    }
+    assert not any(problems.values()), f"{[name for name, found in problems.items() if found]}: {figures}"
+    return figures
+
+
+def _slowdown(load: Outcome, other: Outcome) -> float:
+    """Return the larger of the p50 and p99 latency ratios between two loads."""
+    return max(load.milliseconds(share) / other.milliseconds(share) for share in (0.5, 0.99))
+
+
+def _figures(steady: Outcome, over: Outcome, after: Outcome) -> dict[str, object]:
+    loads = {"sustainable": steady, "overload": over, "after": after}
+    rates = {
+        "offered/s": over.offered / over.seconds,
+        "held back/s": over.held_back / over.seconds,
+        "refused/s": over.refused / over.seconds,
+        "done/s": over.done_per_s,
+        "sustainable/s": steady.done_per_s,
+        "after/s": after.done_per_s,
+    }
+    return {
+        **{name: round(rate) for name, rate in rates.items()},
+        **{f"{name} p50/p99 ms": f"{x.milliseconds(0.5):.0f}/{x.milliseconds(0.99):.0f}" for name, x in loads.items()},
+        "stalls of the load itself ms": [round(1000 * load.stall_s) for load in loads.values()],
+        "failed": sum((load.failed for load in loads.values()), start=type(over.failed)()).most_common(3),
+    }

@@ -1,0 +1,245 @@
+"""Rolling upgrades and downgrades between a stored release and today's code, one node at a time and under load.
+
+Half of the callers use the SDK of the old release, and half use today's. Every call must complete in time. An SDK that
+has transactions, leases and locks also runs `FeatureLoad`. Real records are loaded by the old release and must be
+dumped unchanged by the command line of either release. Finally the upgrade is finished, after which a release that does
+not know the new feature level must refuse to start.
+"""
+
+import asyncio
+import filecmp
+import json
+import re
+import signal
+import sys
+from contextlib import asynccontextmanager
+from hashlib import sha256
+
+from ostraka._releases import RELEASES
+from ostraka_server.levels import HIGHEST, Level
+from tests.e2e.commands import output, run
+from tests.e2e.harness import configured, data_replica, until
+from tests.e2e.member import DIES_WITH_US, environment
+from tests.e2e.scenarios.real_data import write_cities
+from tests.e2e.workloads.caller import TIMEOUT_S
+from tests.upgrade import releases
+
+TODAY = ()
+"""The command prefix that runs today's code."""
+REFUSED = 4
+SHORT_LOG = "\n[log]\nretain_entries = 20\n[store]\nflush_interval_ms = 500\n"
+FEATURES = {"append", "transfer", "lease", "lock", "read_position", "split"}
+
+
+async def rolls(directory, old_level, rounds, callers, records_max=None, *, short_log=False, pause_s=0.0):
+    """Run `rounds` upgrades and downgrades, and return figures. Raises AssertionError if a write is lost or a call gets
+    no response.
+
+    With `short_log`, a restarted node installs a snapshot from a node of the other release.
+    """
+    directory.mkdir()
+    old = releases.install(releases.wheel(old_level), directory / "old")
+    records = write_cities(directory / "cities.jsonl", records_max)
+    runs = dict.fromkeys(("n1", "n2", "n3"), old)
+    reports = []
+    settings = SHORT_LOG * short_log
+    with configured(directory / "cluster", wrapper=lambda node: runs[node.name], settings=settings) as cluster:
+        cluster.start()
+        async with cluster.client() as client:
+            await cluster.until_ready(client)
+            mixed = _MixedCluster(cluster, client, runs, directory)
+            assert await mixed.releases() == {RELEASES[old_level]}
+            await mixed.ostraka(old, "load", str(directory / "cities.jsonl"))
+            for number, release in enumerate((TODAY, old) * rounds):
+                before = mixed.snapshots()
+                async with callers_of_both_releases(cluster, str(number), callers, old, reports, pause_s):
+                    await mixed.switch_to(release, by_snapshot=short_log)
+                    await mixed.check_cities(release)
+                await replicas_agree(cluster, client)
+                assert mixed.snapshots() > before or not short_log, "no node installed a snapshot"
+            async with callers_of_both_releases(cluster, "last", callers, old, reports, pause_s):
+                await mixed.switch_to(TODAY)
+                await mixed.finish(old, old_level)
+                await mixed.check_cities(old)
+            await replicas_agree(cluster, client)
+    assert set(reports[-1]["completed"]) == FEATURES
+    if old_level > Level.FIRST:
+        assert all(set(each["completed"]) == FEATURES and not each["rejected"] for each in reports)
+    return {
+        "records": records,
+        "rounds": rounds,
+        "calls": sum(each["calls"] for each in reports),
+        "slowest call s": max(each["slowest s"] for each in reports),
+    }
+
+
+class _MixedCluster:
+    """A cluster that stores the cities, and whose nodes run the releases given in `runs`."""
+
+    def __init__(self, cluster, client, runs, directory):
+        self._cluster = cluster
+        self._client = client
+        self._runs = runs
+        self._directory = directory
+
+    async def switch_to(self, release, *, by_snapshot=False):
+        """Restart the nodes one by one with a release, the leader last. The first is killed, the others are stopped.
+
+        With `by_snapshot`, the first node stays down until the others have truncated the entries that it lacks.
+        """
+        leader = await self._cluster.leader(self._client)
+        for number, member in enumerate(sorted(self._cluster, key=lambda each: each is leader)):
+            await end_node(member, signal.SIGTERM if number else signal.SIGKILL)
+            if by_snapshot and not number:
+                await self._write_until_truncated(leader)
+            await self._start(member, release)
+
+    async def _write_until_truncated(self, leader):
+        slot = data_replica(await self._client.status(leader.endpoint)).decided_through
+
+        async def is_truncated():
+            for _ in range(10):
+                await self._client.put("!", "", timeout=30)  # This key is in the first shard.
+            return self._cluster.has_truncated(slot)
+
+        await until(is_truncated, "the running nodes have truncated their logs")
+
+    async def finish(self, old, old_level):
+        """Finish the upgrade. The old release must then reject a node's stores with a reason, and not modify them."""
+        member = self._cluster["n3"]
+
+        async def raised():
+            replicas = (await self._client.status(member.endpoint)).replicas
+            return all(replica.feature_level == HIGHEST for replica in replicas)
+
+        await self.ostraka(TODAY, "upgrade", "--finish")
+        await until(raised, f"the highest feature level on {member.name}")
+        if old_level == HIGHEST:
+            return
+        await end_node(member, signal.SIGTERM)
+        before = _stores(member)
+        command = (*old, sys.executable, "-m", "ostraka_server", "--config", str(member.node.config_file))
+        result = await asyncio.to_thread(run, *command)
+        assert result.returncode == REFUSED, result.stderr
+        assert re.search(rf"has (store format|feature level) {HIGHEST}\b", result.stderr)
+        assert _stores(member) == before
+        await self._start(member, TODAY)
+
+    async def _start(self, member, release):
+        self._runs[member.name] = release
+        member.start()
+        await self._cluster.until_ready(self._client)
+        if release != TODAY:
+            await self._until_caught_up(member)
+
+    async def _until_caught_up(self, member):
+        """Wait as docs/upgrading.md says for an earlier release, which reports ready before it has caught up."""
+
+        async def applied(node):
+            return {each.group: each.applied_slot for each in (await self._client.status(node.endpoint)).replicas}
+
+        targets = [
+            target for other in self._cluster if other is not member for target in (await applied(other)).items()
+        ]
+
+        async def has_caught_up():
+            slots = await applied(member)
+            return all(slots.get(group, -1) >= slot for group, slot in targets)
+
+        await until(has_caught_up, f"{member.name} has caught up")
+
+    def snapshots(self):
+        """Return the number of snapshots installed so far."""
+        return sum(member.log_text().count("snapshot installed") for member in self._cluster)
+
+    async def ostraka(self, release, *arguments):
+        """Run a release's command line. A node would disconnect the test's client if this blocked the event loop."""
+        endpoints = f"--endpoints={','.join(self._cluster.endpoints)}"
+        return await asyncio.to_thread(output, *release, sys.executable, "-m", "ostraka.cli", endpoints, *arguments)
+
+    async def releases(self):
+        """Return the releases of the nodes, as today's command line names them."""
+        return {node["release"] for node in json.loads(await self.ostraka(TODAY, "upgrade", "--json"))["nodes"]}
+
+    async def check_cities(self, release):
+        """Check that a dump by the release's command line equals the loaded cities."""
+        loaded, dumped = self._directory / "cities.jsonl", self._directory / "dump.jsonl"
+        await self.ostraka(release, "dump", "--prefix=city/", str(dumped))
+        assert filecmp.cmp(loaded, dumped, shallow=False), f"{dumped} differs from {loaded}"
+
+
+async def replicas_agree(cluster, client):
+    """Wait until all replicas of each group have applied the same entries and have the same state digest."""
+
+    async def same():
+        statuses = [await client.status(member.endpoint) for member in cluster]
+        replicas = [replica for status in statuses for replica in status.replicas]
+        states = {(replica.group, replica.applied_slot, replica.state_digest) for replica in replicas}
+        return len(states) == len({replica.group for replica in replicas})
+
+    await until(same, "all replicas in the same state")
+
+
+async def end_node(member, how):
+    """Send SIGTERM or SIGKILL to a node, and check its exit code."""
+    member.signal(how)
+
+    async def ended():
+        return member.ended
+
+    await until(ended, f"{member.name} ends")
+    assert member.wait() == (0 if how == signal.SIGTERM else -how)
+
+
+def _stores(member):
+    """Return the hash of each store of a stopped node."""
+    stores = (member.node.directory / "data").glob("*.db")
+    return {store.name: sha256(store.read_bytes()).hexdigest() for store in stores}
+
+
+@asynccontextmanager
+async def callers_of_both_releases(cluster, name, count, old, reports, pause_s):
+    """Run callers with the SDKs of both releases during the block, and append their figures to `reports`."""
+    sdks = {f"{name} old": old, f"{name} today": TODAY}
+    started = [await _start_callers(cluster, each, count // 2, release, pause_s) for each, release in sdks.items()]
+    try:
+        yield
+        ended = await asyncio.gather(*map(_end_callers, started))
+    except BaseException:
+        for process in started:
+            if process.returncode is None:
+                process.kill()
+        raise
+    for figures in ended:
+        assert not figures["errors"], "\n".join((f"calls under {figures['prefix']!r} failed:", *figures["errors"]))
+        assert figures["slowest s"] <= TIMEOUT_S, f"{name}: {figures}"
+        reports.append(figures)
+
+
+async def _start_callers(cluster, name, callers, release, pause_s):
+    """Start callers in a separate process, and return it once they are sending requests."""
+    options = (f"--callers={callers}", f"--prefix={name}/", f"--keep={cluster.directory / name}.jsonl")
+    options += (f"--pause={pause_s}",)
+    command = (
+        *DIES_WITH_US,
+        *release,
+        sys.executable,
+        "-m",
+        "tests.e2e.workloads.caller",
+        *options,
+        *cluster.endpoints,
+    )
+    pipe = asyncio.subprocess.PIPE
+    process = await asyncio.create_subprocess_exec(*command, env=environment(), stdin=pipe, stdout=pipe)
+    sdk = json.loads(await process.stdout.readline())["sdk"]
+    assert (str(cluster.directory.parent) in sdk) == bool(release), (
+        f"the callers started with the prefix {release} use the SDK {sdk}"
+    )
+    return process
+
+
+async def _end_callers(process):
+    """Stop the callers, and return their figures."""
+    printed, _ = await process.communicate(b"")  # This closes its standard input.
+    assert process.returncode == 0, "the callers found a lost write or a wrong result: see their output"
+    return json.loads(printed)

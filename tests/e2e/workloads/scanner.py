@@ -1,0 +1,35 @@
+"""Scans all keys repeatedly for a given time: `python -m tests.e2e.workloads.scanner SECONDS HOST:PORT,...`.
+
+It prints one line of JSON per scan, with the number of keys and the duration.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from time import perf_counter
+
+from ostraka.aio import Client
+
+
+async def scan_all(client: Client) -> int:
+    """Read all keys with their values, and return their number."""
+    scan, keys = client.range(prefix=b"", timeout=30.0), 0
+    while rows := await scan.page():
+        keys += len(rows)
+    return keys
+
+
+async def main() -> None:
+    seconds, endpoints = sys.argv[1:]
+    end = perf_counter() + float(seconds)
+    async with Client(endpoints.split(",")) as client:
+        await client.members()
+        while (began := perf_counter()) < end:
+            keys = await scan_all(client)
+            sys.stdout.write(json.dumps({"keys": keys, "seconds": perf_counter() - began}) + "\n")
+
+
+if __name__ == "__main__":
+    asyncio.run(main())

@@ -1,0 +1,55 @@
+"""R1: replicas whose stores were not tampered with never differ in a comparison, and are never repaired.
+
+Without this checker, a repair could hide a determinism bug from the others, and a false alarm would go unnoticed.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from random import Random
+from typing import Any
+
+from ostraka_server.config import Check, Config
+from ostraka_server.consistency.comparison import Comparison
+from ostraka_server.hosting.hosted_group import HostedGroup
+from ostraka_server.node.node import Node
+from tests.simulation.stack.checkers.observer import Watch
+from tests.simulation.trace import Trace
+from tests.simulation.violation import Violation
+
+INTERVALS_MS = 0, 0, 0, 1000, 3000
+"""The values of `check.interval_ms` among which a plan chooses."""
+
+
+def with_comparisons(configs: list[Config], random: Random) -> list[Config]:
+    """Return the configs of a run. In some runs, the rows are compared often enough to meet the faults."""
+    check = Check(interval_ms=random.choice(INTERVALS_MS))
+    return [replace(config, check=check) for config in configs]
+
+
+def forbid(node: Node, watch: Watch, trace: Trace) -> None:
+    """End the run if this node, which does not run yet, finds rows that differ or begins a repair."""
+    watched: Any = node
+    create = watched._checker_for
+
+    def checker_for(serving: object) -> object:
+        checker = create(serving)
+        compare, repair = checker._comparer.compare, checker._repairer.repair
+
+        async def compared(hosted: HostedGroup, *key_range: bytes) -> object:
+            result = await compare(hosted, *key_range)
+            if isinstance(result, Comparison):
+                trace.counts["rows compared"] += result.is_complete
+                if result.verdicts.differing and not watch.expects_divergence:
+                    raise Violation("R1", f"the rows of group {hosted.group.id} differ: {result}")
+            return result
+
+        async def repaired(hosted: HostedGroup) -> object:
+            if hosted.check.is_outvoted and not watch.expects_divergence:
+                raise Violation("R1", f"{hosted.check.node} is about to repair group {hosted.group.id}")
+            return await repair(hosted)
+
+        checker._comparer.compare, checker._repairer.repair = compared, repaired
+        return checker
+
+    watched._checker_for = checker_for

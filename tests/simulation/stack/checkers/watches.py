@@ -1,0 +1,294 @@
+"""C7: compares what watches and caches have delivered with the decided history. It does no I/O.
+
+W1  In each shard, a watch delivers a prefix of the decided changes after its start, with its filter applied. They are
+    ordered by revision and key, and have the right versions, leases and previous values.
+W2  The events of one revision of a shard arrive together.
+W3  A position never passes an undelivered event, never decreases, and includes the revisions that were delivered.
+W4  A watch from now starts after every write that was acknowledged before it began, and before every later write.
+W5  The initial state is the state at the start. A cache always holds the state at its position.
+W6  A watch ends only at its end position, after all events, or with `Compacted` if its position has been compacted.
+W7  After `sync()`, a cache includes every write that was acknowledged before the call.
+W8  After the faults have ended, every watch and cache catches up in bounded time. `watches.py` checks this.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Literal, NamedTuple
+
+from ostraka.errors import Compacted, NotUpgraded, Retryable
+from ostraka.position import Position
+from ostraka.values import Event, KeyValue
+from tests.simulation.stack.checkers.decided_changes import Change, ShardHistory, Stamp, row_after
+from tests.simulation.stack.checkers.lineages import Keys
+from tests.simulation.violation import Violation
+
+
+class Write(NamedTuple):
+    """An acknowledged write: the values that it put, and the keys that it deleted."""
+
+    began: Stamp
+    acknowledged: Stamp
+    values: Sequence[bytes] = ()
+    deleted: Keys | None = None
+
+
+class Delivery(NamedTuple):
+    """The result of one `poll`, or of one `poll_revision` if `is_whole`, and the watch's position after it."""
+
+    at: Stamp
+    events: Sequence[Event]
+    position: Position | None
+    is_whole: bool = False
+
+
+@dataclass(slots=True)
+class Watched:
+    """The options of one watch, and everything that its consumer saw."""
+
+    keys: Keys
+    after: Position | None = None
+    until: Position | None = None
+    initial: bool = False
+    prev_kv: bool = False
+    only: Literal["put", "delete"] | None = None
+    began: Stamp = 0
+    started: Stamp = 0
+    """When the call that starts the watch returned, or 0 if it did not."""
+    deliveries: list[Delivery] = field(default_factory=list)
+    """The first has no events, and has the position at the start."""
+    error: Exception | None = None
+    ended: Stamp = 0
+    """When the watch raised `error` or ended normally, or 0 if it did neither."""
+
+    @property
+    def position(self) -> Position | None:
+        return self.deliveries[-1].position if self.deliveries else None
+
+    def selects(self, event: Event) -> bool:
+        """Return whether the watch has to deliver an event that follows its start."""
+        if event.key not in self.keys or self.only not in (None, event.kind):
+            return False
+        return self.until is None or event.revision <= self.until.revision_of(event.key)
+
+
+class Look(NamedTuple):
+    """The contents of a cache. If they were read after a `sync()` or a load, `synced` is when that call began."""
+
+    keys: Keys
+    rows: Sequence[KeyValue]
+    position: Position
+    synced: Stamp = 0
+
+
+class WatchChecker:
+    """Checks watches and caches against the histories of all shards, which must be in key order."""
+
+    def __init__(self, shards: Sequence[ShardHistory], writes: Sequence[Write]) -> None:
+        self._shards = shards
+        self._writes = writes
+        self._changes = [change for shard in shards for change in shard.changes]
+        self._puts = {event.value: event for event, _ in self._changes if event.kind == "put"}
+
+    def check_watch(self, watched: Watched) -> None:
+        """Raise Violation if a watch breaks one of W1 to W6."""
+        origin, events = _origin(watched), [event for each in watched.deliveries for event in each.events]
+        initial = [event for event in events if event.initial]
+        if initial != (events[: len(initial)] if watched.initial else []):
+            raise _violation("W5", watched, f"initial events are misplaced: {events}")
+        if watched.error is not None:
+            self._check_error(watched)
+        if origin is None:
+            if events != initial:
+                raise _violation("W3", watched, f"it has no position after {events}")
+            return
+        if watched.after is None:
+            self._check_now(watched, origin)
+        if watched.initial:
+            state = [event._replace(prev=None, initial=True) for event, _ in self._current(watched.keys, origin)]
+            if initial != (state if watched.position else state[: len(initial)]):
+                raise _violation("W5", watched, f"the initial state at {_text(origin)} is {state}, not {initial}")
+        undelivered = _Undelivered(self._shards, watched, origin)
+        for delivery in watched.deliveries:
+            undelivered.take(delivery)
+        if watched.ended and watched.error is None and (watched.until is None or undelivered.heads):
+            raise _violation("W6", watched, f"it ended normally, and the next events are {undelivered.heads}")
+
+    def check_cache(self, look: Look) -> None:
+        """Raise Violation if the contents of a cache break W5 or W7."""
+        where = f"the cache of {look.keys} at {_text(look.position)}"
+        if list(look.rows) != (state := [row_after(event) for event, _ in self._current(look.keys, look.position)]):
+            raise Violation("C7", f"W5: {where} holds {look.rows}, not {state}")
+        if look.synced and (missing := self._missing(look.keys, look.position, look.synced)):
+            raise Violation("C7", f"W7: after sync(), {where} lacks {missing}")
+
+    def check_previous_lease(self, value: bytes, lease: int) -> None:
+        """Raise Violation unless a previous value was put with this lease. The SDK's events do not show that lease."""
+        if value in self._puts and self._puts[value].lease != lease:
+            raise Violation("C7", f"W1: a response has the lease {lease} for the previous value {self._puts[value]}")
+
+    def behind(self, watched: Watched, position: Position) -> Event | None:
+        """Return a decided event that a watch selects and that `position` has not reached, if there is one."""
+        selected = (event for event, _ in self._changes if watched.selects(event))
+        return next((event for event in selected if not _includes(position, event)), None)
+
+    def _check_now(self, watched: Watched, origin: Position) -> None:
+        if missing := self._missing(watched.keys, origin, watched.began):
+            raise _violation("W4", watched, f"it starts at {_text(origin)}, before {missing}")
+        for event, applied in self._changes:
+            if applied > watched.started and event.key in watched.keys and _includes(origin, event):
+                raise _violation("W4", watched, f"it starts at {_text(origin)}, after the later write {event}")
+
+    def _missing(self, keys: Keys, position: Position, by: Stamp) -> str | None:
+        """Describe a write that was applied or acknowledged before `by`, and that `position` does not include."""
+        writes = [write for write in self._writes if write.acknowledged < by]
+        due = [event for event, applied in self._changes if applied < by]
+        for value in (value for write in writes for value in write.values):
+            if value not in self._puts:
+                raise Violation("P13", f"the put of {value!r:.40} was acknowledged, but is in no decided entry")
+            due.append(self._puts[value])
+        for event in due:
+            if event.key in keys and not _includes(position, event):
+                return str(event)
+        for event, applied in self._current(keys, position):
+            if any(write.deleted and event.key in write.deleted and applied < write.began for write in writes):
+                return f"the delete of {event}"
+        return None
+
+    def _check_error(self, watched: Watched) -> None:
+        if isinstance(watched.error, Retryable | NotUpgraded) and not watched.started:
+            return
+        if not isinstance(watched.error, Compacted):
+            raise _violation("W6", watched, f"it raised {watched.error!r}")
+        position, reads_state = watched.position or watched.after, watched.initial and watched.position is None
+        for shard, key in _overlapping(self._shards, watched.keys):
+            for revision, keeps_after, applied in shard.compactions:
+                if position is None:  # The watch has started at or after every earlier compaction.
+                    is_lost = applied > watched.began
+                else:
+                    is_lost = position.revision_of(key) < (revision if reads_state else keeps_after)
+                if is_lost and applied < watched.ended:
+                    return
+        raise _violation("W6", watched, f"nothing after {_text(position)} was compacted: {watched.error!r}")
+
+    def _current(self, keys: Keys, position: Position) -> list[Change]:
+        """Return the puts that wrote the rows at a position, in key order."""
+        inside = (change for change in self._changes if change.event.key in keys)
+        last = {change.event.key: change for change in inside if _includes(position, change.event)}
+        return [last[key] for key in sorted(last) if last[key].event.kind == "put"]
+
+
+@dataclass(slots=True, eq=False)
+class _Queue:
+    """The events that a watch has yet to deliver from one shard. `key` is its first watched key."""
+
+    shard: ShardHistory
+    key: bytes
+    events: deque[Event]
+    least: int
+    """The lowest revision that the watch's position may have in this shard."""
+
+
+class _Undelivered:
+    """Checks W1 to W3 for the deliveries of one watch, in their order."""
+
+    def __init__(self, shards: Sequence[ShardHistory], watched: Watched, origin: Position) -> None:
+        self._watched = watched
+        self._queues: list[_Queue] = []
+        self._rest: Event | None = None
+        """The next event of a revision that has been delivered in part."""
+        for shard, key in _overlapping(shards, watched.keys):
+            due = (event for event, _ in shard.changes if watched.selects(event) and not _includes(origin, event))
+            events = deque(event if watched.prev_kv else event._replace(prev=None) for event in due)
+            self._queues.append(_Queue(shard, key, events, origin.revision_of(key)))
+
+    @property
+    def heads(self) -> list[Event]:
+        """The next event of each shard that has one."""
+        return [queue.events[0] for queue in self._queues if queue.events]
+
+    def take(self, delivery: Delivery) -> None:
+        events = [event for event in delivery.events if not event.initial]
+        for event in events:
+            self._take(event, delivery)
+        if delivery.is_whole and events and (self._rest or events[0].revision != events[-1].revision):
+            raise _violation("W2", self._watched, f"{events} is not one whole revision; next is {self._rest}")
+        if delivery.position is not None:
+            self._check_position(delivery.position)
+        elif events:
+            raise _violation("W3", self._watched, f"it has no position after {events}")
+
+    def _take(self, event: Event, delivery: Delivery) -> None:
+        queue = next((queue for queue in self._queues if event.key in queue.shard.keys), None)
+        expected = None if queue is None else self._next(queue, delivery.at)
+        if queue is None or event != expected:
+            raise _violation("W1", self._watched, f"it delivered {event} instead of {expected}")
+        if self._rest not in (None, event):
+            raise _violation("W2", self._watched, f"it delivered {event} before the rest of a revision: {self._rest}")
+        queue.events.popleft()
+        queue.least = max(queue.least, event.revision - (not delivery.is_whole))
+        following = self._next(queue, delivery.at)
+        self._rest = following if following and following.revision == event.revision else None
+
+    def _next(self, queue: _Queue, at: Stamp) -> Event | None:
+        """Return the next event of the shard that held a queue's keys at a time. It may have been split later."""
+        first = last = self._queues.index(queue)
+        while first > 0 and self._queues[first].shard.split_off > at:
+            first -= 1
+        while last + 1 < len(self._queues) and self._queues[last + 1].shard.split_off > at:
+            last += 1
+        heads = [each.events[0] for each in self._queues[first : last + 1] if each.events]
+        return min(heads, key=lambda event: (event.revision, event.key), default=None)
+
+    def _check_position(self, position: Position) -> None:
+        for event in self.heads:
+            if _includes(position, event):
+                raise _violation("W3", self._watched, f"its position {_text(position)} has passed {event}")
+        for queue in self._queues:
+            least, queue.least = queue.least, position.revision_of(queue.key)
+            if queue.least < least:
+                raise _violation("W3", self._watched, f"its position {_text(position)} is below {least} at {queue.key}")
+
+
+def _origin(watched: Watched) -> Position | None:
+    """Return the position at which a watch started, or None if it did not start or did not reveal the position.
+
+    After an empty initial state, the first position may already include a change. The watch must then have no filter,
+    so that the revision before that change has the same state as the start.
+    """
+    if watched.after is not None:
+        return watched.after if watched.started else None
+    first = next((each for each in watched.deliveries if each.position is not None), None)
+    if first is None or first.position is None:
+        return None
+    wire = Position.parse(str(first.position)).wire
+    for event in first.events:
+        if not event.initial:
+            part = [part for part in wire.parts if part.start <= event.key][-1]
+            part.revision = min(part.revision, event.revision - 1)
+    return Position(wire)
+
+
+def _overlapping(shards: Sequence[ShardHistory], keys: Keys) -> Iterator[tuple[ShardHistory, bytes]]:
+    """Return the shards that hold some of the keys, each with the first of those keys."""
+    for shard in shards:
+        if (key := max(shard.keys.start, keys.start)) in shard.keys and key in keys:
+            yield shard, key
+
+
+def _includes(position: Position, event: Event) -> bool:
+    return event.revision <= position.revision_of(event.key)
+
+
+def _text(position: Position | None) -> str:
+    return "now" if position is None else str({part.start: part.revision for part in position.wire.parts})
+
+
+def _violation(rule: str, watched: Watched, what: str) -> Violation:
+    options = f"initial={watched.initial}, prev_kv={watched.prev_kv}, only={watched.only}"
+    until = f" until {_text(watched.until)}" if watched.until else ""
+    return Violation(
+        "C7", f"{rule}: the watch of {watched.keys} from {_text(watched.after)}{until} ({options}): {what}"
+    )

@@ -1,0 +1,23 @@
+"""Repeats a run in a process with another string hash seed, to check that only the run's seed determines it."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+ROOT = Path(__file__).parents[4]
+
+
+def digest_in_subprocess(module: str, seed: int, hash_seed: str) -> str:
+    """Return the result of `module.digest(seed)` in a new process."""
+    environment = os.environ | {
+        "PYTHONHASHSEED": hash_seed,
+        "PYTHONPATH": os.pathsep.join(str(ROOT / part) for part in ("client", "server", "")),
+    }
+    script = f"from {module} import digest; import sys; sys.stdout.write(digest({seed}))"
+    done = subprocess.run(
+        [sys.executable, "-c", script], env=environment, cwd=ROOT, capture_output=True, text=True, check=True
+    )
+    return done.stdout

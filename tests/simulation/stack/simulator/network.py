@@ -1,0 +1,173 @@
+"""The network between the processes of a simulated cluster, and its faults."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Iterable
+from random import Random
+from typing import Protocol
+
+from ostraka_server.peers.frames import FrameReader
+from ostraka_server.wire.replica_pb2 import Frame
+from tests.simulation.faults import Fault
+from tests.simulation.network import FLICKER_LOSS, Conditions, Network
+from tests.simulation.recorder import Link
+from tests.simulation.stack.simulator.process import Process
+from tests.simulation.stack.simulator.sockets import Letter, SimulatedListener
+from tests.simulation.stack.simulator.storage import Interrupted
+from tests.simulation.stack.simulator.streams import ExchangeContext, UnaryContext
+from tests.simulation.stack.simulator.tcp import Lines
+from tests.simulation.timeline import Timeline
+from tests.simulation.trace import Trace
+
+RESETS_PER_LOSS = 0.1
+"""A frame of forwarded requests breaks its connection with this fraction of the probability of message loss."""
+
+
+class Host(Protocol):
+    """The endpoint at an address."""
+
+    number: int
+    process: Process | None
+    listener: SimulatedListener | None
+
+    def boundary(self, where: str) -> bool:
+        """Pass a crash point, and return whether the process crashed."""
+
+    def interrupted(self, end: Interrupted) -> None:
+        """End the process, which has crashed within an operation of its disk."""
+
+    def overtake(self, source: Host, frame: Frame) -> None:
+        """Receive a frame from another node outside of its connection. This runs in the host's process."""
+
+    def start_exchange(self, context: ExchangeContext) -> asyncio.Task[None]:
+        """Start the handler of a new stream. This runs in the host's process."""
+
+    def start_unary(self, method: str, request: bytes, context: UnaryContext) -> asyncio.Task[None]:
+        """Start the handler of a unary call. This runs in the host's process."""
+
+
+class Vacancy:
+    """A machine on which no process runs. Every address that no host has leads here, and refuses connections."""
+
+    number = 99
+    process = listener = None
+
+
+class Breakable(Protocol):
+    """A connection, or one end of it."""
+
+    def process_died(self, process: Process, *, silently: bool) -> None: ...
+    def host_died(self, number: int) -> None: ...
+
+
+class Frames(Network[Letter]):
+    """Loses, duplicates and reorders replica messages, as `driver.outbox.Transport` allows.
+
+    Messages that stay in order use their connection. Late and repeated messages bypass it.
+    """
+
+    unheard: frozenset[Link] = frozenset()
+    """The links on which messages are lost although the connection stays up."""
+
+    def send(self, source: int, target: int, message: Letter) -> None:
+        conditions, link = self.conditions, (source, target)
+        rough = conditions.loss or conditions.duplicate or conditions.straggle or self._flickers(link)
+        if (rough or link in self.unheard) and message.is_rpc:
+            self._send_rpc(link, message)
+        elif link in self.unheard and not message.is_hello:
+            self._trace.count(Fault.FEW_HEAR)
+            self._trace.message(source, target, None, message)
+        elif not rough or message.is_hello:
+            self._sent.append((link, message))
+            message.end.post(message.data)
+        else:
+            super().send(source, target, message)
+
+    def _send_rpc(self, link: Link, message: Letter) -> None:
+        """Requests and responses rely on TCP, so one of their frames is lost only together with its connection.
+
+        Steps of two-phase commit are also delivered late and repeatedly, as relays and older releases may deliver them.
+        """
+        conditions, is_lost = self.conditions, link in self.unheard
+        if message.has_steps:
+            self._sent.append((link, message))
+            is_lost |= self._happens(conditions.loss) or (self._flickers(link) and self._happens(FLICKER_LOSS))
+            is_late = not is_lost and self._happens(conditions.straggle)
+            if is_late or (not is_lost and self._happens(conditions.duplicate)):
+                self._trace.count("late or repeated step")
+                self._post_late(link, message)
+            is_lost |= is_late
+        if is_lost or self._happens(conditions.loss * RESETS_PER_LOSS):
+            self._trace.count("connection reset under a request")
+            message.end.abort()
+        else:
+            message.end.post(message.data)
+
+    def _post(self, link: Link, message: Letter) -> None:
+        if self._happens(self.conditions.straggle):
+            self._trace.count(Fault.REORDER)
+            self._post_late(link, message)
+        else:
+            message.end.post(message.data)
+
+
+class Wires:
+    """The whole network. Its addresses are the numbers of the nodes and clients."""
+
+    def __init__(self, timeline: Timeline, random: Random, trace: Trace) -> None:
+        self.lines = Lines(timeline, random, trace)
+        self.frames = Frames(timeline, random, trace, Conditions(), self._overtake)
+        self.hosts: dict[str, Host] = defaultdict(Vacancy)
+        """The hosts by client address and by host name."""
+        self._numbered: dict[int, Host] = {}
+        self.connections: dict[Breakable, None] = {}
+        self._timeline = timeline
+        self._trace = trace
+        self._calmed = 0
+
+    def add(self, host: Host, *names: str) -> None:
+        """Make a host reachable under these names."""
+        self._numbered[host.number] = host
+        self.hosts.update(dict.fromkeys(names, host))
+
+    def remove(self, host: Host) -> None:
+        """Make the host's addresses vacant."""
+        for name in [name for name, each in self.hosts.items() if each is host]:
+            del self.hosts[name]
+
+    def cut(self, links: Iterable[Link], seconds: float) -> None:
+        """Block these links for `seconds`."""
+        links, calmed = tuple(links), self._calmed
+        self.lines.block(links)
+        self._timeline.after(seconds, lambda: self.lines.unblock(links) if self._calmed == calmed else None)
+
+    def calm(self) -> None:
+        """End all network faults, including those that were scheduled to end later."""
+        self._calmed += 1
+        self.frames.unheard = frozenset()
+        self.lines.calm()
+        self.frames.calm()
+
+    def isolate(self, hosts: Iterable[int], others: Iterable[int], seconds: float) -> None:
+        """Cut `hosts` off from `others`, in both directions."""
+        others = tuple(others)
+        self.cut([link for a in hosts for b in others for link in ((a, b), (b, a))], seconds)
+
+    def break_connections(self, process: Process, *, silently: bool = False) -> None:
+        """Break a dead process's connections. Its operating system resets them, unless `silently` is true."""
+        for connection in tuple(self.connections):
+            connection.process_died(process, silently=silently)
+
+    def host_died(self, number: int) -> None:
+        """Break all connections to a host that has restarted or has been silent for too long."""
+        for connection in tuple(self.connections):
+            connection.host_died(number)
+
+    def _overtake(self, source: int, target: int, letter: Letter) -> None:
+        host = self._numbered[target]
+        if host.process is not None:
+            self._trace.note(f"{source} > {target} late frame {len(letter.data)}")
+            (frame,) = FrameReader().feed(letter.data)
+            host.process.happen(f"late {source}", lambda: host.overtake(self._numbered[source], frame))

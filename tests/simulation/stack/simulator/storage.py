@@ -1,0 +1,225 @@
+"""A process's view of its host's disk, which replaces `ostraka_server.disk.directory.storage`."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from random import Random
+from typing import Any, Protocol, TypeVar
+from zlib import crc32
+
+from ostraka_server.disk.directory.data_directory import REPLICA_ID_BITS
+from ostraka_server.disk.log import MemoryDirectory
+from ostraka_server.disk.store import MemoryFactory
+from ostraka_server.paxos.formation import Announcement, Identity, Stage
+from tests.simulation.stack.simulator.disk import Disk
+from tests.simulation.stack.simulator.process import Process, resolve
+from tests.simulation.timeline import Timeline
+from tests.simulation.trace import Trace
+
+T = TypeVar("T")
+
+WORK_S = 0.0005
+"""The mean duration of blocking work on a disk that is not slowed down."""
+
+
+class Interrupted(Exception):
+    """The process crashes in the middle of an I/O step.
+
+    It is raised by a disk that was set up to fail (`MemoryDirectory.fail`), in which case `torn` is true, or at an
+    armed crash point.
+    """
+
+    def __init__(self, *, power_loss: bool, torn: bool = False) -> None:
+        super().__init__(power_loss, torn)
+        self.power_loss = power_loss
+        self.torn = torn
+
+
+class Crashable(Protocol):
+    """The host of a process, which decides when the process crashes."""
+
+    def boundary(self, point: str) -> bool:
+        """Pass a crash point between two steps, and return whether the process crashed."""
+
+    def step(self, point: str) -> None:
+        """Begin a step. Raises `Interrupted` if the process crashes in it."""
+
+    def interrupted(self, end: Interrupted) -> None:
+        """Handle a crash within a step."""
+
+    def store_removed(self, group: int) -> None:
+        """The process has durably removed a store."""
+
+
+class ProcessStorage:
+    """A simulated `Storage`. Once the process is dead, nothing more reaches the disk."""
+
+    def __init__(
+        self,
+        disk: Disk,
+        process: Process,
+        timeline: Timeline,
+        trace: Trace,
+        random: Random,
+        host: Crashable,
+        synced: Callable[[], object],
+    ) -> None:
+        """Create the storage. `synced` is called after each sync of the log."""
+        self.host = host
+        self.synced = synced
+        self.doing = "opening"
+        """The name of the work in progress."""
+        self.path = Path(process.name)
+        self.disk = disk
+        self.process = process
+        self.timeline = timeline
+        self.trace = trace
+        self.random = random
+        self._stores: dict[int, MemoryFactory] = {}
+
+    def record(self, cluster: str, node: str, groups: Sequence[int], random: Random) -> ProcessRecord:
+        if self.disk.record is None:
+            replicas = tuple((group, 1 + random.getrandbits(REPLICA_ID_BITS)) for group in groups)
+            self.disk.record = Announcement(Identity(node, replicas), Stage.FORMATTED)
+        return ProcessRecord(self.disk, self.process)
+
+    def log(self) -> MemoryDirectory:
+        self.disk.log.on_step = lambda what: self.host.step(f"within {self.doing}: {what}")
+        return self.disk.log
+
+    def store(self, group: int) -> MemoryFactory:
+        image, name = self.disk.images.get(group), f"{self.path}, group {group}"
+        factory = MemoryFactory(image, name=name, saved=partial(self._saved, group))
+        self._stores[group] = factory
+        return factory
+
+    def _saved(self, group: int, image: bytes) -> None:
+        is_removal = not image and bool(self.disk.images.get(group))
+        self.disk.saved(group, image)
+        if is_removal:
+            self.host.store_removed(group)
+
+    def seen_logs(self) -> dict[str, int]:
+        return dict(self.disk.seen_logs)
+
+    def save_seen_logs(self, seen: Mapping[str, int]) -> None:
+        if self.process.alive:
+            self.disk.seen_logs = dict(seen)
+
+    def known_peers(self) -> str:
+        return self.disk.known_peers
+
+    def save_known_peers(self, text: str) -> None:
+        if self.process.alive and self.disk.free_bytes > 0:
+            self.disk.known_peers = text
+
+    def checks(self) -> str:
+        return self.disk.checks
+
+    def save_checks(self, text: str) -> None:
+        if self.process.alive and self.disk.free_bytes > 0:
+            self.disk.checks = text
+
+    def access(self) -> str:
+        return self.disk.access
+
+    def save_access(self, text: str) -> None:
+        if self.process.alive and self.disk.free_bytes > 0:
+            self.disk.access = text
+
+    def free_bytes(self) -> int:
+        return self.disk.free_bytes
+
+    def runner(self, name: str) -> ProcessRunner:
+        return ProcessRunner(name, self)
+
+    def written(self, name: str) -> None:
+        """Record the disk's contents after a runner has finished some work."""
+        if name == "store":
+            images = {group: factory.serialize() for group, factory in self._stores.items()}
+            self.disk.flushed(images)
+            self.trace.note(f"{self.process.name} stores {sum(map(crc32, images.values())):x}")
+        elif name == "log":
+            self.trace.note(f"{self.process.name} log {self.disk.log.steps} {self.disk.log.checksum:08x}")
+            self.synced()
+
+
+class ProcessRecord:
+    """See `ostraka_server.disk.directory.storage.Record`."""
+
+    def __init__(self, disk: Disk, process: Process) -> None:
+        assert disk.record is not None
+        self.announcement = disk.record
+        self._disk = disk
+        self._process = process
+
+    def record(self, announcement: Announcement) -> None:
+        if self._process.alive:
+            self.announcement = self._disk.record = announcement
+
+    def close(self) -> None:
+        """Do nothing. There is no lock to release, because a host runs only one process."""
+
+
+class ProcessRunner:
+    """A simulated `runner.Runner`, whose work takes effect at one instant within its duration.
+
+    A crash therefore finds the work either done or not done. Like a thread's work, it cannot be cancelled.
+    """
+
+    def __init__(self, name: str, storage: ProcessStorage) -> None:
+        self._name = name
+        self._storage = storage
+        self._busy_until = 0.0
+
+    async def run(self, work: Callable[[], T]) -> T:
+        storage = self._storage
+        done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        duration = storage.random.expovariate(1 / WORK_S) * storage.disk.slowness.get(self._name, 1.0)
+        begin = max(storage.timeline.now, self._busy_until, storage.disk.hung_until.get(self._name, 0.0))
+        end = self._busy_until = begin + duration
+        storage.timeline.at(begin + duration * storage.random.random(), partial(self._work, work, done, end))
+        return await done
+
+    def close(self) -> None:
+        """Do nothing, because there is no thread to stop."""
+
+    def _work(self, work: Callable[[], T], done: asyncio.Future[T], end: float) -> None:
+        storage = self._storage
+        if not storage.process.alive or storage.host.boundary(f"before {_name(work)}"):
+            return
+        storage.doing = _name(work)
+        notify: Callable[[], Any]
+        try:
+            if storage.disk.free_bytes <= 0 and self._name == "store":
+                raise sqlite3.OperationalError("database or disk is full")
+            notify = partial(resolve, done, work())
+        except Interrupted as end:
+            storage.host.interrupted(end)
+            return
+        except Exception as error:
+            notify = partial(_fail, done, error)
+        else:
+            storage.written(self._name)
+        if storage.host.boundary(f"after {_name(work)}"):
+            return
+        if self._name == "log":
+            end += storage.disk.transfer_s()
+            self._busy_until = max(self._busy_until, end)
+        storage.timeline.at(end, partial(storage.process.happen, self._name, notify))
+
+
+def _name(work: Callable[[], object]) -> str:
+    """Return the name of the work's function, without wrappers."""
+    while isinstance(work, partial):
+        work = work.func
+    return work.__qualname__.replace(".<locals>.<lambda>", "")
+
+
+def _fail(done: asyncio.Future[Any], error: Exception) -> None:
+    if not done.done():
+        done.set_exception(error)

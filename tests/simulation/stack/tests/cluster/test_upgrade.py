@@ -1,0 +1,114 @@
+"""Rolling upgrades, in which nodes are restarted with a newer release one by one."""
+
+from __future__ import annotations
+
+import pytest
+
+from ostraka.errors import NotUpgraded
+from ostraka_server.config import Placement
+from ostraka_server.gateway.routing import SHARDS
+from ostraka_server.levels import HIGHEST, UnknownLevel
+from tests.simulation.stack.simulator import loop
+from tests.simulation.stack.simulator.cluster import LIMITS, LOG, PAXOS, STORE, Cluster, Scenario, configs, run
+from tests.simulation.stack.simulator.host import Host
+from tests.simulation.stack.simulator.process import adopt
+from tests.simulation.timeline import Timeline
+from tests.simulation.trace import Trace
+
+pytestmark = pytest.mark.simulation
+
+
+def from_older_releases(scenario: Scenario, *, size: int = 3, placement: Placement | None = None) -> None:
+    """Run the scenario with nodes that support only the first feature level."""
+    timeline = Timeline()
+
+    async def live() -> None:
+        of = configs(size, STORE, LIMITS, LOG, PAXOS, placement=placement)
+        cluster = Cluster(timeline, Trace(timeline), 1, of, older_releases=True)
+        try:
+            await cluster.until(lambda: cluster.leader is not None and all(cluster.serving), 20.0)
+            await scenario(cluster)
+        finally:
+            cluster.end()
+
+    loop.run(timeline, live(), adopt)
+
+
+async def replace(cluster: Cluster, host: Host, *, older: bool = False) -> None:
+    """Stop a node, and start it with another release."""
+    await host.stop()
+    host.older_release = older
+    host.start()
+    await cluster.until_serves(host)
+
+
+def levels(cluster: Cluster) -> set[int]:
+    """Return the feature levels of all replicas of all groups."""
+    return {group.machine.level for number in SHARDS for group in cluster.groups(number)}
+
+
+def test_a_new_cluster_begins_with_the_highest_level() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.until(lambda: levels(cluster) == {HIGHEST}, 1.0)
+
+    run(scenario)
+
+
+def test_nodes_can_be_upgraded_and_rolled_back_until_the_upgrade_is_finished() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client, (one, two, three) = cluster.client(), cluster.nodes
+        for host in (one, two, three):
+            await replace(cluster, host)
+            await client.put("key", host.name)
+        await replace(cluster, two, older=True)
+        assert (await client.get("key")).value == b"n3"  # type: ignore[union-attr]
+        await cluster.sleep(1.0)
+        with pytest.raises(NotUpgraded, match=r"n2 still runs release 0\.1"):
+            await cluster.client(one.address).finish_upgrade()
+        assert levels(cluster) == {4}
+        await replace(cluster, two)
+        await cluster.sleep(1.0)
+        assert await client.finish_upgrade() == HIGHEST
+        await cluster.until(lambda: levels(cluster) == {HIGHEST}, 1.0)
+        await client.put("key", "after")
+        await cluster.until_level()
+
+    from_older_releases(scenario)
+
+
+def test_a_node_that_was_rolled_back_while_the_upgrade_finished_is_rejected_by_its_peers() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        one, two, late = cluster.nodes
+        for host in cluster.nodes:
+            await replace(cluster, host)
+        late.kill()
+        await cluster.sleep(5.0)
+        for number in SHARDS:
+            (leader,) = (group for group in cluster.groups(number) if group.replica.serving)
+            assert leader.proposer.raise_level(HIGHEST)
+        await cluster.sleep(1.0)
+        late.older_release = True
+        late.start()
+        await cluster.sleep(5.0)
+        assert (late.up.group.leader_node, late.up.group.machine.level) == (None, 4)
+        assert {host.up.node.handshake.levels.outdated for host in (one, two)} == {frozenset({"n3"})}
+        await cluster.client(one.address, two.address).put("key", "value")
+        late.kill()
+        late.older_release = False
+        late.start()
+        await cluster.until_level()
+        assert levels(cluster) == {HIGHEST}
+
+    from_older_releases(scenario)
+
+
+def test_a_node_that_learns_of_an_unsupported_level_stops_with_the_reason() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        newer, old = cluster.nodes[:2]
+        newer.up.node.handshake.levels.cluster = HIGHEST + 1
+        newer.up.node.peers.say_hello()
+        await cluster.until(lambda: old.life is None, 1.0)
+        assert isinstance(old.ended_by, UnknownLevel)
+        assert f"n1 reports that the cluster has feature level {HIGHEST + 1}; this release knows" in str(old.ended_by)
+
+    run(scenario)

@@ -1,0 +1,63 @@
+"""Warnings appear in the same words in `ostraka health` and on the status page, and leave the verdict healthy."""
+
+from dataclasses import replace
+
+import pytest
+
+from ostraka._health.verdict import Health
+from ostraka.cli.survey import survey
+from ostraka.errors import Overloaded
+from ostraka_server.status.overview import Overview
+from ostraka_server.status.problems import LIMIT_REPORTED_S
+from tests.simulation.stack.simulator.cluster import LIMITS, run
+
+pytestmark = pytest.mark.simulation
+
+
+async def warnings(cluster):
+    await cluster.sleep(3)
+    verdict = (await survey(cluster.client(), lambda: 2.0)).verdict()
+    node, process = cluster.nodes[0].up.node, cluster.nodes[0].process
+    page = await process.start(Overview(node.status, node.rpcs, process.clock).document())
+    assert verdict.health is Health.HEALTHY
+    assert (page["problems"], page["warnings"]) == ([], verdict.warnings)
+    return verdict.warnings
+
+
+def test_a_wrong_clock_is_reported_until_it_is_corrected(caplog):
+    async def scenario(cluster):
+        assert await warnings(cluster) == []
+        cluster.nodes[1].wall.put(-7200)
+        (warning,) = await warnings(cluster)
+        assert warning.startswith("The clock of n2 is 2 h behind the clock of n")
+        cluster.nodes[1].wall.put(7200)
+        assert await warnings(cluster) == []
+
+    with caplog.at_level("INFO", "ostraka.node"):
+        run(scenario)
+    assert [each for each in caplog.messages if each.startswith("problem")] == ["problem found", "problem resolved"]
+
+
+@pytest.mark.parametrize(("zones", "is_reported"), [(0, False), (1, False), (2, True), (3, False)])
+def test_a_majority_in_one_of_several_zones_is_reported_once(zones, is_reported):
+    async def scenario(cluster):
+        start = "The loss of zone zone1 would leave shard 1 and the system group without a majority."
+        assert [each[: len(start)] for each in await warnings(cluster)] == [start] * is_reported
+
+    run(scenario, zones=zones)
+
+
+def test_a_limit_is_reported_for_a_minute_after_its_last_rejection():
+    async def scenario(cluster):
+        client = cluster.client(timeout=1.0)
+        async with client.watch("a"):
+            assert await warnings(cluster) == []
+            with pytest.raises(Overloaded, match="watches_max"):
+                async with client.watch("b"):
+                    pass
+        (warning,) = await warnings(cluster)
+        assert warning.startswith("n1 has reached limits.watches_max")
+        await cluster.sleep(LIMIT_REPORTED_S)
+        assert await warnings(cluster) == []
+
+    run(scenario, size=1, limits=replace(LIMITS, watches_max=1))

@@ -1,0 +1,45 @@
+"""Seeds of the `watches` tier pass, are repeatable, and reach the paths that the tier is meant to test."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from tests.simulation.faults import Fault
+from tests.simulation.stack.helpers.subprocess_digest import digest_in_subprocess
+from tests.simulation.stack.tiers.watches import WatchesTier
+from tests.simulation.tier import Outcome
+
+pytestmark = pytest.mark.simulation
+
+TIER = WatchesTier()
+SEEDS = 0, 2, 4, 22
+PATHS = (
+    "changes evicted", "changes replayed", "revision fragment", "watch divided", "watch resumed", "initial event",
+    "put event", "delete event", "event with a lease", "cache synced", "consumer caught up", "compact", "transact",
+    "snapshot at a watched replica", Fault.SPLIT, Fault.MEMBERSHIP,
+)  # fmt: skip
+
+
+def run(seed: int) -> Outcome:
+    """Return the outcome of a run that passes."""
+    outcome = TIER.run(TIER.draw(seed))
+    assert outcome.failure is None, outcome.failure.detail
+    return outcome
+
+
+def digest(seed: int) -> str:
+    return run(seed).digest
+
+
+@pytest.mark.long
+def test_seeds_pass_reach_every_path_and_are_the_same_in_another_process() -> None:
+    outcomes = [run(seed) for seed in SEEDS]
+    counts = sum((outcome.counts for outcome in outcomes), Counter[str]())
+    assert [path for path in PATHS if not counts[path]] == []
+    assert digest_in_subprocess(__name__, SEEDS[0], "4711") == outcomes[0].digest
+
+
+def test_the_plans_include_every_fault_class() -> None:
+    assert frozenset().union(*(TIER.draw(seed).faults for seed in range(200))) == TIER.faults

@@ -1,0 +1,94 @@
+"""The `stack` tier and its variants, which run complete nodes, SDK clients and the network on virtual time."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from tests.simulation.faults import Fault
+from tests.simulation.plan import draw_injections
+from tests.simulation.recorder import Recorder
+from tests.simulation.stack.injectors.members import with_changes
+from tests.simulation.stack.injectors.outages import with_outages
+from tests.simulation.stack.tiers import plan as stack_plan
+from tests.simulation.stack.tiers.plan import LASTING, SUDDEN, StackPlan
+from tests.simulation.stack.tiers.run import Run
+from tests.simulation.stack.workloads.cross_shard_transactions import TxnLoad
+from tests.simulation.stack.workloads.key_value import Load
+from tests.simulation.stack.workloads.leases import LeaseLoad
+from tests.simulation.stack.workloads.locks import CLOCK_FAULTS, LockLoad
+from tests.simulation.stack.workloads.shards import ShardLoad
+from tests.simulation.tier import Outcome, conclude
+
+
+class StackTier:
+    """See `tests.simulation.tier.Tier`."""
+
+    name = "stack"
+    load: type[Any] = Load
+    faults = LASTING | SUDDEN | {Fault.MEMBERSHIP}
+
+    def draw(self, seed: int, always: frozenset[Fault] = frozenset()) -> StackPlan:
+        """For the liveness check, one plan in 8 has only long outages of nodes, and one in 16 of a link.
+
+        One plan in 5 also changes the membership.
+        """
+        plan = stack_plan.draw(seed, always)
+        if not always and (seed % 16 == 3 or seed % 8 == 7):
+            plan = with_outages(plan, of_link=seed % 16 == 3)
+        return with_changes(plan) if Fault.MEMBERSHIP in always or (seed % 5 == 4 and not always) else plan
+
+    def run(self, plan: StackPlan, recorder: Recorder | None = None) -> Outcome:
+        run = Run(plan, recorder, self.load)
+        return conclude(plan, run.timeline, run.trace, run.live)
+
+
+class ShardsTier(StackTier):
+    """The `stack` tier with continual shard splits."""
+
+    name = "shards"
+    load = ShardLoad
+    faults = StackTier.faults | {Fault.SPLIT}
+
+    def draw(self, seed: int, always: frozenset[Fault] = frozenset()) -> StackPlan:
+        plan = super().draw(seed, always - {Fault.SPLIT})
+        splits = draw_injections(seed, {Fault.SPLIT}, plan.random("splits").choice((0.7, 2.0, 6.0)), plan.duration_s)
+        merged = sorted((*plan.injections, *splits), key=lambda each: (each.at_s, each.fault))
+        injections = tuple(replace(each, number=number) for number, each in enumerate(merged, 1))
+        return replace(plan, injections=injections)
+
+
+class TxnsTier(ShardsTier):
+    """The `shards` tier with a workload of cross-shard transactions."""
+
+    name = "txns"
+    load = TxnLoad
+
+
+class LocksTier(StackTier):
+    """The `stack` tier with the lock workload."""
+
+    name = "locks"
+    load = LockLoad
+
+    def draw(self, seed: int, always: frozenset[Fault] = frozenset()) -> StackPlan:
+        """Draw a plan. Three in four do not distort clocks, because only then can all rules be checked."""
+        plan = super().draw(seed, always)
+        if seed % 4 == 0:
+            return plan
+        return replace(plan, injections=tuple(each for each in plan.injections if each.fault not in CLOCK_FAULTS))
+
+
+class LeasesTier(ShardsTier, LocksTier):
+    """Combines `shards` and `locks`: shards are split while clients hold locks and leases."""
+
+    name = "leases"
+    load = LeaseLoad
+
+    def draw(self, seed: int, always: frozenset[Fault] = frozenset()) -> StackPlan:
+        """Draw a plan. One in eight has only splits, because only then is the loss of a lease a violation."""
+        plan = super().draw(seed, always)
+        if seed % 8 != 1 or always:
+            return plan
+        splits = tuple(each for each in plan.injections if each.fault is Fault.SPLIT)
+        return replace(plan, lasting=frozenset(), injections=splits)

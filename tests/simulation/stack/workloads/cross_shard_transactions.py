@@ -1,0 +1,288 @@
+"""The workload of cross-shard transactions, for a cluster whose shards are split continually.
+
+C2   Appends to lists are strictly serializable, together with single reads.
+C10  Transfers between accounts preserve the total in every read.
+T5   A client takes the duty only if a range over several shards is empty. Two clients are never on duty.
+C14  Each increment of a counter takes effect exactly once (`counters.py`).
+
+The keys of each kind are adjacent, so that splits divide all kinds. The lists start in three shards, so that
+transactions have three participants. A request often names one key in several roles: compared, read before and after
+its write, inside a range, leased, and as the name of a lock. Lists are read with every option that promises freshness.
+"""
+
+import asyncio
+from contextlib import nullcontext
+
+from ostraka.checking import Outcome
+from ostraka.checking.calls import Stamps
+from ostraka.checking.transactions import Append, ReadList, Transaction, check_lists
+from ostraka.errors import Aborted, AnswerLost, OstrakaError, OutcomeUnknown
+from ostraka.txn import Count, Get, Put, Range, absent, held, lease, mod_revision, version
+from tests.simulation.stack.checkers.deadlines import prompt
+from tests.simulation.stack.workloads.counters import Counters
+from tests.simulation.violation import Violation
+
+TIMEOUTS_S = 1.0, 5.0
+KINDS = {
+    "append": 30,
+    "read": 8,
+    "read_all": 8,
+    "move": 20,
+    "sum": 10,
+    "take": 15,
+    "hold": 5,
+    "leave": 12,
+    "look": 4,
+    "append_together": 8,
+    "increment": 25,
+    "change_expiry": 4,
+}
+"""The kinds of calls and their weights. Each kind has a method."""
+SEVERAL_CALLS = "append", "append_together", "take", "hold", "read", "read_all"
+HOLD_S = 2.0
+IN_FLIGHT_MAX = 8
+"""After healing, no call starts while this many are in flight.
+
+A slowed node may lead these keys and be unable to keep up with the load. The queue would then grow until every call
+times out, even with correct code.
+"""
+
+
+class TxnLoad:
+    """Runs the transaction workload. It has the interface of `Load`, which the injectors use."""
+
+    def __init__(self, plan, cluster):
+        self._plan, self._cluster = plan, cluster
+        self._lists, self._accounts, self._duties = ([_key(4 * kind + each) for each in range(4)] for kind in range(3))
+        self._number, self._stopped, self._stamp = 0, False, Stamps(lambda: cluster.now)
+        self._seen, self._wrong = [], []
+        self._counters = Counters(("key", _key(12), _key(13)), self._stamp)  # They are in the first and last shards.
+        self._healed_at, self._in_flight = cluster.now + plan.duration_s, 0
+        for number in range(plan.clients):
+            self.hire(plan.random(f"client {number}"))
+        dividing = cluster.client()
+        dividing.process.start(self._divide(dividing))
+
+    def hire(self, random):
+        """Start another client process, which generates its share of the load."""
+        client = self._cluster.client()
+        client.process.start(self._live(client, random))
+        return client
+
+    def stop(self):
+        """Stop starting new calls."""
+        self._stopped = True
+
+    def burst(self, client, calls, random):
+        """Start concurrent calls, and cancel some of them."""
+        for _ in range(calls):
+            task = client.process.start(self.call(client, random))
+            if random.random() < 0.03:
+                client.process.clock.call_at(client.process.clock.now() + random.expovariate(10), task.cancel)
+
+    async def _divide(self, client):
+        """Put the lists in three shards and the keys of each other kind in two, if the faults allow it."""
+        for key in (self._lists[2], self._lists[1], self._accounts[2], self._duties[2]):
+            try:
+                await client.split(key, timeout=10.0)
+            except OstrakaError as error:
+                self._cluster.trace.count(f"not divided: {type(error).__name__}")
+
+    async def _live(self, client, random):
+        mean = self._plan.operations_per_s * self._plan.load / self._plan.clients / 2  # each is several calls
+        while not self._stopped:
+            await client.process.clock.sleep(random.expovariate(mean))
+            if self._cluster.now < self._healed_at or self._in_flight < IN_FLIGHT_MAX:
+                self.burst(client, random.choice((1, 1, 2, 6)), random)
+
+    async def call(self, client, random):
+        """Make a random call, and return whether the cluster responded."""
+        kind, timeout = random.choices(list(KINDS), list(KINDS.values()))[0], random.choice(TIMEOUTS_S)
+        self._number += 1
+        self._in_flight += 1
+        try:
+            with nullcontext() if kind in SEVERAL_CALLS else prompt(client.process, timeout):
+                await getattr(self, f"_{kind}")(client, random, self._number, timeout)
+        except OstrakaError as error:
+            self._cluster.trace.count(f"{kind}: {type(error).__name__}")
+            return isinstance(error, Aborted)
+        finally:
+            self._in_flight -= 1
+        self._cluster.trace.count(kind)
+        return True
+
+    # Lists
+
+    async def _append_together(self, client, random, number, timeout):
+        """Append concurrently to the two lists that share a shard, so that the SDK batches the transactions."""
+        numbers = number, self._number + 1, self._number + 2
+        self._number += 2
+        appends = (self._append(client, random, each, timeout, self._lists[2:]) for each in numbers)
+        for outcome in await asyncio.gather(*appends, return_exceptions=True):
+            if outcome is not None:
+                raise outcome
+
+    async def _append(self, client, random, number, timeout, lists=None):
+        """Append to one or more lists, provided that they have not changed since they were read."""
+        lists = lists or self._lists
+        keys, begun = random.sample(lists, min(random.choice((1, 2, 3, 4)), len(lists))), self._stamp()
+        steps = []
+        try:
+            with prompt(client.process, timeout):
+                before = (await client.txn(then=[Get(key) for key in keys], timeout=timeout)).results
+            previous = dict(zip(keys, before, strict=True))
+            unchanged = [mod_revision(key) == (kv.mod_revision if kv else 0) for key, kv in previous.items()]
+            after = {key: (kv.value if kv else b"") + b"%d," % number for key, kv in previous.items()}
+            puts = [Put(key, appended) for key, appended in after.items()]
+            if random.random() < 0.5:
+                unchanged += [lease(key) == 0 for key in keys if random.random() < 0.3]
+                puts += [random.choice((Get(key), Range(key, key + "~"), Count(key, key + "~"))) for key in keys]
+                random.shuffle(puts)
+            begun = self._stamp()
+            steps = [Append(key, number) for key in keys]
+            with prompt(client.process, timeout):
+                done = await client.txn(unchanged, then=puts, timeout=timeout)
+        except (AnswerLost, OutcomeUnknown, asyncio.CancelledError):
+            self._note(begun, None, Outcome.UNKNOWN, steps)
+            raise
+        if done.succeeded:
+            self._check_own_reads(puts, done.results, {key: kv and kv.value for key, kv in previous.items()})
+            read = [ReadList(key, _values(kv)) for key, kv in previous.items()]
+            self._note(begun, self._stamp(), Outcome.OK, read + steps)
+            await self._read(client, random, number, timeout)  # It checks the deadline of each of its calls.
+        self._cluster.trace.count(f"appended to {len(keys)}" if done.succeeded else "came too late")
+
+    def _check_own_reads(self, operations, results, values):
+        """Check that each read in a transaction saw the writes before it, and no others."""
+        for operation, result in zip(operations, results, strict=True):
+            if isinstance(operation, Put):
+                values[operation.key] = operation.value
+                continue
+            if isinstance(operation, Get):
+                found, expected = result and result.value, values[operation.key]
+            elif isinstance(operation, Range):
+                found, expected = result.kvs[0].value if result.kvs else None, values[operation.start]
+            else:
+                found, expected = result, int(values[operation.start] is not None)
+            if found != expected:
+                self._wrong.append(("C2", f"{operation} in a transaction returned {found!r}, not {expected!r}"))
+
+    async def _read(self, client, random, number, timeout):
+        """Read one list in one of the ways that must see every acknowledged write."""
+        key, begun = random.choice(self._lists), self._stamp()
+        way, options = random.choice(("get", "get", "range", "min_revision", "min_revision")), {}
+        if way == "min_revision":
+            with prompt(client.process, timeout):  # this key is never written, and no split separates it from the list
+                neighbor = await client.read(key + "\0", timeout=timeout)
+            options = {"serializable": True, "min_revision": neighbor.revision}
+        with prompt(client.process, timeout):
+            if way == "range":
+                found = next(iter([kv async for kv in client.range(key, key + "\0", timeout=timeout)]), None)
+            else:
+                found = await client.get(key, timeout=timeout, **options)
+        self._note(begun, self._stamp(), Outcome.OK, [ReadList(key, _values(found))])
+
+    async def _read_all(self, client, random, number, timeout):
+        """Read all lists at one point in time: in a transaction, or at a position."""
+        begun, in_transaction = self._stamp(), random.random() < 0.6
+        with prompt(client.process, timeout):
+            if in_transaction:
+                found = (await client.txn(then=[Get(key) for key in self._lists], timeout=timeout)).results
+            else:
+                position = await client.position(timeout=timeout)
+        if not in_transaction:
+            found = [await client.get(key, revision=position, timeout=timeout) for key in self._lists]
+        steps = [ReadList(key, _values(kv)) for key, kv in zip(self._lists, found, strict=True)]
+        self._note(begun, self._stamp(), Outcome.OK, steps)
+
+    def _note(self, begun, ended, outcome, steps):
+        self._seen.append(Transaction(len(self._seen), begun, ended, outcome, tuple(steps)))
+
+    # Accounts
+
+    async def _move(self, client, random, number, timeout):
+        source, target = random.sample(self._accounts, 2)
+        amount = random.randint(1, 9)
+
+        async def move(tx):
+            for account, change in ((source, -amount), (target, amount)):
+                found = await tx.get(account)
+                tx.put(account, str((int(found.value) if found else 0) + change))
+
+        await client.transact(move, timeout=timeout)
+
+    async def _sum(self, client, random, number, timeout):
+        start, end = self._accounts[0], self._accounts[-1] + "~"
+        if random.random() < 0.5:
+            found = (await client.txn(then=[Range(start, end)], timeout=timeout)).results[0].kvs
+        else:
+            found = await client.transact(lambda tx: tx.range(start, end), timeout=timeout)
+        if sum(int(kv.value) for kv in found) != 0:
+            self._wrong.append(("C10", f"a client saw unbalanced accounts: {found}"))
+
+    # Duty
+
+    async def _take(self, client, random, number, timeout):
+        first, *others = self._duties
+        key = random.choice(self._duties)
+        # The holder of `first` may take it again.
+        is_vacant = absent(others[0] if key == first else first, others[-1] + "~")
+        with prompt(client.process, timeout):
+            await client.txn([is_vacant], then=[Put(key, str(number))], timeout=timeout)
+        with prompt(client.process, timeout):
+            await self._look(client, random, number, timeout)
+
+    async def _hold(self, client, random, number, timeout):
+        """Take the duty with a key that is also compared, read, leased, and the name of the lock that fences it."""
+        key, start, end = random.choice(self._duties), self._duties[0], self._duties[-1] + "~"
+        lock = client.lock(key, timeout=HOLD_S, blocking=False, raise_on_release_error=False)
+        if not await lock.acquire():
+            return
+        try:
+            async with client.lease(HOLD_S, near=key) as leased:
+                compares = [absent(start, end), version(key) == 0, held(lock)]
+                then = [Get(key), Put(key, str(number), lease=leased), Range(start, end)]
+                done = await client.txn(compares, then=then, timeout=timeout)
+        finally:
+            await lock.release()
+        if done.succeeded and (done.results[0] or [kv.key for kv in done.results[2].kvs] != [key.encode()]):
+            self._wrong.append(("T5", f"the transaction that took the duty with {key} saw {done.results}"))
+
+    async def _leave(self, client, random, number, timeout):
+        if random.random() < 0.5:
+            await client.delete(self._duties[0], self._duties[-1] + "~", timeout=timeout)
+        else:
+            key = random.choice(self._duties)
+            await client.delete(key, key + "\0", timeout=timeout)
+
+    async def _look(self, client, random, number, timeout):
+        found = (
+            (await client.txn(then=[Range(self._duties[0], self._duties[-1] + "~")], timeout=timeout)).results[0].kvs
+        )
+        if len(found) > 1:
+            self._wrong.append(("T5", f"two clients are on duty: {found}"))
+
+    # Counters
+
+    async def _increment(self, client, random, number, timeout):
+        self._cluster.trace.count(f"incremented {await self._counters.increment(client, random, timeout)}")
+
+    async def _change_expiry(self, client, random, number, timeout):
+        await self._counters.change_expiry(client, random, timeout)
+
+    def check(self):
+        for problem in self._counters.problems():
+            raise Violation("C14", problem)
+        for rule, what in self._wrong:
+            raise Violation(rule, what)
+        result = check_lists(self._seen)
+        if not result.ok:
+            raise Violation("C2", str(result))
+
+
+def _key(number):
+    return f"key {number:03}"
+
+
+def _values(kv):
+    return tuple(int(each) for each in kv.value.split(b",")[:-1]) if kv else ()

@@ -1,0 +1,172 @@
+"""The lease workload, for a cluster whose shards are split continually. It adds to L1 to L3 of `locks.py`.
+
+L4   A lease's keys exist while its holder considers it valid. This is not checked if the plan distorts clocks.
+L5   After a lease is revoked, its keys are deleted in all shards.
+L6   If the only faults are splits, no lease is lost.
+L7   After a successful `Revoke` without a key, no renewal succeeds.
+L8   If a late renewal by id succeeds, the keys that existed before an earlier successful renewal still exist.
+
+Each client holds leases through the SDK, and one more through the unary RPCs of random nodes, by its ID alone.
+"""
+
+from contextlib import suppress
+from itertools import count
+
+from ostraka._leases.validity import DRIFT
+from ostraka.errors import OstrakaError
+from ostraka.transport import TransportError
+from ostraka.v1 import kv_pb2, lease_pb2
+from ostraka_server.levels import Level
+from tests.simulation.faults import Fault
+from tests.simulation.stack.workloads.locks import LockLoad
+
+LEASES = 2
+"""The number of leases that each client holds at a time. They are renewed together."""
+TTLS_S = 2.0, 4.0
+STEPS = 2, 6, 20
+"""The numbers of steps in a lease's lifetime."""
+
+
+class LeaseById:
+    """A lease that is used through the unary RPCs, without a `key` field. Each request goes to a random node."""
+
+    def __init__(self, client, cluster, random):
+        self._client, self._cluster, self._random = client, cluster, random
+        self._clock = client.process.clock
+        self._id = 0
+        self._valid_until = 0.0
+        self._keys = []
+        self._renewed_keys = []
+
+    def __str__(self):
+        return f"lease {self._id}, held by its id"
+
+    @property
+    def lost(self):
+        return self._clock.now() >= self._valid_until
+
+    async def grant(self, ttl_s):
+        sent_at = self._clock.now()
+        response = await self._call("Grant", lease_pb2.GrantRequest(ttl_ms=int(ttl_s * 1000)), lease_pb2.GrantResponse)
+        self._id, self._valid_until = response.lease, sent_at + ttl_s * (1 - DRIFT)
+
+    async def put(self, key):
+        await self._call("Put", kv_pb2.LeasedPutRequest(put={"key": key.encode()}, lease=self._id), kv_pb2.PutResponse)
+        self._keys.append(key)
+
+    async def renew(self):
+        """Return whether the lease was renewed. A late response does not restore a lost lease."""
+        sent_at = self._clock.now()
+        response = await self._call("Renew", lease_pb2.RenewRequest(leases=[self._id]), lease_pb2.RenewResponse)
+        if not self.lost:
+            self._valid_until = sent_at + response.remaining_ms[0] / 1000 * (1 - DRIFT)
+        if response.remaining_ms[0]:
+            self._renewed_keys = list(self._keys)
+        return bool(response.remaining_ms[0])
+
+    async def renew_late(self, pause_s):
+        """Renew after a pause, in which copies may expire. If that succeeds, return the keys that are missing."""
+        await self._clock.sleep(pause_s)
+        keys, sent_at = self._renewed_keys, self._clock.now()
+        response = await self._call("Renew", lease_pb2.RenewRequest(leases=[self._id]), lease_pb2.RenewResponse)
+        missing = [key for key in keys if await self._client.get(key) is None]
+        return missing if self._clock.now() < sent_at + response.remaining_ms[0] / 1000 * (1 - DRIFT) else []
+
+    async def revoke(self):
+        await self._call("Revoke", lease_pb2.RevokeRequest(lease=self._id), lease_pb2.RevokeResponse)
+
+    async def _call(self, method, request, response):
+        address, data = self._random.choice(list(self._cluster.admitted)).address, request.SerializeToString()
+        return response.FromString(await self._client.wire.unary(address, f"/ostraka.v1.Lease/{method}", data, 3.0))
+
+
+class LeaseLoad(LockLoad):
+    """A `LockLoad` whose clients also hold leases."""
+
+    def __init__(self, plan, cluster):
+        self._numbers = count()
+        super().__init__(plan, cluster)
+        random = plan.random("names")
+        self._guarded = {self._new_key(random): self._new_key(random) for _ in range(3)}
+
+    def hire(self, random):
+        client = super().hire(random)
+        for _ in range(LEASES):
+            client.process.start(self._keep_leasing(client, random, self._hold))
+        client.process.start(self._keep_leasing(client, random, self._hold_by_id))
+        return client
+
+    def _new_key(self, random):
+        """Return a new key in the range in which shards are split."""
+        return f"key {random.randrange(self._plan.keys):03}{random.choice(' #')}{next(self._numbers)}"
+
+    async def _keep_leasing(self, client, random, hold):
+        while not self._stopped:
+            await client.process.clock.sleep(random.expovariate(1))
+            try:
+                await hold(client, random)
+            except (OstrakaError, TransportError) as error:
+                self._cluster.trace.count(f"lease {type(error).__name__}")
+
+    async def _hold(self, client, random):
+        """Hold a lease through the SDK, from its grant to its end."""
+        keys = []
+        async with client.lease(random.choice(TTLS_S), near=self._new_key(random)) as lease:
+            for _ in range(random.choice(STEPS)):
+                if lease.lost or self._stopped:
+                    break
+                await self._step(client, lease, keys, random)
+                await client.process.clock.sleep(random.expovariate(2))
+            if lease.lost and self._is_only_split():
+                self._violated("L6", f"{lease} was lost")
+        if lease.lost or not self._true_clocks:
+            return  # A shard in which the lease has expired names no other shards. The lease expires in those too.
+        for key in keys:
+            if await client.get(key) is not None:
+                self._violated("L5", f"{key} exists, although {lease} was revoked")
+        self._cluster.trace.count("lease revoked")
+
+    async def _hold_by_id(self, client, random):
+        """Hold a lease as a plain gRPC client would, from its grant to its end."""
+        keys, lease = [], LeaseById(client, self._cluster, random)
+        is_judged = self._true_clocks and self._is_upgraded()
+        await lease.grant(random.choice(TTLS_S))
+        for _ in range(random.choice(STEPS)):
+            if lease.lost or self._stopped:
+                break
+            await self._step(client, lease, keys, random)
+            await client.process.clock.sleep(random.uniform(0, 0.6))
+            with suppress(TransportError):
+                await lease.renew()
+        if lease.lost and self._is_only_split():
+            self._violated("L6", f"{lease} was lost")
+        if lease.lost and is_judged and (missing := await lease.renew_late(random.uniform(0, 2))):
+            self._violated("L8", f"{lease} was renewed, although {missing[0]} had expired")
+        await lease.revoke()
+        for key in keys:
+            if await client.get(key) is not None:
+                self._violated("L5", f"{key} exists, although {lease} was revoked")
+        if await lease.renew():
+            self._violated("L7", f"{lease} was renewed after it was revoked")
+        self._cluster.trace.count("lease revoked by id")
+
+    def _is_upgraded(self):
+        """Return whether all shards confirm the copies of leases."""
+        replicas = map(self._cluster.groups, self._cluster.group_numbers)
+        return all(any(group.machine.level >= Level.RELEASE_0_4 for group in groups) for groups in replicas)
+
+    def _is_only_split(self):
+        """Return whether the only faults were splits. The healing phase of a run can also kill a node."""
+        return self._plan.faults <= {Fault.SPLIT} and not self._cluster.trace.counts["healed but for one that is down"]
+
+    async def _step(self, client, lease, keys, random):
+        """Put another key with the lease, or check that one of its keys exists."""
+        try:
+            if random.random() < 1 / (1 + len(keys)):
+                key = self._new_key(random)
+                await (lease.put(key) if isinstance(lease, LeaseById) else client.put(key, "", lease=lease))
+                keys.append(key)
+            elif await client.get(key := random.choice(keys)) is None and not lease.lost and self._true_clocks:
+                self._violated("L4", f"{key} is missing, although {lease} is not lost")
+        except (OstrakaError, TransportError) as error:
+            self._cluster.trace.count(f"lease {type(error).__name__}")
