@@ -37,7 +37,8 @@ from bench.interval import Interval
 from bench.processes import tune_gc
 from bench.requests import requests
 from bench.workload import Workload
-from ostraka import Client, aio, tokens
+from ostraka import Client, aio
+from ostraka._shared import tokens
 from ostraka.clock import BootClock
 from ostraka.tls import Tls
 from ostraka.transport.grpc import GrpcTransport

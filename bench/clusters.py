@@ -19,7 +19,7 @@ from time import perf_counter
 from bench.figures import Figures
 from bench.trial import Trial
 from ostraka import Client
-from ostraka.cli.dev.plan import ETCD_PORTS
+from ostraka._devcluster.plan import ETCD_PORTS
 
 ROOT = Path(__file__).parent.parent
 NODES = 3

@@ -15,8 +15,8 @@ from pathlib import Path
 
 from bench.clusters import NotStarted
 from ostraka import Client, OstrakaError
-from ostraka.cli.dev.plan import CLUSTER, Node, node_toml, plan
-from ostraka.cli.dev.ports import HOST
+from ostraka._devcluster.plan import CLUSTER, Node, node_toml, plan
+from ostraka._devcluster.ports import HOST
 
 REPLICAS = 3
 WAIT_S_MAX = 300

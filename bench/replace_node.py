@@ -26,9 +26,9 @@ from bench import clusters, comparison, machine, processes
 from bench.clusters import Cluster
 from bench.interval import summarize
 from bench.workload import Workload
+from ostraka._devcluster.plan import CLUSTER, REPLICA_PORTS
+from ostraka._devcluster.ports import HOST, find_free
 from ostraka.aio import Client
-from ostraka.cli.dev.plan import CLUSTER, REPLICA_PORTS
-from ostraka.cli.dev.ports import HOST, find_free
 
 OSTRAKA = str(Path(sys.executable).with_name("ostraka"))
 NEW_NODE = "n4"

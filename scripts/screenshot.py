@@ -18,9 +18,9 @@ from pathlib import Path
 
 from selenium.webdriver import Chrome
 
+from ostraka._devcluster.plan import Node
+from ostraka._devcluster.ports import HOST
 from ostraka.aio import Client
-from ostraka.cli.dev.plan import Node
-from ostraka.cli.dev.ports import HOST
 from ostraka.clock import BootClock
 from scripts.documents import ROOT
 from tests.e2e.foreground import in_foreground

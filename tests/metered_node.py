@@ -33,10 +33,10 @@ from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.metrics.registry import Metrics
 from ostraka_server.node import metric_definitions
 from ostraka_server.paxos.formation import Announcement, Identity, Stage
+from ostraka_server.peers.admission.handshake import Handshake
 from ostraka_server.peers.clock_offsets import ClockOffsets
 from ostraka_server.peers.connection import Handler
 from ostraka_server.peers.connections import Peers
-from ostraka_server.peers.handshake import Handshake
 from ostraka_server.peers.links import Links
 from ostraka_server.status.node_status import NodeStatus
 from ostraka_server.status.reporter import Reporter

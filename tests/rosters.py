@@ -5,7 +5,7 @@ from __future__ import annotations
 from ostraka_server.config import Config
 from ostraka_server.membership.roster import Roster
 from ostraka_server.paxos.formation import Announcement, Identity, Stage
-from ostraka_server.peers.identities import first_directory, own_record
+from ostraka_server.peers.admission.identities import first_directory, own_record
 
 
 def roster_of(config: Config, formed: Announcement | None = None) -> Roster:

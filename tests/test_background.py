@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import uvloop
 
-from ostraka.background import shielded
+from ostraka._shared.background import shielded
 from ostraka.backup import pages
 from ostraka.clock import BootClock, next_turn
 from ostraka.position import Position

@@ -19,11 +19,22 @@ marker disables that warning: PYTEST_DONT_REWRITE
 from __future__ import annotations
 
 import importlib
+import sys
 from typing import TYPE_CHECKING
+
+from ostraka import _aliases
+
+sys.meta_path.insert(0, _aliases.AliasImporter())
 
 if TYPE_CHECKING:
     import ostraka.aio as aio
     import ostraka.txn as txn
+    from ostraka._blocking.access import Access
+    from ostraka._blocking.locks import Election, Lease, Lock
+    from ostraka._blocking.queue import Job, Queue
+    from ostraka._blocking.recipes import Barrier, Permit, ReadWriteLock, Semaphore
+    from ostraka._blocking.transactions import Transaction
+    from ostraka._blocking.watches import Cache, Subscription, Watch
     from ostraka.access import CreatedToken
     from ostraka.errors import (
         Aborted,
@@ -67,12 +78,6 @@ if TYPE_CHECKING:
     )
     from ostraka.position import Position
     from ostraka.sync import Client, Rows
-    from ostraka.sync_access import Access
-    from ostraka.sync_locks import Election, Lease, Lock
-    from ostraka.sync_queue import Job, Queue
-    from ostraka.sync_recipes import Barrier, Permit, ReadWriteLock, Semaphore
-    from ostraka.sync_transactions import Transaction
-    from ostraka.sync_watches import Cache, Subscription, Watch
     from ostraka.values import DeleteResult, Event, KeyValue, PutResult, RangeResult, Read, TxnResult
 
     __version__: str
@@ -147,23 +152,23 @@ __all__ = [
 ]
 
 _HOMES = {
-    "Access": "ostraka.sync_access",
+    "Access": "ostraka._blocking.access",
     "CreatedToken": "ostraka.access",
-    "Election": "ostraka.sync_locks",
-    "Lease": "ostraka.sync_locks",
-    "Lock": "ostraka.sync_locks",
-    "Cache": "ostraka.sync_watches",
-    "Subscription": "ostraka.sync_watches",
-    "Watch": "ostraka.sync_watches",
-    "Barrier": "ostraka.sync_recipes",
-    "Permit": "ostraka.sync_recipes",
-    "ReadWriteLock": "ostraka.sync_recipes",
-    "Semaphore": "ostraka.sync_recipes",
-    "Job": "ostraka.sync_queue",
-    "Queue": "ostraka.sync_queue",
+    "Election": "ostraka._blocking.locks",
+    "Lease": "ostraka._blocking.locks",
+    "Lock": "ostraka._blocking.locks",
+    "Cache": "ostraka._blocking.watches",
+    "Subscription": "ostraka._blocking.watches",
+    "Watch": "ostraka._blocking.watches",
+    "Barrier": "ostraka._blocking.recipes",
+    "Permit": "ostraka._blocking.recipes",
+    "ReadWriteLock": "ostraka._blocking.recipes",
+    "Semaphore": "ostraka._blocking.recipes",
+    "Job": "ostraka._blocking.queue",
+    "Queue": "ostraka._blocking.queue",
     "Client": "ostraka.sync",
     "Rows": "ostraka.sync",
-    "Transaction": "ostraka.sync_transactions",
+    "Transaction": "ostraka._blocking.transactions",
     "Position": "ostraka.position",
     "DeleteResult": "ostraka.values",
     "Event": "ostraka.values",
@@ -176,10 +181,10 @@ _HOMES = {
 
 
 def __getattr__(name: str) -> object:
+    if name in ("aio", "txn") or f"ostraka.{name}" in _aliases.MOVED:
+        return importlib.import_module(f"ostraka.{name}")
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    if name in ("aio", "txn"):
-        return importlib.import_module(f"ostraka.{name}")
     if name == "__version__":
         return _version()
     value: object = getattr(importlib.import_module(_HOMES.get(name, "ostraka.errors")), name)

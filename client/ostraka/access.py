@@ -12,10 +12,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final, Literal, TypeAlias
 
-from ostraka import tokens
-from ostraka._admin import AdminClient, _newer_rpc
 from ostraka._calls.tracing import traced, untraced
+from ostraka._client.admin import AdminClient, _newer_rpc
 from ostraka._codec import END_OF_KEYS, Bytes, Duration, as_bytes, next_key, prefix_end, seconds_of
+from ostraka._shared import tokens
 from ostraka.errors import ChangeNotEnforced, ChangeRejected, _AccessChangeRejected
 from ostraka.transport import Method
 from ostraka.v1 import access_pb2 as pb

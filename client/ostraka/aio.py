@@ -21,6 +21,8 @@ from ostraka._calls.caller import Caller
 from ostraka._calls.scan import Scan
 from ostraka._calls.tracing import span_of
 from ostraka._calls.writer import CLOSE_TIMEOUT_S, Writer
+from ostraka._client.keys import KeyClient
+from ostraka._client.transactional import decorate
 from ostraka._codec import (
     SMALLEST_KEY,
     Bytes,
@@ -29,7 +31,6 @@ from ostraka._codec import (
     as_bytes,
     seconds_of,
 )
-from ostraka._key_client import KeyClient
 from ostraka._leases.lease import DEFAULT_TTL_S, Lease, Leasing, Lost
 from ostraka._routing.endpoints import (
     DEFAULT_HOST,
@@ -44,7 +45,7 @@ from ostraka._routing.endpoints import (
 from ostraka._routing.nodes import Nodes
 from ostraka._routing.policies import Balancer, Name, policy, with_weights
 from ostraka._routing.router import Router
-from ostraka._transactional import decorate
+from ostraka._shared.tokens import Secret
 from ostraka.access import Access
 from ostraka.balancing import Policy
 from ostraka.cache import Cache
@@ -57,7 +58,6 @@ from ostraka.recipes.permit import Permit
 from ostraka.recipes.queue import Job, Queue
 from ostraka.recipes.rwlock import ReadWriteLock
 from ostraka.recipes.semaphore import Semaphore
-from ostraka.tokens import Secret
 from ostraka.transactions import Attempts, RetryQueue, Transaction
 from ostraka.transport import Transport, process
 from ostraka.transport.credentials import WithToken, with_token

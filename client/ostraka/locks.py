@@ -1,4 +1,4 @@
-"""Distributed locks for asyncio. `ostraka.sync_locks` provides the same locks for threads.
+"""Distributed locks for asyncio. `ostraka._blocking.locks` provides the same locks for threads.
 
     async with client.lock("orders/17") as lock:
         await client.put("orders/17/state", "paid", fence=lock)
@@ -20,14 +20,14 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import NamedTuple, Self
 
+from ostraka._blocking.loop_thread import caller
+from ostraka._blocking.waiting import is_alive
 from ostraka._codec import Bytes, Duration, as_bytes, ms_of, owner_name, seconds_of, ttl_of
 from ostraka._leases.acquisition import Acquisition, release
 from ostraka._leases.call_site import CallSite
 from ostraka._leases.lease import DEFAULT_TTL_S, Hold, Leasing, Lost, describe, logging_failure
 from ostraka._leases.validity import HeldLease
 from ostraka._leases.waits import Waits, limit_of
-from ostraka._sync.loop_thread import caller
-from ostraka._sync.waiting import is_alive
 from ostraka.errors import (
     LockError,
     LockNotOwnedError,

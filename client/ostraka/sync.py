@@ -18,23 +18,23 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeVar, cast, overload
 
 from ostraka import aio
-from ostraka._admin import Progress
+from ostraka._blocking.access import Access
+from ostraka._blocking.locks import Election, Lease, Lock, in_a_thread
+from ostraka._blocking.loop_thread import Portal
+from ostraka._blocking.queue import Queue
+from ostraka._blocking.recipes import Barrier, ReadWriteLock, Semaphore
+from ostraka._blocking.transactions import Transaction, transact
+from ostraka._blocking.watches import Cache, Subscription, Watch
+from ostraka._blocking.wrapping import Wrapper, blocking_method, documented_like
 from ostraka._calls.bulk import Items, item_windows, key_windows, read_window
 from ostraka._calls.scan import Scan
 from ostraka._calls.tracing import span_of
+from ostraka._client.admin import Progress
+from ostraka._client.transactional import decorate
 from ostraka._codec import Bytes, Duration, Leased, ReadOptions
 from ostraka._routing.endpoints import ClientFactories
-from ostraka._sync.blocking import Wrapper, blocking_method, documented_like
-from ostraka._sync.loop_thread import Portal
-from ostraka._transactional import decorate
 from ostraka.balancing import Balancing
 from ostraka.position import Position
-from ostraka.sync_access import Access
-from ostraka.sync_locks import Election, Lease, Lock, in_a_thread
-from ostraka.sync_queue import Queue
-from ostraka.sync_recipes import Barrier, ReadWriteLock, Semaphore
-from ostraka.sync_transactions import Transaction, transact
-from ostraka.sync_watches import Cache, Subscription, Watch
 from ostraka.transport.credentials import WithToken
 from ostraka.transport.grpc import GrpcTransport
 from ostraka.v1 import cluster_pb2

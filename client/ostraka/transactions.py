@@ -26,8 +26,8 @@ from typing import Any, Final, Protocol, Self, TypeVar
 from ostraka._calls.caller import Caller
 from ostraka._calls.scan import Scan
 from ostraka._calls.write_buffer import WriteBuffer
+from ostraka._client.transactional import check_not_generator
 from ostraka._codec import END_OF_KEYS, Bytes, Duration, Fence, Leased, as_bytes, key_or_range, key_range
-from ostraka._transactional import check_not_generator
 from ostraka.clock import Clock
 from ostraka.errors import Aborted, AnswerLost, OutcomeUnknown, TooLarge
 from ostraka.txn import Compare, Increment, Put, Txn, mod_revision

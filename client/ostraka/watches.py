@@ -21,7 +21,7 @@ from ostraka._calls.watching import RETRY_PAUSE_S, WatchSource
 from ostraka._codec import Bytes, Duration, check_revision, key_or_range, key_value, prefix_end, seconds_of
 from ostraka._feed.cursor import Cursor
 from ostraka._feed.feed import Batch, Feed, InitialPage
-from ostraka.background import Background
+from ostraka._shared.background import Background
 from ostraka.clock import Clock, next_turn
 from ostraka.errors import ClientClosed, Retryable
 from ostraka.position import Position

@@ -3,7 +3,7 @@
 # ruff: noqa: E402
 from __future__ import annotations
 
-from ostraka.init_process import exit_on_sigterm
+from ostraka._shared.init_process import exit_on_sigterm
 
 exit_on_sigterm()  # This precedes the other imports, which take most of the startup time.
 

@@ -5,7 +5,7 @@
 3. A shard's level is part of its machine's state. Only an entry of a higher level raises it, and nothing lowers it.
 4. A feature is never proposed below its level. The command table and `calls/request_levels.py` declare the levels.
 
-Messages for users name a level's release instead; see `ostraka._releases`. For the rules at apply, see
+Messages for users name a level's release instead; see `ostraka._shared.releases`. For the rules at apply, see
 "Feature levels" in machine/DESIGN.md.
 """
 

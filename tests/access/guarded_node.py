@@ -8,7 +8,7 @@ from functools import partial, wraps
 from pathlib import Path
 from typing import Any
 
-from ostraka import tokens
+from ostraka._shared import tokens
 from ostraka.clock import Clock
 from ostraka.v1.access_pb2 import ACCESS_ON, LOCK, READ, WRITE, AccessGrant, AccessMode, Role, Token, User, UserLimits
 from ostraka.v1.exchange_pb2 import Command, Reply

@@ -7,11 +7,11 @@ from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
 
+from ostraka._shared.row_hash import RowFields
 from ostraka.backup.model import Cut, Lease, Shard
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.verification import verify
 from ostraka.backup.writer import BackupWriter, CutWriter
-from ostraka.row_hash import RowFields
 from ostraka.values import Event
 
 FIRST_MS = 1_772_368_200_250  # 2026-03-01T12:30:00.250Z

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from ostraka import row_hash
+from ostraka._shared import row_hash
 from ostraka.backup import reader, writer
 from ostraka.backup.database import connect
 from ostraka.backup.errors import BackupDamaged, NoSuchCut

@@ -13,7 +13,7 @@ import click
 import pytest
 
 import ostraka as sdk
-from ostraka.cli import extras
+from ostraka._shared import extras
 from ostraka.cli.app import COMMANDS, TOPICS
 from ostraka.cli.app import ostraka as group
 from ostraka.cli.exits import MEANINGS, Exit

@@ -163,7 +163,7 @@ def test_an_exception_at_any_point_of_a_block_leaves_nothing_renewed(client, clu
 def test_an_exception_at_any_point_of_acquire_or_release_leaves_nothing_held(client, cluster):
     client.get("key")
     lock, step = client.lock("door"), 0
-    start = sys.modules["ostraka.sync_locks"].Lock.release.__code__
+    start = sys.modules["ostraka._blocking.locks"].Lock.release.__code__
     first_protected = min(line for _, _, line in start.co_lines() if line) + 5
 
     def has_not_begun(frame):

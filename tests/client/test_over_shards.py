@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from ostraka._devcluster.plan import plan
 from ostraka.aio import Client
 from ostraka.cli.app import run as ostraka
 from ostraka.cli.commands.dev import environment
-from ostraka.cli.dev.plan import plan
 from ostraka.cli.session import Session
 from ostraka.clock import BootClock
 from ostraka.errors import Fenced, TooLarge

@@ -9,7 +9,8 @@ import traceback
 
 import pytest
 
-from ostraka import aio, tokens
+from ostraka import aio
+from ostraka._shared import tokens
 from ostraka.transport.credentials import token_source
 
 TOKEN, OTHER = "ostraka_" + "Zq7" * 14 + "x", "ostraka_" + "Yp6" * 14 + "w"

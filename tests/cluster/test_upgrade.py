@@ -12,7 +12,7 @@ from ostraka_server.config import Address, Config, Member
 from ostraka_server.config import Upgrade as Settings
 from ostraka_server.levels import HIGHEST
 from ostraka_server.membership.notices import NoticeBoard
-from ostraka_server.peers.member_levels import MemberLevels
+from ostraka_server.peers.admission.member_levels import MemberLevels
 from ostraka_server.wire.membership_pb2 import Notice, Notices
 from ostraka_server.wire.replica_pb2 import Hello
 from tests.client.virtual_time import VirtualClock, turns, virtual_time

@@ -27,9 +27,9 @@ from typing import Any
 
 import pytest
 
+from ostraka._devcluster.plan import Node, node_toml, plan, port_offsets
+from ostraka._devcluster.ports import HOST
 from ostraka.aio import Client
-from ostraka.cli.dev.plan import Node, node_toml, plan, port_offsets
-from ostraka.cli.dev.ports import HOST
 from ostraka.errors import ConnectionLost, DeadlineExceeded, OstrakaError
 from ostraka.v1.cluster_pb2 import ReplicaStatus, StatusResponse
 from tests import tiers

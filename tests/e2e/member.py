@@ -12,8 +12,8 @@ import urllib.request
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from ostraka.cli.dev.plan import Node
-from ostraka.cli.dev.ports import HOST
+from ostraka._devcluster.plan import Node
+from ostraka._devcluster.ports import HOST
 
 STOP_SECONDS_MAX = 20.0
 LOG_LINES = 15

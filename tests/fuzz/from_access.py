@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 from google.protobuf.message import DecodeError
 
-from ostraka import tokens
+from ostraka._shared import tokens
 from ostraka.v1.access_pb2 import ACCESS_ON, ADMIN, LOCK, READ, ChangePolicyRequest, ExplainRequest, ExplainResponse
 from ostraka.v1.common_pb2 import INVALID, TOO_LARGE
 from ostraka.v1.exchange_pb2 import Command

@@ -10,9 +10,9 @@ from pathlib import Path
 from random import Random
 
 from ostraka import checking
+from ostraka._devcluster.plan import Node, node_toml, nodes_in, write_cluster_json
 from ostraka.checking import dump_operations
 from ostraka.checking.jsonl import load_operations
-from ostraka.cli.dev.plan import Node, node_toml, nodes_in, write_cluster_json
 from ostraka.cli.formats.reader import read_records
 from ostraka.cli.formats.records import BadFile, BadRecord, decode_record, encode_record
 from ostraka.position import Position
@@ -121,7 +121,7 @@ def decoders(directory: Path) -> list[Decoder]:
             lambda data: load_operations(data.decode("utf-8", "replace").splitlines()), _history(), (ValueError,),
         ),
         Decoder(
-            "cluster.json", ("ostraka.cli.dev.plan:nodes_in",), _in_file(cluster, nodes_in), [cluster.read_bytes()],
+            "cluster.json", ("ostraka._devcluster.plan:nodes_in",), _in_file(cluster, nodes_in), [cluster.read_bytes()],
             (ValueError,), share=2,
         ),
     ]  # fmt: skip

@@ -9,7 +9,7 @@ from google.protobuf.message import DecodeError
 
 from ostraka_server.membership.directory import Directory
 from ostraka_server.paxos.formation import PeerRejected, Stage
-from ostraka_server.peers import hellos, known_peers
+from ostraka_server.peers.admission import hellos, known_peers
 from ostraka_server.wire import membership_pb2
 from ostraka_server.wire.replica_pb2 import Hello
 from tests.fuzz.decoder import Decoder

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from ostraka.cli.dev.ports import find_free
+from ostraka._devcluster.ports import find_free
 from tests.interop.programs import Programs, until
 from tests.interop.store import Store
 

@@ -14,7 +14,7 @@ import yaml
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from ostraka.cli.dev.ports import find_free
+from ostraka._devcluster.ports import find_free
 from tests.interop.programs import CommandFailed, Programs, until
 from tests.interop.store import SecuredStore, Store
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from ostraka import Client
-from ostraka.cli.dev.ports import find_free
+from ostraka._devcluster.ports import find_free
 from tests import certificates
 from tests.e2e.commands import OSTRAKA
 from tests.e2e.foreground import endpoints, in_foreground

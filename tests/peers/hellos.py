@@ -12,9 +12,9 @@ from ostraka_server.disk.log import MemoryDirectory
 from ostraka_server.levels import HIGHEST
 from ostraka_server.membership.directory import Contact
 from ostraka_server.paxos.formation import Announcement, Identity, Stage
-from ostraka_server.peers.handshake import Handshake
-from ostraka_server.peers.hellos import describe
-from ostraka_server.peers.identities import first_directory, record_of
+from ostraka_server.peers.admission.handshake import Handshake
+from ostraka_server.peers.admission.hellos import describe
+from ostraka_server.peers.admission.identities import first_directory, record_of
 from ostraka_server.wire.replica_pb2 import Hello
 from tests.api.cluster import ManualClock
 

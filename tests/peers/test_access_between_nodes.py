@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from ostraka._check import check_shards
-from ostraka.cli.commands.recover import RECOVER
+from ostraka._client.check import check_shards
+from ostraka.cli.commands.operations.recover import RECOVER
 from ostraka.errors import Status
 from ostraka.transport import DESCRIBE_CLUSTER, TransportError
 from ostraka.v1.backup_pb2 import DescribeClusterResponse

@@ -10,10 +10,10 @@ import pytest
 from ostraka_server.config import Address, Member
 from ostraka_server.membership.directory import Contact, Directory, State
 from ostraka_server.paxos.formation import FormationError, Identity, PeerRejected, Stage
-from ostraka_server.peers import hellos, joining
-from ostraka_server.peers.applicants import APPLICANTS_MAX
+from ostraka_server.peers.admission import hellos, joining
+from ostraka_server.peers.admission.applicants import APPLICANTS_MAX
+from ostraka_server.peers.admission.identities import first_directory, record_of
 from ostraka_server.peers.connection import NotAdmitted
-from ostraka_server.peers.identities import first_directory, record_of
 from ostraka_server.wire.replica_pb2 import Hello
 from tests.peers.hellos import DIRECTORY, FOUNDERS, MEMBERS, Greeter, founder, hello_of, identity, joiner
 

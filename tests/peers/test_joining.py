@@ -10,8 +10,8 @@ import pytest
 from ostraka_server.config import Address, Member
 from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.paxos.formation import Stage
-from ostraka_server.peers import applicants
-from ostraka_server.peers.standing import NodeRemoved
+from ostraka_server.peers.admission import applicants
+from ostraka_server.peers.admission.standing import NodeRemoved
 from ostraka_server.status.readiness import node_problems
 from tests.simulation.stack.simulator.cluster import Cluster, run
 from tests.simulation.stack.simulator.host import Host

@@ -15,8 +15,8 @@ from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.gateway.shard_client import Cancel
 from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.paxos.formation import Announcement, Identity, Stage
+from ostraka_server.peers.admission.member_levels import Known
 from ostraka_server.peers.legacy import ERRAND_TIMEOUT_S, LegacyAdapter
-from ostraka_server.peers.member_levels import Known
 from ostraka_server.wire.replica_pb2 import Message
 from tests.client.calls.test_slow_connections import Distant
 from tests.client.fake_cluster import FakeCluster, silent

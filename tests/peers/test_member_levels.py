@@ -6,7 +6,7 @@ import pytest
 
 from ostraka_server.levels import HIGHEST, UnknownLevel
 from ostraka_server.paxos.formation import PeerRejected
-from ostraka_server.peers.member_levels import Known, MemberLevels
+from ostraka_server.peers.admission.member_levels import Known, MemberLevels
 from ostraka_server.wire.replica_pb2 import Hello
 from tests.api.cluster import ManualClock
 

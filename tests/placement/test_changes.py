@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from ostraka_server.membership.directory import DIRECTORY_BYTES_MAX, Directory, NodeRecord, State
-from ostraka_server.peers.hellos import HELLO_BYTES_MAX
+from ostraka_server.peers.admission.hellos import HELLO_BYTES_MAX
 from ostraka_server.placement.changes import Cause, Change, Changes, Rejection
 from tests.placement.model import RESERVE_BYTES, STORE_BYTES, Model
 

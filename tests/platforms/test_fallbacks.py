@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from ostraka._atomic_file import replacing
+from ostraka._shared.atomic_file import replacing
 from ostraka.cli import app
 from ostraka.clock import BootClock
 from ostraka_server import file_system

@@ -20,7 +20,7 @@ from ostraka_server.machine import sessions
 from ostraka_server.machine.lease import leases, locks
 from ostraka_server.machine.mvcc import deleting
 from ostraka_server.machine.txn import evaluation as transaction
-from ostraka_server.peers import applicants
+from ostraka_server.peers.admission import applicants
 from ostraka_server.placement import moves
 from ostraka_server.shard import proposals
 from ostraka_server.shard.checkpoint import holds

@@ -15,8 +15,8 @@ from random import Random
 import pytest
 
 import ostraka
-from ostraka.cli import extras
-from ostraka.cli.dev import ports
+from ostraka._devcluster import ports
+from ostraka._shared import extras
 from ostraka.testing import Cluster, ClusterError
 
 pytestmark = pytest.mark.e2e

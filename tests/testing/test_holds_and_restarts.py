@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import ostraka
-from ostraka.cli.dev import ports
+from ostraka._devcluster import ports
 from ostraka.testing import Cluster, ClusterError
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]

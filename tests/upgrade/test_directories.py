@@ -7,7 +7,7 @@ import pytest
 from google.protobuf.json_format import ParseDict
 
 import ostraka
-from ostraka._releases import RELEASES
+from ostraka._shared.releases import RELEASES
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import PutRequest
 from ostraka_server.levels import HIGHEST, SUPPORTED, Level

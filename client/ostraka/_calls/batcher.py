@@ -36,7 +36,7 @@ from typing import Any, Final, Generic, TypeVar
 from ostraka._calls.caller import Caller
 from ostraka._calls.writer import Writer
 from ostraka._codec import SMALLEST_KEY, by_key, get_result, put_result
-from ostraka.background import Background
+from ostraka._shared.background import Background
 from ostraka.clock import Clock
 from ostraka.errors import (
     AnswerLost,

@@ -16,7 +16,7 @@ from typing import Final
 
 from ostraka._codec import SMALLEST_KEY
 from ostraka._routing.router import Router
-from ostraka.background import Background
+from ostraka._shared.background import Background
 from ostraka.clock import Clock, Timer
 from ostraka.errors import DENIALS
 from ostraka.transport import MEMBERS, SHARDS, TransportError

@@ -28,7 +28,7 @@ from typing import Final
 
 from ostraka._routing.nodes import SILENT_S
 from ostraka._routing.router import SYSTEM_SHARD, Router
-from ostraka.background import Background
+from ostraka._shared.background import Background
 from ostraka.clock import Clock, Timer
 from ostraka.errors import Status, to_wire
 from ostraka.transport import SHARDS, Transport, TransportError

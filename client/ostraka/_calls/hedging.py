@@ -21,7 +21,7 @@ from typing import Final
 from ostraka._routing.nodes import SILENT_S
 from ostraka._routing.retries import RetryBudget
 from ostraka._routing.router import Router
-from ostraka.background import Background
+from ostraka._shared.background import Background
 from ostraka.balancing import Endpoint
 from ostraka.clock import Clock, Timer
 from ostraka.errors import Permanent, ServerFault, from_wire

@@ -19,7 +19,7 @@ from typing import Final
 from ostraka._calls.discovery import PROBE_TIMEOUT_S, PROBED_SHARDS_MAX, probe
 from ostraka._calls.failover import SLOW_LINK_BYTES_PER_S
 from ostraka._routing.router import Router
-from ostraka.background import Background
+from ostraka._shared.background import Background
 from ostraka.clock import Clock
 from ostraka.transport import Reconnectable
 from ostraka.transport.connection import Connection, ConnectionPool

@@ -15,7 +15,7 @@ from typing import Any, Final, Self
 
 from ostraka._codec import key_values, next_key, position_of, position_range
 from ostraka._feed.cursor import check_same_cluster
-from ostraka.background import ignore_outcome
+from ostraka._shared.background import ignore_outcome
 from ostraka.clock import next_turn
 from ostraka.errors import ServerFault, TooLarge
 from ostraka.position import Position

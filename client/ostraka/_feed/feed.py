@@ -19,7 +19,7 @@ from math import inf
 from typing import Any, Final, Literal, NamedTuple, Protocol
 
 from ostraka._feed.cursor import Cursor, check_same_cluster
-from ostraka.background import Background
+from ostraka._shared.background import Background
 from ostraka.clock import Clock
 from ostraka.errors import Compacted, FutureRevision, InvalidRequest, ServerFault
 from ostraka.v1.common_pb2 import SERIALIZABLE, ResponseHeader

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from ostraka._phrases import counted, numbers
+from ostraka._shared.phrases import counted, numbers
 from ostraka.errors import OstrakaError
 from ostraka.v1.cluster_pb2 import Node, NodesResponse, ReplicaStatus, StatusResponse
 

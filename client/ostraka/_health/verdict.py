@@ -33,7 +33,7 @@ from ostraka._health.reports import (
     reported_leaders,
     shortfalls,
 )
-from ostraka._phrases import counted, numbers
+from ostraka._shared.phrases import counted, numbers
 from ostraka.errors import OstrakaError, PermissionDenied, Unauthenticated
 from ostraka.v1.cluster_pb2 import NodesResponse
 

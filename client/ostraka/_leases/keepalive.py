@@ -34,7 +34,7 @@ from ostraka._calls.caller import Caller
 from ostraka._codec import SMALLEST_KEY
 from ostraka._leases.protocol import Copying
 from ostraka._leases.validity import RENEW_AFTER_SHARE, HeldLease, Name
-from ostraka.background import Background
+from ostraka._shared.background import Background
 from ostraka.clock import Clock, Timer
 from ostraka.errors import ClientClosed, OstrakaError, PermissionDenied, Unauthenticated
 from ostraka.v1.exchange_pb2 import Command

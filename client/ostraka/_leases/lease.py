@@ -24,7 +24,7 @@ from ostraka._leases.call_site import CallSite
 from ostraka._leases.copies import LeaseCall
 from ostraka._leases.keepalive import LeaseKeeper
 from ostraka._leases.validity import HeldLease
-from ostraka.background import ignore_outcome, shielded
+from ostraka._shared.background import ignore_outcome, shielded
 from ostraka.clock import Clock, next_turn
 from ostraka.errors import ClientClosed, DeadlineExceeded, OstrakaError
 from ostraka.transport import process

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, Self, TypeAlias
 from urllib.parse import parse_qsl
 
-from ostraka import tokens
 from ostraka._routing import ambient
+from ostraka._shared import tokens
 from ostraka.parsing.addresses import host_and_port, several, written
 from ostraka.parsing.durations import duration
 from ostraka.parsing.paths import path

@@ -12,9 +12,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from ostraka import row_hash
-from ostraka._check import hash_shard
+from ostraka._client.check import hash_shard
 from ostraka._codec import SMALLEST_KEY
+from ostraka._shared import row_hash
 from ostraka.backup.job import BackupRejected
 from ostraka.backup.model import Confirmation
 from ostraka.errors import OstrakaError, Retryable

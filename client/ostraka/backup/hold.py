@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from ostraka._calls.scatter import scatter
 from ostraka._codec import SMALLEST_KEY
-from ostraka.background import Background
+from ostraka._shared.background import Background
 from ostraka.errors import OstrakaError, Permanent
 from ostraka.position import Position
 from ostraka.v1.backup_pb2 import HoldRequest, HoldResponse

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
-from ostraka.background import shielded
+from ostraka._shared.background import shielded
 from ostraka.backup.errors import BackupBusy
 from ostraka.backup.model import Cut
 from ostraka.backup.reader import BackupReader

@@ -15,13 +15,13 @@ from typing import Final
 from ostraka._calls.scan import TURNS_TO_SEND
 from ostraka._codec import END_OF_KEYS, SMALLEST_KEY, next_key
 from ostraka._feed.cursor import Cursor
-from ostraka.background import Background, ignore_outcome
+from ostraka._shared.background import Background, ignore_outcome
+from ostraka._shared.row_hash import RowFields
 from ostraka.backup.cuts import NewBackupNeeded, TakenCut
 from ostraka.backup.job import Job
 from ostraka.clock import next_turn
 from ostraka.errors import ServerFault
 from ostraka.position import Position
-from ostraka.row_hash import RowFields
 from ostraka.v1 import watch_pb2
 from ostraka.v1.common_pb2 import SERIALIZABLE, ResponseHeader
 from ostraka.v1.exchange_pb2 import Command

@@ -13,7 +13,9 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, BinaryIO, Final, Self
 
-from ostraka import row_hash
+from ostraka._shared import row_hash
+from ostraka._shared.row_hash import RowFields
+from ostraka._shared.wall_times import is_unambiguous
 from ostraka.backup import schema
 from ostraka.backup.database import (
     MAGIC,
@@ -30,8 +32,6 @@ from ostraka.backup.database import (
 from ostraka.backup.errors import BackupDamaged, NoSuchCut
 from ostraka.backup.model import Confirmation, Cut, Lease, Shard, timestamp
 from ostraka.clock import SystemWallClock
-from ostraka.row_hash import RowFields
-from ostraka.wall_times import is_unambiguous
 
 PAGE_ROWS, PAGE_BYTES = 2000, 1 << 20  # The limits on what one transaction reads.
 LOCK_ATTEMPTS = 300

@@ -7,8 +7,8 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from ostraka import etcd_prefix, row_hash
-from ostraka._check import hash_shards
+from ostraka._client.check import hash_shards
+from ostraka._shared import etcd_prefix, row_hash
 from ostraka.backup.model import Cut, timestamp
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.restore_import import import_cut

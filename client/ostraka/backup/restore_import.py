@@ -12,10 +12,10 @@ from operator import itemgetter
 from typing import Final
 
 from ostraka._leases.protocol import FIRST_KEY
+from ostraka._shared.row_hash import RowFields
 from ostraka.backup.model import TTL_MS_MAX, Cut, Lease
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.restore_steps import Steps
-from ostraka.row_hash import RowFields
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.restore_pb2 import RestoredLease, RestoredRows, RestoreImportRequest
 

@@ -8,9 +8,9 @@ from collections.abc import Iterable, Mapping
 from hashlib import sha256
 from typing import Any, Final
 
-from ostraka import row_hash
+from ostraka._shared import row_hash
+from ostraka._shared.row_hash import RowFields
 from ostraka.backup.model import Confirmation, Cut
-from ostraka.row_hash import RowFields
 
 APPLICATION_ID: Final = int.from_bytes(b"OSTB")
 INCOMPLETE_APPLICATION_ID: Final = int.from_bytes(b"OSTi")

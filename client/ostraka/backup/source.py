@@ -25,13 +25,13 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from google.protobuf.message import Message
 
-from ostraka._admin import _newer_rpc
 from ostraka._calls.scatter import scatter
+from ostraka._client.admin import _newer_rpc
 from ostraka._codec import SMALLEST_KEY, next_key
 from ostraka._routing.endpoints import checked
+from ostraka._shared.row_hash import RowFields
 from ostraka.backup.hold import Hold, held_cut, shard_starts, visit_shards
 from ostraka.errors import InvalidRequest
-from ostraka.row_hash import RowFields
 from ostraka.transport import DESCRIBE_CLUSTER, RECORD_BACKUP, Method
 from ostraka.v1 import backup_pb2 as pb
 from ostraka.v1.exchange_pb2 import Command, Reply

@@ -14,6 +14,7 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Final, NoReturn
 
+from ostraka._shared.wall_times import SKEW_MS_MAX
 from ostraka.backup.cuts import Cuts, NewBackupNeeded, check_identity, confirmer, copy_leases, describe
 from ostraka.backup.errors import BackupChanged
 from ostraka.backup.job import Job, Observer, Result, RunBlocking, in_thread, record
@@ -23,7 +24,6 @@ from ostraka.backup.reader import BackupReader
 from ostraka.backup.writer import CutWriter
 from ostraka.clock import SystemWallClock, WallClock
 from ostraka.errors import Compacted
-from ostraka.wall_times import SKEW_MS_MAX
 
 if TYPE_CHECKING:
     from ostraka.aio import Client

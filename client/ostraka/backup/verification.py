@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
-from ostraka import row_hash
+from ostraka._shared import row_hash
 from ostraka.backup import schema
 from ostraka.backup.database import code_of, decoding
 from ostraka.backup.errors import BackupDamaged

@@ -6,9 +6,9 @@ import io
 import os
 import sys
 
+from ostraka._shared.extras import FOR_CLIENTS, FOR_NODES, missing
+from ostraka._shared.init_process import exit_on_sigterm
 from ostraka.cli.exits import Exit
-from ostraka.cli.extras import FOR_CLIENTS, FOR_NODES, missing
-from ostraka.init_process import exit_on_sigterm
 
 
 def main() -> None:

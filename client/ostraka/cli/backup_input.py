@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 import click
 
+from ostraka._shared.extras import unable_to_write_backups
 from ostraka.cli.exits import Exit
-from ostraka.cli.extras import unable_to_write_backups
 from ostraka.cli.output.console import printable
 from ostraka.cli.output.files import is_stream
 from ostraka.cli.output.progress import progress

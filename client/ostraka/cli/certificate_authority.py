@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from ostraka._atomic_file import replacing
+from ostraka._shared.atomic_file import replacing
 from ostraka.tls import Tls
 
 CA_DAYS: Final = 3650

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Iterable
 from typing import TYPE_CHECKING, TypeVar
 
 from ostraka._health.reports import NodeStatus, reported_leaders
-from ostraka._releases import release_of_node
+from ostraka._shared.releases import release_of_node
 from ostraka.errors import OstrakaError, PermissionDenied, Unauthenticated
 from ostraka.v1.cluster_pb2 import NodesResponse
 

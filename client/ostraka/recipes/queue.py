@@ -1,4 +1,4 @@
-"""A work queue for asyncio. `ostraka.sync_queue` provides the same queue for threads.
+"""A work queue for asyncio. `ostraka._blocking.queue` provides the same queue for threads.
 
     queue = client.queue("emails")
     await queue.put("ada@example.com")
@@ -21,7 +21,7 @@ from ostraka._calls.scan import PAGE_KEYS
 from ostraka._codec import Bytes, Duration, Fence, as_bytes, prefix_end, seconds_of, ttl_of
 from ostraka._leases.lease import logging_failure
 from ostraka._leases.waits import Waits
-from ostraka.background import shielded
+from ostraka._shared.background import shielded
 from ostraka.errors import AnswerLost, OutcomeUnknown, Retryable
 from ostraka.recipes.queue_claims import CLAIM, Claim, Keys, QueueClient
 from ostraka.recipes.queue_dispatcher import Dispatcher

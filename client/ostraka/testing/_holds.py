@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from ostraka._blocking.loop_thread import called_here
 from ostraka._codec import lease_id, name_and_token
-from ostraka._sync.loop_thread import called_here
 from ostraka.election import Election
 from ostraka.locks import BaseLock, LockHold
 from ostraka.recipes.permit import Permit

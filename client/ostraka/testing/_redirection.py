@@ -13,8 +13,8 @@ from typing import Final, TypeVar, cast
 from ostraka import aio
 from ostraka._routing import ambient
 from ostraka._routing.endpoints import environment_endpoints, token_from_env
-from ostraka.background import Background
-from ostraka.tokens import Secret
+from ostraka._shared.background import Background
+from ostraka._shared.tokens import Secret
 from ostraka.transport import process
 from ostraka.transport.credentials import TokenSource, WithToken, token_source
 from ostraka.transport.grpc import GrpcTransport

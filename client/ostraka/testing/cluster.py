@@ -16,16 +16,16 @@ from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
 from ostraka import aio
+from ostraka._blocking.recipes import ReadWriteLock
 from ostraka._codec import Fence, Leased, as_bytes
-from ostraka.cli.dev import plan
-from ostraka.cli.dev.launcher import Launcher
-from ostraka.cli.dev.ports import HOST, in_use, reserved
-from ostraka.cli.extras import missing, unable_to_run_nodes
+from ostraka._devcluster import plan
+from ostraka._devcluster.launcher import Launcher
+from ostraka._devcluster.ports import HOST, in_use, reserved
+from ostraka._shared.etcd_prefix import DEFAULT_PREFIX, is_inside
+from ostraka._shared.extras import missing, unable_to_run_nodes
 from ostraka.clock import BootClock
 from ostraka.errors import OstrakaError
-from ostraka.etcd_prefix import DEFAULT_PREFIX, is_inside
 from ostraka.sync import Client
-from ostraka.sync_recipes import ReadWriteLock
 from ostraka.testing._cleanup import remove_some, reset_access
 from ostraka.testing._holds import fences_of, lease_of
 from ostraka.testing._redirection import redirected

@@ -8,9 +8,9 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Literal
 
-from ostraka.cli.dev import plan
-from ostraka.cli.dev.launcher import Launcher, log_tail
-from ostraka.cli.dev.ports import in_use, listeners
+from ostraka._devcluster import plan
+from ostraka._devcluster.launcher import Launcher, log_tail
+from ostraka._devcluster.ports import in_use, listeners
 from ostraka.testing.errors import ClusterError
 
 State = Literal["running", "paused", "killed", "crashed"]

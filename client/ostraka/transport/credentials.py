@@ -13,9 +13,9 @@ import os
 from pathlib import Path
 from typing import Final, Protocol, cast
 
-from ostraka import tokens
+from ostraka._shared import tokens
+from ostraka._shared.tokens import Secret
 from ostraka.errors import Status, to_wire
-from ostraka.tokens import Secret
 from ostraka.transport import Reconnectable, Stream, Transport, TransportError
 from ostraka.transport.loan import Lendable, Loan
 from ostraka.v1.common_pb2 import OVERLOADED

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from math import inf
 from typing import Final
 
-from ostraka.tokens import ID_BYTES
+from ostraka._shared.tokens import ID_BYTES
 from ostraka.v1 import access_pb2 as pb
 from ostraka.v1.access_pb2 import ACCESS_ON, ADMIN, LOCK, MONITOR, READ, WRITE, PolicyChange, Token, User
 from ostraka.v1.common_pb2 import ChangeAuthor

@@ -8,7 +8,7 @@ from hmac import compare_digest
 from math import inf
 from pathlib import Path
 
-from ostraka import tokens
+from ostraka._shared import tokens
 from ostraka.clock import Clock
 from ostraka_server.logging_setup import fields
 

@@ -11,8 +11,8 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from ostraka._shared.tokens import ID_BYTES
 from ostraka.clock import Clock, WallClock
-from ostraka.tokens import ID_BYTES
 from ostraka.transport import WRITE_SETTINGS, Method
 from ostraka.v1 import access_pb2 as pb
 from ostraka.v1.access_pb2 import ACCESS_OFF, ACCESS_ON

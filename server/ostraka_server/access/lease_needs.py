@@ -7,7 +7,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from ostraka._leases.protocol import FIRST_KEY
-from ostraka.background import Background
+from ostraka._shared.background import Background
 from ostraka.clock import Clock
 from ostraka.v1.access_pb2 import LOCK, WRITE
 from ostraka.v1.exchange_pb2 import Command

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ostraka._releases import RELEASES, release_of_level
+from ostraka._shared.releases import RELEASES, release_of_level
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls.conditions import Condition

@@ -23,8 +23,8 @@ from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
+from ostraka_server.peers.admission.member_levels import MemberLevels
 from ostraka_server.peers.connections import Peers
-from ostraka_server.peers.member_levels import MemberLevels
 
 
 class ControlPlane:

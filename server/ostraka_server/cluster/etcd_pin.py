@@ -9,8 +9,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from ostraka._shared.etcd_prefix import PREFIX_KEY, is_inside
 from ostraka.clock import Clock
-from ostraka.etcd_prefix import PREFIX_KEY, is_inside
 from ostraka.transport import ENABLE_ETCD, ETCD_STATUS, Transport, TransportError
 from ostraka.v1 import cluster_pb2 as pb
 from ostraka.v1.common_pb2 import Reason

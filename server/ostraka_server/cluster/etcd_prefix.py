@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ostraka.etcd_prefix import PREFIX_KEY
+from ostraka._shared.etcd_prefix import PREFIX_KEY
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.shard.group import Group
 

@@ -27,7 +27,7 @@ from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.directory import Directory, NodeRecord
 from ostraka_server.membership.roster import Roster
-from ostraka_server.peers.hellos import printable
+from ostraka_server.peers.admission.hellos import printable
 from ostraka_server.peers.unary import DENIALS, probe_client_port
 from ostraka_server.placement.changes import Cause, Change, Changes, Rejection
 from ostraka_server.placement.view import View

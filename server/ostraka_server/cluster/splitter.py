@@ -10,8 +10,8 @@ import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 
+from ostraka._shared.etcd_prefix import is_inside
 from ostraka.clock import Clock, next_turn
-from ostraka.etcd_prefix import is_inside
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
 from ostraka_server.commands.bounds import after_prefix

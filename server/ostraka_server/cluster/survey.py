@@ -14,7 +14,7 @@ from ostraka_server.levels import Level
 from ostraka_server.membership.directory import Directory, NodeId
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
-from ostraka_server.peers.member_levels import MemberLevels
+from ostraka_server.peers.admission.member_levels import MemberLevels
 from ostraka_server.placement.history import STARTING_S, NodeHistory
 from ostraka_server.placement.moves import PlannedMove
 from ostraka_server.placement.view import View, add_progress

@@ -15,7 +15,7 @@ from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from math import inf
 
-from ostraka._releases import RELEASES, release_of_level
+from ostraka._shared.releases import RELEASES, release_of_level
 from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
@@ -25,8 +25,8 @@ from ostraka_server.levels import HIGHEST
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
+from ostraka_server.peers.admission.member_levels import Known, MemberLevels
 from ostraka_server.peers.connections import Peers
-from ostraka_server.peers.member_levels import Known, MemberLevels
 from ostraka_server.shard.group import Group
 
 CHECK_INTERVAL_S = 1.0

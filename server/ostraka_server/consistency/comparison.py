@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from ostraka import row_hash
+from ostraka._shared import row_hash
 from ostraka.v1.check_pb2 import HashRangeRequest, HashRangeResponse
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Reply

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 
-from ostraka import row_hash
+from ostraka._shared import row_hash
 from ostraka.clock import Clock
 from ostraka.v1.check_pb2 import HashRangeRequest, HashRangeResponse
 from ostraka.v1.exchange_pb2 import Reply

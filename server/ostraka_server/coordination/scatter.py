@@ -14,7 +14,7 @@ from functools import partial
 from itertools import islice, pairwise
 from typing import Any, Final, NamedTuple, TypeVar
 
-from ostraka.background import Background
+from ostraka._shared.background import Background
 from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls import errors

@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable, Mapping
 from math import inf
 from typing import NamedTuple, Protocol
 
-from ostraka._releases import release_of_level
+from ostraka._shared.releases import release_of_level
 from ostraka.clock import Clock
 from ostraka_server.epochs import Voters
 from ostraka_server.gateway.routing import SYSTEM_GROUP

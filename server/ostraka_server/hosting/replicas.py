@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from random import Random
 
-from ostraka.background import Background
+from ostraka._shared.background import Background
 from ostraka.clock import Clock, WallClock
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call

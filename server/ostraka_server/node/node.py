@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Mapping
 from functools import partial
 from typing import Protocol
 
-from ostraka.background import Background
+from ostraka._shared.background import Background
 from ostraka.clock import Clock
 from ostraka_server.access.audit import AuditLog
 from ostraka_server.access.editor import PolicyEditor
@@ -41,14 +41,14 @@ from ostraka_server.logging_setup import LogLimiter, fields
 from ostraka_server.membership.directory import State
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.node.surroundings import Surroundings
+from ostraka_server.peers.admission.handshake import Handshake
+from ostraka_server.peers.admission.standing import NodeRemoved
 from ostraka_server.peers.clock_offsets import ClockOffsets
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.discovery import Discovery
 from ostraka_server.peers.founding import Founding
-from ostraka_server.peers.handshake import Handshake
 from ostraka_server.peers.legacy import LegacyAdapter
 from ostraka_server.peers.links import Links
-from ostraka_server.peers.standing import NodeRemoved
 from ostraka_server.peers.unary import PeerTransport
 from ostraka_server.recovery.recovery import Recovery
 from ostraka_server.shard.transfer import within

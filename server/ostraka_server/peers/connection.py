@@ -20,8 +20,8 @@ from ostraka_server.levels import Level
 from ostraka_server.logging_setup import LogLimiter, fields
 from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.paxos.formation import PeerRejected
+from ostraka_server.peers.admission.hellos import printable
 from ostraka_server.peers.frames import FrameReader, MalformedFrame, encode, other_protocol
-from ostraka_server.peers.hellos import printable
 from ostraka_server.peers.rpc import RpcClient, RpcServer, Serve, ServeUnary
 from ostraka_server.tls.certificates import names_in
 from ostraka_server.wire.replica_pb2 import Frame, Hello, Report

@@ -15,18 +15,18 @@ from collections.abc import Callable, Coroutine, Hashable
 from contextlib import suppress
 from typing import Any
 
-from ostraka.background import Background
+from ostraka._shared.background import Background
 from ostraka.clock import Clock
 from ostraka_server.config import Address, Config
 from ostraka_server.disk.directory.storage import Storage
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.directory import NodeRecord, State
 from ostraka_server.paxos.formation import PeerRejected, Stage
-from ostraka_server.peers import hellos
+from ostraka_server.peers.admission import hellos
+from ostraka_server.peers.admission.handshake import Handshake
+from ostraka_server.peers.admission.joining import ADDRESSES_MAX, EXPIRY_S, Application
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.dialing import cause
-from ostraka_server.peers.handshake import Handshake
-from ostraka_server.peers.joining import ADDRESSES_MAX, EXPIRY_S, Application
 from ostraka_server.peers.sockets import Sockets
 from ostraka_server.shard.transfer import within
 

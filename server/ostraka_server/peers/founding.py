@@ -19,11 +19,11 @@ from ostraka_server.calls.conditions import Condition
 from ostraka_server.config import Address, Config
 from ostraka_server.levels import Level
 from ostraka_server.paxos.formation import PeerRejected, Stage
+from ostraka_server.peers.admission.handshake import Handshake
+from ostraka_server.peers.admission.hellos import Greeting
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.dialing import cause
 from ostraka_server.peers.discovery import Rejected, exchange_hellos
-from ostraka_server.peers.handshake import Handshake
-from ostraka_server.peers.hellos import Greeting
 from ostraka_server.peers.sockets import Sockets
 from ostraka_server.shard.transfer import within
 

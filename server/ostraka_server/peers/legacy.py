@@ -31,8 +31,8 @@ from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.gateway.shard_client import Cancel, OnReply
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.directory import NodeRecord
+from ostraka_server.peers.admission.handshake import Deliver, Handshake
 from ostraka_server.peers.connections import Peers
-from ostraka_server.peers.handshake import Deliver, Handshake
 from ostraka_server.wire.replica_pb2 import Errand, ErrandDone, Message, Request
 
 RPC_LEVEL = 10

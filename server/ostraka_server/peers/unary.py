@@ -22,9 +22,9 @@ from ostraka.transport import Stream, Transport, TransportError
 from ostraka.transport.statuses import original_status
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.gateway.shard_client import Relays
+from ostraka_server.peers.admission.member_levels import MemberLevels
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.legacy import RPC_LEVEL
-from ostraka_server.peers.member_levels import MemberLevels
 from ostraka_server.wire.replica_pb2 import Unary
 
 Execute = Callable[[str, bytes, float], Awaitable[bytes]]

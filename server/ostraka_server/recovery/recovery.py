@@ -18,7 +18,7 @@ from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.roster import Roster
-from ostraka_server.peers.known_peers import KnownPeers
+from ostraka_server.peers.admission.known_peers import KnownPeers
 from ostraka_server.recovery.plan import finished_directory, recorded_plan
 from ostraka_server.recovery.planner import Planner
 from ostraka_server.recovery.rebuild import RETRY_S, Rebuild

@@ -13,7 +13,7 @@ from ostraka_server.disk.store import DamagedStore
 from ostraka_server.gateway.routing import LAYOUT_KEY, SYSTEM_GROUP, Layout
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.membership.roster import Roster
-from ostraka_server.peers.known_peers import KnownPeers
+from ostraka_server.peers.admission.known_peers import KnownPeers
 from ostraka_server.shard.group import Group
 
 POLL_S = 0.02

@@ -7,7 +7,7 @@ from collections.abc import Coroutine
 from enum import Enum
 from typing import Any
 
-from ostraka.background import ignore_outcome
+from ostraka._shared.background import ignore_outcome
 from ostraka.clock import Clock
 from ostraka_server.shard.group import Group
 from ostraka_server.values import ReplicaId

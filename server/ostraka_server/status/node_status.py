@@ -17,8 +17,8 @@ from ostraka_server.gateway.routing import SHARDS, SYSTEM_GROUP
 from ostraka_server.levels import HIGHEST
 from ostraka_server.membership.directory import Contact, State
 from ostraka_server.membership.roster import Roster
+from ostraka_server.peers.admission.handshake import Handshake
 from ostraka_server.peers.connections import Peers
-from ostraka_server.peers.handshake import Handshake
 from ostraka_server.peers.links import Links
 from ostraka_server.shard.group import Group
 from ostraka_server.status.locks import contended_locks

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from ostraka._health import reports
 from ostraka._health.verdict import Health, Survey, Verdict
-from ostraka.background import Background
+from ostraka._shared.background import Background
 from ostraka.clock import Clock
 from ostraka.errors import ConnectionLost
 from ostraka.transport import STATUS, Transport, TransportError

@@ -12,7 +12,7 @@ from enum import StrEnum, auto
 from math import inf
 
 from ostraka._health.reports import groups_named
-from ostraka._phrases import duration
+from ostraka._shared.phrases import duration
 from ostraka.clock import Clock, WallClock
 from ostraka.v1.cluster_pb2 import Problem
 from ostraka_server.calls.errors import FREE_SPACE

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from ostraka import tokens
+from ostraka._shared import tokens
 from ostraka.clock import SystemWallClock
 from ostraka.v1.access_pb2 import ACCESS_AUDIT, ACCESS_OFF, ACCESS_ON, MONITOR, AccessGrant, Role, Token, User
 from ostraka_server.access.audit import AuditLog

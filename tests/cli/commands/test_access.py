@@ -10,7 +10,8 @@ import stat
 import pytest
 
 import ostraka as sdk
-from ostraka import aio, tokens
+from ostraka import aio
+from ostraka._shared import tokens
 from ostraka.cli.app import run
 from ostraka.cli.session import Session
 from ostraka.testing import Cluster

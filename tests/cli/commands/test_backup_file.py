@@ -10,10 +10,10 @@ import sys
 
 import pytest
 
+from ostraka._shared import extras
 from ostraka.backup import query
 from ostraka.backup.model import Lease
 from ostraka.backup.reader import BackupReader
-from ostraka.cli import extras
 from ostraka.cli.commands import load
 from ostraka.cli.exits import Exit
 from ostraka.cli.formats import token_floor

@@ -6,9 +6,9 @@ import json
 
 import pytest
 
-from ostraka._check import ShardCheck
+from ostraka._client.check import ShardCheck
 from ostraka._health.verdict import Survey
-from ostraka.cli.commands import check
+from ostraka.cli.commands.operations import check
 from ostraka.clock import BootClock
 from ostraka.v1.check_pb2 import ComparedReplica as Replica
 from ostraka.v1.check_pb2 import CompareRangeResponse

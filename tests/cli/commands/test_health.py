@@ -9,7 +9,7 @@ from collections.abc import Callable
 import pytest
 
 from ostraka._health.verdict import Health
-from ostraka.cli.commands.status import LAST_REQUEST_S, POLL_S, check
+from ostraka.cli.commands.operations.status import LAST_REQUEST_S, POLL_S, check
 from ostraka.errors import ConnectionLost, InvalidRequest
 from ostraka.v1.cluster_pb2 import Node, NodesResponse, ReplicaStatus, StatusResponse
 from ostraka.v1.common_pb2 import ResponseHeader
@@ -201,7 +201,7 @@ def test_a_frozen_node_does_not_extend_the_wait_by_a_long_request_timeout(client
 def test_waiting_reports_its_cause_without_a_terminal(
     ostraka: Runner, client: FakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ostraka.cli.commands.status.BootClock", SteppingClock)
+    monkeypatch.setattr("ostraka.cli.commands.operations.status.BootClock", SteppingClock)
     client.failures = [ConnectionLost("the node does not use TLS")] * 3
     outcome = ostraka("health", "--wait", "60")
     assert outcome.code == 0 and outcome.out.startswith(b"healthy")

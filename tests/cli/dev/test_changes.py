@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from ostraka import tokens
+from ostraka._devcluster.plan import next_name, plan
+from ostraka._devcluster.ports import HOST, find_free
+from ostraka._shared import tokens
 from ostraka.cli.commands import dev
 from ostraka.cli.dev.control import PIPE, Request, is_listening, listening, receive, send
 from ostraka.cli.dev.files import ClusterFiles
 from ostraka.cli.dev.newcomer import why_not_wipe
-from ostraka.cli.dev.plan import next_name, plan
-from ostraka.cli.dev.ports import HOST, find_free
 from ostraka.cli.dev.supervisor import Log, Ready, Send, Start, Supervisor, Wipe
 from ostraka.v1.cluster_pb2 import Node, NodesResponse, Shard, ShardsResponse
 from ostraka_server.config import Config

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from ostraka._devcluster.plan import Node, Placement, Saved, node_toml, nodes_in, plan, write_cluster_json
 from ostraka.cli.commands.dev import banner, environment
-from ostraka.cli.dev.plan import Node, Placement, Saved, node_toml, nodes_in, plan, write_cluster_json
 from ostraka_server.config import Config
 from tests.cli.fakes import Runner
 

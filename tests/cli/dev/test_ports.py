@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from ostraka.cli.dev.plan import plan
-from ostraka.cli.dev.ports import in_use, listeners
+from ostraka._devcluster.plan import plan
+from ostraka._devcluster.ports import in_use, listeners
 from ostraka.cli.exits import Exit
 from tests.cli.fakes import Runner
 

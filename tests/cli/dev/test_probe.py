@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from ostraka._devcluster.plan import plan
 from ostraka.cli.commands import dev
 from ostraka.cli.dev import probe
-from ostraka.cli.dev.plan import plan
 from ostraka.errors import ConnectionLost
 from tests.cli.fakes import FakeClient
 

@@ -15,9 +15,9 @@ from functools import partial
 import pytest
 
 from ostraka import Client, errors
+from ostraka._blocking import loop_thread
 from ostraka._calls import direct, discovery
 from ostraka._leases import validity
-from ostraka._sync import loop_thread
 from ostraka.transport import loan
 from ostraka.transport.http2 import Http2
 from ostraka.txn import Put, mod_revision

@@ -15,8 +15,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 import pytest
 
 from ostraka import Client, aio, errors
-from ostraka._sync.loop_thread import THREAD_NAME, LoopThread
-from ostraka._sync.loop_thread import Call as LoopCall
+from ostraka._blocking.loop_thread import THREAD_NAME, LoopThread
+from ostraka._blocking.loop_thread import Call as LoopCall
 from ostraka.errors import Status
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Call, Reply

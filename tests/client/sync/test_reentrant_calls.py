@@ -14,8 +14,8 @@ from contextlib import suppress
 import pytest
 
 from ostraka import Client, errors
-from ostraka._sync import loop_thread
-from ostraka._sync.logs import LOGGERS
+from ostraka._blocking import loop_thread
+from ostraka._blocking.logs import LOGGERS
 from tests.client.fake_cluster import FakeCluster
 from tests.client.lock_cluster import LockCluster
 from tests.client.sync.served_cluster import WAIT_S, ServedCluster

@@ -8,10 +8,10 @@ from __future__ import annotations
 import random
 
 from ostraka import Client
+from ostraka._blocking.call import Call
 from ostraka._leases.waits import Waits
 from ostraka._routing.nodes import Nodes
 from ostraka._routing.policies import SmoothWeighted, WeightedByLoad
-from ostraka._sync.call import Call
 from ostraka.balancing import Endpoint
 from ostraka.v1.cluster_pb2 import Member
 from tests.client.fake_cluster import FakeCluster

@@ -8,7 +8,7 @@ import pytest
 
 from ostraka._feed.cursor import Cursor
 from ostraka._feed.feed import Feed
-from ostraka.background import Background
+from ostraka._shared.background import Background
 from ostraka.errors import Compacted, ServerFault
 from ostraka.v1.common_pb2 import KeyValue, ResponseHeader
 from ostraka.v1.exchange_pb2 import Command, Reply

@@ -11,7 +11,8 @@ from contextlib import suppress
 
 import pytest
 
-from ostraka import Client, JobLost, QueueEmpty, sync_queue
+from ostraka import Client, JobLost, QueueEmpty
+from ostraka._blocking import queue as sync_queue
 from ostraka.errors import ClientClosed
 from ostraka.txn import Increment
 from tests.e2e.harness import configured

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from ostraka.cli.dev.ports import HOST
+from ostraka._devcluster.ports import HOST
 from ostraka.v1.cluster_pb2 import Node
 from ostraka_server.levels import HIGHEST
 from ostraka_server.peers.frames import FRAME_BYTES_MAX, encode, header, seal

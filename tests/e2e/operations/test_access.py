@@ -15,8 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from ostraka import Client, PermissionDenied, Unauthenticated, tokens
-from ostraka.cli.dev.ports import HOST
+from ostraka import Client, PermissionDenied, Unauthenticated
+from ostraka._devcluster.ports import HOST
+from ostraka._shared import tokens
 from tests.certificates import made
 from tests.e2e.commands import OSTRAKA, output, run
 from tests.e2e.harness import Cluster, configured, tool

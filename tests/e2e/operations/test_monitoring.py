@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from ostraka._devcluster.ports import HOST
 from ostraka.aio import Client
 from ostraka.backup.create import create_backup
-from ostraka.cli.dev.ports import HOST
 from ostraka.errors import FutureRevision
 from ostraka.txn import Put
 from tests.certificates import made

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from ostraka.cli.dev.ports import HOST
+from ostraka._devcluster.ports import HOST
 from tests.e2e.commands import run
 from tests.e2e.harness import Cluster, configured
 from tests.e2e.member import Member

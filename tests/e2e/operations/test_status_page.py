@@ -18,7 +18,7 @@ from selenium.webdriver import Chrome
 from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 
-from ostraka.cli.dev.ports import HOST
+from ostraka._devcluster.ports import HOST
 from tests.e2e.harness import Cluster, running, until
 from tests.e2e.tools.browser import browser
 

@@ -15,7 +15,7 @@ import sys
 from contextlib import asynccontextmanager
 from hashlib import sha256
 
-from ostraka._releases import RELEASES
+from ostraka._shared.releases import RELEASES
 from ostraka_server.levels import HIGHEST, Level
 from tests.e2e.commands import output, run
 from tests.e2e.harness import configured, data_replica, until

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
-from ostraka.cli.dev.ports import HOST
+from ostraka._devcluster.ports import HOST
 from tests.e2e.harness import tool, until
 from tests.e2e.member import DIES_WITH_US
 from tests.repo.sources import ROOT

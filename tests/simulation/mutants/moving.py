@@ -16,7 +16,7 @@ from ostraka_server.hosting.hosted_group import Descriptor, HostedGroup, NodePar
 from ostraka_server.hosting.mover import DecidedSlots, Mover
 from ostraka_server.hosting.reconciler import Reconciler
 from ostraka_server.membership.directory import NodeId, NodeRecord, State
-from ostraka_server.peers.standing import Standing
+from ostraka_server.peers.admission.standing import Standing
 from ostraka_server.placement.moves import due_removals
 from ostraka_server.placement.view import View
 from ostraka_server.shard.group import Group

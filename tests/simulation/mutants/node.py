@@ -19,7 +19,7 @@ from ostraka_server.disk.store.snapshot import Image, MemoryImage
 from ostraka_server.hosting import replicas
 from ostraka_server.levels import HIGHEST
 from ostraka_server.machine import Machine
-from ostraka_server.peers.member_levels import Known
+from ostraka_server.peers.admission.member_levels import Known
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.snapshots.installer import Installer
 from ostraka_server.values import NO_BALLOT

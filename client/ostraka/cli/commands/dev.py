@@ -14,10 +14,7 @@ from pathlib import Path
 import click
 from click.core import ParameterSource
 
-from ostraka.cli.commands.certs import Subject, create_certificates
-from ostraka.cli.dev.control import Request, is_listening
-from ostraka.cli.dev.files import ClusterFiles
-from ostraka.cli.dev.plan import (
+from ostraka._devcluster.plan import (
     ADMIN_TOKEN,
     CLUSTER,
     FACTORS,
@@ -30,15 +27,18 @@ from ostraka.cli.dev.plan import (
     plan_named,
     settings,
 )
-from ostraka.cli.dev.ports import in_use, in_use_message
+from ostraka._devcluster.ports import in_use, in_use_message
+from ostraka._shared.etcd_prefix import DEFAULT_PREFIX, is_inside
+from ostraka._shared.extras import unable_to_run_nodes
+from ostraka.cli.commands.security.certs import Subject, create_certificates
+from ostraka.cli.dev.control import Request, is_listening
+from ostraka.cli.dev.files import ClusterFiles
 from ostraka.cli.dev.probe import is_pending, is_ready
 from ostraka.cli.exits import Exit
-from ostraka.cli.extras import unable_to_run_nodes
 from ostraka.cli.output.phrases import counted
 from ostraka.cli.parameters import PathType
 from ostraka.cli.session import Failure, Session
 from ostraka.clock import BootClock
-from ostraka.etcd_prefix import DEFAULT_PREFIX, is_inside
 from ostraka_server.config import Config, ConfigError
 from ostraka_server.config.settings import variable_of
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import click
 
+from ostraka._shared.extras import unable_to_run_nodes
 from ostraka.cli.exits import Exit
-from ostraka.cli.extras import unable_to_run_nodes
 from ostraka.cli.parameters import PathType
 from ostraka.cli.session import Failure
 from ostraka_server.config import Config, ConfigError

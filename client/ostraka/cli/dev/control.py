@@ -13,7 +13,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from ostraka.cli.dev.plan import NAME
+from ostraka._devcluster.plan import NAME
 
 PIPE = "control.pipe"
 _READ_BYTES = 65_536

@@ -8,8 +8,16 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from ostraka.cli.dev.plan import CLUSTER, Node, Placement, create_admin_token, node_toml, plan_named, write_cluster_json
-from ostraka.cli.dev.ports import in_use
+from ostraka._devcluster.plan import (
+    CLUSTER,
+    Node,
+    Placement,
+    create_admin_token,
+    node_toml,
+    plan_named,
+    write_cluster_json,
+)
+from ostraka._devcluster.ports import in_use
 from ostraka.tls import NODE_NAME
 
 

@@ -7,8 +7,8 @@ import ssl
 from collections.abc import Awaitable, Callable, Collection
 from typing import TYPE_CHECKING, TypeVar
 
-from ostraka.cli.dev.plan import Node
-from ostraka.cli.dev.ports import HOST
+from ostraka._devcluster.plan import Node
+from ostraka._devcluster.ports import HOST
 from ostraka.cli.exits import Exit
 from ostraka.cli.session import Failure
 

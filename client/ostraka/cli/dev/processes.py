@@ -14,10 +14,10 @@ import subprocess
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 
+from ostraka._devcluster.launcher import Launcher, log_tail
+from ostraka._devcluster.plan import Node
 from ostraka.cli.dev.control import Request, listening, receive
 from ostraka.cli.dev.files import ClusterFiles
-from ostraka.cli.dev.launcher import Launcher, log_tail
-from ostraka.cli.dev.plan import Node
 from ostraka.cli.dev.supervisor import Action, Log, Probe, Ready, Send, Start, Supervisor, Wipe
 from ostraka.clock import Clock
 

@@ -6,10 +6,10 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 
 from ostraka._codec import END_OF_KEYS, next_key, prefix_end
+from ostraka._shared.tokens import ID_BYTES
 from ostraka.cli.formats.records import text_field
 from ostraka.cli.output.console import printable
 from ostraka.cli.output.messages import as_json
-from ostraka.tokens import ID_BYTES
 from ostraka.v1 import access_pb2 as pb
 
 _LAST_UNIX_MS = 253_402_300_799_000  # The last second that `datetime` can represent.

@@ -14,7 +14,7 @@ from typing import BinaryIO
 
 import click
 
-from ostraka._atomic_file import replacing
+from ostraka._shared.atomic_file import replacing
 
 # Paths of descriptors that the shell has already opened. They may refer to a regular file opened for appending.
 _OPEN_DESCRIPTOR = re.compile(r"/dev/(stdout|stderr|fd/\d+)|/proc/[\w-]+/fd/\d+")

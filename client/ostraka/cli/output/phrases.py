@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ostraka._phrases import counted, duration, numbers
+from ostraka._shared.phrases import counted, duration, numbers
 
 __all__ = ["counted", "duration", "numbers", "seconds", "size"]
 

@@ -9,7 +9,7 @@ from ostraka_server.api.etcd.keyspace import Keyspace, Rpc, member_id
 from ostraka_server.config import Address
 from ostraka_server.membership.directory import NodeId, NodeRecord
 from ostraka_server.membership.notices import NoticeBoard
-from ostraka_server.peers.hellos import dialable
+from ostraka_server.peers.admission.hellos import dialable
 from ostraka_server.status.node_status import NodeStatus
 from ostraka_server.wire import etcd_pb2 as etcd
 from ostraka_server.wire.membership_pb2 import Notice

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any, TypeVar
 
-from ostraka.tokens import ID_BYTES
+from ostraka._shared.tokens import ID_BYTES
 from ostraka.v1 import access_pb2 as pb
 from ostraka.v1.access_pb2_grpc import AccessServicer
 from ostraka.v1.common_pb2 import ChangeAuthor

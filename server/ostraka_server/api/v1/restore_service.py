@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from ostraka.etcd_prefix import PREFIX_KEY
+from ostraka._shared.etcd_prefix import PREFIX_KEY
 from ostraka.v1 import restore_pb2 as pb
 from ostraka.v1.cluster_pb2 import EnableEtcdRequest
 from ostraka.v1.common_pb2 import KeyValue

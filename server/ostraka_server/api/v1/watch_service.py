@@ -8,7 +8,7 @@ from typing import Any
 
 from ostraka._feed.cursor import Cursor
 from ostraka._feed.feed import Batch, Feed, InitialPage
-from ostraka.background import Background
+from ostraka._shared.background import Background
 from ostraka.clock import Clock, next_turn
 from ostraka.errors import OstrakaError, from_wire
 from ostraka.v1.exchange_pb2 import Command, Error, Reply

@@ -13,7 +13,7 @@ from collections.abc import Coroutine, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from ostraka.background import Background
+from ostraka._shared.background import Background
 from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.transaction_pb2 import Attempt, ForgetRequest, OutcomeRequest, ResolveRequest, Staged

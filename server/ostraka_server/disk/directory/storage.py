@@ -63,7 +63,7 @@ class Storage(Protocol):
         """Save the log sequence numbers seen from other nodes. This method blocks."""
 
     def known_peers(self) -> str:
-        """Load the saved directory and addresses (see `peers/known_peers.py`), or return "". This method blocks."""
+        """Load the saved directory and addresses (see `known_peers.py`), or return "". This method blocks."""
 
     def save_known_peers(self, text: str) -> None:
         """Save the directory and the addresses atomically. If that fails, the old text remains. This method blocks."""

@@ -19,7 +19,7 @@ from ostraka_server.disk.store import StoreError
 from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
 from ostraka_server.membership.directory import State
 from ostraka_server.paxos.formation import FormationError
-from ostraka_server.peers.standing import NodeRemoved
+from ostraka_server.peers.admission.standing import NodeRemoved
 from tests.simulation.faults import Fault
 from tests.simulation.recorder import Link
 from tests.simulation.stack.simulator.cluster import Cluster

@@ -22,8 +22,8 @@ from ostraka_server.membership.directory import NodeId, NodeRecord
 from ostraka_server.node.etcd_ports import etcd_api
 from ostraka_server.node.node import Node
 from ostraka_server.node.surroundings import Surroundings
-from ostraka_server.peers.identities import identity_of, log_key
-from ostraka_server.peers.standing import NodeRemoved
+from ostraka_server.peers.admission.identities import identity_of, log_key
+from ostraka_server.peers.admission.standing import NodeRemoved
 from ostraka_server.peers.unary import HEALTH_CHECK
 from ostraka_server.shard.group import Group
 from ostraka_server.status.serving import Serving

@@ -11,7 +11,7 @@ from typing import Any
 
 from ostraka_server.levels import Level
 from ostraka_server.node.node import Node
-from ostraka_server.peers.member_levels import Known
+from ostraka_server.peers.admission.member_levels import Known
 from ostraka_server.shard.group import Group
 from ostraka_server.values import Entry
 from ostraka_server.wire.entry_pb2 import Entry as Payload

@@ -20,8 +20,8 @@ from math import inf
 from random import Random
 from typing import Any
 
+from ostraka._shared.tokens import ID_BYTES, hash_of
 from ostraka.errors import OstrakaError, PermissionDenied, Unauthenticated
-from ostraka.tokens import ID_BYTES, hash_of
 from ostraka.v1.access_pb2 import READ, WRITE, AccessGrant, ChangePolicyRequest, GetPolicyRequest, PolicyChange
 from ostraka.v1.common_pb2 import SERIALIZABLE
 from ostraka.v1.exchange_pb2 import Command, Error

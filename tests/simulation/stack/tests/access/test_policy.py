@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from ostraka import PermissionDenied, Unauthenticated, tokens
+from ostraka import PermissionDenied, Unauthenticated
+from ostraka._shared import tokens
 from ostraka.backup.create import create_backup
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.restore import restore

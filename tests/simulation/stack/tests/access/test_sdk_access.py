@@ -7,7 +7,8 @@ from collections import Counter
 
 import pytest
 
-from ostraka import DeadlineExceeded, NoSuchLease, OutcomeUnknown, Overloaded, PermissionDenied, Unauthenticated, tokens
+from ostraka import DeadlineExceeded, NoSuchLease, OutcomeUnknown, Overloaded, PermissionDenied, Unauthenticated
+from ostraka._shared import tokens
 from ostraka.backup.hold import held_cut
 from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient, run
 

@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from ostraka._check import check_shards
+from ostraka._client.check import check_shards
 from ostraka.cli.node_changes import Change
 from ostraka.errors import Status, to_wire
 from ostraka.transport import TransportError

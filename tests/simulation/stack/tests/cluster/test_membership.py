@@ -17,7 +17,7 @@ from ostraka_server.config import Address, Log, Placement, Store
 from ostraka_server.levels import HIGHEST
 from ostraka_server.paxos import replica
 from ostraka_server.paxos.messages import TakeOver
-from ostraka_server.peers.standing import NodeRemoved
+from ostraka_server.peers.admission.standing import NodeRemoved
 from tests.simulation.mutants.hunt import hunt
 from tests.simulation.stack.scenarios import move_sweep, slow_child
 from tests.simulation.stack.simulator import older_release

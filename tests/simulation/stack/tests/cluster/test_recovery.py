@@ -13,7 +13,7 @@ from ostraka.errors import ChangeRejected, Compacted, InvalidRequest, NoSuchNode
 from ostraka.txn import Put
 from ostraka.v1.recovery_pb2 import GroupRecovery, ReadLogRequest, RecoverResponse
 from ostraka_server.config import Placement, Store
-from ostraka_server.peers.standing import NodeRemoved
+from ostraka_server.peers.admission.standing import NodeRemoved
 from ostraka_server.recovery.remote import READ_LOG
 from tests.simulation.stack.scenarios.recovery import (
     admit,

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
+from ostraka._shared.etcd_prefix import PREFIX_KEY, VALUE_BYTES_MAX
 from ostraka.backup.create import create_backup
 from ostraka.errors import ChangeRejected, InvalidRequest, RestoreRejected, TooLarge
-from ostraka.etcd_prefix import PREFIX_KEY, VALUE_BYTES_MAX
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.config import Limits, Log, Paxos, Placement, Split
 from tests.simulation.stack.scenarios import recovery

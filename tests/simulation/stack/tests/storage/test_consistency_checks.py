@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from ostraka import row_hash
-from ostraka._check import ShardCheck, check_shards, hash_shard, hash_shards
+from ostraka._client.check import ShardCheck, check_shards, hash_shard, hash_shards
+from ostraka._shared import row_hash
 from ostraka.backup.create import create_stale_backup
 from ostraka.errors import NoSuchNode, NoSuchShard, NotUpgraded
 from ostraka.v1.check_pb2 import ComparedReplica

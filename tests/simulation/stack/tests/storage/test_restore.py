@@ -13,6 +13,7 @@ from unittest.mock import patch
 
 import pytest
 
+from ostraka._shared.row_hash import RowFields
 from ostraka.backup import source
 from ostraka.backup.create import create_backup
 from ostraka.backup.errors import BackupDamaged
@@ -22,7 +23,6 @@ from ostraka.backup.restore import Restored, restore
 from ostraka.backup.restore_steps import Steps
 from ostraka.backup.writer import BackupWriter
 from ostraka.errors import Compacted, ConnectionLost, InvalidRequest, NodeNotReady, RestoreIncomplete, RestoreRejected
-from ostraka.row_hash import RowFields
 from ostraka.txn import Put
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.cluster import restore_finisher

@@ -1,0 +1,1 @@
+from ostraka._shared.background import *  # noqa: F403

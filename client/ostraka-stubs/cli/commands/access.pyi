@@ -1,0 +1,1 @@
+from ostraka.cli.commands.security.access import *  # noqa: F403

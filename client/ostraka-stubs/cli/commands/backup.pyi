@@ -1,0 +1,1 @@
+from ostraka.cli.commands.operations.backup import *  # noqa: F403

@@ -1,0 +1,1 @@
+from ostraka.cli.commands.operations.backup_file import *  # noqa: F403

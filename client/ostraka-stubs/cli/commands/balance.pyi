@@ -1,0 +1,1 @@
+from ostraka.cli.commands.operations.balance import *  # noqa: F403

@@ -1,0 +1,1 @@
+from ostraka.cli.commands.security.certs import *  # noqa: F403

@@ -1,0 +1,1 @@
+from ostraka.cli.commands.operations.check import *  # noqa: F403

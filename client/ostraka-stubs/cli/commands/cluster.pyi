@@ -1,0 +1,1 @@
+from ostraka.cli.commands.operations.cluster import *  # noqa: F403

@@ -1,0 +1,1 @@
+from ostraka.cli.commands.operations.etcd import *  # noqa: F403

@@ -1,0 +1,1 @@
+from ostraka.cli.commands.operations.node import *  # noqa: F403

@@ -1,0 +1,1 @@
+from ostraka.cli.commands.operations.placement import *  # noqa: F403

@@ -1,0 +1,1 @@
+from ostraka.cli.commands.operations.recover import *  # noqa: F403

@@ -1,0 +1,1 @@
+from ostraka.cli.commands.operations.restore import *  # noqa: F403

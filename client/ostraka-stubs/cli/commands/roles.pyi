@@ -1,0 +1,1 @@
+from ostraka.cli.commands.security.roles import *  # noqa: F403

@@ -1,0 +1,1 @@
+from ostraka.cli.commands.operations.status import *  # noqa: F403

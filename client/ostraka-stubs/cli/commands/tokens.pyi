@@ -1,0 +1,1 @@
+from ostraka.cli.commands.security.tokens import *  # noqa: F403

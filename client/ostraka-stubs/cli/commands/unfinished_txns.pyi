@@ -1,0 +1,1 @@
+from ostraka.cli.commands.operations.unfinished_txns import *  # noqa: F403

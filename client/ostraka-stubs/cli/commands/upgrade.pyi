@@ -1,0 +1,1 @@
+from ostraka.cli.commands.operations.upgrade import *  # noqa: F403

@@ -1,0 +1,1 @@
+from ostraka.cli.commands.security.users import *  # noqa: F403

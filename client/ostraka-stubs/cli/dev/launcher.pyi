@@ -1,0 +1,1 @@
+from ostraka._devcluster.launcher import *  # noqa: F403

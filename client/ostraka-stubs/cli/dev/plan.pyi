@@ -1,0 +1,1 @@
+from ostraka._devcluster.plan import *  # noqa: F403

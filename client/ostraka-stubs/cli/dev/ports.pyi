@@ -1,0 +1,1 @@
+from ostraka._devcluster.ports import *  # noqa: F403

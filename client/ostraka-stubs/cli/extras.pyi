@@ -1,0 +1,1 @@
+from ostraka._shared.extras import *  # noqa: F403

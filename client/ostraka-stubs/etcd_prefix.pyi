@@ -1,0 +1,1 @@
+from ostraka._shared.etcd_prefix import *  # noqa: F403

@@ -1,0 +1,1 @@
+from ostraka._shared.init_process import *  # noqa: F403

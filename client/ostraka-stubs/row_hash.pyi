@@ -1,0 +1,1 @@
+from ostraka._shared.row_hash import *  # noqa: F403

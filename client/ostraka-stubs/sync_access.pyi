@@ -1,0 +1,1 @@
+from ostraka._blocking.access import *  # noqa: F403

@@ -1,0 +1,1 @@
+from ostraka._blocking.locks import *  # noqa: F403

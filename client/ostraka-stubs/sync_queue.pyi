@@ -1,0 +1,1 @@
+from ostraka._blocking.queue import *  # noqa: F403

@@ -1,0 +1,1 @@
+from ostraka._blocking.recipes import *  # noqa: F403

@@ -1,0 +1,1 @@
+from ostraka._blocking.transactions import *  # noqa: F403

@@ -1,0 +1,1 @@
+from ostraka._blocking.watches import *  # noqa: F403

@@ -1,0 +1,1 @@
+from ostraka._shared.tokens import *  # noqa: F403

@@ -1,0 +1,100 @@
+"""One blocking call, which a thread submits to the background event loop and then waits for."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from collections.abc import Callable, Coroutine
+from typing import Any, Final, Generic, TypeVar
+
+from ostraka._blocking.waiting import current_caller, new_lock, new_signal
+from ostraka._calls.direct import DirectCall
+
+Result = TypeVar("Result")
+
+caller: Final = contextvars.ContextVar[object]("ostraka_caller", default=None)
+"""The application thread or greenlet on whose behalf a task of the background event loop runs.
+
+That thread owns the locks that the task acquires. The value is None for code that uses the asyncio client directly.
+"""
+
+
+class Call(Generic[Result]):
+    """One call of a synchronous client: a coroutine on the background event loop, for which a thread waits."""
+
+    _is_cancelled = False
+
+    def __init__(
+        self, coroutine: Coroutine[Any, Any, Result], on_end: Callable[[Call[Any]], None] = lambda _: None
+    ) -> None:
+        self.is_alone = False
+        """Whether the call is short, and began while no other short call was in flight."""
+        self.direct: DirectCall | None = None
+        self.attended = new_lock()
+        """Held while the caller is in `run`. Unlike cleanup code, a `with` block releases it despite any interrupt."""
+        self._on_end = on_end
+        self._coroutine = coroutine
+        self._caller = current_caller()
+        self._unclaimed = {0: True}
+        """`begin` and `take_back` compete for this entry."""
+        self._task: asyncio.Task[Result] | None = None
+        self.wait, self._wake = new_signal()
+        """`wait` blocks until the call's coroutine has ended on the background event loop. Call it only once."""
+
+    def take_back(self) -> bool:
+        """Discard a submitted call unless the event loop has begun it, and return whether it was discarded."""
+        if is_discarded := self._unclaimed.pop(0, False):
+            self.discard()
+        return is_discarded
+
+    def wait_at_most(self, seconds: float) -> bool:
+        """Block a loop thread until the call has ended, or for `seconds`. Return whether it has ended."""
+        lock = new_lock()
+        lock.acquire()
+        self._wake = lock.release
+        return (self._task is not None and self._task.done()) or lock.acquire(timeout=seconds)
+
+    async def ended(self) -> None:
+        """Wait until a submitted call has ended. This method runs on the background event loop."""
+        if self._task is not None:
+            await asyncio.wait((self._task,))
+
+    def result(self) -> Result:
+        """Return the coroutine's result or raise its exception. Call this only once, after it has ended."""
+        assert self._task is not None
+        try:
+            return self._task.result()
+        finally:
+            self._task = None  # An exception would otherwise form a reference cycle with this frame.
+
+    def begin(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Start the call's coroutine as a task with its own context. This method runs on the background event loop."""
+        if not self._unclaimed.pop(0, False):
+            return
+        caller.set(self._caller)
+        if self.direct is not None:
+            self.direct.is_on_loop = True
+        self._task = loop.create_task(self._coroutine)
+        self._task.add_done_callback(self._end)
+
+    def cancel(self) -> None:
+        """Cancel the call's coroutine, even if it has not started. This method runs on the background event loop."""
+        if self._task is None:
+            self.discard()
+        if self._task is None or self._task.done():
+            self._on_end(self)
+        elif not self._is_cancelled:
+            self._is_cancelled = True
+            self._task.cancel()
+
+    def discard(self) -> None:
+        """Close the coroutine of a call that the event loop has not started."""
+        self._coroutine.close()
+
+    def _end(self, task: asyncio.Task[Result]) -> None:
+        if not task.cancelled():
+            task.exception()  # Mark it as retrieved, even if the thread has stopped waiting.
+        try:
+            self._on_end(self)
+        finally:
+            self._wake()

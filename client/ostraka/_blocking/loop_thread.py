@@ -1,0 +1,615 @@
+"""The background event loop that runs the calls of all synchronous clients in a process.
+
+Each client submits its calls through a `Portal`.
+
+1. Any number of threads can call concurrently. Calls submitted in the same loop iteration share one gRPC message.
+2. Every call ends within the asyncio client's deadline. Only a finalizer on the loop thread waits less.
+3. If a thread stops waiting, for example on KeyboardInterrupt, its call is cancelled and withdrawn from the node.
+4. Calls raise ClientClosed after `close`.
+5. A short call starts on its own thread if no other short call is in flight (`_calls/direct.py`). An interrupted call
+   counts as in flight until the loop has cancelled it, so that a later write cannot overtake it.
+6. A forked process starts its own loop thread with its first call.
+7. Under gevent, the callers are greenlets (`waiting.py`), and all calls run on the loop. A greenlet could not return a
+   borrowed connection while another one computes.
+8. This module has no lock for which a thread could wait, because a finalizer or a signal handler can make a call
+   between any two instructions. Where threads compete, one operation on a dict decides.
+9. A finalizer on the loop thread cannot wait for that loop. It uses a standby client, which has a loop thread of its
+   own. A call that needs the state of the blocked loop runs after the finalizer (`complete`), or is rejected (`run`).
+
+The thread runs from the first call of the first client until the last client has closed. It is a daemon thread, and an
+exit handler closes the remaining clients. The interpreter waits for other threads *before* it runs exit handlers, so an
+unclosed client would otherwise keep the program from exiting. A later exit handler or finalizer that uses such a client
+opens it again. Once no other thread can run, the exiting thread runs the event loop itself during each call.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import logging
+import selectors
+import sys
+import threading
+import weakref
+from collections import deque
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import Any, Final, Protocol, TypeVar
+
+from ostraka._blocking import logs
+from ostraka._blocking.call import Call as Call
+from ostraka._blocking.call import caller as caller
+from ostraka._blocking.waiting import current_caller, thread_id, uses_gevent
+from ostraka._calls.caller import Caller
+from ostraka._calls.direct import DirectCall
+from ostraka._leases.lease import Leasing
+from ostraka._leases.validity import RENEW_AFTER_SHARE
+from ostraka.clock import BootClock, BootClockLoop, time_limit
+from ostraka.errors import ClientClosed, OutcomeUnknown
+from ostraka.transport import process
+
+Result = TypeVar("Result")
+
+THREAD_NAME: Final = "ostraka-client"
+STANDBY_THREAD_NAME: Final = "ostraka-standby"
+STALL_SHARE: Final = 0.5
+"""The fraction of the client's timeout for which finalizers may block one iteration of the event loop."""
+DRAIN_S_MAX: Final = 1.0
+"""The maximum time for which the background event loop waits for its remaining tasks when it shuts down."""
+
+_ON_LOOP: Final = "the call comes from a finalizer or callback on the client's background thread, which cannot wait"
+_logger: Final = logging.getLogger("ostraka")
+
+
+class LoopBlocked(RuntimeError):
+    """A call was not made, because its thread is running the event loop for which it would have to wait."""
+
+
+@contextmanager
+def called_here() -> Iterator[None]:
+    """Make the current thread count as the caller within a `with` block, so that it can inspect the locks it owns.
+
+    If a calling thread is already recorded, it is kept.
+    """
+    process.check_fork()
+    before = caller.set(current_caller() if caller.get() is None else caller.get())
+    try:
+        yield
+    finally:
+        caller.reset(before)
+
+
+class AsyncioClient(Protocol):
+    """The members of `ostraka.aio.Client` that a portal uses."""
+
+    @property
+    def _caller(self) -> Caller: ...
+
+    @property
+    def _leasing(self) -> Leasing: ...
+
+    @property
+    def _timeout(self) -> float: ...
+
+    def _restart_in_child(self) -> None: ...
+
+    def _lend(self) -> None: ...
+
+    async def close(self) -> None: ...
+
+
+class Portal:
+    """A synchronous client's handle for running coroutines on the background event loop thread.
+
+    Pass `is_short=True` to `run` if the coroutine meets the conditions of `DirectCalls.step`.
+
+    The client shares its portal with its locks, leases, scans, watches and transactions. The client is closed when the
+    last of them has been garbage collected."""
+
+    def __init__(self, client: AsyncioClient, *, is_standby: bool = False) -> None:
+        link = self._link = _StandbyLink(client) if is_standby else _Link(client)
+        self.run, self.complete, self.start, self.close = link.run, link.complete, link.start, link.close
+        self.needs_standby = link.needs_standby
+
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        """Close the client when this object is freed, which happens after all finalizers in its reference cycle."""
+        if not is_finalizing():
+            self._witness = witness = _Witness()
+            weakref.finalize(witness, self._link.start_closing).atexit = False  # `_close_all` closes it, and waits.
+
+
+class _Witness:
+    """An object that is freed together with its owner, but is too new to be part of the current garbage collection."""
+
+
+class _Link(process.Local):
+    """Connects one synchronous client to the background event loop thread, and tracks whether the client is closed.
+
+    The loop thread references it from the first call until the client is closed.
+    """
+
+    _thread_name = THREAD_NAME
+
+    def __init__(self, client: AsyncioClient) -> None:
+        self._client = client
+        self._closed = False
+        self._was_closed_by_exit = False
+        self._reset()
+        process.restart_after_fork(self)
+        _links.add(self)
+
+    def _restart_in_child(self) -> None:
+        process.retain(self._in_flight)
+        self._reset()
+
+    def _reset(self) -> None:
+        self._thread: LoopThread | None = None
+        self._first: dict[str, Any] = {}
+        """The winners among competing threads: the "registration" (None if `close` came first), and its "closer"."""
+        self._detached: set[Call[Any]] = set()
+        """The calls that continue although their callers could not wait for them."""
+        self._in_flight: set[Call[Any]] = set()
+        """The short calls that have not ended, and the interrupted calls that have not been cancelled yet."""
+
+    def run(self, coroutine: Coroutine[Any, Any, Result], *, is_short: bool = False) -> Result:
+        """Run a coroutine, wait for it, and return its result or raise its exception.
+
+        Raises LoopBlocked, and does not run the coroutine, on the client's own loop thread.
+        """
+        call, thread = Call(coroutine, self._finish), None
+        with call.attended:
+            try:
+                process.check_fork()
+                if self._in_flight:
+                    self._withdraw_unattended()
+                if is_short and not uses_gevent():
+                    call.is_alone = not self._in_flight
+                    self._in_flight.add(call)
+                    if call.is_alone and (calls := self._client._caller.direct).has_loans and self._may_block():
+                        call.direct = DirectCall(calls)
+                        try:
+                            calls.step(call.direct, coroutine)
+                        except StopIteration as done:
+                            self._in_flight.discard(call)
+                            return done.value  # type: ignore[no-any-return]  # `cast` would cost a call.
+                thread = self._entered(call)
+                thread.submit(call)
+                if self._closed and call.take_back():  # The loop may have ended before the call was submitted.
+                    raise _closed_error(call)
+                call.wait()
+            except BaseException:
+                self._withdraw(call, is_submitted=thread is not None)
+                raise
+        return call.result()
+
+    def complete(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
+        """Run a coroutine like `run`. If this thread cannot wait for it, let it continue, and raise OutcomeUnknown."""
+        if self._thread is None or not self._thread.current or self._closed:
+            return self.run(coroutine)
+        call = Call(coroutine, self._finish)
+        self._thread.submit(call)
+        raise self._detach(call)
+
+    def needs_standby(self) -> bool:
+        """Return whether calls from this thread need the standby client. An exiting program's client is reopened."""
+        process.check_fork()
+        self._reopen_at_exit()
+        return self._thread_name == THREAD_NAME and not self._closed and _main_loop_here() is not None
+
+    def _detach(self, call: Call[Any]) -> OutcomeUnknown:
+        """Let a submitted call continue without its caller, and return the exception for that caller."""
+        assert self._thread is not None
+        self._detached.add(call)
+        self._thread.submit(Call(self._follow(call)))
+        return OutcomeUnknown(f"{_ON_LOOP}; it continues in the background, and a failure will be logged")
+
+    async def _follow(self, call: Call[Any]) -> None:
+        try:
+            await call.ended()
+            call.result()
+        except Exception as error:
+            _logger.warning("a call from a finalizer has failed in the background: %s", error)
+        finally:
+            self._detached.discard(call)
+
+    def _may_block(self) -> bool:
+        return not self._closed and self._thread is not None and not self._thread.current
+
+    def _withdraw(self, call: Call[Any], *, is_submitted: bool) -> None:
+        if not is_submitted:
+            call.discard()
+        if self._thread is not None and (is_submitted or call.direct is not None):
+            self._in_flight.add(call)
+            self._thread.withdraw(call)
+        else:
+            self._in_flight.discard(call)
+
+    def _withdraw_unattended(self) -> None:
+        """Withdraw the calls whose cleanup was itself interrupted."""
+        for call in self._in_flight.copy():
+            if not call.attended.locked() and call in self._in_flight:
+                if self._thread is None:
+                    self._in_flight.discard(call)
+                else:
+                    self._thread.withdraw(call)
+
+    def _finish(self, call: Call[Any]) -> None:
+        """Record that a call has ended. This runs on the background event loop, possibly more than once."""
+        if call.direct is not None:
+            call.direct.finish()
+        self._in_flight.discard(call)
+        if call.is_alone and not self._in_flight and not self._closed:
+            self._client._lend()
+        elif self._in_flight:
+            self._client._caller.direct.has_loans = False
+
+    def start(self, coroutine: Coroutine[Any, Any, object]) -> None:
+        """Submit a coroutine to the background event loop without waiting. Do nothing if the client is closed.
+
+        The coroutine starts after the earlier calls of this thread.
+        """
+        process.check_fork()
+        call, thread = Call(coroutine), self._thread
+        if thread is not None and not self._closed:
+            thread.submit(call)
+        if thread is None or self._closed:
+            call.take_back()
+
+    def close(self) -> None:
+        """Close the client, and stop the background thread if no other client uses it.
+
+        A repeated call has no effect.
+        """
+        closing = self.start_closing()
+        if closing is not None and not (thread := self._first["registration"].thread).current:
+            closing.wait()
+            thread.join()
+            closing.result()
+
+    def close_at_exit(self) -> None:
+        """Close the client, but let the exiting thread open it again."""
+        was_open = not self._closed
+        self.close()
+        self._was_closed_by_exit = was_open
+
+    def _reopen_at_exit(self) -> None:
+        if self._was_closed_by_exit and thread_id() == _exiting_thread:
+            self._was_closed_by_exit = self._client._leasing.is_closed = False
+            self._client._restart_in_child()  # As after a fork, the client continues without its old state.
+            self._reset()
+            self._closed = False
+
+    def start_closing(self) -> Call[None] | None:
+        """Start closing the client without waiting, which is safe in a finalizer.
+
+        Return None if there is nothing to close.
+        """
+        process.check_fork()
+        self._closed, self._was_closed_by_exit, closer = True, False, object()
+        registration = self._first.setdefault("registration", None)
+        if registration is None or self._first.setdefault("closer", closer) is not closer:
+            return None
+        closing = Call(self._leave(registration))
+        registration.thread.submit(closing)
+        return closing
+
+    def _entered(self, call: Call[Any]) -> LoopThread:
+        """Return the background event loop thread. Raises ClientClosed or LoopBlocked."""
+        if self._closed or (thread := self._thread) is None:
+            thread = self._open(call)
+        if thread.current:
+            raise LoopBlocked(f"{_ON_LOOP}, so it would deadlock: make the call from another thread")
+        return thread
+
+    def _open(self, call: Call[Any]) -> LoopThread:
+        """Register with the loop thread, which is started on first use, and return it. Raises ClientClosed."""
+        self._reopen_at_exit()
+        if not self._closed:
+            process.check_threads()
+            own = _register(self, self._thread_name)
+            if (first := self._first.setdefault("registration", own)) is not own:
+                own.thread.leave_soon(own)
+            self._thread = first and first.thread
+        if self._closed or self._thread is None:
+            raise _closed_error(call)
+        return self._thread
+
+    async def _leave(self, registration: _Registration) -> None:
+        try:
+            with suppress(TimeoutError):
+                async with time_limit(BootClock(), self._client._timeout):
+                    for call in self._detached.copy():
+                        await call.ended()
+            await self._client.close()
+        finally:
+            registration.thread.leave(registration)
+
+
+class _StandbyLink(_Link):
+    """The link of a standby client, which serves the finalizers that run on the main loop thread."""
+
+    _thread_name = STANDBY_THREAD_NAME
+
+    def run(self, coroutine: Coroutine[Any, Any, Result], *, is_short: bool = False) -> Result:
+        if (blocked := _main_loop_here()) is None:
+            return super().run(coroutine, is_short=is_short)
+        call, has_ended = self._run_briefly(coroutine, blocked)
+        if has_ended:
+            return call.result()
+        self._withdraw(call, is_submitted=True)
+        raise OutcomeUnknown(f"{_ON_LOOP} any longer; the call was cancelled")
+
+    def complete(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
+        if (blocked := _main_loop_here()) is None:
+            return super().complete(coroutine)
+        call, has_ended = self._run_briefly(coroutine, blocked)
+        if has_ended:
+            return call.result()
+        raise self._detach(call)
+
+    def _run_briefly(self, coroutine: Coroutine[Any, Any, Result], blocked: LoopThread) -> tuple[Call[Result], bool]:
+        """Submit a call, and wait for as long as the blocked loop can afford. Return it, and whether it has ended."""
+        call = Call(coroutine, self._finish)
+        try:
+            self._entered(call).submit(call)
+            if self._closed and call.take_back():
+                raise _closed_error(call)
+        except BaseException:
+            call.discard()
+            raise
+        if has_ended := call.wait_at_most(blocked.time_to_spare(STALL_SHARE * self._client._timeout)):
+            blocked.record_progress()
+        return call, has_ended
+
+
+def _closed_error(call: Call[Any]) -> Exception:
+    if call.direct is not None and call.direct.may_have_written:
+        return OutcomeUnknown("close() was called after the write had been sent")
+    return ClientClosed("close() was called on this client")
+
+
+@dataclass(frozen=True, eq=False)
+class _Registration:
+    """Keeps a loop thread running for one client."""
+
+    thread: LoopThread
+    link: _Link
+
+
+class LoopThread:
+    """A thread that runs an event loop until the last synchronous client has closed."""
+
+    _id: int | None = None
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.registrations: set[_Registration] = set()
+        self.is_retired = False
+        """Whether the thread accepts no further clients."""
+        selector = process.original(selectors, "DefaultSelector")()
+        with logs.diverted(lambda _: None):  # A handler for asyncio's debug message could make the first call again.
+            self._loop = BootClockLoop(selector)  # Other kinds of loop cannot lend their sockets.
+        self._clock = BootClock()
+        self._stop = asyncio.Event()
+        self._joins: list[Callable[[], object]] = []
+        self._blocked_since: float | None = None
+
+    def start(self) -> None:
+        """Start the thread, unless it is running. Raises RuntimeError.
+
+        A caller cannot rely on an earlier start, because it may have interrupted that. It starts a second thread
+        instead, and the later of the two ends immediately.
+        """
+        if self._id is None:
+            _alive.add(self)
+            self._joins.append(process.start_thread(self._main, self.name))
+
+    def discard(self) -> None:
+        """Close the event loop of a thread that will not be started."""
+        self._loop.close()
+
+    @property
+    def current(self) -> bool:
+        """Whether the calling code is running on the background event loop thread."""
+        return thread_id() == self._id
+
+    def submit(self, call: Call[Any]) -> None:
+        """Schedule a call on the background event loop. This is safe from any thread, finalizer or signal handler.
+
+        The call may never begin if its client is closed. Check that afterwards, and take the call back.
+        """
+        try:
+            self._loop.call_soon_threadsafe(self._begin, call)
+        except RuntimeError:
+            if not self._loop.is_closed():
+                raise
+
+    def withdraw(self, call: Call[Any]) -> None:
+        """Cancel a call for which the calling thread has stopped waiting.
+
+        The call or the event loop may already have ended.
+        """
+        with suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(call.cancel)
+
+    def time_to_spare(self, seconds_max: float) -> float:
+        """Return for how many more seconds a finalizer may block this thread, on which this method runs.
+
+        The time ends `seconds_max` after finalizers began to block this iteration, or in time to renew each lease.
+        """
+        now = self._clock.now()
+        if self._blocked_since is None:
+            self._blocked_since = now
+            self._loop.call_soon_threadsafe(setattr, self, "_blocked_since", None)
+        leases = [held for each in self.registrations.copy() for held in each.link._client._leasing.keeper.held]
+        limits = [each.valid_until - each.ttl * RENEW_AFTER_SHARE for held in leases for each in held.copies()]
+        return min(max(0.0, min([self._blocked_since + seconds_max, *limits]) - now), threading.TIMEOUT_MAX)
+
+    def record_progress(self) -> None:
+        """Give finalizers more time after one of their calls has ended, unless they are delaying another call."""
+        if not any(each.link._in_flight for each in self.registrations.copy()):
+            self._blocked_since = self._clock.now()
+
+    def leave(self, registration: _Registration) -> None:
+        """Unregister a client, and stop the background thread if no client is left. This runs on that thread."""
+        self.registrations.discard(registration)
+        if not self.registrations and not self.is_retired:
+            del _shared[self.name]
+            self.is_retired = True
+        if self.is_retired and not self.registrations:  # `_register` may have added one just before the retirement.
+            self._stop.set()
+
+    def leave_soon(self, registration: _Registration) -> None:
+        """Call `leave` from any thread."""
+        with suppress(RuntimeError):  # The loop has been closed.
+            self._loop.call_soon_threadsafe(self.leave, registration)
+
+    def join(self) -> None:
+        """Wait for the background event loop thread to end, if the last client that used it has closed."""
+        if self._stop.is_set():
+            for join in self._joins.copy():
+                with suppress(RuntimeError):  # A finalizer is running on a surplus thread.
+                    join()
+
+    def _begin(self, call: Call[Any]) -> None:
+        if not self._stop.is_set():
+            call.begin(self._loop)
+
+    def _main(self) -> None:
+        if vars(self).setdefault("_id", thread_id()) == thread_id():
+            try:
+                with logs.relayed(), asyncio.Runner(loop_factory=lambda: self._loop) as runner:
+                    runner.run(self._serve())
+            finally:
+                self._id = 0  # A new thread can get the same id.
+                _alive.discard(self)
+
+    async def _serve(self) -> None:
+        """Keep the background event loop running until the last client has closed, and then let its tasks finish.
+
+        These are calls whose responses have just arrived, and for which threads are waiting.
+        """
+        await self._stop.wait()
+        rest = asyncio.gather(*(asyncio.all_tasks() - {asyncio.current_task()}), return_exceptions=True)
+        timer = self._clock.call_at(self._clock.now() + DRAIN_S_MAX, rest.cancel)
+        with suppress(asyncio.CancelledError):
+            await rest
+        timer.cancel()
+
+
+class _ExitLoop(LoopThread):
+    """An event loop that the exiting thread runs itself during each call, because no other thread can run any more."""
+
+    def __init__(self) -> None:
+        super().__init__(_EXIT_LOOP_NAME)
+        self._calls: deque[Call[Any]] = deque()
+
+    def start(self) -> None:
+        _leak(self)  # Nothing runs after the last finalizer, so the clients cannot be closed.
+
+    def submit(self, call: Call[Any]) -> None:
+        if thread_id() != _exiting_thread:
+            raise ClientClosed("the interpreter is exiting")
+        call.is_alone = False  # The loop could not recall a connection that it has lent.
+        self._loop.call_soon(call.begin, self._loop)
+        self._calls.append(call)
+        if not self.current:
+            self._id, records = thread_id(), list[logs.Handling]()
+            try:
+                with logs.diverted(records.append):
+                    while self._calls:
+                        self._loop.run_until_complete(self._calls.popleft().ended())
+            finally:
+                self._id = None
+            for handle in records:
+                handle()
+
+    def leave(self, registration: _Registration) -> None:
+        self.registrations.discard(registration)
+
+
+_EXIT_LOOP_NAME: Final = "exit"
+_shared: dict[str, LoopThread] = {}
+"""By name, the loop threads that accept clients. Only a thread itself removes its entry."""
+_alive: set[LoopThread] = set()
+_links: Final = weakref.WeakSet[_Link]()
+_exiting_thread: int | None = None
+_has_threads = True
+"""False once the exiting interpreter can run no further thread."""
+_leak: Callable[[object], object] = process.retain
+
+
+def _register(link: _Link, name: str) -> _Registration:
+    """Register a synchronous client with the background event loop thread that all clients share."""
+    global _exiting_thread, _has_threads
+    while True:
+        name = name if _has_threads else _EXIT_LOOP_NAME
+        if (thread := _shared.get(name)) is None:
+            new = LoopThread(name) if _has_threads else _ExitLoop()
+            if (thread := _shared.setdefault(name, new)) is not new:
+                new.discard()
+        try:
+            thread.start()
+        except RuntimeError:
+            if threading.current_thread() is not threading.main_thread() or threading.main_thread().is_alive():
+                raise
+            _exiting_thread, _has_threads = thread_id(), False  # Python 3.12 starts no thread in an exit handler.
+            thread.discard()
+            continue
+        thread.registrations.add(registration := _Registration(thread, link))
+        if not thread.is_retired:
+            return registration
+        thread.leave_soon(registration)
+
+
+def _main_loop_here() -> LoopThread | None:
+    """Return the loop thread on which the caller is running, unless that is the standby thread."""
+    return next((each for each in _alive.copy() if each.current and each.name == THREAD_NAME), None)
+
+
+def is_loop_thread() -> bool:
+    """Return whether the caller is running on a loop thread, where it must not wait for a client's other threads."""
+    return any(each.current for each in (*_alive.copy(), *_shared.copy().values()))
+
+
+def is_exiting() -> bool:
+    """Return whether the interpreter is exiting and has begun to close the remaining clients."""
+    return _exiting_thread is not None
+
+
+def _close_all() -> None:
+    global _exiting_thread
+    _exiting_thread = thread_id()
+    for thread in {*_alive.copy(), *_shared.copy().values()}:
+        for registration in thread.registrations.copy():
+            registration.link.close_at_exit()
+
+
+class _AfterExitHandlers:
+    """An exit handler that closes the clients, and does so again when Python frees it after the last exit handler."""
+
+    def __call__(self) -> None:
+        _close_all()
+
+    def __del__(self) -> None:
+        global _has_threads, _leak
+        if is_exiting():  # Otherwise `multiprocessing` has cleared the exit handlers in a new process.
+            _close_all()
+            _has_threads = False
+            if _links:
+                _leak = process.leaker()  # A finalizer could no longer import what this needs.
+
+
+class _SharedState:
+    """Represents this module's variables when the process is forked."""
+
+    def _restart_in_child(self) -> None:
+        global _alive, _shared
+        process.retain(_alive, _shared)
+        _alive, _shared = set(), {}
+
+
+_shared_state: Final = _SharedState()
+process.restart_after_fork(_shared_state)
+atexit.register(_AfterExitHandlers())

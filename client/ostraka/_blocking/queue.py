@@ -1,0 +1,104 @@
+"""The work queue for threads. It wraps the asyncio classes, which run on the client's loop thread.
+
+Interrupts are handled as in `locks.py`: all state changes happen on the loop thread, and the handler of an
+interrupted call asks that thread to release the job.
+"""
+
+from __future__ import annotations
+
+from types import TracebackType
+from typing import Any, Self
+
+from ostraka._blocking.locks import _block_exit, _releasing, _Resource, cancelling
+from ostraka._blocking.wrapping import Wrapper, blocking_method, documented_like
+from ostraka._codec import Duration
+from ostraka.errors import ClientClosed
+from ostraka.recipes import queue
+
+
+@documented_like(queue.Job)
+class Job(_Resource[queue.Job]):
+    ack = blocking_method(queue.Job.ack)
+    release = _releasing(queue.Job.release)
+
+    @property
+    @documented_like(queue.Job.id)
+    def id(self) -> int:
+        return self._inner.id
+
+    @property
+    @documented_like(queue.Job.value)
+    def value(self) -> bytes:
+        return self._inner.value
+
+    @property
+    @documented_like(queue.Job.text)
+    def text(self) -> str:
+        return self._inner.text
+
+    @documented_like(queue.Job.json)
+    def json(self) -> Any:
+        return self._inner.json()
+
+    @property
+    @documented_like(queue.Job.deliveries)
+    def deliveries(self) -> int:
+        return self._inner.deliveries
+
+    @property
+    @documented_like(queue.Job.lost)
+    def lost(self) -> bool:
+        return self._inner.lost
+
+    def __enter__(self) -> Self:
+        try:
+            self._inner._claim.held.in_use = self._block_is_open()
+            return self
+        except BaseException:
+            self._portal.start(self._inner.release())
+            raise
+
+    @_block_exit
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        try:
+            if not self._inner._claim.is_finished:
+                self._portal.run(self._inner._leave(has_failed=error is not None))
+        except BaseException as failure:
+            self._portal.start(self._inner.release())
+            if error is None or not isinstance(failure, ClientClosed):  # Closing the client has released the job.
+                raise
+
+
+@documented_like(queue.Queue)
+class Queue(Wrapper[queue.Queue]):
+    put = blocking_method(queue.Queue.put)
+    size = blocking_method(queue.Queue.size)
+    cancel = cancelling(queue.Queue.cancel)
+
+    def __repr__(self) -> str:
+        return repr(self._inner)
+
+    @property
+    @documented_like(queue.Queue.name)
+    def name(self) -> str:
+        return self._inner.name
+
+    @documented_like(queue.Queue.take)
+    def take(self, timeout: Duration | None = None) -> Job:
+        taken: list[queue.Job] = []
+
+        async def take() -> None:
+            taken.append(await self._inner.take(timeout))
+
+        async def undo() -> None:
+            if taken:
+                await taken.pop().release()
+
+        try:
+            self._portal.run(take())
+            return Job(self._portal, taken[0])
+        except BaseException:
+            self._portal.start(undo())
+            raise

@@ -1,0 +1,213 @@
+"""Watches, subscriptions and caches for threads. Their requests run on the client's loop thread.
+
+A thread takes events from the watch's own queue, and goes to the loop thread only when that queue is empty. An
+interrupt during the wait therefore loses no event.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import threading
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
+from types import TracebackType
+from typing import Any, Self
+
+from ostraka import cache, watches
+from ostraka._blocking.loop_thread import Portal, is_loop_thread
+from ostraka._blocking.wrapping import Wrapper, documented_like
+from ostraka._codec import Duration
+from ostraka.errors import ClientClosed
+from ostraka.position import Position
+from ostraka.values import Event
+
+
+class Watch(Wrapper[watches.Watch], Iterator[Event]):
+    """An iterator over the changes to a key or a key range. Get one from `Client.watch`.
+
+    The iteration waits for the next event, also during an outage, and ends when the watch is closed or reaches its end
+    position. Only one thread at a time may take events, but any thread or signal handler may close the watch.
+
+    The watch has started when `Client.watch` returns. It is closed at the end of its block, or when nothing references
+    it any more.
+
+    Example:
+        with client.watch(prefix="orders/", after=saved) as watch:
+            for event in watch:
+                handle(event)
+                saved = watch.position
+    """
+
+    def __init__(self, portal: Portal, inner: watches.Watch) -> None:
+        """Start a watch. Applications use `Client.watch` instead."""
+        super().__init__(portal, inner)
+        portal.run(inner._start())
+
+    def __repr__(self) -> str:
+        return repr(self._inner)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+    def __next__(self) -> Event:
+        if (event := self._inner._take() or self.poll()) is None:
+            raise StopIteration
+        return event
+
+    @property
+    @documented_like(watches.Watch.position)
+    def position(self) -> Position | None:
+        return self._inner.position
+
+    @property
+    @documented_like(watches.Watch.closed)
+    def closed(self) -> bool:
+        return self._inner.closed
+
+    @documented_like(watches.Watch.poll)
+    def poll(self, timeout: Duration | None = None) -> Event | None:
+        until = self._inner._deadline(timeout)
+        while (event := self._inner._take()) is None and self._receive(until):
+            pass
+        return event
+
+    @documented_like(watches.Watch.poll_revision)
+    def poll_revision(self, timeout: Duration | None = None) -> Sequence[Event]:
+        until = self._inner._deadline(timeout)
+        while not (events := self._inner._take_revision()) and self._receive(until):
+            pass
+        return events
+
+    @documented_like(watches.Watch.events)
+    def events(self, timeout: Duration | None = None) -> Iterator[Event]:
+        while (event := self.poll(timeout)) is not None:
+            yield event
+
+    @documented_like(watches.Watch.close)
+    def close(self) -> None:
+        self._inner._is_closed = True
+        self._portal.start(self._inner.close())
+
+    def _receive(self, until: float) -> bool:
+        return not self.closed and self._portal.run(self._inner._receive(until))
+
+
+class Subscription(watches.BaseSubscription):
+    """Calls a function with each event of a watch, on a thread of its own. `Client.on_change` creates one.
+
+    The function may block and may use the client. The subscription runs until it or its client is closed, even if
+    nothing references it, but it does not keep the program from exiting; use `wait` for that.
+    """
+
+    def __init__(
+        self, watch: Watch, function: Callable[[Event], object], on_error: Callable[[Exception], object] | None
+    ) -> None:
+        """Start a subscription. Applications use `Client.on_change` instead."""
+        super().__init__(watch._inner._name, function, on_error)
+        self._watch = watch
+        self._thread = threading.Thread(target=self._run, name="ostraka-on-change", daemon=True)
+        self._thread.start()
+        watch._inner._watching.subscriptions.add(self)
+
+    @property
+    @documented_like(watches.Subscription.position)
+    def position(self) -> Position | None:
+        return self._watch.position
+
+    @documented_like(watches.Subscription.wait)
+    def wait(self) -> None:
+        self._watch._inner._check_not_inherited()
+        self._thread.join()
+        if self.error is not None:
+            raise self.error
+
+    @documented_like(watches.Subscription.close)
+    def close(self) -> None:
+        self._watch.close()
+        may_wait = self._thread is not threading.current_thread() and not is_loop_thread()
+        if may_wait and not self._watch._inner._is_inherited:
+            self._thread.join()
+
+    @contextmanager
+    def _following(self, watching: watches.Watching) -> Iterator[None]:
+        """Call the function with the events of a test cluster during a block, unless the subscription has ended."""
+        if self._watch.closed:
+            yield
+            return
+        watch = Watch(self._watch._portal, self._watch._inner._counterpart(watching))
+        twin = Subscription(watch, lambda event: None if self._watch.closed else self(event), self._on_error)
+        try:
+            yield
+        finally:
+            twin.close()
+
+    def _run(self) -> None:
+        try:
+            with self._watch as watch:
+                for event in watch:
+                    if not watch._inner._is_inherited:  # A test must not see the events of the real cluster.
+                        self._call(self._function, event)
+        except ClientClosed:
+            pass
+        except Exception as error:
+            self._record_failure(error)
+            if self._on_error is not None:
+                self._call(self._on_error, error)
+
+    def _call(self, function: Callable[[Any], object], argument: object) -> None:
+        try:
+            if inspect.isawaitable(result := function(argument)):
+                asyncio.run(_await(result))
+        except BaseException:  # SystemExit would end only this thread, and silently.
+            self._log_callback_failure(argument)
+
+
+async def _await(result: Awaitable[object]) -> None:
+    await result
+
+
+@documented_like(cache.Cache)
+class Cache(cache.CacheView):
+    def __init__(self, portal: Portal, inner: cache.Cache) -> None:
+        """Load a cache. Applications use `Client.cache` instead."""
+        super().__init__(inner._mirror)
+        self._portal = portal
+        self._inner = inner
+        portal.run(inner.__aenter__())
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+    @documented_like(cache.Cache.sync)
+    def sync(self, timeout: Duration | None = None) -> None:
+        self._opened()
+        self._portal.run(self._inner.sync(timeout))
+
+    def _reload_in_child(self) -> None:
+        with self._mirror.lock:  # Concurrent readers share one load.
+            if self._inner._mirror.is_inherited:
+                self._inner = self._inner._mirror.replacement()
+        inner = self._inner
+        try:
+            self._portal.run(inner._mirror.resume(inner))
+        except ClientClosed:
+            if inner._mirror.cursor is None:
+                raise
+            inner._mirror.is_closed = True  # Like any cache of a closed client, it keeps its last state.
+        self._mirror = inner._mirror
+
+    @documented_like(cache.Cache.close)
+    def close(self) -> None:
+        self._mirror.is_closed = True
+        self._portal.start(self._inner.close())

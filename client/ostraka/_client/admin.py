@@ -1,0 +1,682 @@
+"""The client methods that concern the whole cluster: its nodes, shards, leaders, locks and leases."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from typing import Final, TypeAlias
+
+from google.protobuf.message import Message
+
+from ostraka._calls.caller import Caller
+from ostraka._calls.changes import ChangeWaiter
+from ostraka._calls.scatter import scatter
+from ostraka._calls.tracing import traced
+from ostraka._calls.writer import Writer
+from ostraka._codec import SMALLEST_KEY, Bytes, Duration, as_bytes, check_revision, seconds_of
+from ostraka._feed.cursor import check_same_cluster
+from ostraka._routing.endpoints import checked
+from ostraka._shared.etcd_prefix import DEFAULT_PREFIX
+from ostraka.balancing import Balancing
+from ostraka.clock import Clock
+from ostraka.errors import (
+    ChangeRejected,
+    Compacted,
+    DeadlineExceeded,
+    OstrakaError,
+    OutcomeUnknown,
+    Unsupported,
+    _EtcdChangeRejected,
+    _RpcNotUpgraded,
+)
+from ostraka.parsing.numbers import TOKEN_FLOOR_LIMIT
+from ostraka.position import Position
+from ostraka.transport import (
+    ADD_NODE,
+    CONFIGURE_PLACEMENT,
+    DRAIN_NODE,
+    ENABLE_ETCD,
+    ETCD_STATUS,
+    FINISH_UPGRADE,
+    INIT,
+    MEMBERS,
+    MOVE_REPLICA,
+    NODES,
+    REMOVE_NODES,
+    REPLACE_NODE,
+    SHARDS,
+    SPLIT,
+    STATUS,
+    TRANSFER_LEADER,
+    Method,
+    Response,
+    process,
+)
+from ostraka.v1 import cluster_pb2, lease_pb2, lock_pb2
+from ostraka.v1.exchange_pb2 import Command
+
+RETRY_PAUSE_S: Final = 0.1
+"""The pause before a change of the cluster is retried, or before the list of shards is requested again."""
+DRAIN_MAX_S: Final = 366 * 86_400
+REPLICATION_FACTORS: Final = (1, 3, 5, 7)
+
+Progress: TypeAlias = Callable[[cluster_pb2.NodesResponse], object]
+
+
+class AdminClient(process.Local):
+    """A client that has only the administrative methods. `Client` adds those for keys, watches and locks."""
+
+    def __init__(self, caller: Caller, writer: Writer, clock: Clock, timeout: float) -> None:
+        self._caller = caller
+        self._writer = writer
+        self._clock = clock
+        self._timeout = _checked_timeout(timeout)
+
+    @property
+    def balancer(self) -> Balancing:
+        """A view of how this client distributes reads over the nodes. `snapshot()` returns statistics for each node."""
+        return Balancing(lambda: self._caller.router.nodes.snapshot(self._clock.now()))
+
+    @traced("locks")
+    async def locks(self, prefix: Bytes = b"", *, timeout: Duration | None = None) -> list[lock_pb2.LockInfo]:
+        """List the locks that are held or were held recently.
+
+        Args:
+            prefix: List only the locks whose names start with this.
+            timeout: The time limit in seconds for each page of 1,000 locks.
+
+        Returns:
+            The holder, the waiters and the last holders of each lock, in name order.
+        """
+        command = Command()
+        request, found = command.locks, list[lock_pb2.LockInfo]()
+        request.name, request.prefix = as_bytes(prefix), True
+        while True:
+            data, key = command.SerializeToString(), request.name or SMALLEST_KEY
+            page = (await self._caller.call(data, key, write=False, timeout=self._seconds(timeout))).locks
+            found.extend(page.locks)
+            if not page.more:
+                return found
+            request.after = page.locks[-1].name
+
+    @traced("raise_token_floor")
+    async def raise_token_floor(self, floor: int, *, timeout: Duration | None = None) -> None:
+        """Make all future fencing tokens greater than `floor`.
+
+        Use it when this cluster replaces another one whose tokens are stored in other systems. The call is idempotent,
+        and it cannot be undone. It never lowers tokens, and locks that are held keep their tokens.
+
+        Args:
+            floor: A number from 0 to 2**63 - 1. Tokens above 2**53 are not exact as floating-point numbers.
+            timeout: The time limit in seconds. The default is the client's.
+
+        Raises:
+            NotUpgraded: The cluster has not been upgraded to 0.3 or later.
+            OutcomeUnknown: The floor may have been raised in only some shards. Repeat the call.
+        """
+        if isinstance(floor, bool) or not isinstance(floor, int):
+            raise TypeError(f"floor must be an int, not {type(floor).__name__}")
+        if not 0 <= floor < TOKEN_FLOOR_LIMIT:
+            raise ValueError(f"floor must be between 0 and 2**63 - 1; got {floor}")
+        deadline, starts = self._clock.now() + self._seconds(timeout), [SMALLEST_KEY]
+
+        async def raise_in_shard(start: bytes) -> None:
+            command = Command(token_floor=lock_pb2.TokenFloorRequest(name=start, floor=floor))
+            if end := (await self._writer.write(command, start, deadline - self._clock.now())).token_floor.end:
+                starts.append(end)
+
+        change = "the token floor was raised in only some shards (it is safe to repeat the call)"
+        await scatter(raise_in_shard, lambda: starts, lambda _: change)
+
+    @traced("compact")
+    async def compact(self, revision: int | Position, *, timeout: Duration | None = None) -> None:
+        """Discard the history before a revision. The revision itself stays readable.
+
+        Args:
+            revision: A revision, or a position (one revision per shard) that covers all keys, such as the result of
+                `position()`. A cluster with several shards needs a position.
+            timeout: The time limit in seconds. The default is the client's timeout.
+
+        Raises:
+            Compacted: That history has already been discarded.
+            FutureRevision: The revision does not exist yet.
+            Retryable, OutcomeUnknown: The cluster was unavailable.
+        """
+        deadline = self._clock.now() + self._seconds(timeout)
+        check_revision("revision", revision)
+        shards = (
+            [(0, SMALLEST_KEY, revision)] if isinstance(revision, int) else await self._shards_of(revision, deadline)
+        )
+
+        async def compact_shard(target: tuple[int, bytes, int]) -> Compacted | None:
+            command = Command()
+            command.compact.shard, key, command.compact.revision = target
+            try:
+                await self._writer.write(command, key, deadline - self._clock.now())
+            except Compacted as error:  # The shard has not changed since its last compaction.
+                return error
+            return None
+
+        change = "only some shards are compacted (it is safe to repeat the call)"
+        skipped = await scatter(
+            compact_shard, lambda: shards, lambda done: None if all(done) else change, in_order=True
+        )
+        if skipped[0] and all(skipped):
+            raise skipped[0]
+
+    @traced("leases")
+    async def leases(self, *, timeout: Duration | None = None) -> list[lease_pb2.LeaseInfo]:
+        """List all leases in the cluster with their keys and remaining time, in order of their ids.
+
+        `timeout` applies to each page of 1,000 leases.
+        """
+        command = Command()
+        request, found = command.leases, list[lease_pb2.LeaseInfo]()
+        request.SetInParent()
+        while True:
+            data = command.SerializeToString()
+            page = (await self._caller.call(data, SMALLEST_KEY, write=False, timeout=self._seconds(timeout))).leases
+            found.extend(page.leases)
+            if not page.more:
+                return found
+            request.after = page.leases[-1].lease
+
+    @traced("status")
+    async def status(self, endpoint: str, *, timeout: Duration | None = None) -> cluster_pb2.StatusResponse:
+        """Return the status that the node at `endpoint` ("host:port") reports about itself.
+
+        Raises:
+            OstrakaError: The node did not respond. This call is not retried, so that it can detect a node that is down.
+        """
+        request, seconds = cluster_pb2.StatusRequest(), self._seconds(timeout)
+        return await self._caller.call_node(checked(endpoint), STATUS, request, timeout=seconds)
+
+    @traced("members")
+    async def members(self, *, timeout: Duration | None = None) -> cluster_pb2.MembersResponse:
+        """Return the cluster's nodes and their replicas, as seen by the node that responds."""
+        request, seconds = cluster_pb2.MembersRequest(), self._seconds(timeout)
+        return await self._caller.call_any(MEMBERS, request, write=False, timeout=seconds)
+
+    @traced("shards")
+    async def shards(self, *, timeout: Duration | None = None) -> cluster_pb2.ShardsResponse:
+        """Return the cluster's shards and their leaders, as seen by the node that responds."""
+        request, seconds = cluster_pb2.ShardsRequest(), self._seconds(timeout)
+        return await self._caller.call_any(SHARDS, request, write=False, timeout=seconds)
+
+    @traced("transfer_leader")
+    async def transfer_leader(self, shard: int, node: str, *, timeout: Duration | None = None) -> None:
+        """Make the node with the name `node` the leader of `shard`, and wait until it leads.
+
+        Raises:
+            NoSuchShard: The shard does not exist.
+            NoSuchNode: The cluster has no node of this name.
+            DeadlineExceeded: The transfer was abandoned, for example because the node is down.
+            OutcomeUnknown: The node may still become the leader.
+        """
+        request, seconds = cluster_pb2.TransferLeaderRequest(shard=shard, node=node), self._seconds(timeout)
+        await self._caller.call_any(TRANSFER_LEADER, request, write=True, timeout=seconds)
+
+    @traced("split")
+    async def split(
+        self, key: Bytes | None = None, *, shard: int | None = None, timeout: Duration | None = None
+    ) -> cluster_pb2.SplitResponse:
+        """Split a shard, and wait until the new shard has a leader. Pass either `key` or `shard`.
+
+        Args:
+            key: The first key of the new shard. Nothing changes if a shard already starts there.
+            shard: The number of a shard to split in the middle of its keys.
+            timeout: The time limit in seconds. The default is the client's.
+
+        Returns:
+            The number and the first key of the new shard.
+
+        Raises:
+            NotUpgraded: The cluster has not been upgraded to 0.2 or later.
+            OutcomeUnknown: The split may have happened. Check with `shards`.
+        """
+        if (key is None) == (shard is None):
+            raise ValueError(
+                "pass either key= (the first key of the new shard) or shard= (the number of the shard to split)"
+            )
+        request = cluster_pb2.SplitRequest(key=b"" if key is None else as_bytes(key), shard=shard or 0)
+        deadline = self._clock.now() + self._seconds(timeout)
+        while True:
+            try:
+                with _newer_rpc("splitting a shard", since="0.2"):
+                    return await self._caller.call_any(SPLIT, request, write=True, timeout=deadline - self._clock.now())
+            except OutcomeUnknown:  # Only a split at a key is idempotent.
+                if not request.key or self._clock.now() + RETRY_PAUSE_S > deadline:
+                    raise
+                await self._caller.pause(self._clock.now() + RETRY_PAUSE_S)
+
+    @traced("enable_etcd")
+    async def enable_etcd(
+        self, prefix: Bytes = DEFAULT_PREFIX, *, timeout: Duration | None = None
+    ) -> cluster_pb2.EtcdStatusResponse:
+        """Enable etcd's API, and wait until the connected nodes serve it. The call is idempotent.
+
+        The prefix becomes a shard of its own that is never split. This cannot be undone.
+
+        Args:
+            prefix: The prefix under which etcd's keys are stored. It may be empty if the cluster has only one shard.
+            timeout: The time limit in seconds. The default is the client's.
+
+        Returns:
+            The prefix and its shard.
+
+        Raises:
+            ChangeRejected: The API is enabled on another prefix, or a shard starts inside this one.
+            NotUpgraded: The cluster has not been upgraded to 0.3 or later.
+            OutcomeUnknown: The call was interrupted. Repeat it.
+        """
+        request = cluster_pb2.EnableEtcdRequest(prefix=as_bytes(prefix))
+        deadline = self._clock.now() + self._seconds(timeout)
+        try:
+            return await self._record(ENABLE_ETCD, request, deadline, write=True, action="etcd's API")
+        except ChangeRejected as error:
+            raise _EtcdChangeRejected(error.why, detail=error.detail) from None
+
+    @traced("etcd_status")
+    async def etcd_status(self, *, timeout: Duration | None = None) -> cluster_pb2.EtcdStatusResponse:
+        """Return whether etcd's API is enabled, with its prefix and shard, as seen by the node that responds."""
+        request, seconds = cluster_pb2.EtcdStatusRequest(), self._seconds(timeout)
+        with _newer_rpc("etcd's API"):
+            return await self._caller.call_any(ETCD_STATUS, request, write=False, timeout=seconds)
+
+    @traced("init_cluster")
+    async def init_cluster(self, *, timeout: Duration | None = None) -> cluster_pb2.InitResponse:
+        """Form a new cluster of the nodes in `members`, which wait for this call if they have `join`. It is idempotent.
+
+        Raises:
+            ChangeRejected: Some of the nodes belong to a cluster, or have found one.
+            Retryable: A node in `members` or `join` does not respond.
+        """
+        request, deadline = cluster_pb2.InitRequest(), self._clock.now() + self._seconds(timeout)
+        return await self._record(INIT, request, deadline, write=True, action="`ostraka init`", since="0.4")
+
+    @traced("finish_upgrade")
+    async def finish_upgrade(self, *, without: str | Iterable[str] = (), timeout: Duration | None = None) -> int:
+        """Finish a rolling upgrade by enabling the new release's features. After this, no node can be downgraded.
+
+        Args:
+            without: The names of nodes that are permanently down, and that the upgrade must not wait for. Replace or
+                remove them afterwards.
+            timeout: The time limit in seconds. The default is the client's.
+
+        Returns:
+            The new feature level, once every shard has it.
+
+        Raises:
+            NotUpgraded: A node is down or runs an older release. The message names it.
+        """
+        request, seconds = cluster_pb2.FinishUpgradeRequest(without=_names(without)), self._seconds(timeout)
+        with _newer_rpc("finishing an upgrade", since="0.2"):
+            return (await self._caller.call_any(FINISH_UPGRADE, request, write=True, timeout=seconds)).feature_level
+
+    @traced("nodes")
+    async def nodes(self, *, timeout: Duration | None = None) -> cluster_pb2.NodesResponse:
+        """Return every node with its state, the voters of every shard, and the moves that are running or planned.
+
+        The result is the view of the node that responds. Unlike `members`, it includes the nodes that wait to be
+        admitted and those that were recently removed.
+
+        Raises:
+            NotUpgraded: The node that responds runs an older release.
+        """
+        request, seconds = cluster_pb2.NodesRequest(), self._seconds(timeout)
+        with _newer_rpc("listing the states of nodes"):
+            return await self._caller.call_any(NODES, request, write=False, timeout=seconds)
+
+    @traced("add_node")
+    async def add_node(
+        self,
+        node: str,
+        *,
+        dry_run: bool = False,
+        wait: bool = True,
+        progress: Progress | None = None,
+        wait_timeout: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> cluster_pb2.ChangeResponse:
+        """Admit a pending node, which is one that was started with `join`, and wait until it has its replicas.
+
+        The call is idempotent. If it is interrupted, the change continues, and repeating the call resumes the wait.
+
+        Args:
+            node: The name of the pending node.
+            dry_run: Only check the request and return its moves.
+            wait: If false, return as soon as the change is recorded. `wait_for_change` can wait for it later.
+            progress: A function that receives the result of `nodes` several times per second during the wait.
+            wait_timeout: The time limit of the wait in seconds. By default, there is none.
+            timeout: The time limit in seconds of each request. The default is the client's.
+
+        Returns:
+            The change as it was recorded, with its planned `moves` and its `warnings`.
+
+        Raises:
+            ChangeRejected, NoSuchNode: The change is not possible. The message gives the remedy.
+            NotUpgraded: The cluster has not been upgraded to 0.3 or later.
+            ChangeIncomplete: The change was recorded, but the wait ended before it was complete.
+            OutcomeUnknown: The change may have been recorded. Repeat the call.
+
+        Example:
+            await client.add_node("n4", progress=lambda report: print(len(report.moves), "moves remain"))
+        """
+        request = cluster_pb2.AddNodeRequest(node=_name(node), dry_run=dry_run)
+        return await self._change(ADD_NODE, request, dry_run, wait, progress, wait_timeout, timeout)
+
+    @traced("replace_node")
+    async def replace_node(
+        self,
+        old: str,
+        new: str | None = None,
+        *,
+        dry_run: bool = False,
+        wait: bool = True,
+        progress: Progress | None = None,
+        wait_timeout: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> cluster_pb2.ChangeResponse:
+        """Admit a pending node, move the replicas of an existing node to it, and wait until that node is removed.
+
+        The other arguments, the result and the exceptions are those of `add_node`.
+
+        Args:
+            old: The name of the node to remove. It may be running or permanently down.
+            new: The name of the pending node. The default is `old`, for a node that has lost its data directory.
+
+        Example:
+            await client.replace_node("n2", "n4")
+        """
+        successor = "" if new is None else _name(new)
+        request = cluster_pb2.ReplaceNodeRequest(old_node=_name(old), new_node=successor, dry_run=dry_run)
+        return await self._change(REPLACE_NODE, request, dry_run, wait, progress, wait_timeout, timeout)
+
+    @traced("remove_nodes")
+    async def remove_nodes(
+        self,
+        nodes: str | Iterable[str],
+        *,
+        cancel: bool = False,
+        dry_run: bool = False,
+        wait: bool = True,
+        progress: Progress | None = None,
+        wait_timeout: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> cluster_pb2.ChangeResponse:
+        """Move the replicas of nodes to the remaining nodes, and wait until they are removed.
+
+        A removed node stops, and its data directory cannot be used again. The other arguments, the result and the
+        exceptions are those of `add_node`.
+
+        Args:
+            nodes: The name of one node, or several names.
+            cancel: Make leaving nodes active again instead. Balancing then gives them replicas again.
+
+        Example:
+            await client.remove_nodes(["n4", "n5"])
+        """
+        if not (names := _names(nodes)):
+            raise ValueError("no nodes given: pass at least one name")
+        request = cluster_pb2.RemoveNodesRequest(nodes=names, cancel=cancel, dry_run=dry_run)
+        return await self._change(REMOVE_NODES, request, dry_run, wait, progress, wait_timeout, timeout)
+
+    @traced("drain_node")
+    async def drain_node(
+        self,
+        node: str,
+        duration: Duration | None = None,
+        *,
+        dry_run: bool = False,
+        wait: bool = True,
+        progress: Progress | None = None,
+        wait_timeout: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> cluster_pb2.ChangeResponse:
+        """Prepare a node for maintenance, and wait until it leads no group.
+
+        The node keeps its replicas. They are not rebuilt elsewhere during the drain, however long the node is down. The
+        other arguments, the result and the exceptions are those of `add_node`.
+
+        Args:
+            node: The name of the node.
+            duration: How long the drain lasts, in seconds. The default is 1 hour. Repeating the call restarts it.
+
+        Example:
+            await client.drain_node("n2", 20 * 60)
+        """
+        request = cluster_pb2.DrainNodeRequest(node=_name(node), dry_run=dry_run)
+        if (seconds := seconds_of(duration)) is not None:
+            if not 0 < seconds <= DRAIN_MAX_S:
+                raise ValueError(f"duration must be positive and at most 366 days; got {seconds}")
+            request.duration_ms = math.ceil(seconds * 1000)
+        return await self._change(DRAIN_NODE, request, dry_run, wait, progress, wait_timeout, timeout)
+
+    @traced("undrain_node")
+    async def undrain_node(
+        self, node: str, *, dry_run: bool = False, timeout: Duration | None = None
+    ) -> cluster_pb2.ChangeResponse:
+        """End the drain of a node. The cluster then gives it leaders again, which this call does not wait for.
+
+        The other arguments, the result and the exceptions are those of `add_node`.
+
+        Args:
+            node: The name of the node. Nothing changes if it is not drained.
+        """
+        request = cluster_pb2.DrainNodeRequest(node=_name(node), cancel=True, dry_run=dry_run)
+        return await self._record(DRAIN_NODE, request, self._clock.now() + self._seconds(timeout), write=not dry_run)
+
+    @traced("move_replica")
+    async def move_replica(
+        self,
+        shard: int,
+        from_node: str,
+        to_node: str,
+        *,
+        dry_run: bool = False,
+        wait: bool = True,
+        progress: Progress | None = None,
+        wait_timeout: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> cluster_pb2.ChangeResponse:
+        """Move one replica of a shard to another node, and wait until that node votes in the shard.
+
+        Automatic balancing then skips the shard for 1 hour. The other arguments, the result and the exceptions are
+        those of `add_node`. ChangeIncomplete is also raised if the cluster abandons the move.
+
+        Args:
+            shard: The number of the shard.
+            from_node: The name of a node that has a replica of the shard.
+            to_node: The name of an active node that has none.
+
+        Example:
+            await client.move_replica(7, "n3", "n4")
+        """
+        if type(shard) is not int:
+            raise TypeError(f"shard must be an int, not {type(shard).__name__}")
+        if not 0 <= shard < 1 << 32:
+            raise ValueError(f"shard must be the number of a shard; got {shard}")
+        request = cluster_pb2.MoveReplicaRequest(
+            shard=shard, from_node=_name(from_node), to_node=_name(to_node), dry_run=dry_run
+        )
+        return await self._change(MOVE_REPLICA, request, dry_run, wait, progress, wait_timeout, timeout)
+
+    @traced("configure_placement")
+    async def configure_placement(
+        self,
+        *,
+        replicas: int | None = None,
+        allow_lower: bool = False,
+        paused: bool | None = None,
+        dry_run: bool = False,
+        wait: bool = True,
+        progress: Progress | None = None,
+        wait_timeout: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> cluster_pb2.ChangeResponse:
+        """Set the replication factor, or pause or resume automatic placement, and wait for the resulting moves.
+
+        `nodes` returns the current values. The other arguments, the result and the exceptions are those of `add_node`.
+
+        Args:
+            replicas: The number of nodes that store each shard: 1, 3, 5 or 7.
+            allow_lower: Confirms a value of `replicas` that is lower than the current one.
+            paused: True stops automatic repair and balancing, and False starts them again. Requested moves, removals
+                and changes of the replication factor continue during a pause.
+
+        Example:
+            await client.configure_placement(replicas=5)
+        """
+        if replicas is None and paused is None:
+            raise ValueError("nothing to change: pass replicas= or paused=")
+        if replicas is not None and (type(replicas) is not int or replicas not in REPLICATION_FACTORS):
+            raise ValueError(f"replicas must be 1, 3, 5 or 7; got {replicas!r}")
+        if not isinstance(paused, bool | None):
+            raise TypeError(f"paused must be a bool, not {type(paused).__name__}")
+        request = cluster_pb2.ConfigurePlacementRequest(
+            replication_factor=replicas, allow_lower=allow_lower, paused=paused, dry_run=dry_run
+        )
+        return await self._change(CONFIGURE_PLACEMENT, request, dry_run, wait, progress, wait_timeout, timeout)
+
+    @traced("wait_for_change")
+    async def wait_for_change(
+        self,
+        change: cluster_pb2.ChangeResponse,
+        *,
+        progress: Progress | None = None,
+        wait_timeout: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> cluster_pb2.NodesResponse:
+        """Wait until a change is complete: its moves are done and its old nodes are removed.
+
+        Args:
+            change: The result of a method that was called with `wait=False`, but not of a dry run.
+            progress: A function that receives the result of `nodes` several times per second, including the last one.
+            wait_timeout: The time limit of the wait in seconds. By default, there is none.
+            timeout: The time limit in seconds of each request. The default is the client's.
+
+        Returns:
+            The state of the nodes after the change.
+
+        Raises:
+            ChangeIncomplete: `wait_timeout` has passed, no node has responded within `timeout`, or another request has
+                reversed the change.
+        """
+        waiter = self._waiter(change, wait_timeout, timeout)
+        while True:
+            report = await waiter.poll()
+            if progress is not None:
+                progress(report)
+            if waiter.is_complete:
+                return report
+
+    def _waiter(
+        self, change: cluster_pb2.ChangeResponse, wait_timeout: Duration | None, timeout: Duration | None
+    ) -> ChangeWaiter:
+        return ChangeWaiter(self._caller, self._clock, change, self._seconds(timeout), _wait_seconds(wait_timeout))
+
+    async def _change(
+        self,
+        method: Method[cluster_pb2.ChangeResponse],
+        request: Message,
+        dry_run: bool,
+        wait: bool,
+        progress: Progress | None,
+        wait_timeout: Duration | None,
+        timeout: Duration | None,
+    ) -> cluster_pb2.ChangeResponse:
+        """Record a change of the nodes or the placement, and wait for it if that is requested."""
+        _wait_seconds(wait_timeout)  # Invalid arguments are rejected before anything changes.
+        if progress is not None and not callable(progress):
+            raise TypeError(f"progress must be a function, not {type(progress).__name__}")
+        change = await self._record(method, request, self._clock.now() + self._seconds(timeout), write=not dry_run)
+        if wait and not dry_run:
+            await self.wait_for_change(change, progress=progress, wait_timeout=wait_timeout, timeout=timeout)
+        return change
+
+    async def _record(
+        self,
+        method: Method[Response],
+        request: Message,
+        deadline: float,
+        *,
+        write: bool,
+        action: str = "changing nodes and their replicas",
+        since: str = "0.3",
+    ) -> Response:
+        """Send an idempotent request until its outcome is known, or until the deadline."""
+        doubt: OutcomeUnknown | None = None
+        while True:
+            try:
+                with _newer_rpc(action, since):
+                    return await self._caller.call_any(
+                        method, request, write=write, timeout=deadline - self._clock.now()
+                    )
+            except OutcomeUnknown as error:
+                doubt = error
+            except OstrakaError as error:
+                if doubt is None:
+                    raise
+                # The error describes only the last attempt, and an earlier one may have been applied.
+                raise OutcomeUnknown(f"an attempt got no response; then {error.what}: {error.why}") from None
+            await self._caller.pause(min(deadline, self._clock.now() + RETRY_PAUSE_S))
+            if self._clock.now() >= deadline:
+                raise doubt
+
+    async def _shards_of(self, position: Position, deadline: float) -> list[tuple[int, bytes, int]]:
+        """Return the number, first key and revision of each shard.
+
+        Raises ValueError if the position (one revision per shard) omits a shard.
+        """
+        wanted = {part.start for part in position.wire.parts[1:]}
+        while True:  # The node that responds may not know the newest shards yet.
+            request, left = cluster_pb2.ShardsRequest(), deadline - self._clock.now()
+            response = await self._caller.call_any(SHARDS, request, write=False, timeout=left)
+            check_same_cluster([position.cluster], response.header.cluster)
+            starts = {shard.shard: shard.start or SMALLEST_KEY for shard in response.shards}
+            if not (unknown := wanted.difference(starts.values())):
+                return [(shard, start, position.revision_of(start)) for shard, start in starts.items()]
+            if self._clock.now() + RETRY_PAUSE_S >= deadline:
+                why = f"the position refers to a shard that starts at key {min(unknown)!r}, but no node knows it"
+                raise DeadlineExceeded(f"{why}: the position may come from another cluster")
+            await self._caller.pause(self._clock.now() + RETRY_PAUSE_S)
+
+    def _seconds(self, timeout: Duration | None) -> float:
+        return self._timeout if timeout is None else _checked_timeout(timeout)
+
+
+@contextmanager
+def _newer_rpc(action: str, since: str = "0.3") -> Iterator[None]:
+    """Raise NotUpgraded if the `with` block calls an RPC that a node of a release before `since` lacks."""
+    try:
+        yield
+    except Unsupported as error:
+        why = f"a node runs an older release that does not support {action} (available since {since}): {error.why}"
+        raise _RpcNotUpgraded(why, detail=error.detail) from None
+
+
+def _checked_timeout(duration: Duration) -> float:
+    timeout = seconds_of(duration)
+    if not 0 < timeout < math.inf:
+        raise ValueError(f"timeout must be positive and finite; got {timeout}")
+    return timeout
+
+
+def _wait_seconds(wait_timeout: Duration | None) -> float:
+    wait_timeout = seconds_of(wait_timeout)
+    if wait_timeout is not None and not wait_timeout > 0:
+        raise ValueError(f"wait_timeout must be positive; got {wait_timeout}")
+    return math.inf if wait_timeout is None else wait_timeout
+
+
+def _name(node: str) -> str:
+    if not isinstance(node, str):
+        raise TypeError(f"the name of a node must be a str, not {type(node).__name__}")
+    if not node:
+        raise ValueError("the name of a node must not be empty")
+    return node
+
+
+def _names(nodes: str | Iterable[str]) -> list[str]:
+    return [_name(node) for node in ([nodes] if isinstance(nodes, str) else nodes)]

@@ -1,0 +1,194 @@
+"""Hashes the rows of shards, and compares their replicas. `ostraka restore` and `ostraka check` use these functions."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from ostraka._shared import row_hash
+from ostraka.errors import Compacted, InvalidRequest, NoSuchShard, Retryable
+from ostraka.transport import COMPARE_RANGE, HASH_RANGE
+from ostraka.v1.check_pb2 import ComparedReplica, CompareRangeRequest, CompareRangeResponse, HashRangeRequest
+
+if TYPE_CHECKING:
+    from ostraka.aio import Client
+
+TIMEOUT_S: Final = 15.0
+"""The minimum time limit of a request, within which a node may wait for several replicas that do not respond."""
+
+ATTEMPTS: Final = 4
+"""How often a range is tried while a split, a move or a leader change gets in the way."""
+
+RETRY_PAUSE_S: Final = 0.5
+
+
+class ShardHash(NamedTuple):
+    """The row hash and the number of keys of one shard, whose key range is [start, end), at one revision."""
+
+    shard: int
+    start: bytes
+    end: bytes
+    """b"" means unbounded."""
+    revision: int
+    row_hash: int
+    keys: int
+    is_unconfirmed_copy: bool = False
+    """Whether the replica came from a snapshot and has not been compared with the others since."""
+
+
+async def hash_shard(
+    client: Client, shard: int, *, node: str = "", revision: int = 0, advance: Callable[[int], object] | None = None
+) -> ShardHash:
+    """Return the row hash of a shard. This also works while the cluster is closed for a restore.
+
+    Args:
+        client: The client of the cluster.
+        shard: The number of the shard, or 0 for the system group.
+        node: The node whose replica is hashed. The default is any voter.
+        revision: The revision at which the rows are read. The default includes every acknowledged write.
+        advance: Called with the number of keys in each part that has been hashed.
+
+    Raises:
+        Compacted: The revision was compacted before all rows were hashed.
+        NotUpgraded: The cluster has not been upgraded to 0.3 or later.
+    """
+    request = HashRangeRequest(shard=shard, node=node, revision=revision, linearizable=True)
+    total, keys, start = 0, 0, None
+    while True:
+        page = await client._caller.call_any(HASH_RANGE, request, write=False, timeout=max(client._timeout, TIMEOUT_S))
+        total, keys = row_hash.combine(total, row_hash.decode(page.hash)), keys + page.keys
+        start = page.start if start is None else start
+        if advance is not None:
+            advance(page.keys)
+        if not page.more:
+            return ShardHash(shard, start, page.end, page.revision, total, keys, page.unconfirmed_copy)
+        request.start, request.revision, request.min_slot, request.linearizable = (
+            page.end,
+            page.revision,
+            page.slot,
+            False,
+        )
+
+
+async def hash_shards(client: Client, advance: Callable[[int], object] | None = None) -> list[ShardHash]:
+    """Return the row hashes of all shards in key order. Their ranges cover every key exactly once, despite splits.
+
+    Each shard is read at its own current revision, so the result describes one state only if nothing is written
+    meanwhile. `row_hash.combine` adds the hashes. See `hash_shard` for `advance` and the exceptions.
+    """
+    for attempts_left in reversed(range(ATTEMPTS)):
+        shards = sorted((await client.shards()).shards, key=lambda each: each.start)
+        tasks = [asyncio.ensure_future(hash_shard(client, each.shard, advance=advance)) for each in shards]
+        try:
+            hashes = await asyncio.gather(*tasks)
+        except (Compacted, InvalidRequest, NoSuchShard):  # The last two are caused by a split.
+            if not attempts_left:
+                raise
+        else:
+            if [b"", *(each.end for each in hashes)] == [*(each.start for each in hashes), b""]:
+                return hashes
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+        await client._clock.sleep(RETRY_PAUSE_S)
+    raise Retryable("the shards kept being split while their rows were hashed: try again")
+
+
+@dataclass(slots=True)
+class ShardCheck:
+    """The result of comparing the replicas of one shard, or of the system group."""
+
+    shard: int
+    keys: int = 0
+    """The number of keys that were compared."""
+    estimated_keys: int = 0
+    replicas: dict[str, ComparedReplica] = field(default_factory=dict)
+    """The most serious finding for each replica, by node."""
+    ranges: dict[str, tuple[bytes, bytes]] = field(default_factory=dict)
+    """The first key range in which each replica's rows differ, by node."""
+    error: str = ""
+    """Why the comparison stopped before the end of the shard, if it did."""
+
+    @property
+    def has_diverged(self) -> bool:
+        """Whether any replicas differ."""
+        return any(each.finding >= ComparedReplica.NO_MAJORITY for each in self.replicas.values())
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all keys were compared on all voters. A learner may still be copying the shard."""
+        return not self.error and not any(map(_is_unchecked_voter, self.replicas.values()))
+
+    def add(self, page: CompareRangeResponse) -> None:
+        """Add the comparison of the next range."""
+        self.keys += page.keys
+        self.estimated_keys = max(page.shard_keys, self.keys) if page.more else self.keys
+        for replica in page.replicas:
+            known = self.replicas.get(replica.node)
+            if known is None or _SEVERITY.index(replica.finding) > _SEVERITY.index(known.finding):
+                self.replicas[replica.node] = replica
+                if (
+                    replica.finding >= ComparedReplica.NO_MAJORITY
+                    and not replica.by_digest
+                    and replica.repair != ComparedReplica.RUNNING
+                ):
+                    self.ranges[replica.node] = page.start, page.end
+
+
+async def check_shards(
+    client: Client, shard: int | None = None, progress: Callable[[ShardCheck], object] = lambda check: None
+) -> list[ShardCheck]:
+    """Compare the replicas of one shard, or by default those of the system group and of every shard.
+
+    `progress` is called after each range. A shard that is split off during the call is compared too.
+
+    Raises:
+        NoSuchShard: `shard` does not exist.
+        NotUpgraded: The cluster has not been upgraded to 0.3 or later.
+        Retryable: No node has responded. If only some shards are unavailable, their results say so.
+    """
+    if shard is not None:
+        return [await _check_shard(client, shard, progress)]
+    checks: dict[int, ShardCheck] = {}
+    while remaining := {0, *(each.shard for each in (await client.shards()).shards)} - checks.keys():
+        for number in sorted(remaining):
+            checks[number] = await _check_shard(client, number, progress)
+    return [checks[number] for number in sorted(checks)]
+
+
+async def _check_shard(client: Client, shard: int, progress: Callable[[ShardCheck], object]) -> ShardCheck:
+    check, request = ShardCheck(shard), CompareRangeRequest(shard=shard)
+    attempts_left = ATTEMPTS
+    while True:
+        try:
+            page = await client._caller.call_any(
+                COMPARE_RANGE, request, write=False, timeout=max(client._timeout, TIMEOUT_S)
+            )
+        except InvalidRequest:  # A split has taken the remaining keys.
+            return check
+        except (Compacted, Retryable) as error:
+            check.error = error.why
+            return check
+        if any(map(_is_unchecked_voter, page.replicas)) and check.is_complete and (attempts_left := attempts_left - 1):
+            await client._clock.sleep(RETRY_PAUSE_S)
+            continue
+        check.add(page)
+        progress(check)
+        if not page.more:
+            return check
+        request.start, attempts_left = page.end, ATTEMPTS
+
+
+def _is_unchecked_voter(replica: ComparedReplica) -> bool:
+    return replica.voter and replica.finding == ComparedReplica.UNCHECKED
+
+
+_SEVERITY: Final = (
+    ComparedReplica.CONSISTENT,
+    ComparedReplica.UNCHECKED,
+    ComparedReplica.NO_MAJORITY,
+    ComparedReplica.DIVERGED,
+)

@@ -1,0 +1,675 @@
+"""The client methods that read and write keys."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from datetime import datetime
+from functools import partial
+from typing import Any, TypeVar
+
+from ostraka._calls.batcher import Batcher
+from ostraka._calls.bulk import BulkPut, Items, item_windows, key_windows, read_window
+from ostraka._calls.conditions import conditions_of, current_of
+from ostraka._calls.discovery import probe_of
+from ostraka._calls.scan import PAGE_KEYS, Scan
+from ostraka._calls.snapshots import check_cluster, read_atomically, read_in, read_range
+from ostraka._calls.tracing import traced, untraced
+from ostraka._client.watches import WatchClient
+from ostraka._codec import (
+    END_OF_KEYS,
+    SMALLEST_KEY,
+    Bytes,
+    Duration,
+    Fence,
+    Leased,
+    ReadOptions,
+    SortBy,
+    as_bytes,
+    check_expiry,
+    delete_result,
+    fenced,
+    get_result,
+    key_or_range,
+    key_range,
+    leased_put,
+    lowest,
+    position_of,
+    put_increment,
+    put_order_and_filters,
+    put_result,
+    routing_key,
+)
+from ostraka._leases.lease import Leasing
+from ostraka.errors import AnswerLost, OutcomeUnknown
+from ostraka.position import Position
+from ostraka.txn import Compare, Delete, Expire, Get, Increment, Operation, Put, Txn
+from ostraka.v1 import kv_pb2
+from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.values import DeleteResult, KeyValue, PutResult, Read, TxnResult
+
+Done = TypeVar("Done")
+
+
+class KeyClient(WatchClient):
+    """A client that reads, writes and watches keys. `Client` adds transaction functions, leases, locks and recipes."""
+
+    _batcher: Batcher
+    _leasing: Leasing
+
+    @traced("get")
+    async def get(
+        self,
+        key: Bytes,
+        *,
+        revision: int | Position | None = None,
+        at: datetime | None = None,
+        serializable: bool = False,
+        max_staleness: Duration | None = None,
+        min_revision: int | Position | None = None,
+        timeout: Duration | None = None,
+    ) -> KeyValue | None:
+        """Read one key.
+
+        By default the read is linearizable: it sees every write that was acknowledged before the call. Any node can
+        serve it, after confirming that it is up to date.
+
+        Args:
+            key: The key.
+            revision: Read the key as it was at this revision of its shard, or at this position.
+            at: Read the key as it was at this time, by the leaders' clocks. A naive datetime is local time.
+            serializable: If true, read a node's local state. The result can be stale, but needs no quorum.
+            max_staleness: Accept a result that is at most this many seconds old.
+            min_revision: With `serializable` or `max_staleness`, require a result that is at least as recent as this
+                revision, for example the revision of your own write.
+            timeout: The time limit in seconds. The default is the client's timeout.
+
+        Returns:
+            The key with its value and revisions, or None if the key does not exist.
+
+        Raises:
+            Compacted: The cluster no longer keeps the history for `revision` or `at`.
+            FutureRevision: `revision` does not exist yet.
+            ValueError: `at` is in the future, or the options contradict each other.
+            Retryable: The cluster did not respond in time.
+
+        Example:
+            found = await client.get("greeting")
+            print(found.value if found else "no such key")
+        """
+        if revision is None and at is None and max_staleness is None and min_revision is None and not serializable:
+            return await self._batcher.get(as_bytes(key), self._seconds(timeout))
+        options = ReadOptions(revision, at, serializable, max_staleness, min_revision)
+        return get_result((await self._get(key, options, timeout)).get)
+
+    @traced("read")
+    async def read(
+        self,
+        key: Bytes,
+        *,
+        revision: int | Position | None = None,
+        at: datetime | None = None,
+        serializable: bool = False,
+        max_staleness: Duration | None = None,
+        min_revision: int | Position | None = None,
+        timeout: Duration | None = None,
+    ) -> Read:
+        """Read one key, with details about the read. The arguments and exceptions are those of `get`.
+
+        Returns:
+            The key or None, the revision that was read, the staleness of the result, and the id of the key's lease.
+        """
+        options = ReadOptions(revision, at, serializable, max_staleness, min_revision)
+        response = (await self._get(key, options, timeout)).get
+        return Read(
+            kv=get_result(response),
+            revision=response.header.revision,
+            read_revision=response.read_revision,
+            staleness=None if max_staleness is None else response.staleness_ms / 1000,
+            lease=response.kv.lease,
+        )
+
+    @traced("put")
+    async def put(
+        self,
+        key: Bytes,
+        value: Bytes,
+        *,
+        prev: bool = False,
+        ttl: Duration | None = None,
+        keep_ttl: bool = False,
+        lease: Leased | int | None = None,
+        if_absent: bool = False,
+        if_value: Bytes | None = None,
+        if_revision: int | None = None,
+        fence: Fence | Iterable[Fence] | None = None,
+        timeout: Duration | None = None,
+    ) -> PutResult:
+        """Set the value of a key.
+
+        Each put replaces the key's expiry. A put without `ttl`, `keep_ttl` or `lease` makes the key permanent.
+
+        Args:
+            key: The key, which must not be empty.
+            value: The new value.
+            prev: If true, also return the previous value.
+            ttl: Delete the key after this many seconds, from 0.1 seconds to 366 days.
+            keep_ttl: If true, keep the key's expiry or lease.
+            lease: Delete the key when this lease ends. Pass a lease or its id.
+            if_absent: If true, write only if the key does not exist.
+            if_value: Write only if the key exists and has this value. None is no condition.
+            if_revision: Write only if the key's `mod_revision` equals this. 0 means that the key does not exist.
+            fence: Apply the write only while this lock is held. Pass a lock, a (name, token) pair, or a list of them.
+            timeout: The time limit in seconds. The default is the client's timeout.
+
+        Returns:
+            The revision of the write, and the previous value if `prev` is true. If a condition is false, nothing is
+            written and the result is false. With `prev`, it then contains the current value.
+
+        Raises:
+            Fenced, LockNotOwnedError: A lock in `fence` is no longer held. Nothing was written.
+            NoSuchLease: `lease` has ended or was never granted.
+            NotUpgraded: `keep_ttl`, or `ttl` with a condition, was used before the upgrade to 0.3 or later.
+            TooLarge: The key or the value exceeds its size limit.
+            Retryable: The cluster was unavailable, and the write was not applied.
+            OutcomeUnknown: No response arrived in time. The write may have been applied.
+
+        Example:
+            await client.put("sessions/ada", "active", ttl=1800)
+            if not await client.put("users/ada", "{}", if_absent=True):
+                print("the name is taken")
+        """
+        key, value = as_bytes(key), as_bytes(value)
+        if keep_ttl or if_absent or if_value is not None or if_revision is not None:
+            put = Put(key, value, prev=prev, lease=lease, ttl=ttl, keep_ttl=keep_ttl)
+            return await self._put_if(conditions_of(key, if_absent, if_value, if_revision), put, fence, timeout)
+        if not prev and ttl is None and lease is None and fence is None:
+            return await self._batcher.put(key, value, self._seconds(timeout))
+        return await self._put(kv_pb2.PutRequest(key=key, value=value, prev_kv=prev), ttl, lease, fence, timeout)
+
+    @traced("delete")
+    async def delete(
+        self,
+        key: Bytes | None = None,
+        end: Bytes | None = None,
+        *,
+        prefix: Bytes | None = None,
+        prev: bool = False,
+        if_value: Bytes | None = None,
+        if_revision: int | None = None,
+        fence: Fence | Iterable[Fence] | None = None,
+        timeout: Duration | None = None,
+    ) -> DeleteResult:
+        """Delete one key, the keys in [key, end), or all keys with a prefix.
+
+        The delete is atomic, even across shards, which limits it to about 20,000 keys with 128-byte values per shard.
+        To delete more, read a page with `range(limit=..., keys_only=True)`, delete from its first key to its last key
+        + b"\\0", and repeat until a page is empty.
+
+        Args:
+            key: The key, or the start of the range.
+            end: The end of the range, which is excluded.
+            prefix: Delete all keys that start with this, instead of `key` and `end`.
+            prev: If true, also return the deleted keys and values.
+            if_value: Delete the key only if it has this value. It cannot be combined with a range.
+            if_revision: Delete the key only if its `mod_revision` equals this. It cannot be combined with a range.
+            fence: Apply the write only while this lock is held. Pass a lock, a (name, token) pair, or a list of them.
+            timeout: The time limit in seconds. The default is the client's timeout.
+
+        Returns:
+            The revision and the number of deleted keys, which is 0 if no key matched. If a condition is false, nothing
+            is deleted and the result is false. With `prev`, it then contains the current value.
+
+        Raises:
+            Fenced, LockNotOwnedError: A lock in `fence` is no longer held. Nothing was deleted.
+            TooLarge: The range contains too much data. Nothing was deleted.
+            Retryable: The cluster was unavailable, and the write was not applied.
+            OutcomeUnknown: No response arrived in time. The write may have been applied.
+        """
+        request, seconds = kv_pb2.DeleteRequest(prev_kv=prev), self._seconds(timeout)
+        request.key, request.range_end = key_or_range(key, end, prefix)
+        named: bytes = request.key
+        if if_value is not None or if_revision is not None:
+            if request.range_end:
+                raise ValueError("if_value and if_revision apply to one key: use txn() to delete a range conditionally")
+            delete, conditions = Delete(named, prev=prev), conditions_of(named, False, if_value, if_revision)
+            done = await self._write_if(conditions, delete, named if prev else None, fence, timeout)
+            return done[delete] if done else DeleteResult(done.revision, 0, current_of(done), applied=False)
+        command = fenced(fence, delete=request)
+        key = lowest(named, command)
+        is_small = not (prev or request.range_end) and self._caller.router.shard_of(
+            key
+        ) == self._caller.router.shard_of(named)
+        return delete_result((await (self._batcher if is_small else self._writer).write(command, key, seconds)).delete)
+
+    @traced("get_many")
+    async def get_many(
+        self,
+        keys: Iterable[Bytes],
+        *,
+        revision: int | Position | None = None,
+        at: datetime | None = None,
+        serializable: bool = False,
+        max_staleness: Duration | None = None,
+        min_revision: int | Position | None = None,
+        timeout: Duration | None = None,
+    ) -> list[KeyValue | None]:
+        """Read any number of keys, from any shards, in batches.
+
+        By default each key is read linearizably, but not all at the same point in time. For a consistent snapshot,
+        pass the result of `position` as `revision`.
+
+        Args:
+            keys: The keys, which may repeat.
+            revision, at, serializable, max_staleness, min_revision: These apply to each key, as in `get`.
+            timeout: The time limit in seconds for each batch. The default is the client's timeout.
+
+        Returns:
+            One result for each key, in the order of `keys`. It is None if the key does not exist.
+
+        Raises:
+            OstrakaError: A read failed, as in `get`.
+
+        Example:
+            ada, grace = await client.get_many(["users/ada", "users/grace"])
+        """
+        get = self._bulk_get(ReadOptions(revision, at, serializable, max_staleness, min_revision), timeout)
+        return [found for window in key_windows(keys) for found in await read_window(get, window)]
+
+    @traced("put_many")
+    async def put_many(
+        self,
+        items: Items,
+        *,
+        ttl: Duration | None = None,
+        lease: Leased | int | None = None,
+        fence: Fence | Iterable[Fence] | None = None,
+        timeout: Duration | None = None,
+    ) -> None:
+        """Set any number of keys, in any shards, in batches. The call is not atomic; use `txn` if it must be.
+
+        Each key is a separate put, and the puts of different keys are applied in any order. If a key repeats, its last
+        value wins. `items` is consumed while the call runs, so it can be a generator that exceeds the memory.
+
+        Args:
+            items: A mapping from keys to values, or an iterable of (key, value) pairs.
+            ttl, lease, fence: These apply to each key, as in `put`.
+            timeout: The time limit in seconds for each batch. The default is the client's timeout.
+
+        Raises:
+            OutcomeUnknown: Some keys were or may have been written, and others may not. Repeating the call writes all.
+            Retryable, Permanent: A put failed as in `put`, and no key was written.
+
+        Example:
+            await client.put_many({"users/ada": "1815", "users/grace": "1906"})
+        """
+        with self._bulk_put(ttl, lease, fence, timeout) as bulk:
+            for window in item_windows(items, is_fenced=fence is not None):
+                await bulk.write(window)
+
+    @traced("increment")
+    async def increment(
+        self,
+        key: Bytes,
+        by: int = 1,
+        *,
+        ttl: Duration | None = None,
+        fence: Fence | Iterable[Fence] | None = None,
+        timeout: Duration | None = None,
+    ) -> int:
+        """Add to a counter atomically. Concurrent increments never conflict, and a retried one is applied once.
+
+        A counter is a key whose value is a signed 64-bit integer in decimal, such as b"42". A missing key counts as 0.
+        The key keeps its expiry or lease.
+
+        Args:
+            key: The counter's key.
+            by: The number to add, which may be negative.
+            ttl: If the key has no expiry or lease yet, delete it after this many seconds.
+            fence: Apply the write only while this lock is held, as in `put`.
+            timeout: The time limit in seconds. The default is the client's timeout.
+
+        Returns:
+            The counter's new value.
+
+        Raises:
+            NotACounter: The value is not an integer, or the result would overflow. Nothing was written.
+            NotUpgraded: The cluster has not been upgraded to 0.3 or later.
+            Fenced, LockNotOwnedError: A lock in `fence` is no longer held. Nothing was written.
+            Retryable: The cluster was unavailable, and the write was not applied.
+            OutcomeUnknown: No response arrived in time. The write may have been applied.
+
+        Example:
+            if await client.increment("requests/ada", ttl=60) > 100:
+                print("more than 100 requests in this minute")
+        """
+        if fence is not None:
+            increment = Increment(key, by, ttl=ttl)
+            return (await untraced(KeyClient.txn)(self, then=[increment], fence=fence, timeout=timeout))[increment]
+        command, key = Command(), as_bytes(key)
+        put_increment(command.update, key, by, ttl)
+        return (await self._batcher.update(command, key, self._seconds(timeout))).update.number
+
+    @traced("expire")
+    async def expire(
+        self,
+        key: Bytes,
+        ttl: Duration | None,
+        *,
+        fence: Fence | Iterable[Fence] | None = None,
+        timeout: Duration | None = None,
+    ) -> bool:
+        """Replace the expiry or lease of a key, and keep its value.
+
+        This counts as a put: it increases the key's version, and watches report it.
+
+        Args:
+            key: The key.
+            ttl: Delete the key after this many seconds, from 0.1 seconds to 366 days. None makes the key permanent.
+            fence: Apply the write only while this lock is held, as in `put`.
+            timeout: The time limit in seconds. The default is the client's timeout.
+
+        Returns:
+            True if the key exists. Otherwise nothing is written.
+
+        Raises:
+            NotUpgraded: The cluster has not been upgraded to 0.3 or later.
+            OstrakaError: The write failed, as in `put`.
+
+        Example:
+            if not await client.expire("sessions/ada", 1800):
+                print("the session has expired")
+        """
+        expire = Expire(key, ttl)
+        if fence is not None:
+            return (await untraced(KeyClient.txn)(self, then=[expire], fence=fence, timeout=timeout))[expire]
+        expire.put_into(command := Command())
+        return (await self._batcher.update(command, command.update.key, self._seconds(timeout))).update.existed
+
+    @traced("ttl")
+    async def ttl(self, key: Bytes, *, timeout: Duration | None = None) -> float | None:
+        """Return the number of seconds until a key expires, unless its lease is renewed.
+
+        Args:
+            key: The key.
+            timeout: The time limit in seconds. The default is the client's timeout.
+
+        Returns:
+            The remaining seconds, `math.inf` if the key is permanent, or None if the key does not exist.
+
+        Raises:
+            NotUpgraded: The cluster has not been upgraded to 0.3 or later.
+            Retryable: The cluster did not respond in time.
+        """
+        raw = as_bytes(key)
+        command = Command(ttl=kv_pb2.TtlRequest(key=raw)).SerializeToString()
+        found = (await self._caller.call(command, raw or SMALLEST_KEY, write=False, timeout=self._seconds(timeout))).ttl
+        if not found.exists:
+            return None
+        return found.remaining_ms / 1000 if found.lease else math.inf
+
+    def range(
+        self,
+        start: Bytes | None = None,
+        end: Bytes | None = None,
+        *,
+        prefix: Bytes | None = None,
+        limit: int | None = None,
+        page_size: int = PAGE_KEYS,
+        keys_only: bool = False,
+        sort_by: SortBy = "key",
+        descending: bool = False,
+        mod_revisions: tuple[int | None, int | None] = (None, None),
+        create_revisions: tuple[int | None, int | None] = (None, None),
+        revision: int | Position | None = None,
+        at: datetime | None = None,
+        serializable: bool = False,
+        max_staleness: Duration | None = None,
+        min_revision: int | None = None,
+        timeout: Duration | None = None,
+    ) -> Scan:
+        """Iterate over the keys in [start, end), or over all keys with a prefix.
+
+        The keys are read in pages while you iterate. All pages show the same revision of each shard, regardless of
+        concurrent writes. `revision`, `at`, `serializable`, `max_staleness` and `min_revision` work as in `get`.
+
+        Args:
+            start, end: The first key, and the excluded end of the range. Each is unbounded by default.
+            prefix: Read all keys that start with this, instead of `start` and `end`.
+            limit: The maximum number of keys to return.
+            page_size: The maximum number of keys in one response.
+            keys_only: If true, omit the values.
+            sort_by: "key", "version", "create", "mod" or "value". With any order other than "key", the whole result
+                must fit in one response.
+            descending: If true, reverse the order.
+            mod_revisions: Return only keys last modified between these two revisions, inclusive. None is no bound.
+            create_revisions: The same filter for the revision at which a key was created.
+            timeout: The time limit in seconds for each page. The default is the client's timeout.
+
+        Returns:
+            An iterator over the keys. Its `revision` and `position` identify the state that it reads.
+
+        Raises:
+            Compacted: During the iteration, if the cluster no longer keeps the revision that is being read.
+            TooLarge: During the iteration, if a result that is not sorted by key does not fit in one response.
+            Retryable: During the iteration, if the cluster did not respond in time.
+
+        Example:
+            async for row in client.range(prefix="users/"):
+                print(row.key, row.value)
+        """
+        if limit is not None and limit < 0:
+            raise ValueError(f"limit must be 0 or more; got {limit}")
+        if page_size < 1:
+            raise ValueError(f"page_size must be 1 or more; got {page_size}")
+        request = kv_pb2.RangeRequest(keys_only=keys_only)
+        request.key, request.range_end = key_range(start, end, prefix)
+        put_order_and_filters(request, sort_by, descending, mod_revisions, create_revisions)
+        ReadOptions(revision, at, serializable, max_staleness, min_revision).put_into(request)
+        seconds = self._seconds(timeout)
+        return Scan(lambda page: self._page(page, seconds), request, limit, page_size)
+
+    @traced("count")
+    async def count(
+        self,
+        start: Bytes | None = None,
+        end: Bytes | None = None,
+        *,
+        prefix: Bytes | None = None,
+        revision: int | Position | None = None,
+        at: datetime | None = None,
+        serializable: bool = False,
+        max_staleness: Duration | None = None,
+        min_revision: int | None = None,
+        timeout: Duration | None = None,
+    ) -> int:
+        """Count the keys in a range without reading them. The arguments and exceptions are those of `range`.
+
+        Returns:
+            The number of keys that `range` would return.
+        """
+        request = kv_pb2.RangeRequest(count_only=True)
+        request.key, request.range_end = key_range(start, end, prefix)
+        ReadOptions(revision, at, serializable, max_staleness, min_revision).put_into(request)
+        return (await self._range(request, self._seconds(timeout))).count
+
+    @traced("txn")
+    async def txn(
+        self,
+        compares: Iterable[Compare] = (),
+        *,
+        then: Iterable[Operation[Any]] = (),
+        otherwise: Iterable[Operation[Any]] = (),
+        fence: Fence | Iterable[Fence] | None = None,
+        timeout: Duration | None = None,
+    ) -> TxnResult:
+        """Run a conditional transaction atomically. `ostraka.txn` provides the compares and operations.
+
+        A transaction that contains no writes is executed as a read.
+
+        Args:
+            compares: The conditions.
+            then: The operations to execute if all compares are true.
+            otherwise: The operations to execute if any compare is false.
+            fence: Apply the write only while this lock is held. Pass a lock, a (name, token) pair, or a list of them.
+            timeout: The time limit in seconds. The default is the client's timeout.
+
+        Returns:
+            The results of the executed operations. The returned object is true if all compares were true.
+
+        Raises:
+            InvalidRequest: One list of operations puts a key twice, or both puts and deletes it.
+            Fenced, LockNotOwnedError: A lock in `fence` is no longer held. Nothing was written.
+            TooLarge: The transaction or its response exceeds a limit.
+            Retryable: The cluster was unavailable, and the write was not applied.
+            OutcomeUnknown: No response arrived in time. The write may have been applied.
+
+        Example:
+            if await client.txn([value("door") == "shut"], then=[Put("door", "open")]):
+                print("opened the door")
+        """
+        transaction = Txn(compares, then=then, otherwise=otherwise)
+        command = Command()
+        transaction.put_into(command)
+        seconds = self._seconds(timeout)
+        if transaction.writes and fence is None and (keys := transaction.single_keys()):
+            return transaction.read(await self._batcher.txn(command, keys, seconds))
+        key = routing_key(command.txn) or SMALLEST_KEY
+        if clusters := set(transaction._clusters()):
+            began = self._clock.now()
+            await check_cluster(clusters, self._caller, key, seconds)
+            seconds -= self._clock.now() - began
+        if transaction.writes or fence is not None:
+            write = fenced(fence, txn=command.txn)
+            send = partial(self._writer.write, write, lowest(key, write))
+            reply = await self._leasing.put(transaction.leased(), send, seconds)
+        else:
+            reply = await self._caller.call(command.SerializeToString(), key, write=False, timeout=seconds)
+        return transaction.read(reply.txn)
+
+    @traced("position")
+    async def position(self, *, at: datetime | None = None, timeout: Duration | None = None) -> Position:
+        """Return the current revisions of all shards. Pass the result as `revision=` to reads, or to `compact`.
+
+        Args:
+            at: Return the position at this past time instead. Each shard is then looked up separately, so a
+                cross-shard transaction that committed at about that time may be only partly visible.
+            timeout: The time limit in seconds. The default is the client's timeout.
+
+        Raises:
+            Compacted: The cluster no longer keeps the history for `at`.
+            Retryable: The cluster did not respond in time.
+        """
+        request = kv_pb2.RangeRequest(key=SMALLEST_KEY, range_end=END_OF_KEYS, count_only=True, without_count=True)
+        ReadOptions(at=at).put_into(request)
+        seconds, began = self._seconds(timeout), self._clock.now()
+        caller = self._caller
+        answer = await read_atomically(caller, request, seconds) if at is None and caller.router.is_sharded else None
+        if answer is None:
+            answer = await self._range(request, seconds)
+            if answer.HasField("position") and at is None:
+                answer = await read_atomically(caller, request, began + seconds - self._clock.now()) or answer
+        return position_of(answer, request)
+
+    @traced("ping")
+    async def ping(self, *, timeout: Duration | None = None) -> float:
+        """Check that the cluster responds, with a linearizable read of its first shard.
+
+        Args:
+            timeout: The time limit in seconds. The default is the client's timeout.
+
+        Returns:
+            The number of seconds that the read took, including any time to connect.
+
+        Raises:
+            Retryable: No node could be reached, or the shard has no leader.
+        """
+        began = self._clock.now()
+        probe = probe_of(SMALLEST_KEY, has_credentials=self._caller.has_credentials)
+        await self._caller.read(probe, SMALLEST_KEY, timeout=self._seconds(timeout))
+        return self._clock.now() - began
+
+    # -- internals
+
+    def _bulk_get(
+        self, options: ReadOptions, timeout: Duration | None
+    ) -> Callable[[bytes], Awaitable[KeyValue | None]]:
+        async def get(key: bytes) -> KeyValue | None:
+            return get_result((await self._get(key, options, seconds)).get)
+
+        seconds = self._seconds(timeout)
+        return partial(self._batcher.get, timeout=seconds) if options == ReadOptions() else get
+
+    def _bulk_put(
+        self,
+        ttl: Duration | None,
+        lease: Leased | int | None,
+        fence: Fence | Iterable[Fence] | None,
+        timeout: Duration | None,
+    ) -> BulkPut:
+        check_expiry(ttl, False, lease)
+        fence = list(fence) if isinstance(fence, Iterator) else fence  # Every put iterates over it.
+        put = untraced(KeyClient.put)
+        return BulkPut(partial(put, self, ttl=ttl, lease=lease, fence=fence, timeout=self._seconds(timeout)))
+
+    @traced("range")
+    async def _page(self, request: kv_pb2.RangeRequest, timeout: float) -> kv_pb2.RangeResponse:
+        return await self._range(request, timeout)
+
+    async def _put(
+        self,
+        request: kv_pb2.PutRequest,
+        ttl: Duration | None,
+        lease: Leased | int | None,
+        fence: Fence | Iterable[Fence] | None,
+        timeout: Duration | None,
+    ) -> PutResult:
+        if ttl is None and lease is None:
+            command, attached = fenced(fence, put=request), 0
+        else:
+            check_expiry(ttl, False, lease)
+            expiring = leased_put(request, lease, ttl, self._leasing.draw)
+            command, attached = fenced(fence, leased_put=expiring), expiring.lease
+        key, seconds = request.key, self._seconds(timeout)
+        anchor = lowest(key, command)
+        alone = request.prev_kv or self._caller.router.shard_of(anchor) != self._caller.router.shard_of(key)
+        write = self._writer.write if alone else self._batcher.write
+        leased = [] if lease is None else [(key, lease)]
+        return put_result((await self._leasing.put(leased, partial(write, command, anchor), seconds)).put, attached)
+
+    async def _put_if(
+        self, conditions: list[Compare], put: Put, fence: Fence | Iterable[Fence] | None, timeout: Duration | None
+    ) -> PutResult:
+        done = await self._write_if(conditions, put, as_bytes(put.key) if put.prev else None, fence, timeout)
+        return done[put] if done else PutResult(done.revision, next(iter(current_of(done)), None), applied=False)
+
+    async def _write_if(
+        self,
+        conditions: list[Compare],
+        write: Operation[Any],
+        read_otherwise: bytes | None,
+        fence: Fence | Iterable[Fence] | None,
+        timeout: Duration | None,
+    ) -> TxnResult:
+        otherwise = [Get(read_otherwise)] if conditions and read_otherwise is not None else []
+        try:
+            return await untraced(KeyClient.txn)(
+                self, conditions, then=[write], otherwise=otherwise, fence=fence, timeout=timeout
+            )
+        except AnswerLost as lost:
+            if not conditions:
+                raise
+            raise OutcomeUnknown(f"the response that says whether the condition held was lost: {lost.why}") from None
+
+    def _get(self, key: Bytes, options: ReadOptions, timeout: Duration | None) -> Awaitable[Reply]:
+        """Start a read of one key. This is a plain function, to avoid creating another coroutine for each get."""
+        raw = as_bytes(key)
+        command = Command()
+        request = command.get
+        request.key = raw
+        options.put_into(request)
+        read = self._caller.read(command.SerializeToString(), raw, timeout=self._seconds(timeout))
+        return read_in(clusters, self._caller, read) if (clusters := options.clusters) else read
+
+    def _range(self, request: kv_pb2.RangeRequest, timeout: float) -> Awaitable[kv_pb2.RangeResponse]:
+        return read_range(self._caller, request, timeout)

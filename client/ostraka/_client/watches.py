@@ -1,0 +1,134 @@
+"""The methods of the asyncio client that create watches, subscriptions and caches."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Literal
+
+from ostraka._calls.caller import Caller
+from ostraka._calls.writer import Writer
+from ostraka._client.admin import AdminClient
+from ostraka._codec import Bytes, Duration
+from ostraka.cache import Cache
+from ostraka.clock import Clock
+from ostraka.position import Position
+from ostraka.values import Event
+from ostraka.watches import Subscription, Watch, Watching, watch_request
+
+
+class WatchClient(AdminClient):
+    """A client that can also follow the changes to keys. `KeyClient` extends it with the methods for keys."""
+
+    def __init__(self, caller: Caller, writer: Writer, clock: Clock, timeout: float) -> None:
+        super().__init__(caller, writer, clock, timeout)
+        self._watching = Watching(caller, clock)
+
+    def watch(
+        self,
+        key: Bytes | None = None,
+        end: Bytes | None = None,
+        *,
+        prefix: Bytes | None = None,
+        after: int | Position | None = None,
+        until: int | Position | None = None,
+        initial: bool = False,
+        prev_kv: bool = False,
+        only: Literal["put", "delete"] | None = None,
+        timeout: Duration | None = None,
+    ) -> Watch:
+        """Watch one key, the keys in [key, end), or all keys with a prefix.
+
+        The watch delivers each change exactly once, and the changes to one key in order. It continues through leader
+        changes, splits and outages. By default it starts after every write that has been acknowledged.
+
+        Args:
+            key: The key, or the start of the range.
+            end: The end of the range, which is excluded.
+            prefix: Watch all keys that start with this, instead of `key` and `end`. An empty prefix watches all keys.
+            after: Deliver the changes after this position, such as a saved `watch.position`. A revision number is
+                enough if the keys were in one shard at that revision.
+            until: End the watch at this position or revision, which must not be in the future. It requires `after`.
+            initial: If true, first deliver the keys that exist at the start, as puts.
+            prev_kv: If true, each event also has the key's previous value, as `prev`.
+            only: Deliver only "put" events or only "delete" events.
+            timeout: The time limit in seconds for each request that starts the watch. To limit the wait for events,
+                use `Watch.poll` or `Watch.events`.
+
+        Returns:
+            An iterator over the events. Its `position` is where a later watch can resume.
+
+        Raises:
+            Compacted: The cluster no longer keeps the changes after `after`. The iteration also raises this if the
+                consumer falls behind by more than the history, or if another cluster replaces the watched one.
+            FutureRevision: `after` or `until` does not exist yet.
+            NotUpgraded: The cluster has not been upgraded to 0.3 or later.
+            Overloaded: The nodes already serve their maximum number of watches.
+            Retryable: The cluster did not respond in time, so the watch has not started.
+
+        Example:
+            async with client.watch(prefix="flags/", initial=True) as watch:
+                async for event in watch:
+                    print(event.kind, event.key, event.value)
+        """
+        request = watch_request(key, end, prefix, after, until, only, initial=initial, prev_kv=prev_kv)
+        return Watch(self._watching, request, self._seconds(timeout))
+
+    def on_change(
+        self,
+        key: Bytes | None = None,
+        end: Bytes | None = None,
+        *,
+        prefix: Bytes | None = None,
+        after: int | Position | None = None,
+        initial: bool = False,
+        prev_kv: bool = False,
+        only: Literal["put", "delete"] | None = None,
+        on_error: Callable[[Exception], object] | None = None,
+        timeout: Duration | None = None,
+    ) -> Callable[[Callable[[Event], object]], Subscription]:
+        """Decorate a function so that it is called in the background with each event of a watch.
+
+        The calls are made one at a time and in order. An exception in the function is logged, and the watch continues.
+        The other arguments and the exceptions are those of `watch`.
+
+        Args:
+            on_error: Called with the error if the watch cannot continue, such as `Compacted`. The error is also logged.
+
+        Returns:
+            A decorator. It starts the watch, and replaces the function with a `Subscription` that can stop it.
+
+        Example:
+            @client.on_change(prefix="flags/")
+            def log_change(event):
+                print(event.kind, event.key)
+        """
+        watch = partial(self.watch, key, end, prefix=prefix, after=after, initial=initial, prev_kv=prev_kv, only=only)
+        watch(timeout=timeout)  # This validates the arguments now, and sends nothing.
+        return lambda function: Subscription(watch(timeout=timeout), function, on_error)
+
+    def cache(
+        self,
+        key: Bytes | None = None,
+        end: Bytes | None = None,
+        *,
+        prefix: Bytes | None = None,
+        timeout: Duration | None = None,
+    ) -> Cache:
+        """Load one key, a range or a prefix into a read-only mapping that a watch keeps up to date.
+
+        The arguments are those of `watch`. `timeout` also applies to each page that is loaded.
+
+        Returns:
+            The mapping from keys to values. Reading it sends no request.
+
+        Raises:
+            NotUpgraded, Overloaded, Retryable: The keys could not be loaded, as in `watch`.
+
+        Example:
+            flags = await client.cache(prefix="flags/")
+            if flags.get("flags/dark-mode") == b"on":
+                print("dark mode is on")
+        """
+        request = watch_request(key, end, prefix, None, None, None, initial=True, prev_kv=False)
+        return Cache(self._watching, request, self._seconds(timeout))

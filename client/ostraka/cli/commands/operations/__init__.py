@@ -1,0 +1,1 @@
+"""The commands that inspect, administer, back up and restore a cluster."""

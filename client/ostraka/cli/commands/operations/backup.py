@@ -1,0 +1,391 @@
+"""The `backup` command group, and its commands that read from a cluster: `create` and `update`."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import stat
+import sys
+import tempfile
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import cache, partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, TypeVar
+
+import click
+from click.core import ParameterSource
+
+from ostraka.cli.backup_input import (
+    backup_argument,
+    confirmation_fields,
+    confirmation_text,
+    require_sqlite_utils,
+    warn_if_stale,
+)
+from ostraka.cli.commands.operations.backup_file import info, query, verify
+from ostraka.cli.exits import Exit
+from ostraka.cli.formats.records import text_field
+from ostraka.cli.output import phrases
+from ostraka.cli.output.console import printable
+from ostraka.cli.output.files import is_stream, opened
+from ostraka.cli.output.phrases import counted
+from ostraka.cli.output.progress import progress
+from ostraka.cli.parameters import Seconds
+from ostraka.cli.session import Failure, Session, pass_session
+
+if TYPE_CHECKING:
+    from ostraka.aio import Client
+    from ostraka.backup.job import Observer, Result
+    from ostraka.backup.model import Cut
+
+T = TypeVar("T")
+
+CLOCK_TOLERANCE_MS: Final = 60_000
+"""The amount by which a cut's time may differ from this machine's clock without a warning."""
+COMPRESSED_SUFFIXES: Final = (".gz", ".tgz", ".zst", ".xz", ".bz2", ".lz4", ".zip")
+
+_no_confirm = click.option(
+    "--no-confirm", is_flag=True, help="Do not compare the rows with the hashes of the replicas, which takes time."
+)
+
+
+@click.group(commands=[verify, info, query])
+def backup() -> None:
+    """Create, update and inspect backups.
+
+    A backup is a SQLite database with the keys, revisions and leases of a cluster. It contains one or more cuts. A cut
+    is a consistent state of all shards, which `ostraka restore` can restore.
+
+    \b
+    Examples:
+      ostraka backup create shop.db
+      ostraka backup verify shop.db
+      ostraka backup update shop.db --follow
+    """
+
+
+@backup.command()
+@backup_argument
+@click.option(
+    "--stale",
+    is_flag=True,
+    help="Save what one node has, without a quorum. The node is the first endpoint that responds.",
+)
+@click.option(
+    "--overwrite",
+    is_flag=True,
+    help="Replace FILE even if it is damaged, is not a backup of this cluster, has more than one cut, or predates "
+    "`ostraka recover`. Without this option, --stale replaces only a stale backup of the same node.",
+)
+@click.option(
+    "--verify", "should_verify", is_flag=True, help="Verify the backup before it replaces FILE and updates the metric."
+)
+@_no_confirm
+@pass_session
+def create(session: Session, file: Path, stale: bool, overwrite: bool, should_verify: bool, no_confirm: bool) -> None:
+    """Write a consistent backup of the cluster.
+
+    The cluster keeps serving requests, and keeps the history that the backup needs. FILE is replaced only when the new
+    backup is complete and durable. The cluster then updates the metric ostraka_last_backup_timestamp_seconds.
+
+    The command compares the rows with the hashes of all replicas, and reports whether a second replica confirmed them.
+
+    If FILE is `-` or a pipe, the backup is first built in the temporary directory (TMPDIR), which needs space for it.
+    The summary then goes to standard error.
+
+    Use --stale only if a majority of the nodes is lost. Such a backup may lack recent writes, parts of transactions and
+    the shards of which the node has no replica. It cannot be updated, and it does not change the metric.
+
+    \b
+    Exit codes:
+      0    The backup is complete.
+      2    FILE cannot be written, or exists and is not a backup, or --verify
+           has found damage.
+      3    The cluster was unavailable at the start, or for 60 s afterwards.
+      4    FILE is a backup that --overwrite must allow to be replaced, the
+           cluster has not been upgraded to 0.3 or later, or the cut was compacted.
+      9    The replicas contradict the rows that were read.
+      130  Interrupted by Ctrl-C. After SIGTERM, the code is 143.
+      141  The program that reads the output exited before the end.
+
+    \b
+    Examples:
+      ostraka backup create shop.db
+      ostraka backup create - | rclone rcat s3:bucket/shop.db
+      ostraka backup create --stale --endpoints db3:7401 rescued.db
+    """
+    from ostraka.clock import SystemWallClock
+
+    require_sqlite_utils()
+    began_ms = SystemWallClock().unix_ms()
+    write = partial(_create, session, stale=stale, should_verify=should_verify, should_confirm=not no_confirm)
+    if is_stream(file):
+        result = _create_in_stream(session, file, partial(write, overwrite=True, should_record=False))
+    else:
+        result = write(file, overwrite=overwrite, should_record=True)
+        if file.suffix.lower() in COMPRESSED_SUFFIXES:
+            click.echo(
+                "warning: despite its name, the file is not compressed; to compress a backup, use a pipe such as "
+                "`ostraka backup create - | gzip > FILE`",
+                err=True,
+            )
+    cut, name = result.cut, "standard output" if str(file) == "-" else printable(os.fsencode(file))
+    if (behind_ms := began_ms - cut.time_ms) > CLOCK_TOLERANCE_MS:
+        _warn_about_clocks(behind_ms, "behind")
+    origin = "" if cut.consistent else f" from node {result.source.node}"
+    contents = f"{counted(cut.keys, 'key')} ({phrases.size(cut.size_bytes)}) and {counted(cut.leases, 'lease')}"
+    _report(session, file, result, f"backed up {contents}{origin} to {name}")
+
+
+def _create(
+    session: Session,
+    file: Path,
+    *,
+    stale: bool,
+    overwrite: bool,
+    should_verify: bool,
+    should_record: bool,
+    should_confirm: bool,
+) -> Result:
+    from ostraka.backup.create import create_backup, create_stale_backup
+
+    async def creating(client: Client) -> Result:
+        # Counting the keys takes time and is needed only for the progress bar.
+        total = await client.count() if sys.stderr.isatty() and not stale else None
+        with ExitStack() as bar:
+            observer = _observer(bar.enter_context(progress("backup", total, "keys", 1)), before_verifying=bar.close)
+            if stale:
+                return await create_stale_backup(
+                    client, session.endpoints, file, overwrite=overwrite, should_verify=should_verify, observer=observer
+                )
+            return await create_backup(
+                client,
+                file,
+                overwrite=overwrite,
+                should_verify=should_verify,
+                should_record=should_record,
+                should_confirm=should_confirm,
+                observer=observer,
+            )
+
+    return _run(session, creating)
+
+
+def _create_in_stream(session: Session, file: Path, write: Callable[[Path], Result]) -> Result:
+    """Build a backup in a temporary file, because SQLite cannot write to a pipe, and copy it to the stream `file`."""
+    from ostraka.backup.job import record
+
+    with opened(file) as out, ExitStack() as resources:
+        if out.isatty():
+            raise click.UsageError("a backup is binary data and cannot go to a terminal; pass a file name, or a pipe")
+        directory = resources.enter_context(tempfile.TemporaryDirectory(prefix="ostraka-backup-"))
+        path = Path(directory, "backup.db")
+        result = write(path)
+        with path.open("rb") as complete:
+            if os.name == "posix":  # The open file stays readable, and even a killed process leaves nothing behind.
+                resources.close()
+            _copy(complete, out.fileno())
+    return session.run(lambda client: record(client, result), reports_outages=True)
+
+
+def _copy(complete: BinaryIO, descriptor: int) -> None:
+    """Write a whole backup to a descriptor, and make it durable if the descriptor is a regular file."""
+    try:
+        with open(
+            descriptor, "wb", closefd=False
+        ) as out:  # Python would write a failed buffer of stdout again at exit.
+            shutil.copyfileobj(complete, out)
+        if stat.S_ISREG(os.fstat(descriptor).st_mode):
+            os.fsync(descriptor)
+    except BrokenPipeError as error:
+        raise Failure(
+            "the backup is incomplete, because the program reading it has exited", Exit.BROKEN_PIPE
+        ) from error
+    except OSError as error:
+        raise click.ClickException(f"the backup is incomplete, because writing it failed: {error.strerror}") from error
+
+
+@backup.command()
+@backup_argument
+@click.option("--follow", is_flag=True, help="Keep running, and add a cut at each interval.")
+@click.option(
+    "--interval",
+    type=Seconds(min=0, min_open=True),
+    default="60s",
+    metavar="DURATION",
+    help="The time between two cuts of --follow, such as 10s or 5m. The maximum is 5h. [default: 60s]",
+)
+@click.option("--no-verify", is_flag=True, help="Do not verify FILE. This saves time if it is large.")
+@_no_confirm
+@pass_session
+def update(session: Session, file: Path, follow: bool, interval: float, no_verify: bool, no_confirm: bool) -> None:
+    """Add the latest changes to a backup.
+
+    The command verifies FILE, and appends a new cut. The earlier cuts can still be restored. If the command fails or is
+    interrupted, FILE has either the complete new cut or none of it.
+
+    The cluster must still have all changes since the latest cut; see the settings history.age_ms and history.revisions.
+    It keeps them for 60 s after a backup command, and for as long as --follow runs and can reach it. With --follow, the
+    command waits during outages, which it reports on standard error, and prints one line for each cut. It also verifies
+    FILE again every 24 hours, and compares only one cut a day with the replicas.
+
+    \b
+    Exit codes:
+      0    The cut was added, or SIGTERM stopped --follow.
+      2    FILE is not a backup, is damaged or cannot be written.
+      3    The cluster was unavailable at the start, or for 60 s afterwards.
+      4    A new backup is needed: the history has a gap, FILE is stale or from
+           another cluster, or `ostraka recover` has changed the cluster.
+      9    The replicas contradict the rows of the new cut.
+      130  Interrupted by Ctrl-C. After SIGTERM without --follow, the code is 143.
+
+    \b
+    Examples:
+      ostraka backup update shop.db
+      ostraka backup update shop.db --follow --interval 10s
+    """
+    from ostraka.backup.update import INTERVAL_S_MAX, follow_backup, update_backup
+
+    if not follow and click.get_current_context().get_parameter_source("interval") is not ParameterSource.DEFAULT:
+        raise click.UsageError("--interval requires --follow")
+    if interval > INTERVAL_S_MAX:
+        raise click.UsageError("--interval must be at most 5h; for longer intervals, schedule `ostraka backup create`")
+    if is_stream(file):
+        raise click.UsageError("only a regular file can be updated; save the backup to a file first")
+
+    report = partial(_report_update, session, file)
+    options: dict[str, Any] = {"should_verify": not no_verify, "should_confirm": not no_confirm}
+
+    async def updating(client: Client) -> Result:
+        with ExitStack() as bars:
+            # This bar starts with the first page, so that it does not overlap the bar of the verification.
+            bar = cache(lambda: bars.enter_context(progress("update", None, "changes", 1)))
+            observer = _observer(lambda count: bar()(count))
+            return await update_backup(client, file, observer=observer, **options)
+
+    async def following(client: Client) -> None:
+        observer = _observer(lambda count: None)
+        await follow_backup(client, file, report, interval=interval, observer=observer, **options)
+
+    if follow:
+        _run(session, following, runs_until_stopped=True)
+    else:
+        report(_run(session, updating))
+
+
+def _report_update(session: Session, file: Path, result: Result) -> None:
+    cut = result.cut
+    contents = f"{counted(cut.changes, 'change')}, {counted(cut.keys, 'key')} and {counted(cut.leases, 'lease')}"
+    _report(session, file, result, f"added cut {cut.number} with {contents}")
+
+
+def _run(session: Session, work: Callable[[Client], Awaitable[T]], *, runs_until_stopped: bool = False) -> T:
+    """Return the result of `work`. A signal cancels it, which removes temporary files and releases the hold."""
+    import signal
+
+    from ostraka.cli.process.signals import Signals
+
+    results = list[T]()
+
+    async def working(client: Client) -> int:
+        results.append(await work(client))
+        return Exit.OK
+
+    with Signals(has_supervisor=False) as signals, _explaining_rejection():
+        code = session.run(lambda client: signals.run(lambda: working(client)), reports_outages=runs_until_stopped)
+    if results:
+        return results[0]
+    signals.reraise_interrupt(code)
+    raise click.exceptions.Exit(Exit.OK if runs_until_stopped and code == 128 + signal.SIGTERM else code)
+
+
+@contextmanager
+def _explaining_rejection() -> Iterator[None]:
+    from ostraka.backup.confirmation import BackupContradicted
+    from ostraka.backup.job import BackupRejected
+
+    try:
+        yield
+    except BackupRejected as error:
+        raise Failure(str(error), Exit.DIVERGED if isinstance(error, BackupContradicted) else Exit.REFUSED) from error
+
+
+def _observer(advance: Callable[[int], None], before_verifying: Callable[[], object] = lambda: None) -> Observer:
+    """Return an observer that shows progress, and reports each outage and replacement once on standard error."""
+    from ostraka.backup.job import Observer
+    from ostraka.cli.unreachable import OutageReport
+    from ostraka.errors import OstrakaError
+
+    outages, reported = OutageReport(), set[str]()
+
+    def retrying(error: Exception) -> None:
+        if isinstance(error, OstrakaError):
+            outages.failed(error)
+        elif str(error) not in reported:
+            reported.add(str(error))
+            click.echo(f"Waiting for the file: {error}. Retrying.", err=True)
+
+    def resumed() -> None:
+        outages.recovered()
+        reported.clear()
+
+    def replaced(latest: Cut) -> None:
+        click.echo(f"warning: the file was replaced; continuing after cut {latest.number} of the new file", err=True)
+
+    def verifying(rows: int) -> AbstractContextManager[Callable[[int], None]]:
+        before_verifying()
+        return progress("verify", rows, "rows", 1)
+
+    return Observer(advance=advance, retrying=retrying, resumed=resumed, verifying=verifying, replaced=replaced)
+
+
+def _report(session: Session, file: Path, result: Result, text: str) -> None:
+    """Print a completed cut and its warnings. If the backup went to a stream, nothing goes to standard output."""
+    from ostraka.backup.model import timestamp
+    from ostraka.clock import SystemWallClock
+
+    cut = result.cut
+    warn_if_stale(cut)
+    if cut.consistent and not result.is_recorded:
+        click.echo("warning: the cut is complete, but the cluster's last-backup metric could not be updated", err=True)
+    if (ahead_ms := cut.time_ms - SystemWallClock().unix_ms()) > CLOCK_TOLERANCE_MS:
+        _warn_about_clocks(ahead_ms, "ahead of")
+    document, line = _document(result), f"{timestamp(cut.time_ms)}  {text}, {confirmation_text(cut)}"
+    if is_stream(file):
+        click.echo(json.dumps(document, separators=(",", ":")) if session.json else line, err=True)
+    else:
+        session.print(document, line)
+        sys.stdout.flush()
+
+
+def _warn_about_clocks(offset_ms: int, direction: str) -> None:
+    click.echo(
+        f"warning: the cut's time, which comes from the cluster, is {phrases.duration(offset_ms // 1000)} {direction} "
+        "this machine's clock; synchronize the clocks, because --at selects cuts by their time",
+        err=True,
+    )
+
+
+def _document(result: Result) -> dict[str, object]:
+    from ostraka.backup.model import timestamp
+    from ostraka.backup.schema import hash_text
+
+    cut = result.cut
+    return {
+        "cut": cut.number,
+        "time": timestamp(cut.time_ms),
+        "time_ms": cut.time_ms,
+        "consistent": cut.consistent,
+        "keys": cut.keys,
+        "size_bytes": cut.size_bytes,
+        "leases": cut.leases,
+        "changes": cut.changes,
+        "row_hash": hash_text(cut.row_hash),
+        "missing": [dict([text_field("start", start), text_field("end", end)]) for start, end in cut.missing],
+        "cluster_id": result.source.cluster_id,
+        "node": result.source.node,
+        "recorded": result.is_recorded,
+        **confirmation_fields(cut),
+    }

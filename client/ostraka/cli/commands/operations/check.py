@@ -1,0 +1,163 @@
+"""The `check` command, which compares the replicas of every shard."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
+
+import click
+
+from ostraka._client.check import ShardCheck, check_shards
+from ostraka.cli.exits import Exit
+from ostraka.cli.formats.records import text_field
+from ostraka.cli.output.console import printable, write_json, write_table, write_text
+from ostraka.cli.output.progress import status_display
+from ostraka.cli.session import Session, pass_session
+from ostraka.cli.survey import survey
+from ostraka.errors import OstrakaError
+from ostraka.v1.check_pb2 import ComparedReplica
+
+if TYPE_CHECKING:
+    from ostraka.aio import Client
+
+STATUS_TIMEOUT_S = 5.0
+
+EXITS = {"consistent": Exit.OK, "diverged": Exit.DIVERGED, "incomplete": Exit.UNAVAILABLE}
+
+ACTIONS = {
+    "automatic": "Its node rebuilds it automatically. Run `ostraka check` again to confirm that.",
+    "running": "It is being rebuilt. Run `ostraka check` again to confirm the result.",
+    "turned_off": "It is not repaired, because the setting check.repair is false on its node.",
+    "too_soon": "It was already rebuilt within the last 24 hours, so the next repair waits. Check its node's hardware.",
+    "no_majority": "Nothing is repaired until a majority of the voters agrees on all rows.",
+}
+
+
+@click.command()
+@click.option(
+    "--shard", type=click.IntRange(0, 2**32 - 1), metavar="N", help="Check only this shard. 0 is the system group."
+)
+@pass_session
+def check(session: Session, shard: int | None) -> int:
+    """Compare the stored rows of all replicas.
+
+    The command reads every row on every replica, while the cluster continues to serve requests. The nodes rebuild a
+    replica that a majority contradicts, unless the setting check.repair is false. They also run this comparison once a
+    day, at a limited rate.
+
+    \b
+    Exit codes:
+      0  All replicas are consistent.
+      3  No difference was found, but not all replicas could be checked.
+      9  Replicas have diverged.
+
+    \b
+    Examples:
+      ostraka check
+      ostraka check --shard 3 --json
+    """
+    checks, restoring = session.run(lambda client: _run(client, shard))
+    result = _result(checks)
+    if session.json:
+        write_json({"result": result, "restoring": restoring or None, "shards": [_document(each) for each in checks]})
+    else:
+        rows = [
+            (each.shard or "system", f"{each.keys:,}", ", ".join(each.replicas), _result([each])) for each in checks
+        ]
+        write_table(("SHARD", "KEYS", "REPLICAS", "RESULT"), rows)
+        write_text("".join(f"\n{line}" for line in _conclusions(checks)) + "\n")
+        if restoring:
+            write_text(
+                f"A restore of {printable(restoring.encode())} has not finished, so the data may be incomplete. If it "
+                "was interrupted, run the same `ostraka restore` command again.\n"
+            )
+    return EXITS[result]
+
+
+async def _run(client: Client, shard: int | None) -> tuple[list[ShardCheck], str]:
+    """Return the comparisons, and the name of the backup that is being restored, if any."""
+    groups = 1 if shard is not None else 1 + len((await client.shards()).shards)
+    fractions: dict[int, float] = {}
+    with status_display(client._clock) as show:
+
+        def progress(each: ShardCheck) -> None:
+            fractions[each.shard] = each.keys / each.estimated_keys if each.estimated_keys else 1.0
+            show(sum(fractions.values()) / groups, f"{_name(each)}: {each.keys:,} keys compared")
+
+        checks = await check_shards(client, shard, progress)
+    try:
+        return checks, (await survey(client, lambda: STATUS_TIMEOUT_S)).unfinished_restore()
+    except OstrakaError:  # The comparisons are valid without the nodes' status.
+        return checks, ""
+
+
+def _result(checks: Sequence[ShardCheck]) -> str:
+    if any(each.has_diverged for each in checks):
+        return "diverged"
+    return "consistent" if all(each.is_complete for each in checks) else "incomplete"
+
+
+def _name(each: ShardCheck) -> str:
+    return f"shard {each.shard}" if each.shard else "the system group"
+
+
+def _repair(each: ShardCheck, replica: ComparedReplica) -> str | None:
+    """Return what is being done about a replica, as a key of `ACTIONS`, or None if it does not differ."""
+    if replica.finding < ComparedReplica.NO_MAJORITY:
+        return None
+    findings = [other.finding for other in each.replicas.values() if other.voter]
+    has_majority = 2 * findings.count(ComparedReplica.CONSISTENT) > len(findings)
+    if replica.repair != ComparedReplica.RUNNING and not (has_majority and replica.finding == ComparedReplica.DIVERGED):
+        return "no_majority"
+    return ComparedReplica.Repair.Name(replica.repair).lower()
+
+
+def _conclusions(checks: Sequence[ShardCheck]) -> Iterator[str]:
+    for each in checks:
+        if each.error:
+            yield f"The check of {_name(each)} was not completed: {each.error}."
+        for replica in each.replicas.values():
+            subject = f"The {'replica' if replica.voter else 'learner'} of {_name(each)} on {replica.node}"
+            if (repair := _repair(each, replica)) is not None:
+                is_outvoted = replica.finding == ComparedReplica.DIVERGED
+                finding = "has diverged from the majority" if is_outvoted else "differs from others"
+                yield f"{subject} {finding}{_evidence(each, replica)}. {ACTIONS[repair]}"
+            elif replica.finding == ComparedReplica.UNCHECKED:
+                yield f"{subject} could not be checked: {replica.why}."
+    yield {
+        "consistent": "All replicas that were checked are consistent.",
+        "diverged": "See OstrakaReplicaDiverged in the runbook.",
+        "incomplete": "No difference was found, but the check is incomplete. See `ostraka status`, and run it again.",
+    }[_result(checks)]
+
+
+def _evidence(each: ShardCheck, replica: ComparedReplica) -> str:
+    if replica.node not in each.ranges:
+        return " in its state digest" if replica.by_digest else ""
+    start, end = each.ranges[replica.node]
+    first = f'"{printable(start)}"' if start else "the first key"
+    last = f'before "{printable(end)}"' if end else "the last key"
+    return f" in its rows from {first} to {last}"
+
+
+def _document(each: ShardCheck) -> dict[str, object]:
+    return {
+        "shard": each.shard,
+        "result": _result([each]),
+        "keys": each.keys,
+        "error": each.error or None,
+        "replicas": [_replica_document(each, replica) for replica in each.replicas.values()],
+    }
+
+
+def _replica_document(each: ShardCheck, replica: ComparedReplica) -> dict[str, object]:
+    document: dict[str, object] = {
+        "node": replica.node,
+        "voter": replica.voter,
+        "finding": ComparedReplica.Finding.Name(replica.finding).lower(),
+        "by_digest": replica.by_digest,
+        "repair": _repair(each, replica),
+        "why": replica.why or None,
+    }
+    bounds = zip(("start", "end"), each.ranges.get(replica.node, (b"", b"")), strict=True)
+    return document | dict(text_field(name, key) for name, key in bounds if key)

@@ -1,0 +1,111 @@
+"""The `upgrade` command, which shows the progress of a rolling upgrade and finishes it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from ostraka._shared.releases import FIRST_LEVEL, release_of_level
+from ostraka.cli.node_status import release_of, request_all, responses
+from ostraka.cli.output.console import write, write_json, write_table
+from ostraka.cli.parameters import valid_name
+from ostraka.cli.session import Session, pass_session
+from ostraka.errors import OstrakaError, PermissionDenied, Unauthenticated
+
+if TYPE_CHECKING:
+    from ostraka.v1.cluster_pb2 import StatusResponse
+
+NODE_COLUMNS = {
+    "NODE": "node",
+    "ADDRESS": "client_address",
+    "STATE": "state",
+    "RELEASE": "release",
+    "KNOWS LEVEL": "feature_level",
+}
+"""The JSON field that each column of the table of nodes shows."""
+
+
+@click.command()
+@click.option(
+    "--finish",
+    is_flag=True,
+    help="Enable the features of the new release. This is irreversible: nodes can no longer be downgraded.",
+)
+@click.option(
+    "--without",
+    type=valid_name,
+    metavar="NODE",
+    multiple=True,
+    help="With --finish, do not wait for this node, which is permanently down. Replace it afterwards. May be repeated.",
+)
+@pass_session
+def upgrade(session: Session, finish: bool, without: tuple[str, ...]) -> None:
+    """Show the progress of an upgrade, or finish it.
+
+    The features of a new release stay disabled until all nodes run it and you run `ostraka upgrade --finish`. Until
+    then, nodes can be downgraded to the old release. See docs/upgrading.md for the procedure and the output.
+
+    \b
+    Examples:
+      ostraka upgrade
+      ostraka upgrade --finish
+      ostraka upgrade --finish --without n3
+    """
+    if without and not finish:
+        raise click.UsageError("--without requires --finish")
+    if finish:
+        level = session.run(lambda client: client.finish_upgrade(without=without))
+        text = f"the upgrade to {release_of_level(level)} is finished: all groups have feature level {level}"
+        session.print({"feature_level": level}, text)
+        return
+    statuses = session.run(request_all)
+    nodes, groups = [_node(*status) for status in statuses], _groups(responses(statuses))
+    if session.json:
+        write_json({"nodes": nodes, "groups": groups})
+        return
+    write_table(tuple(NODE_COLUMNS), [[node[field] or "" for field in NODE_COLUMNS.values()] for node in nodes])
+    write(b"\n")
+    write_table(
+        ("GROUP", "LEVEL", "WAITS FOR"),
+        [(group["group"], group["feature_level"], "; ".join(group["waits_for"])) for group in groups],
+    )
+
+
+def _node(node: str, address: str, response: StatusResponse | OstrakaError) -> dict[str, object]:
+    identity: dict[str, object] = {"node": node, "client_address": address}
+    if isinstance(response, OstrakaError):
+        return identity | {
+            "state": "denied" if isinstance(response, PermissionDenied | Unauthenticated) else "down",
+            "version": None,
+            "release": None,
+            "feature_level": None,
+        }
+    return identity | {
+        "state": "up",
+        "version": response.version,
+        "release": release_of(response),
+        "feature_level": response.feature_level or FIRST_LEVEL,
+    }
+
+
+def _groups(statuses: Sequence[StatusResponse]) -> list[dict[str, Any]]:
+    """Return the upgrade state of each replication group: its feature level, and the nodes that block an upgrade.
+
+    The leader's report is used, unless another replica supports a higher feature level.
+    """
+    replicas = [
+        (response.feature_level, replica.role == "leader", replica)
+        for response in statuses
+        for replica in response.replicas
+    ]
+    by_group = {replica.group: replica for _, _, replica in sorted(replicas, key=lambda each: each[:2])}
+    return [
+        {
+            "group": number,
+            "feature_level": replica.feature_level or FIRST_LEVEL,
+            "waits_for": [*replica.upgrade_waits_for],
+        }
+        for number, replica in sorted(by_group.items())
+    ]

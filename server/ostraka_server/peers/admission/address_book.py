@@ -1,0 +1,91 @@
+"""The replica addresses at which this node looks for its peers. They are hints, so changing one needs no quorum."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+
+from ostraka_server.config import Address, Config
+from ostraka_server.membership.roster import Roster
+from ostraka_server.peers.admission.hellos import Greeting, dialable
+
+
+class AddressBook:
+    """Combines the addresses from the configuration, the directory and the Hellos of admitted nodes."""
+
+    def __init__(self, config: Config, roster: Roster, peers: Callable[[], Iterable[str]]) -> None:
+        """Create the book. `peers` returns the names of the nodes to which this node keeps connections."""
+        self.listeners: list[Callable[[], object]] = []
+        """Called when `addresses`, `advertised` or the roster has changed."""
+        self.advertised: dict[str, Address] = {}
+        """The address that each peer has itself reported to this process. Only these are passed on to other nodes."""
+        self.routes: dict[str, tuple[str, str]] = {}
+        """For each peer that was reached at an address in `members` that it does not advertise: both addresses.
+
+        Such an address is a deliberate route, for example a tunnel. It is not bypassed unless one of the two changes.
+        """
+        self._config = config
+        self._configured = {each.node: each.replica_address for each in config.members}
+        self._roster = roster
+        self._peers = peers
+        self._passed_on: dict[str, Mapping[str, Address]] = {}
+        self._addresses: dict[str, Sequence[Address]] = {}
+        roster.listeners.append(lambda: self.refresh(has_changed=True))
+        self.refresh()
+
+    @property
+    def addresses(self) -> Mapping[str, Sequence[Address]]:
+        """All known addresses of each peer, in the order in which to try them. The mapping is live."""
+        return self._addresses
+
+    @property
+    def seeds(self) -> list[Address]:
+        """The configured addresses at which any node of the cluster may be listening."""
+        named = {self._config.node, *self._addresses}
+        return [*self._config.join, *(each.replica_address for each in self._config.members if each.node not in named)]
+
+    def hear(self, greeting: Greeting) -> None:
+        """Learn the addresses in the Hello of a peer."""
+        sender = greeting.sender
+        address = dialable(sender.contact.replica_address)
+        has_moved = address is not None and self.advertised.get(sender.name) != address
+        if address is not None:
+            self.advertised[sender.name] = address
+        self._passed_on[sender.name] = greeting.addresses
+        if address is not None and self._roster.directory.node(sender.id) is not None:
+            self._roster.locate(sender.id, sender.contact)
+        self.refresh(has_changed=has_moved)
+
+    def confirm(self, node: str, address: Address) -> None:
+        """Record that a peer has identified itself at this address."""
+        advertised = self.advertised.get(node)
+        route = str(address), str(advertised)
+        if (
+            advertised not in (None, address)
+            and address == self._configured.get(node)
+            and self.routes.get(node) != route
+        ):
+            self.routes[node] = route
+            self.refresh(has_changed=True)
+
+    def refresh(self, *, has_changed: bool = False) -> None:
+        """Recompute `addresses`, and call the listeners if that changes them or if `has_changed` is set."""
+        addresses = {name: self._addresses_of(name) for name in self._peers()}
+        self.advertised = {name: each for name, each in self.advertised.items() if name in addresses}
+        self._passed_on = {name: each for name, each in self._passed_on.items() if name in addresses}
+        if has_changed or addresses != self._addresses:
+            self._addresses.clear()
+            self._addresses.update(addresses)
+            for listener in self.listeners:
+                listener()
+
+    def _addresses_of(self, name: str) -> Sequence[Address]:
+        record, configured = self._roster.directory.named(name), self._configured.get(name)
+        found = [
+            configured,
+            self.advertised.get(name),
+            *(each.get(name) for each in self._passed_on.values()),
+            dialable(self._roster.contact(record).replica_address) if record else None,
+            dialable(record.contact.replica_address) if record else None,
+        ]
+        addresses = tuple(dict.fromkeys(each for each in found if each is not None))
+        return addresses[:1] if tuple(map(str, addresses)) == self.routes.get(name) else addresses

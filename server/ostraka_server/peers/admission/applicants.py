@@ -1,0 +1,125 @@
+"""Tracks the nodes that contact this node without being in the directory, and why each of them cannot be admitted."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from ostraka._shared.releases import release_of_level
+from ostraka.clock import Clock
+from ostraka_server.config import Address
+from ostraka_server.levels import Level
+from ostraka_server.membership.directory import NodeId, NodeRecord
+from ostraka_server.membership.roster import Applicant, Roster
+from ostraka_server.peers.admission.hellos import Greeting, dialable, printable
+from ostraka_server.peers.admission.member_levels import MemberLevels
+
+APPLICANTS_MAX: Final = 32
+
+EXPIRY_S: Final = 4.0
+"""An applicant is forgotten if no Hello has arrived from it for this long. It sends one every second."""
+
+
+@dataclass(slots=True)
+class _Entry:
+    record: NodeRecord
+    heard_at: float
+    rejection: str
+    """A problem that the applicant's Hello shows."""
+    free_bytes: int | None
+    unreachable: str | None = None
+    """Why a connection back to the applicant failed. It is empty after a success, and None before the first attempt."""
+
+
+class Applicants:
+    """Maintains `Roster.applicants`."""
+
+    def __init__(self, roster: Roster, levels: MemberLevels, hears: Callable[[str], bool], clock: Clock) -> None:
+        """Create an empty list. `hears` returns whether the admitted node with a name is connected."""
+        self._roster = roster
+        self._levels = levels
+        self._hears = hears
+        self._clock = clock
+        self._entries: dict[NodeId, _Entry] = {}
+
+    def hear(self, greeting: Greeting, rejection: str = "") -> str:
+        """Record an applicant's Hello, and return why it cannot be admitted, or an empty string if it can.
+
+        `rejection` is a reason that the caller has already found.
+        """
+        hello, record = greeting.hello, greeting.sender
+        free_bytes = hello.free_bytes if hello.HasField("free_bytes") else None
+        entry = _Entry(record, self._clock.now(), rejection or self._rejection(greeting), free_bytes)
+        if (earlier := self._entries.pop(record.id, None)) is not None and earlier.record == record:
+            entry.unreachable = earlier.unreachable
+        if len(self._entries) >= APPLICANTS_MAX:
+            rejected = next((each for each in self._entries.values() if each.rejection or each.unreachable), None)
+            if rejected is None:
+                return entry.rejection or f"{APPLICANTS_MAX} other nodes are pending: admit or stop some of them"
+            del self._entries[rejected.record.id]
+        self._entries[record.id] = entry
+        self.refresh()
+        return self._problem(entry)
+
+    def unverified(self) -> list[tuple[NodeRecord, Address]]:
+        """Return the applicants to which no connection has been made yet, with their advertised addresses."""
+        wanted = (each.record for each in self._entries.values() if not each.rejection and each.unreachable != "")
+        return [(record, address) for record in wanted if (address := dialable(record.contact.replica_address))]
+
+    def probed(self, record: NodeRecord, failure: str) -> None:
+        """Record the result of a connection to an applicant's advertised address. `failure` is empty on success."""
+        if (entry := self._entries.get(record.id)) is not None and entry.record == record:
+            entry.unreachable = failure
+            self.refresh()
+
+    def refresh(self) -> None:
+        """Forget the applicants that are silent or were admitted, and publish the others in the roster."""
+        oldest, directory = self._clock.now() - EXPIRY_S, self._roster.directory
+        self._entries = {n: e for n, e in self._entries.items() if e.heard_at >= oldest and directory.node(n) is None}
+        self._roster.applicants.clear()
+        for entry in sorted(self._entries.values(), key=lambda each: not each.rejection):  # The last of a name wins.
+            self._roster.applicants[entry.record.name] = Applicant(entry.record, self._problem(entry), entry.free_bytes)
+
+    def _rejection(self, greeting: Greeting) -> str:
+        record, contact = greeting.sender, greeting.sender.contact
+        level, needed = greeting.hello.feature_level or Level.FIRST, max(Level.MEMBERSHIP, self._levels.cluster)
+        if level < needed:
+            return (
+                f"the release of node {record.name} is too old: it runs {release_of_level(level)}, but joining needs "
+                f"{release_of_level(needed)}. Install the release that the other nodes run"
+            )
+        if self._roster.directory.node(record.id) or self._roster.directory.node(record.system_replica):
+            return f"node {record.name} has the ID of another node: start it with an empty data directory"
+        if greeting.directory is not None and greeting.directory.version < self._roster.directory.version:
+            return (
+                f"node {record.name} was admitted in a part of the history that a recovery has lost: start it with an "
+                "empty data directory"
+            )
+        if not (dialable(contact.replica_address) and dialable(contact.client_address)):
+            return f"node {record.name} advertises an invalid address: set its advertise_replica and advertise_client"
+        return printable(greeting.hello.problem)
+
+    def _problem(self, entry: _Entry) -> str:
+        name, address = entry.record.name, entry.record.contact.replica_address
+        if entry.rejection:
+            return entry.rejection
+        if name == self._roster.own.name or self._hears(name):
+            return f"the name {name} is in use by a running node: stop that node, or give the new node another name"
+        client_address = entry.record.contact.client_address
+        for other, used in self._roster.client_addresses.items():  # A replacement may use a stopped node's address.
+            if used == client_address and (other == self._roster.own.name or self._hears(other)):
+                return (
+                    f"node {name} advertises the client address {used}, which the running node {other} uses: set its "
+                    "advertise_client to an address at which clients reach it"
+                )
+        if sum(each.record.name == name and not each.rejection for each in self._entries.values()) > 1:
+            return f"several pending nodes are named {name}: stop all but one of them, or give them different names"
+        if entry.unreachable is None:
+            return f"the connection back to node {name} at {address} is not confirmed yet: try again in a few seconds"
+        if entry.unreachable:
+            return (
+                f"node {self._roster.own.name} cannot reach node {name} at {address} ({entry.unreachable}): set its "
+                "advertise_replica to an address that all nodes can reach, and check the firewall"
+            )
+        return ""

@@ -1,0 +1,349 @@
+"""The exchange of Hello messages, which decides whether this node may serve and which peers it accepts.
+
+Rule 1: a peer is accepted only if it is the admitted node with its name (`standing.py`).
+Rule 2: no message is accepted from a node whose log has been rolled back (`disk/directory/rollback_guard.py`).
+Rule 3: a node that learns that it must not continue stops, and reports the reason.
+Rule 4: a node that does not support the cluster's feature level is excluded (`member_levels.py`).
+Rule 5: while a peer is connected, a process with the same identity and other addresses is rejected.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from random import Random
+from typing import NoReturn
+
+from ostraka.clock import Clock
+from ostraka_server.config import Address, Config
+from ostraka_server.disk.directory.data_directory import DirectoryRefused
+from ostraka_server.disk.directory.rollback_guard import RELAYED, RollbackGuard
+from ostraka_server.disk.directory.storage import Storage
+from ostraka_server.disk.log import AcceptorLog, LogError
+from ostraka_server.gateway.routing import SHARDS
+from ostraka_server.levels import HIGHEST, UnknownLevel
+from ostraka_server.logging_setup import LogLimiter, fields
+from ostraka_server.membership.directory import NodeRecord, State
+from ostraka_server.paxos.formation import Announcement, FormationError, PeerRejected, Stage
+from ostraka_server.peers.admission import hellos
+from ostraka_server.peers.admission.address_book import AddressBook
+from ostraka_server.peers.admission.applicants import Applicants
+from ostraka_server.peers.admission.identities import identity_of, log_key
+from ostraka_server.peers.admission.known_peers import KnownPeers
+from ostraka_server.peers.admission.member_levels import MemberLevels
+from ostraka_server.peers.admission.standing import NodeRemoved, Standing
+from ostraka_server.peers.connection import NotAdmitted
+from ostraka_server.shard.group import Group
+from ostraka_server.wire import replica_pb2 as wire
+
+SEEN_LOGS_SAVED_S = 60.0
+"""How often the observed positions of the other nodes' logs are saved."""
+
+Deliver = Callable[[NodeRecord, Sequence[bytes]], None]
+"""Receives the replica messages from a node."""
+
+log = logging.getLogger("ostraka.node")
+
+
+class Handshake:
+    """Creates this node's Hello and checks those of its peers. Implements `connection.Handler`."""
+
+    def __init__(
+        self,
+        config: Config,
+        storage: Storage,
+        clock: Clock,
+        random: Random,
+        *,
+        on_refused: Callable[[Exception], object],
+        on_waiting: Callable[[list[str]], object],
+        say_hello: Callable[[], object],
+        hears: Callable[[str], bool],
+    ) -> None:
+        """Open the data directory. Raises DirectoryRefused if it cannot be used.
+
+        `on_refused` receives the error that must stop this node. `on_waiting` receives the nodes that the initial
+        cluster formation (bootstrap) is waiting for. `say_hello` and `hears` are the methods of `Peers`.
+        """
+        self.node = config.node
+        self._config = config
+        self._storage = storage
+        self._clock = clock
+        self._record = storage.record(config.cluster, config.node, tuple(SHARDS), random)
+        self.levels = MemberLevels(config.node, clock)
+        self.standing = Standing(config, self._record, storage, clock, on_founded=self.levels.form)
+        self.roster = self.standing.roster
+        self.book = AddressBook(config, self.roster, lambda: self.standing.peers)
+        self.known_peers = KnownPeers(self.standing, self.book, storage)
+        if self.standing.state is State.REMOVED:
+            self._record.close()
+            raise NodeRemoved(config.node, storage.path)
+        if config.join:
+            self.roster.with_join.add(self.roster.own.id)
+        self.applicants = Applicants(self.roster, self.levels, hears, clock)
+        self.roster.listeners.append(self.applicants.refresh)
+        self.applicant_listeners: list[Callable[[], object]] = []
+        """Called when a new applicant has appeared, or when this node has become one."""
+        self.contributors: list[Callable[[wire.Hello], None]] = []
+        """Called with each Hello before it is sent, to add to it."""
+        self.hello_listeners: list[Callable[[NodeRecord, wire.Hello], None]] = []
+        """Called with each Hello that was accepted, before any other message of its connection."""
+        self.formed = asyncio.Event()
+        """Set once this node has formed or joined a cluster."""
+        self._rollback_guard = RollbackGuard(config.node, storage.seen_logs())
+        self._log_keys: dict[str, str] = {}
+        self._accepted: dict[str, NodeRecord] = {}
+        self._log: AcceptorLog | None = None
+        self._deliver: Deliver = lambda peer, messages: None
+        self._log_limiter = LogLimiter(clock)
+        self._on_refused = on_refused
+        self._on_waiting = on_waiting
+        self._say_hello = say_hello
+        self._hears = hears
+
+    @property
+    def announcement(self) -> Announcement:
+        """This node's identity and the founders of its cluster, as far as it has durably recorded them."""
+        return self.standing.announcement
+
+    @property
+    def missing(self) -> list[str]:
+        """The nodes without which the cluster cannot be formed. The list is empty once it has been formed."""
+        return self.standing.missing
+
+    def form(self) -> None:
+        """Take the steps of the initial cluster formation (bootstrap) that need no other node."""
+        self.standing.advance()
+        self._report_progress()
+
+    def found(self, others: Sequence[Announcement]) -> None:
+        """Begin to form a cluster with these pending nodes. Raises PeerRejected, also after a fatal disk error."""
+        self.standing.found(others)
+        try:
+            self.form()
+        except (OSError, LogError) as error:
+            self._fail(error)
+        self.book.refresh(has_changed=True)
+
+    def serve(self, log: AcceptorLog, groups: Iterable[Group], deliver: Deliver) -> None:
+        """Start passing replica messages to `deliver`, and check this node's log against its peers' observations."""
+        self._log, self._deliver = log, deliver
+        for group in groups:
+            self.levels.notice(group.machine.level)
+        with suppress(PeerRejected):
+            self._check_own_log()
+
+    async def run(self) -> None:
+        """Periodically save the observed sequence numbers of the other nodes' logs, until cancelled."""
+        runner = self._storage.runner("seen")  # A sync must not block the event loop.
+        try:
+            while True:
+                await self._clock.sleep(SEEN_LOGS_SAVED_S)
+                seen = dict(self._rollback_guard.seen)
+                await runner.run(partial(self._storage.save_seen_logs, seen))
+        finally:
+            runner.close()
+
+    def close(self) -> None:
+        """Save what this node knows about the other nodes, and unlock the data directory.
+
+        This blocks the calling thread.
+        """
+        self._storage.save_seen_logs(self._rollback_guard.seen)
+        self.known_peers.save()
+        self._record.close()
+
+    # The methods of `connection.Handler`
+
+    def hello(self) -> wire.Hello:
+        """Return this node's current handshake message."""
+        contact, directory, application = self.roster.own.contact, self.roster.directory, self.standing.application
+        hello = wire.Hello(
+            cluster_name=self._config.cluster,
+            client_address=contact.client_address,
+            replica_address=contact.replica_address,
+            http_address=contact.http_address,
+            zone=contact.zone,
+            seen=[wire.Seen(node=node, sequence=sequence) for node, sequence in self._rollback_guard.seen.items()],
+            feature_level=HIGHEST,
+            cluster_level=self.levels.cluster,
+            asked_level=self.levels.asked,
+            asked_without=sorted(self.levels.asked_without),
+            sends_reports=True,
+            directory=directory.encode() if directory.version else b"",
+            addresses=[wire.PeerAddress(node=n, replica_address=str(at)) for n, at in self.book.advertised.items()],
+            joins=bool(self._config.join) or application is not None,
+            problem=application.problem if application else "",
+            found_cluster=application.cluster if application else 0,
+            free_bytes=application.free_bytes if application else None,
+        )
+        hello.MergeFrom(hellos.describe(self.announcement))
+        for add_to in self.contributors:
+            add_to(hello)
+        return hello
+
+    def on_hello(self, hello: wire.Hello) -> NodeRecord:
+        """Accept a peer's Hello, or raise PeerRejected. If it shows that this node is at fault, the node stops."""
+        greeting = hellos.parse(hello)
+        sender = greeting.sender
+        if greeting.announcement.identity == self.announcement.identity:
+            raise NotAdmitted(f"node {self.node} has connected to itself, or to a copy of its data directory")
+        try:
+            self._learn_from(greeting)
+        except PeerRejected as error:
+            if self.formed.is_set():
+                self._list_applicant(greeting, str(error))
+                if not hello.receiver and self._is_namesake(greeting):
+                    raise NotAdmitted(str(error)) from error  # With this node's Hello, it finds the other nodes.
+            raise
+        except (FormationError, OSError, LogError) as error:  # After a disk error, a retry is unsafe.
+            self._fail(error)
+        if not self.standing.is_peer(sender):
+            raise NotAdmitted(self._why_not_admitted(greeting))
+        self._require_only_process(sender)
+        self.book.hear(greeting)
+        (self.roster.with_join.add if hello.joins else self.roster.with_join.discard)(sender.id)
+        self._check_levels(sender.name, hello)
+        self._check_logs(greeting)
+        for listener in self.hello_listeners:
+            listener(sender, hello)
+        return sender
+
+    def is_peer(self, peer: NodeRecord) -> bool:
+        """Return whether a peer that was accepted earlier still is."""
+        return self.standing.is_peer(peer)
+
+    def must_identify(self, node: str) -> bool:
+        """Return whether a connection to `node` may be used only after the node has responded with its Hello.
+
+        Until a directory is stored, the node may run an older release, which does not respond. It must then identify
+        itself only if another process uses its name while the admitted node is not connected.
+        """
+        return self.roster.directory.version > 0 or (node in self.roster.applicants and not self._hears(node))
+
+    def on_connected(self, node: str, address: Address) -> None:
+        """Record that a peer has identified itself at this address."""
+        self.book.confirm(node, address)
+
+    def takes_part(self, node: str) -> bool:
+        """Return whether replica messages may be sent to the node."""
+        return node not in self.levels.outdated
+
+    def sequence(self, node: str) -> int:
+        """Return the durable sequence number of this node's log to report to `node`, or 0 before the log is open."""
+        if self._log is None:
+            return 0
+        key = self._log_keys.get(node, node)
+        return self._rollback_guard.sequence_to_report(key, self._log.recovered_sequence, self._log.sequence)
+
+    def on_messages(self, peer: NodeRecord, messages: Sequence[bytes], sequence: int) -> None:
+        """Deliver replica messages, or drop them if this node does not serve yet.
+
+        Raises PeerRejected if the sender's log was rolled back, or if it does not support the cluster's feature level.
+        """
+        self.levels.check(peer.name)
+        self.on_sequence(peer, sequence)
+        self._deliver(peer, messages)
+
+    def on_sequence(self, peer: NodeRecord, sequence: int) -> None:
+        """Record the durable sequence number of a peer's log. Raises PeerRejected if that log was rolled back."""
+        try:
+            self._rollback_guard.record_peer_sequence(self._log_keys[peer.name], sequence)
+        except PeerRejected:
+            self._say_hello()  # The Hello shows the peer that its log has been rolled back.
+            raise
+
+    def _learn_from(self, greeting: hellos.Greeting) -> None:
+        """Advance this node's standing. Raises PeerRejected if the sender cannot belong to the same cluster."""
+        if (theirs := greeting.hello.cluster_name) != self._config.cluster:
+            raise PeerRejected(
+                f"node {greeting.sender.name} belongs to cluster {theirs!r}, but node {self.node} belongs to "
+                f"{self._config.cluster!r}: check the cluster setting and the addresses on both nodes"
+            )
+        standing = self.standing
+        announcement, application = standing.announcement, standing.application
+        is_invited = application is not None and announcement.identity in greeting.announcement.members
+        if is_invited or greeting.sender.name in standing.missing:
+            self.levels.note(greeting.sender.name, greeting.hello)  # This Hello may complete the formation.
+        standing.hear(greeting)
+        if (standing.announcement, standing.application) != (announcement, application):
+            self.book.refresh(has_changed=True)
+            for listener in self.applicant_listeners if standing.application else ():
+                listener()
+        self._report_progress()
+
+    def _is_namesake(self, greeting: hellos.Greeting) -> bool:
+        """Return whether the sender belongs to a running cluster that has the same name as this node's."""
+        return greeting.hello.cluster_name == self._config.cluster and greeting.announcement.stage is Stage.STARTED
+
+    def _require_only_process(self, sender: NodeRecord) -> None:
+        """Raise NotAdmitted if another process with the sender's identity is connected.
+
+        The response includes this node's Hello, from which a copy that is outdated learns that it must stop.
+        """
+        first = self._accepted.get(sender.name, sender)
+        if first.id == sender.id and first.contact != sender.contact and self._hears(sender.name):
+            raise NotAdmitted(
+                f"node {sender.name} is already running at {first.contact.replica_address}, so the process at "
+                f"{sender.contact.replica_address} uses a copy of its data directory: stop the copy, and delete it"
+            )
+        self._accepted[sender.name] = sender
+
+    def _report_progress(self) -> None:
+        if self.standing.cluster:  # Even without `peers.json`, because the system group also holds the directory.
+            self.formed.set()
+        elif self.standing.application is None:
+            self._on_waiting(self.missing)
+
+    def _why_not_admitted(self, greeting: hellos.Greeting) -> str:
+        sender = greeting.sender
+        if not self.formed.is_set():
+            return f"node {self.node} at this address has a new data directory, and has not been admitted"
+        listed = self.roster.directory.node(sender.id)
+        if listed is None or identity_of(listed) != greeting.announcement.identity:
+            return self._list_applicant(greeting)
+        if listed.state is State.REMOVED:
+            return f"node {sender.name} was removed from the cluster: stop it and delete its data directory"
+        return f"node {sender.name} is being replaced by a newer node with the same name: stop the older one"
+
+    def _list_applicant(self, greeting: hellos.Greeting, rejection: str = "") -> str:
+        sender, before = greeting.sender, self.roster.applicants.get(greeting.sender.name)
+        problem = self.applicants.hear(greeting, rejection)
+        if not rejection and (before is None or before.record != sender):
+            if self._log_limiter.is_due(sender.name):
+                log.info("a node asks to join", extra=fields(node=sender.name, address=sender.contact.replica_address))
+            for listener in self.applicant_listeners:
+                listener()
+        return problem
+
+    def _check_levels(self, node: str, hello: wire.Hello) -> None:
+        try:
+            self.levels.hear(node, hello)
+        except UnknownLevel as error:
+            self._fail(error)
+        except PeerRejected as error:
+            raise NotAdmitted(str(error)) from error  # The peer stops when it receives this node's Hello.
+
+    def _check_logs(self, greeting: hellos.Greeting) -> None:
+        founders = self.announcement.members
+        key = self._log_keys[greeting.sender.name] = log_key(greeting.announcement.identity, founders)
+        own = log_key(self.announcement.identity, founders)
+        seen = {each.node: each.sequence for each in greeting.hello.seen}
+        admitted = (log_key(identity_of(node), founders) for node in self.roster.directory.admitted)
+        self._rollback_guard.record_relayed(seen, (each for each in admitted if each != own))
+        self._rollback_guard.record_own_sequence(key, seen.get(own, 0), seen.get(RELAYED + own, 0))
+        self._check_own_log()
+
+    def _check_own_log(self) -> None:
+        if self._log is not None:
+            try:
+                self._rollback_guard.check_own(self._log.recovered_sequence, self._log.sequence, self._storage.path)
+            except DirectoryRefused as error:
+                self._fail(error)
+
+    def _fail(self, error: Exception) -> NoReturn:
+        self._on_refused(error)
+        raise PeerRejected("this node is stopping because of a fatal error: see its final error message") from error

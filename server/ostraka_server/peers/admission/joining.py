@@ -1,0 +1,131 @@
+"""Tracks a pending node's view of the cluster, and explains why the node has not been admitted."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Final
+
+from ostraka.clock import Clock
+from ostraka_server.config import Address
+from ostraka_server.levels import Level
+from ostraka_server.paxos.formation import replacement_after_upgrade
+from ostraka_server.peers.admission.hellos import Greeting, dialable
+
+EXPIRY_S: Final = 5.0
+"""A cluster from which no Hello has arrived for this long is forgotten. A pending node probes once per second."""
+
+CLUSTERS_MAX: Final = 8
+ADDRESSES_MAX: Final = 256
+FAILURES_SHOWN: Final = 5
+
+
+@dataclass(slots=True)
+class _Cluster:
+    """A running cluster, as its nodes describe it."""
+
+    heard_at: float = 0.0
+    level: int = 0
+    version: int = 0
+    names: frozenset[str] = frozenset()
+    addresses: dict[str, dict[Address, None]] = field(default_factory=dict)
+
+
+class Application:
+    """The state of this node's request to join a cluster. It is kept only in memory."""
+
+    def __init__(self, node: str, clock: Clock, *, is_founder: bool = False) -> None:
+        """Create an empty view. `is_founder` says whether `ostraka init` can form a cluster with this node."""
+        self.free_bytes: int | None = None
+        """This node's free disk space beyond its reserve, once it has been measured."""
+        self._node = node
+        self._is_founder = is_founder
+        self._clock = clock
+        self._clusters: dict[int, _Cluster] = {}
+        self._failures: dict[Address, str] = {}
+        self._objections: dict[Address, str] = {}
+
+    def found(self, greeting: Greeting) -> None:
+        """Record the Hello of a node that belongs to a running cluster."""
+        clusters, directory = self._current(), greeting.directory
+        if greeting.cluster not in clusters and len(clusters) >= CLUSTERS_MAX:
+            return
+        cluster, sender = clusters.setdefault(greeting.cluster, _Cluster()), greeting.sender
+        cluster.heard_at = self._clock.now()
+        cluster.level = max(cluster.level, greeting.hello.cluster_level, Level.MEMBERSHIP if directory else 0)
+        if directory is None and not cluster.version:
+            cluster.names = frozenset(each.node for each in greeting.announcement.members)
+        elif directory is not None and directory.version > cluster.version:
+            cluster.version, cluster.names = directory.version, frozenset(node.name for node in directory.admitted)
+        listed = (sender, *(directory.admitted if directory else ()))
+        told = [*((node.name, dialable(node.contact.replica_address)) for node in listed), *greeting.addresses.items()]
+        addresses = {name: address for name, address in told if address and name in cluster.names}
+        cluster.addresses[sender.name] = dict.fromkeys(addresses.values())
+        cluster.addresses = {name: each for name, each in cluster.addresses.items() if name in cluster.names}
+
+    def probed(self, address: Address, *, failure: str = "", objection: str = "") -> None:
+        """Record why no member of a cluster was found at an address, or why that member would not admit this node."""
+        for texts, text in ((self._failures, failure), (self._objections, objection)):
+            texts.pop(address, None)
+            if text and len(texts) < ADDRESSES_MAX:
+                texts[address] = text
+
+    def forget_all_but(self, addresses: set[Address]) -> None:
+        """Forget the results for addresses that are no longer probed."""
+        for address in {*self._failures, *self._objections} - addresses:
+            self.probed(address)
+
+    @property
+    def addresses(self) -> list[Address]:
+        """The addresses of the cluster's nodes. Each of them may lead the system group, which admits nodes."""
+        told = (each for cluster in self._current().values() for each in cluster.addresses.values())
+        return list(dict.fromkeys(address for each in told for address in each))[:ADDRESSES_MAX]
+
+    @property
+    def cluster(self) -> int:
+        """The ID of a running cluster that this node has recently heard from, or 0."""
+        return min(self._current(), default=0)
+
+    @property
+    def problem(self) -> str:
+        """Why this node must not join any cluster, or an empty string."""
+        if len(clusters := self._current()) < 2:
+            return ""
+        found = " and ".join(f"{number:016x}" for number in sorted(clusters))
+        return (
+            f"node {self._node} has found different clusters with the same name (IDs {found}), so it joins none of "
+            "them: stop the cluster that should not exist, or correct join and restart the node"
+        )
+
+    @property
+    def waits_for(self) -> str:
+        """The reason why this node is still pending, with the remedy."""
+        if problem := self.problem:
+            return problem
+        node, cluster = self._node, next(iter(self._current().values()), None)
+        if cluster is None:
+            failures = sorted(self._failures.items())[:FAILURES_SHOWN]
+            causes = "; ".join(f"{address}: {why}" for address, why in failures) or "no node has responded yet"
+            remedy = ": to form a new, empty cluster, run `ostraka init`" if self._is_founder else ""
+            return f"node {node} has not found a running cluster to join ({causes}){remedy}"
+        if cluster.level < Level.MEMBERSHIP:
+            remedy = (
+                replacement_after_upgrade(node)
+                if node in cluster.names
+                else f"upgrade all nodes, run `ostraka upgrade --finish`, and then run `ostraka node add {node}`"
+            )
+            return f"node {node} cannot join until the cluster is upgraded to 0.3 or later: {remedy}"
+        if self._objections:
+            return f"node {node} cannot be admitted yet: {min(self._objections.items())[1]}"
+        if node in cluster.names:
+            return (
+                f"node {node} has a new data directory and is waiting to replace the former {node}: run `ostraka node "
+                f"replace {node}`, or restart the node with its former data directory"
+            )
+        return (
+            f"node {node} is waiting to be admitted: run `ostraka node add {node}` or `ostraka node replace OLD {node}`"
+        )
+
+    def _current(self) -> dict[int, _Cluster]:
+        now = self._clock.now()
+        self._clusters = {number: each for number, each in self._clusters.items() if now <= each.heard_at + EXPIRY_S}
+        return self._clusters

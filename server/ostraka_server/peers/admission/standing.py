@@ -1,0 +1,194 @@
+"""This node's place in a cluster: it is forming one, waiting to be admitted to one, admitted, or removed.
+
+Rule 1: each step is durable before it is announced, and the log is created before the last one.
+Rule 2: a node with an empty data directory forms no cluster while it hears from a running one. If it has `join`, it
+forms one only after `ostraka init` (`founding.py`).
+Rule 3: a node records a cluster's founders only when that cluster's directory lists it. Until then it stores nothing.
+Rule 4: a directory is adopted only from a node with the same founders.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from ostraka.clock import Clock
+from ostraka_server.config import Config
+from ostraka_server.disk.directory.data_directory import DirectoryRefused, cluster_id
+from ostraka_server.disk.directory.storage import Record, Storage, open_log
+from ostraka_server.logging_setup import fields
+from ostraka_server.membership.directory import NodeRecord, State
+from ostraka_server.membership.roster import Roster
+from ostraka_server.paxos.formation import Announcement, Formation, PeerRejected, Stage
+from ostraka_server.peers.admission.hellos import Greeting
+from ostraka_server.peers.admission.identities import first_directory, identity_of, own_record
+from ostraka_server.peers.admission.joining import Application
+
+log = logging.getLogger("ostraka.node")
+
+
+class NodeRemoved(DirectoryRefused):
+    """The cluster has removed this node, so its data directory can never be used again."""
+
+    def __init__(self, node: str, path: Path) -> None:
+        super().__init__(
+            f"node {node} was removed from the cluster, so its data directory {path} is no longer needed and can be "
+            "deleted. To use this machine again, start it with an empty data directory and --join"
+        )
+
+
+class Standing:
+    """Advances this node into a cluster, and keeps its roster up to date from the Hellos of other nodes."""
+
+    def __init__(
+        self, config: Config, record: Record, storage: Storage, clock: Clock, on_founded: Callable[[], object]
+    ) -> None:
+        """Continue from what `record` holds. `on_founded` is called if this process completes a cluster's formation."""
+        self._config = config
+        self._record = record
+        self._storage = storage
+        self._clock = clock
+        self._on_founded = on_founded
+        own = record.announcement
+        self.roster = Roster(own_record(own.identity, config))
+        self.application: Application | None = None
+        """Set while this node waits to be admitted to an existing cluster."""
+        self._formation: Formation | None = None
+        if own.stage is Stage.STARTED:
+            self._list_founders()
+        elif own.stage is Stage.RECORDED:
+            self._formation = Formation(own, frozenset(each.node for each in own.members))
+        elif config.join:
+            self.application = Application(config.node, clock, is_founder=config.is_in_members)
+        else:
+            self._formation = Formation(own, frozenset(each.node for each in config.members))
+
+    @property
+    def announcement(self) -> Announcement:
+        """The identity, the stage and the founders that this node has durably recorded."""
+        return self._record.announcement
+
+    @property
+    def cluster(self) -> int:
+        """The ID of the cluster that this node has formed or joined, or 0."""
+        return cluster_id(self.announcement.members) if self.announcement.stage is Stage.STARTED else 0
+
+    @property
+    def state(self) -> State | None:
+        """This node's state in the directory, or None if the directory does not list it."""
+        listed = self.roster.directory.node(self.roster.own.id)
+        return None if listed is None else listed.state
+
+    @property
+    def missing(self) -> list[str]:
+        """The nodes that the formation of the cluster waits for."""
+        return [] if self._formation is None else self._formation.missing
+
+    @property
+    def peers(self) -> list[str]:
+        """The names of the nodes to which this node keeps connections."""
+        names = self._formation.expected if self._formation else set(self.roster.directory.occupants)
+        return sorted(names - {self._config.node})
+
+    def is_peer(self, node: NodeRecord) -> bool:
+        """Return whether this is the node that currently has the right to its name."""
+        if self._formation is not None:
+            return node.name in self._formation.expected
+        listed = self.roster.directory.named(node.name)
+        return listed is not None and identity_of(listed) == identity_of(node) and node.name != self._config.node
+
+    def found(self, others: Sequence[Announcement]) -> None:
+        """Stop waiting for admission, and form a cluster with the nodes that have sent these announcements.
+
+        Call `advance` next. Raises PeerRejected if their identities are not distinct.
+        """
+        own = self.announcement
+        formation = Formation(own, frozenset(each.identity.node for each in (own, *others)))
+        for each in others:
+            formation.receive(each)
+        self._formation, self.application = formation, None
+
+    def advance(self) -> None:
+        """Record the progress of the cluster's formation. Raises OSError and LogError."""
+        if self._formation is not None and (step := self._formation.announcement) != self.announcement:
+            self._store(step)
+            log.info("cluster formation advanced", extra=fields(stage=step.stage.name.lower()))
+            if step.stage is Stage.STARTED:
+                self._on_founded()
+                self._list_founders()
+
+    def hear(self, greeting: Greeting) -> None:
+        """Learn from the Hello of a node with the same cluster name.
+
+        Raises PeerRejected if the sender cannot belong to this node's cluster, FormationError if this node must stop,
+        and OSError or LogError if the data directory cannot be written.
+        """
+        if self.announcement.stage is Stage.FORMATTED:
+            self._choose_path(greeting)
+        if self.application is not None:
+            self._hear_as_applicant(greeting, self.application)
+        elif self._formation is not None:
+            self._hear_as_founder(greeting, self._formation)
+        if self.announcement.stage is Stage.STARTED:
+            self._hear_as_member(greeting)
+
+    def _choose_path(self, greeting: Greeting) -> None:
+        """Switch between forming and joining if the Hello shows that the configuration chose the wrong one."""
+        own, theirs = self.announcement, greeting.announcement
+        if own.identity in theirs.members:
+            # The sender has run `init`, or this directory began to form the cluster before `join` was set.
+            if self.application is not None and not self.application.cluster:
+                step = replace(theirs, identity=own.identity) if theirs.stage is Stage.RECORDED else own
+                self._formation = Formation(step, frozenset(each.node for each in theirs.members))
+                self.application = None
+        elif self.application is None and theirs.stage is Stage.STARTED and greeting.supports_joining:
+            log.info("found a running cluster, so this node joins it", extra=fields(node=greeting.sender.name))
+            self._formation, self.application = None, Application(self._config.node, self._clock)
+
+    def _hear_as_applicant(self, greeting: Greeting, application: Application) -> None:
+        own, theirs, directory = self.announcement.identity, greeting.announcement, greeting.directory
+        if theirs.stage is not Stage.STARTED:
+            return
+        application.found(greeting)
+        if directory is not None and own in map(identity_of, directory.nodes) and not application.problem:
+            self._store(Announcement(own, Stage.STARTED, theirs.members))
+            log.info("admitted to the cluster", extra=fields(cluster=f"{self.cluster:016x}"))
+            self._list_founders()
+
+    def _hear_as_founder(self, greeting: Greeting, formation: Formation) -> None:
+        own, theirs = self.announcement, greeting.announcement
+        if theirs.stage is Stage.STARTED and theirs.members == own.members:
+            formation.complete()  # The sender need not be a founder.
+        elif greeting.hello.joins and not theirs.members and theirs.identity not in own.members:
+            raise PeerRejected(
+                f"node {self._config.node} is still forming a new cluster, but node {greeting.sender.name} only joins "
+                "an existing one: set join on all founders and run `ostraka init`, or on none of them"
+            )
+        else:
+            formation.receive(theirs)
+        self.advance()
+
+    def _hear_as_member(self, greeting: Greeting) -> None:
+        own, theirs, directory = self.announcement, greeting.announcement, greeting.directory
+        if theirs.members and theirs.members != own.members:
+            raise PeerRejected(
+                f"the data directory of node {greeting.sender.name} belongs to another cluster with the same name "
+                f"(ID {greeting.cluster:016x}, not {self.cluster:016x}): correct the addresses, or, to move the node "
+                "to this cluster, start it with an empty data directory and --join"
+            )
+        # Every later version lists this node too, because a removed node keeps its record.
+        if directory is not None and own.identity in map(identity_of, directory.nodes):
+            self.roster.adopt(directory)
+
+    def _store(self, step: Announcement) -> None:
+        if step.stage is Stage.STARTED:
+            open_log(self._config, cluster_id(step.members), self._storage, must_exist=False).close()
+        self._record.record(step)
+
+    def _list_founders(self) -> None:
+        founders = self.announcement.members
+        self._formation = self.application = None
+        self.roster.founders = frozenset(each.node for each in founders)
+        self.roster.adopt(first_directory(founders, self._config.members))
