@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.deploy.hosts import Host
-from tests.e2e.member import DIES_WITH_US
+from tests.e2e.member import KILL_WITH_PARENT
 
 SECONDS_MAX: Final = 300
 LOG_TAIL: Final = 4000
@@ -53,7 +53,7 @@ class Container:
             uid, gid = self.user.split(":")
             limits += [f"--reuid={uid}", f"--regid={gid}", "--clear-groups", "--no-new-privs"]
             limits += ["--inh-caps=-all", "--bounding-set=-all"]
-        return [*DIES_WITH_US, *(self.host.enter if self.host else ()), *mounted, *variables, *limits, "--", *argv]
+        return [*KILL_WITH_PARENT, *(self.host.enter if self.host else ()), *mounted, *variables, *limits, "--", *argv]
 
     def run(self, *argv: str) -> subprocess.CompletedProcess[str]:
         """Run a command to completion, and return its exit code and output."""

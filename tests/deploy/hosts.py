@@ -8,12 +8,12 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.e2e.member import DIES_WITH_US
+from tests.e2e.member import KILL_WITH_PARENT
 
 ADDRESS = "192.0.2.{}"
 """The address range that is reserved for documentation, which no real host uses."""
 
-_HOLD = ("unshare", "--net", "--", *DIES_WITH_US, "sh", "-euc", "ip link set lo up; echo up; exec sleep infinity")
+_HOLD = ("unshare", "--net", "--", *KILL_WITH_PARENT, "sh", "-euc", "ip link set lo up; echo up; exec sleep infinity")
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,7 +21,7 @@ from tests.deploy.hosts import ADDRESS, Host, network
 from tests.deploy.image import Image
 from tests.e2e.commands import run
 from tests.e2e.harness import tool, until
-from tests.e2e.member import DIES_WITH_US
+from tests.e2e.member import KILL_WITH_PARENT
 from tests.e2e.tools.prometheus import OFFERED
 
 CERT_MANAGER_API = "cert-manager.io/v1"
@@ -269,7 +269,7 @@ def _scrape(pods: kubernetes.Pods, host: Host, directory: Path) -> None:
         return f"=> {len(pods.names())} @" in result.stdout
 
     command = [tool("prometheus"), f"--config.file={config}", f"--storage.tsdb.path={directory / 'tsdb'}"]
-    with subprocess.Popen([*DIES_WITH_US, *host.enter, *command], stdin=subprocess.DEVNULL) as prometheus:
+    with subprocess.Popen([*KILL_WITH_PARENT, *host.enter, *command], stdin=subprocess.DEVNULL) as prometheus:
         try:
             asyncio.run(until(has_scraped_all, "Prometheus scrapes every pod"))
         finally:

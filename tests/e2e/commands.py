@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.e2e.member import DIES_WITH_US, environment
+from tests.e2e.member import KILL_WITH_PARENT, environment
 
 OSTRAKA = str(Path(sys.executable).with_name("ostraka"))
 SECONDS_MAX = 300
@@ -15,7 +15,7 @@ SECONDS_MAX = 300
 def run(*command: str, stdin: str | None = None) -> subprocess.CompletedProcess[str]:
     """Run a command, and return its exit code and output. Raises subprocess.TimeoutExpired after five minutes."""
     return subprocess.run(
-        [*DIES_WITH_US, *command],
+        [*KILL_WITH_PARENT, *command],
         env=environment(),
         input=stdin,
         stdin=subprocess.DEVNULL if stdin is None else None,

@@ -13,7 +13,7 @@ from pathlib import Path
 from time import perf_counter, sleep
 
 from tests.e2e.harness import POLL_SECONDS
-from tests.e2e.member import DIES_WITH_US, STOP_SECONDS_MAX
+from tests.e2e.member import KILL_WITH_PARENT, STOP_SECONDS_MAX
 
 START_SECONDS_MAX = 300.0
 BANNER_ENDS = "Ctrl-C stops the cluster"
@@ -21,7 +21,7 @@ BANNER_ENDS = "Ctrl-C stops the cluster"
 
 def make_run(directory: Path, within: Sequence[str], environment: Mapping[str, str]) -> AbstractContextManager[str]:
     """Run `make run`, as a user does after cloning the repository."""
-    return in_foreground([*within, *DIES_WITH_US, "make", "run"], directory, environment)
+    return in_foreground([*within, *KILL_WITH_PARENT, "make", "run"], directory, environment)
 
 
 @contextmanager

@@ -162,7 +162,7 @@ class Cluster:
 
     def has_truncated(self, slot: int) -> bool:
         """Return whether every running node has truncated the log of the data group beyond `slot`."""
-        running = (member for member in self if member.runs)
+        running = (member for member in self if member.is_running)
         return all(member.metric("ostraka_log_base_slot", f'group="{GROUP}"') > slot for member in running)
 
     def client(self, *, timeout: float = 5.0, **options: Any) -> Client:
@@ -174,7 +174,7 @@ class Cluster:
 
         async def agreed() -> bool:
             for member in self:
-                assert not member.ended, f"{member.name} ended with exit code {member.wait()}"
+                assert not member.has_exited, f"{member.name} ended with exit code {member.wait()}"
             leaders = {await self._leader_seen_by(member, client) for member in self}
             return len(leaders) == 1 and None not in leaders
 

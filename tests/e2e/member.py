@@ -17,7 +17,7 @@ from ostraka._devcluster.ports import HOST
 
 STOP_SECONDS_MAX = 20.0
 LOG_LINES = 15
-DIES_WITH_US = ("setpriv", "--pdeathsig", "KILL", "--")
+KILL_WITH_PARENT = ("setpriv", "--pdeathsig", "KILL", "--")
 """A command prefix that makes the kernel kill a process when its parent exits for any reason."""
 
 VARIABLES: dict[str, str] = {}
@@ -60,12 +60,12 @@ class Member:
         return int(status.partition("VmHWM:")[2].split()[0]) >> 10
 
     @property
-    def runs(self) -> bool:
+    def is_running(self) -> bool:
         """Whether the process is running."""
         return self._process is not None and self._process.poll() is None
 
     @property
-    def ended(self) -> bool:
+    def has_exited(self) -> bool:
         """Whether the process has exited and `wait` has not been called yet."""
         return self._process is not None and self._process.poll() is not None
 
@@ -77,7 +77,7 @@ class Member:
         self.may_log_tracebacks |= bool(wrapper)
         with self.node.log_file.open("ab") as log:
             self._process = subprocess.Popen(
-                [*DIES_WITH_US, *wrapper, *command],
+                [*KILL_WITH_PARENT, *wrapper, *command],
                 env=environment() | VARIABLES,
                 stdin=subprocess.DEVNULL,
                 stdout=log,

@@ -20,7 +20,7 @@ from ostraka_server.wire import etcd_pb2 as pb
 from tests.e2e.commands import OSTRAKA, output
 from tests.e2e.foreground import START_SECONDS_MAX, endpoints, in_foreground
 from tests.e2e.harness import POLL_SECONDS, tool
-from tests.e2e.member import DIES_WITH_US, environment
+from tests.e2e.member import KILL_WITH_PARENT, environment
 from tests.etcd.differential.connection import TIMEOUT_S, Connection
 
 Result = TypeVar("Result")
@@ -63,7 +63,7 @@ def running_etcd(directory: Path) -> Iterator[str]:
             "listen-peer-urls": peer,
             "initial-advertise-peer-urls": peer,
         }
-        command = [*DIES_WITH_US, tool("etcd"), *(f"--{name}={value}" for name, value in settings.items())]
+        command = [*KILL_WITH_PARENT, tool("etcd"), *(f"--{name}={value}" for name, value in settings.items())]
         # etcd 3.4 starts on ARM CPUs only if this variable names the architecture.
         variables = without_etcd_settings() | {"ETCD_UNSUPPORTED_ARCH": "arm64"}
         with subprocess.Popen(command, env=variables, stdout=log_file, stderr=log_file) as process:
@@ -91,7 +91,7 @@ class DevCluster:
 @contextmanager
 def running_ostraka(directory: Path) -> Iterator[DevCluster]:
     """Run a cluster. Its shard has one replica and does not move, so no election can make a request fail."""
-    command = [*DIES_WITH_US, OSTRAKA, "dev", "--etcd", "--nodes=2", "--replicas=1", "--base-port=0"]
+    command = [*KILL_WITH_PARENT, OSTRAKA, "dev", "--etcd", "--nodes=2", "--replicas=1", "--base-port=0"]
     with in_foreground(command, directory, environment()) as banner, Client(endpoints(banner), timeout=TIMEOUT_S) as db:
         status = db.etcd_status()
 

@@ -19,7 +19,7 @@ from ostraka._devcluster.ports import find_free
 from tests import certificates
 from tests.e2e.commands import OSTRAKA
 from tests.e2e.foreground import endpoints, in_foreground
-from tests.e2e.member import DIES_WITH_US, environment
+from tests.e2e.member import KILL_WITH_PARENT, environment
 from tests.interop.programs import SECONDS_MAX, Programs, until
 from tests.interop.store import SecuredStore, Store
 
@@ -36,7 +36,7 @@ def installed() -> Path:
 @pytest.fixture(scope="session")
 def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
     directory = tmp_path_factory.mktemp("store")
-    command = [*DIES_WITH_US, OSTRAKA, "dev", "--etcd", "--nodes=3", "--base-port=0", "--data-dir=data"]
+    command = [*KILL_WITH_PARENT, OSTRAKA, "dev", "--etcd", "--nodes=3", "--base-port=0", "--data-dir=data"]
     with (
         in_foreground(command, directory, environment()) as printed,
         Client(endpoints(printed), timeout=SECONDS_MAX) as client,
@@ -50,7 +50,7 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredStore]:
     ports = ("client", "replica", "http", "etcd", "etcd-http")
     addresses = {name: f"127.0.0.1:{port}" for name, port in zip(ports, find_free(len(ports)), strict=True)}
     command = [
-        *(*DIES_WITH_US, OSTRAKA, "serve", "--cluster=secured", "--node=n1", "--data-dir=data"),
+        *(*KILL_WITH_PARENT, OSTRAKA, "serve", "--cluster=secured", "--node=n1", "--data-dir=data"),
         f"--members=n1={addresses['replica']}/{addresses['client']}",
         *(f"--listen-{name}={address}" for name, address in addresses.items()),
         *("--tls-ca=ca.crt", "--tls-cert=n1.crt", "--tls-key=n1.key", "--tls-client-ca=client-ca.crt"),

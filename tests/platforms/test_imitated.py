@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tests.e2e.member import DIES_WITH_US, STOP_SECONDS_MAX, environment
+from tests.e2e.member import KILL_WITH_PARENT, STOP_SECONDS_MAX, environment
 from tests.platforms.imitation import MACOS, WINDOWS, imitating
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
@@ -24,7 +24,7 @@ def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     directory = tmp_path_factory.mktemp("macos")
     options = ("--nodes=2", "--base-port=0", "--split-at=m", "--split-at=t", f"--data-dir={directory / 'data'}")
     variables = environment() | imitating(MACOS, directory / "site")
-    command = [*DIES_WITH_US, sys.executable, *CLI, "dev", *options]
+    command = [*KILL_WITH_PARENT, sys.executable, *CLI, "dev", *options]
     with subprocess.Popen(command, env=variables, stdout=subprocess.PIPE, text=True) as process:
         try:
             for line in process.stdout:

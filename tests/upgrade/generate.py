@@ -145,7 +145,7 @@ async def _fill(cluster: Cluster, client: Client) -> Json:
 
 def _replicas(cluster: Cluster) -> list[ReplicaStatus]:
     """Return the status of the data group's replica on each running node."""
-    return [_replica(member) for member in cluster if member.runs]
+    return [_replica(member) for member in cluster if member.is_running]
 
 
 def _replica(member: Member) -> ReplicaStatus:

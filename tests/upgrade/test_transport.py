@@ -22,7 +22,7 @@ from ostraka.transport import link
 from ostraka.transport.http2 import WINDOW_BYTES, Http2
 from tests.certificates import made
 from tests.e2e.harness import configured, connection_error, tool, until
-from tests.e2e.member import DIES_WITH_US
+from tests.e2e.member import KILL_WITH_PARENT
 from tests.upgrade import releases
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
@@ -143,7 +143,7 @@ def proxied(tmp_path_factory, prefix, certs):
         address = f"127.0.0.1:{free.getsockname()[1]}"
     with one_node(tmp_path_factory, prefix, advertise=address) as node:
         (directory / "nginx.conf").write_text(NGINX.format(address=address, certs=certs, node=node.endpoint))
-        command = [*DIES_WITH_US, tool("nginx"), "-p", f"{directory}/", "-c", "nginx.conf", "-e", "error.log"]
+        command = [*KILL_WITH_PARENT, tool("nginx"), "-p", f"{directory}/", "-c", "nginx.conf", "-e", "error.log"]
         with subprocess.Popen(command) as nginx:
             try:
                 yield address, node

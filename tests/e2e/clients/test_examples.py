@@ -15,7 +15,7 @@ import pytest
 
 from tests.e2e.commands import output
 from tests.e2e.harness import Cluster, running, until
-from tests.e2e.member import DIES_WITH_US, environment
+from tests.e2e.member import KILL_WITH_PARENT, environment
 from tests.repo import sources
 
 EXPECTED_OUTPUT = {
@@ -74,7 +74,7 @@ def test_the_examples_print_the_expected_output(tmp_path: Path) -> None:
 @contextmanager
 def service(setting: str, name: str, argument: str) -> Iterator[subprocess.Popen[str]]:
     """Run the example `name` in the background until the block ends."""
-    command = [*DIES_WITH_US, "env", setting, sys.executable, str(sources.ROOT / "examples" / name), argument]
+    command = [*KILL_WITH_PARENT, "env", setting, sys.executable, str(sources.ROOT / "examples" / name), argument]
     with subprocess.Popen(command, env=environment(), stdout=subprocess.PIPE, text=True) as process:
         try:
             yield process

@@ -20,7 +20,7 @@ import pytest
 from ostraka import Client
 from tests.certificates import made
 from tests.e2e.harness import Cluster, configured
-from tests.e2e.member import DIES_WITH_US, environment
+from tests.e2e.member import KILL_WITH_PARENT, environment
 from tests.repo.sources import ROOT
 
 pytestmark = pytest.mark.e2e
@@ -49,7 +49,7 @@ def python(cluster: Cluster, *arguments: str, prefix: str = "", **options: Any) 
     """Start Python as a client of the cluster, and kill it and its descendants afterwards."""
     settings = {"OSTRAKA_ENDPOINTS": cluster.endpoints[0], "OSTRAKA_CA": str(cluster.ca), "PREFIX": prefix}
     with subprocess.Popen(
-        [*DIES_WITH_US, sys.executable, *arguments],
+        [*KILL_WITH_PARENT, sys.executable, *arguments],
         env=environment() | settings | {"PYTHONPATH": str(ROOT)},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,

@@ -12,7 +12,7 @@ import pytest
 from ostraka._calls.discovery import probe_of
 from ostraka.aio import Client
 from tests.e2e.harness import configured, tool
-from tests.e2e.member import DIES_WITH_US
+from tests.e2e.member import KILL_WITH_PARENT
 from tests.repo.sources import ROOT
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
@@ -40,7 +40,9 @@ def haproxy(cluster, mode):
     with socket.create_server(("127.0.0.1", 0)) as listener:
         (file := cluster.directory / f"{mode}.cfg").write_text(configuration(cluster, listener, mode))
         subprocess.run([tool("haproxy"), "-c", "-f", file], pass_fds=[listener.fileno()], check=True)
-        with subprocess.Popen([*DIES_WITH_US, tool("haproxy"), "-f", file], pass_fds=[listener.fileno()]) as process:
+        with subprocess.Popen(
+            [*KILL_WITH_PARENT, tool("haproxy"), "-f", file], pass_fds=[listener.fileno()]
+        ) as process:
             try:
                 yield f"127.0.0.1:{listener.getsockname()[1]}"
             finally:

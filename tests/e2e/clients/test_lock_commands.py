@@ -17,7 +17,7 @@ import pytest
 from ostraka.cli.process.signals import SUSPENDING
 from tests.e2e.commands import OSTRAKA
 from tests.e2e.harness import Cluster, until
-from tests.e2e.member import DIES_WITH_US, environment
+from tests.e2e.member import KILL_WITH_PARENT, environment
 
 pytestmark = pytest.mark.e2e
 
@@ -64,7 +64,7 @@ def started(
     """Start `ostraka` with these arguments in its own process group, which is killed afterwards."""
     in_terminal = () if terminal is None else ("setsid", "--ctty")
     process = subprocess.Popen(
-        [*DIES_WITH_US, *in_terminal, *before, OSTRAKA, "--endpoints", ",".join(cluster.endpoints), *arguments],
+        [*KILL_WITH_PARENT, *in_terminal, *before, OSTRAKA, "--endpoints", ",".join(cluster.endpoints), *arguments],
         env=environment(),
         text=True,
         stdin=subprocess.DEVNULL if terminal is None else terminal,

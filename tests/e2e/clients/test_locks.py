@@ -14,7 +14,7 @@ from ostraka.aio import Client
 from ostraka.errors import Fenced
 from ostraka.locks import Lock
 from tests.e2e.harness import Cluster, running, until
-from tests.e2e.member import DIES_WITH_US, environment
+from tests.e2e.member import KILL_WITH_PARENT, environment
 
 pytestmark = pytest.mark.e2e
 
@@ -55,7 +55,7 @@ KILLS = 3
 def start(cluster: Cluster, program: str) -> subprocess.Popen[str]:
     """Start a Python program that is killed when this process exits."""
     port = cluster.endpoints[0].rpartition(":")[2]
-    command = [*DIES_WITH_US, sys.executable, "-c", program.format(port=port)]
+    command = [*KILL_WITH_PARENT, sys.executable, "-c", program.format(port=port)]
     return subprocess.Popen(
         command, env=environment(), text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
     )

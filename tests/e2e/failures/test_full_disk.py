@@ -69,7 +69,7 @@ def test_a_full_cluster_keeps_its_locks_and_recovers_by_deleting_and_compacting(
 
                 await until(has_space, "the disks have space again", 60)
                 await admin.put("data/0", bytes(MiB), fence=lock)
-            assert not [member.name for member in cluster if member.ended]
+            assert not [member.name for member in cluster if member.has_exited]
 
     with configured(tmp_path, settings=SETTINGS) as cluster:
         for member in cluster:
@@ -80,7 +80,7 @@ def test_a_full_cluster_keeps_its_locks_and_recovers_by_deleting_and_compacting(
 
 def test_a_node_without_a_free_byte_stops_with_a_short_message(tmp_path, shrink):
     async def has_stopped():
-        return member.ended
+        return member.has_exited
 
     async def scenario(cluster):
         async with cluster.client(timeout=1.0) as client:

@@ -108,7 +108,7 @@ def test_the_node_recovers_or_names_the_problem(
     scene: Scene, pattern: str, how: str, error: str | None, tmp_path: Path
 ) -> None:
     async def has_ended() -> bool:
-        return scene.node.ended
+        return scene.node.has_exited
 
     async def recover() -> None:
         await until(scene.has_all, "n3 has recovered all keys")

@@ -20,13 +20,13 @@ from ostraka.errors import OstrakaError
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.e2e.commands import OSTRAKA
 from tests.e2e.harness import until
-from tests.e2e.member import DIES_WITH_US, STOP_SECONDS_MAX, environment
+from tests.e2e.member import KILL_WITH_PARENT, STOP_SECONDS_MAX, environment
 
 
 @asynccontextmanager
 async def _dev(directory: Path, *options: str, **variables: str) -> AsyncIterator[subprocess.Popen[bytes]]:
     """Start `ostraka dev`, and yield its process once it is ready. It is killed afterwards."""
-    command = [*DIES_WITH_US, OSTRAKA, "dev", "--nodes=3", f"--data-dir={directory}", "--base-port=0", *options]
+    command = [*KILL_WITH_PARENT, OSTRAKA, "dev", "--nodes=3", f"--data-dir={directory}", "--base-port=0", *options]
     printed = directory.with_suffix(".log")
     with printed.open("wb") as log:
         process = subprocess.Popen(

@@ -49,7 +49,7 @@ def arranged(six_nodes):
 
     async def arrange():
         for member in six_nodes:
-            if not member.runs:
+            if not member.is_running:
                 member.start()
         async with six_nodes.client(timeout=30) as client:
             await _until_all_are_ready(six_nodes, client)

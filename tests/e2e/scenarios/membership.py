@@ -43,7 +43,7 @@ class Operator:
         """Wait until `member` is pending, and then run `ostraka node` with `command` to its completion."""
 
         async def is_pending():
-            assert not member.ended, f"{member.name} exited with {member.wait()}"
+            assert not member.has_exited, f"{member.name} exited with {member.wait()}"
             return f"ostraka node {command[0]}" in member.log_text()
 
         await until(is_pending, f"{member.name} logs the command that admits it")
@@ -72,7 +72,7 @@ async def exits_as_removed(member):
     """Wait until a node has exited because it was removed."""
 
     async def has_exited():
-        return member.ended
+        return member.has_exited
 
     await until(has_exited, f"the removed node {member.name} exits")
     assert member.wait() == Exit.REFUSED

@@ -55,7 +55,7 @@ async def _stop_leader(cluster: Cluster, client: Client, load: Load, writes: int
     leader.signal(signal.SIGTERM)
 
     async def ended() -> bool:
-        return leader.ended
+        return leader.has_exited
 
     await until(ended, f"{leader.name} stopped")
     await load.until_written(writes)

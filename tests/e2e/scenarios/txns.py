@@ -101,7 +101,7 @@ async def die_between_steps(directory: Path, *, callers: int, deaths: int, seed:
         calling = [asyncio.create_task(caller()) for _ in range(callers)]
         while died < deaths:
             for member in cluster:
-                if member.ended:
+                if member.has_exited:
                     died += 1
                     member.wait()
                     member.start()
@@ -120,7 +120,7 @@ async def _until_ended(cluster: Cluster) -> float:
 
     async def ended() -> bool:
         for member in cluster:
-            if member.ended:
+            if member.has_exited:
                 member.wait()
                 member.start()
         listed = await asyncio.to_thread(output, OSTRAKA, "--endpoints", ",".join(cluster.endpoints), "txns", "--json")

@@ -19,7 +19,7 @@ from ostraka._shared.releases import RELEASES
 from ostraka_server.levels import HIGHEST, Level
 from tests.e2e.commands import output, run
 from tests.e2e.harness import configured, data_replica, until
-from tests.e2e.member import DIES_WITH_US, environment
+from tests.e2e.member import KILL_WITH_PARENT, environment
 from tests.e2e.scenarios.real_data import write_cities
 from tests.e2e.workloads.caller import TIMEOUT_S
 from tests.upgrade import releases
@@ -185,7 +185,7 @@ async def end_node(member, how):
     member.signal(how)
 
     async def ended():
-        return member.ended
+        return member.has_exited
 
     await until(ended, f"{member.name} ends")
     assert member.wait() == (0 if how == signal.SIGTERM else -how)
@@ -221,7 +221,7 @@ async def _start_callers(cluster, name, callers, release, pause_s):
     options = (f"--callers={callers}", f"--prefix={name}/", f"--keep={cluster.directory / name}.jsonl")
     options += (f"--pause={pause_s}",)
     command = (
-        *DIES_WITH_US,
+        *KILL_WITH_PARENT,
         *release,
         sys.executable,
         "-m",

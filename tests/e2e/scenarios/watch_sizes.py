@@ -14,7 +14,7 @@ from time import perf_counter
 
 from tests.e2e.checkers.findings import Findings
 from tests.e2e.harness import running
-from tests.e2e.member import DIES_WITH_US, environment
+from tests.e2e.member import KILL_WITH_PARENT, environment
 from tests.e2e.workloads.watch_stream import open_channel, read_batch, watch_prefix
 
 TIMEOUT_S = 30.0
@@ -193,7 +193,15 @@ async def large_delete(cluster, keys, value_bytes):
 @asynccontextmanager
 async def _watcher_process(member, prefix, events):
     """Start `watcher.py`, and yield its process once it is watching."""
-    command = (*DIES_WITH_US, sys.executable, "-m", "tests.e2e.workloads.watcher", member.endpoint, prefix, str(events))
+    command = (
+        *KILL_WITH_PARENT,
+        sys.executable,
+        "-m",
+        "tests.e2e.workloads.watcher",
+        member.endpoint,
+        prefix,
+        str(events),
+    )
     process = await asyncio.create_subprocess_exec(*command, env=environment(), stdout=asyncio.subprocess.PIPE)
     try:
         assert await process.stdout.readline() == b"\n", "the watcher process did not start its watch"

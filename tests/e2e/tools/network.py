@@ -6,7 +6,7 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from tests.e2e.member import DIES_WITH_US
+from tests.e2e.member import KILL_WITH_PARENT
 
 _HOLD = ("unshare", "--map-root-user", "--net", "--", "sh", "-c", "ip link set lo up && echo up && exec sleep infinity")
 
@@ -18,7 +18,7 @@ def private_network() -> Iterator[list[str]]:
     If this machine does not allow namespaces, the prefix is empty and the host's network is used.
     """
     with subprocess.Popen(
-        [*_HOLD[:4], *DIES_WITH_US, *_HOLD[4:]],
+        [*_HOLD[:4], *KILL_WITH_PARENT, *_HOLD[4:]],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,

@@ -16,7 +16,7 @@ from urllib.parse import urlencode
 
 from ostraka._devcluster.ports import HOST
 from tests.e2e.harness import tool, until
-from tests.e2e.member import DIES_WITH_US
+from tests.e2e.member import KILL_WITH_PARENT
 from tests.repo.sources import ROOT
 
 OFFERED = ROOT / "deploy" / "prometheus"
@@ -97,7 +97,7 @@ def prometheus(directory: Path, targets: Iterable[str], ca: Path | None = None) 
     command = [tool("prometheus"), f"--config.file={config}", f"--storage.tsdb.path={directory / 'data'}"]
     with log_file.open("wb") as log:
         process = subprocess.Popen(
-            [*DIES_WITH_US, *command, f"--web.listen-address={HOST}:0"],
+            [*KILL_WITH_PARENT, *command, f"--web.listen-address={HOST}:0"],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,

@@ -20,14 +20,14 @@ WRITES = 8
 @asynccontextmanager
 async def undisturbed(cluster: Cluster, keep: Path) -> AsyncIterator[None]:
     """Run callers during the block. Raises AssertionError if a running node exits, a call fails or a write is lost."""
-    pids = {member.name: member.pid for member in cluster if member.runs}
+    pids = {member.name: member.pid for member in cluster if member.is_running}
     async with cluster.client() as client:
         load = Load(client, f"undisturbed {uuid4()}/", callers=CALLERS, pause_s=BACKGROUND_PAUSE_S)
         async with load:
             await load.until_written(WRITES)
             yield
             await load.until_written(WRITES)
-        assert {member.name: member.pid for member in cluster if member.runs} == pids
+        assert {member.name: member.pid for member in cluster if member.is_running} == pids
         failed = [operation for operation in load.history.operations() if operation.outcome is not Outcome.OK]
         assert not failed, f"{len(failed)} calls did not succeed, such as {failed[:3]}"
         await prove(load, keep / "history.jsonl")

@@ -8,7 +8,7 @@ import sys
 
 from bench.figures import Figures
 from tests.e2e.harness import Cluster
-from tests.e2e.member import DIES_WITH_US, environment
+from tests.e2e.member import KILL_WITH_PARENT, environment
 
 
 async def load(cluster: Cluster, *options: str) -> Figures:
@@ -27,7 +27,7 @@ async def scan(cluster: Cluster, keys: int, seconds: float) -> float:
 
 async def _run(module: str, *arguments: str) -> str:
     """Run a module and return its output. Raises AssertionError if it fails."""
-    command = (*DIES_WITH_US, sys.executable, "-m", module, *arguments)
+    command = (*KILL_WITH_PARENT, sys.executable, "-m", module, *arguments)
     process = await asyncio.create_subprocess_exec(*command, env=environment(), stdout=asyncio.subprocess.PIPE)
     printed, _ = await process.communicate()
     assert process.returncode == 0, f"{module} exited with {process.returncode}"

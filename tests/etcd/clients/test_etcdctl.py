@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from tests.e2e.harness import tool
-from tests.e2e.member import DIES_WITH_US
+from tests.e2e.member import KILL_WITH_PARENT
 from tests.etcd.differential.connection import TIMEOUT_S, Connection
 from tests.etcd.servers import DevCluster, wait_for, without_etcd_settings
 
@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.long]
 class Etcdctl:
     def __init__(self, address: str) -> None:
         timeouts = (f"--{name}-timeout={TIMEOUT_S}s" for name in ("dial", "command", "keepalive"))
-        self._command = [*DIES_WITH_US, tool("etcdctl"), f"--endpoints={address}", *timeouts]
+        self._command = [*KILL_WITH_PARENT, tool("etcdctl"), f"--endpoints={address}", *timeouts]
 
     def run(self, *arguments: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
         command = [*self._command, *arguments]
