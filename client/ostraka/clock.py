@@ -11,7 +11,6 @@ keep running in real time, so `BootClock` and its timers do too.
 from __future__ import annotations
 
 import asyncio
-import math
 import selectors
 import sys
 import threading
@@ -21,6 +20,8 @@ from collections.abc import AsyncIterator, Callable, Generator
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Final, Protocol
+
+from ostraka._shared.waiting import interruptible
 
 TICK_S: Final = 0.001
 """The resolution of uvloop's timers. A timer below half a tick fires immediately, so waiting with one would
@@ -65,12 +66,10 @@ def next_turn() -> Generator[None]:
 @asynccontextmanager
 async def time_limit(clock: Clock, seconds: float) -> AsyncIterator[None]:
     """Cancel an `async with` block after `seconds` on `clock`, and raise TimeoutError, as `asyncio.timeout` does."""
-    async with asyncio.timeout(None) as limit:
-        timer = clock.call_at(clock.now() + seconds, lambda: limit.reschedule(-math.inf))
-        try:
-            yield
-        finally:
-            timer.cancel()
+    async with interruptible(clock, clock.now() + seconds):
+        yield
+        return
+    raise TimeoutError
 
 
 class BootClock:

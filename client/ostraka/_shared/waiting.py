@@ -1,0 +1,171 @@
+"""Waiting on the injected clock: time limits, polling and retries. The SDK and the server share them.
+
+- `interruptible` and `within` cancel a block or an awaitable at a deadline.
+- `until` polls a condition.
+- `Backoff` is a retry policy, and `Retry` applies one to the attempts of one operation.
+
+Deadlines are times of the given clock. Jitter comes only from the given random source, so simulations are repeatable.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from math import inf
+from types import TracebackType
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from random import Random
+
+    from ostraka.clock import Clock, Timer
+    from ostraka.v1.exchange_pb2 import Reply
+
+
+class Interrupt:
+    """An `async with` block that can be ended early, without an exception. `interruptible` creates one."""
+
+    def __init__(self, clock: Clock | None, deadline: float) -> None:
+        self._clock, self._deadline = clock, deadline
+        self._scope = asyncio.timeout(None)  # noqa: TID251  # It has no deadline of its own.
+        self._loop = asyncio.get_running_loop()
+        self._pid = os.getpid()
+        self._timer: Timer | None = None
+        self._is_armed = False
+
+    async def __aenter__(self) -> Interrupt:
+        await self._scope.__aenter__()
+        self._is_armed = True
+        if self._clock is not None and self._deadline < inf:
+            self._timer = self._clock.call_at(self._deadline, self.fire)
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> bool:
+        self._is_armed = False
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None  # It refers to this object.
+        try:
+            await self._scope.__aexit__(kind, error, traceback)
+        except TimeoutError:
+            return True
+        return False
+
+    @property
+    def has_fired(self) -> bool:
+        """Whether the block was interrupted."""
+        return self._scope.expired()
+
+    def fire(self) -> None:
+        """Interrupt the block if it is still running. Call this on the block's event loop."""
+        if self._is_armed:
+            self._is_armed = False
+            self._scope.reschedule(-inf)
+
+    def fire_threadsafe(self) -> None:
+        """Call `fire` from any thread or signal handler, unless the block belongs to the parent of this process."""
+        if self._pid == os.getpid():
+            with suppress(RuntimeError):  # The loop has been closed.
+                self._loop.call_soon_threadsafe(self.fire)
+
+
+def interruptible(clock: Clock | None = None, deadline: float = inf) -> Interrupt:
+    """Run an `async with` block that is cancelled when its `Interrupt` fires, or when `clock` reaches `deadline`.
+
+    Execution then continues after the block. `ostraka.clock.time_limit` raises TimeoutError instead.
+    """
+    return Interrupt(clock, deadline)
+
+
+async def within(clock: Clock, deadline: float, work: Awaitable[object]) -> bool:
+    """Await `work`, and cancel it if the deadline passes first. Return whether it finished."""
+    async with interruptible(clock, deadline):
+        await work
+        return True
+    return False
+
+
+async def until(
+    clock: Clock, condition: Callable[[], bool | Awaitable[bool]], deadline: float = inf, *, poll_s: float
+) -> bool:
+    """Check `condition` now, every `poll_s` seconds and at the deadline. Return whether it became true.
+
+    The condition may be a coroutine function. The deadline does not cancel a check that is in progress.
+    """
+    while not (await result if isinstance(result := condition(), Awaitable) else result):
+        if (left_s := deadline - clock.now()) <= 0:
+            return False
+        await clock.sleep(min(poll_s, left_s))
+    return True
+
+
+class Backoff(NamedTuple):
+    """A retry policy: pauses that start at `first_s` and double up to `max_s`. `Backoff(0.05)` is a constant pause."""
+
+    first_s: float
+    max_s: float = 0.0
+    jitter: float = 0.5
+    """The fraction by which a pause varies in either direction. It separates callers that failed together."""
+
+    def pause_s(self, failures: int, rng: Random | None = None, retry_after_ms: int = 0) -> float:
+        """Return the pause after `failures` consecutive failures, counted from 1. There is no jitter without `rng`.
+
+        The pause is never shorter than `retry_after_ms`, which is the delay that a server has asked for.
+        """
+        own_s = min(self.first_s * 2.0 ** min(failures - 1, 100), max(self.first_s, self.max_s))  # 2.0**1024 overflows.
+        least_s = retry_after_ms / 1000
+        if rng is None:
+            return max(own_s, least_s)
+        return rng.uniform(max(own_s * (1 - self.jitter), least_s), max(own_s, least_s) * (1 + self.jitter))
+
+
+class Retry:
+    """Paces the attempts of one operation.
+
+    Retries end at `deadline`, or `limit_s` seconds after the first failure. The caller decides what is transient::
+
+        retry = Retry(clock, Backoff(0.05, 1.0), deadline, rng=rng)
+        while True:
+            try:
+                return await step()
+            except Retryable as error:
+                if not await retry.pause(error.detail.retry_after_ms):
+                    raise
+
+    `repeat` is that loop for a request whose errors are replies.
+    """
+
+    def __init__(
+        self, clock: Clock, backoff: Backoff, deadline: float = inf, *, limit_s: float = inf, rng: Random | None = None
+    ) -> None:
+        self._clock, self._backoff, self._rng = clock, backoff, rng
+        self._deadline, self._limit_s = deadline, limit_s
+        self._failing_since = inf
+        self.failures = 0
+        """The number of calls of `pause` since the last `reset`."""
+
+    async def pause(self, retry_after_ms: int = 0) -> bool:
+        """Record a failure, and wait for the next attempt. Return False immediately if that would be too late."""
+        now = self._clock.now()
+        self.failures, self._failing_since = self.failures + 1, min(self._failing_since, now)
+        pause_s = self._backoff.pause_s(self.failures, self._rng, retry_after_ms)
+        if now + pause_s >= min(self._deadline, self._failing_since + self._limit_s):
+            return False
+        await self._clock.sleep(pause_s)
+        return True
+
+    def reset(self) -> None:
+        """Record a success, after which the backoff and `limit_s` start again."""
+        self.failures, self._failing_since = 0, inf
+
+    async def repeat(self, send: Callable[[], Awaitable[Reply]], is_retryable: Callable[[Reply], bool]) -> Reply:
+        """Send a request until it succeeds, its error is not retryable, or time runs out. Return the last reply."""
+        while True:
+            reply = await send()
+            may_retry = reply.HasField("error") and is_retryable(reply)
+            if not may_retry or not await self.pause(reply.error.detail.retry_after_ms):
+                return reply
