@@ -14,13 +14,13 @@ import pytest
 import uvloop
 
 from ostraka._shared.background import shielded
+from ostraka._shared.waiting import within
 from ostraka.backup import pages
 from ostraka.clock import BootClock, next_turn
 from ostraka.position import Position
 from ostraka.v1.kv_pb2 import RangeResponse
 from ostraka_server.config import Address
 from ostraka_server.peers.sockets import TcpSockets
-from ostraka_server.shard.transfer import within
 from tests.tls.organization import Organization
 
 ITERATIONS_MAX = 12

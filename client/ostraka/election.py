@@ -9,7 +9,8 @@ from typing import Self, overload
 from ostraka._codec import Bytes, Duration, as_bytes
 from ostraka._leases.call_site import CallSite
 from ostraka._leases.lease import RETRY_PAUSE_S, Leasing, describe, logging_failure
-from ostraka._leases.waits import Waits, interruptible, limit_of
+from ostraka._leases.waits import Waits, limit_of
+from ostraka._shared.waiting import interruptible
 from ostraka.errors import Retryable, WaitCancelled
 from ostraka.locks import Lock
 from ostraka.v1.exchange_pb2 import Command

@@ -9,6 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from ostraka._shared.waiting import within
 from ostraka.clock import BootClock
 from ostraka_server.config import Address
 from ostraka_server.membership.directory import NodeRecord
@@ -16,7 +17,6 @@ from ostraka_server.paxos.formation import PeerRejected
 from ostraka_server.peers import connection
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.frames import FRAME_BYTES_MAX, FrameReader, encode
-from ostraka_server.shard.transfer import within
 from ostraka_server.wire.replica_pb2 import Frame, Hello, Identity
 from tests.client.virtual_time import VirtualClock, virtual_time
 

@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 import uvloop
 
+from ostraka._shared.waiting import within
 from ostraka.clock import BootClock
 from ostraka_server.config import Address, Tls
-from ostraka_server.shard.transfer import within
 from ostraka_server.tls.certificates import Certificates
 from ostraka_server.tls.listening import HANDSHAKES_MAX, listen
 from tests.certificates import EXPIRED, made

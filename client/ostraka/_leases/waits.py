@@ -7,8 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from ostraka._codec import Duration, seconds_of
-from ostraka._shared.waiting import Interrupt
-from ostraka._shared.waiting import interruptible as interruptible
+from ostraka._shared.waiting import Interrupt, interruptible
 from ostraka.errors import WaitCancelled
 
 

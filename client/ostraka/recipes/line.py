@@ -13,7 +13,7 @@ from ostraka._codec import Bytes, Fence, as_bytes, owner_name
 from ostraka._leases.acquisition import Acquisition
 from ostraka._leases.lease import RETRY_PAUSE_S, Leasing, describe
 from ostraka._leases.validity import HeldLease
-from ostraka._leases.waits import interruptible
+from ostraka._shared.waiting import interruptible
 from ostraka.errors import AnswerLost, Compacted, Fenced, LockError, NoSuchLease, Retryable
 from ostraka.recipes.keys import recipe_prefix
 from ostraka.txn import Compare, Increment, Operation, Put, Range, value

@@ -9,6 +9,7 @@ from functools import cache, partial
 from math import ceil, inf
 from typing import TypeVar
 
+from ostraka._shared.waiting import within
 from ostraka.clock import Clock, Timer
 from ostraka.v1.access_pb2 import AccessMode
 from ostraka.v1.exchange_pb2 import Reply
@@ -28,7 +29,6 @@ from ostraka_server.membership.roster import Roster
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.links import REPORT_EXPIRY_S, Links
 from ostraka_server.runner import Runner
-from ostraka_server.shard.transfer import within
 from ostraka_server.tls.certificates import replica_port_problem
 from ostraka_server.wire.membership_pb2 import Notice
 from ostraka_server.wire.policy_pb2 import PolicyHead

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 
+from ostraka._shared.waiting import within
 from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import Compare
@@ -17,7 +18,6 @@ from ostraka_server.gateway.local import published_shards
 from ostraka_server.gateway.routing import FIRST_LAYOUT, LAYOUT_KEY, Layout, RoutingTable, allot
 from ostraka_server.levels import Level
 from ostraka_server.shard.group import Group
-from ostraka_server.shard.transfer import within
 from ostraka_server.values import Row
 
 CHECK_INTERVAL_S = 1.0

@@ -7,6 +7,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
+from ostraka._shared.waiting import within
 from ostraka.clock import Clock
 from ostraka_server.cluster.directory_store import DirectoryStore
 from ostraka_server.cluster.survey import Survey
@@ -26,7 +27,6 @@ from ostraka_server.placement.moves import (
 )
 from ostraka_server.placement.planner import plan
 from ostraka_server.placement.view import View
-from ostraka_server.shard.transfer import within
 from ostraka_server.wire.membership_pb2 import Move, Observations
 
 IDLE_INTERVAL_S, BUSY_INTERVAL_S = 1.0, 0.1

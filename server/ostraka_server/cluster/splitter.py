@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 
 from ostraka._shared.etcd_prefix import is_inside
+from ostraka._shared.waiting import within
 from ostraka.clock import Clock, next_turn
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
@@ -23,7 +24,6 @@ from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
 from ostraka_server.machine import KeyRange
 from ostraka_server.shard.group import Group
-from ostraka_server.shard.transfer import within
 
 CHECK_INTERVAL_S = 2.0
 """How often a leader checks whether one of its shards must be split."""

@@ -9,6 +9,7 @@ from functools import partial
 from random import Random
 
 from ostraka._shared.background import Background
+from ostraka._shared.waiting import within
 from ostraka.clock import Clock, WallClock
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
@@ -45,7 +46,7 @@ from ostraka_server.shard.divergence import DigestCheck
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.snapshots.copy_queue import CopyQueue
 from ostraka_server.shard.snapshots.sink import Sources
-from ostraka_server.shard.transfer import hand_over, within
+from ostraka_server.shard.transfer import hand_over
 from ostraka_server.shard.watches.buffer import ChangeBuffers
 from ostraka_server.wire.membership_pb2 import Notice, Notices
 

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Protocol
 
 from ostraka._shared.background import Background
+from ostraka._shared.waiting import within
 from ostraka.clock import Clock
 from ostraka_server.access.audit import AuditLog
 from ostraka_server.access.editor import PolicyEditor
@@ -51,7 +52,6 @@ from ostraka_server.peers.legacy import LegacyAdapter
 from ostraka_server.peers.links import Links
 from ostraka_server.peers.unary import PeerTransport
 from ostraka_server.recovery.recovery import Recovery
-from ostraka_server.shard.transfer import within
 from ostraka_server.status.call_samples import CallSamples
 from ostraka_server.status.node_load import NodeLoad
 from ostraka_server.status.node_status import NodeStatus

@@ -8,13 +8,13 @@ import ssl
 from collections.abc import Mapping, Sequence
 from functools import partial
 
+from ostraka._shared.waiting import within
 from ostraka_server.config import Address
 from ostraka_server.logging_setup import fields
 from ostraka_server.paxos.formation import PeerRejected
 from ostraka_server.peers.connection import Outgoing, Owner, Probe
 from ostraka_server.peers.frames import encode
 from ostraka_server.peers.sockets import Sockets
-from ostraka_server.shard.transfer import within
 from ostraka_server.tls.listening import reason
 from ostraka_server.wire.replica_pb2 import Frame
 

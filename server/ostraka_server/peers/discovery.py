@@ -16,6 +16,7 @@ from contextlib import suppress
 from typing import Any
 
 from ostraka._shared.background import Background
+from ostraka._shared.waiting import within
 from ostraka.clock import Clock
 from ostraka_server.config import Address, Config
 from ostraka_server.disk.directory.storage import Storage
@@ -28,7 +29,6 @@ from ostraka_server.peers.admission.joining import ADDRESSES_MAX, EXPIRY_S, Appl
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.dialing import cause
 from ostraka_server.peers.sockets import Sockets
-from ostraka_server.shard.transfer import within
 
 FIRST_INTERVAL_S, INTERVAL_S = 0.1, 1.0
 """The pause between rounds of probes. For a node that has just become pending, it starts short and doubles."""

@@ -12,6 +12,7 @@ import asyncio
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final, TypeAlias
 
+from ostraka._shared.waiting import within
 from ostraka.clock import Clock
 from ostraka.v1.cluster_pb2 import InitResponse
 from ostraka.v1.exchange_pb2 import Reply
@@ -25,7 +26,6 @@ from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.dialing import cause
 from ostraka_server.peers.discovery import Rejected, exchange_hellos
 from ostraka_server.peers.sockets import Sockets
-from ostraka_server.shard.transfer import within
 
 PROBE_SHARE, WAIT_SHARE = 0.6, 0.9
 """The shares of the caller's timeout after which the probes end, and after which the node responds."""

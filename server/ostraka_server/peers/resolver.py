@@ -16,9 +16,9 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from ipaddress import ip_address
 
+from ostraka._shared.waiting import within
 from ostraka.clock import Clock
 from ostraka_server.logging_setup import LogLimiter, fields
-from ostraka_server.shard.transfer import within
 
 SLOW_LOOKUP_S = 1.0
 """A lookup that takes longer is logged, and callers use the previous addresses if there are any."""

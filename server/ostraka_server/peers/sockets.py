@@ -11,10 +11,10 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Protocol, TypeVar
 
+from ostraka._shared.waiting import within
 from ostraka.clock import Clock
 from ostraka_server.config import Address
 from ostraka_server.peers.resolver import Resolver
-from ostraka_server.shard.transfer import within
 from ostraka_server.tls import listening
 from ostraka_server.tls.certificates import Certificates
 

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
 from enum import Enum
-from typing import Any
 
-from ostraka._shared.background import ignore_outcome
+from ostraka._shared.waiting import within
 from ostraka.clock import Clock
 from ostraka_server.shard.group import Group
 from ostraka_server.values import ReplicaId
@@ -70,20 +68,3 @@ async def hand_over(group: Group, clock: Clock) -> None:
             if not group.leads:
                 return
         await clock.sleep(group.replica.config.heartbeat_s)
-
-
-async def within(clock: Clock, deadline: float, work: Coroutine[Any, Any, object]) -> bool:
-    """Await `work`, and cancel it if the deadline passes first. Return whether it finished."""
-    task = asyncio.create_task(work)
-    ignore_outcome(task)  # It may fail while the caller is being cancelled.
-    timer = clock.call_at(deadline, task.cancel)
-    try:
-        await asyncio.wait((task,))
-    finally:
-        timer.cancel()
-        if not task.done():
-            task.cancel()
-    if task.cancelled():
-        return False
-    task.result()
-    return True

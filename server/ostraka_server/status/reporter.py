@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable, Mapping
 
+from ostraka._shared.waiting import within
 from ostraka.clock import Clock
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.directory import NodeRecord
@@ -18,7 +19,6 @@ from ostraka_server.membership.roster import Roster
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.links import Links
 from ostraka_server.shard.divergence import DigestCheck
-from ostraka_server.shard.transfer import within
 from ostraka_server.wire.entry_pb2 import Voter
 from ostraka_server.wire.membership_pb2 import Move, Notices
 from ostraka_server.wire.replica_pb2 import Report
