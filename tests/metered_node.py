@@ -24,7 +24,6 @@ from ostraka_server.cluster.control_plane import ControlPlane
 from ostraka_server.config import Address, Config, Limits, Member
 from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.disk.directory.storage import open_log
-from ostraka_server.disk.log import MemoryDirectory
 from ostraka_server.disk.store import MemoryFactory
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.routing import SHARDS
@@ -45,6 +44,7 @@ from ostraka_server.tls.certificates import Certificates
 from ostraka_server.wire.replica_pb2 import Report
 from tests.api.cluster import ManualClock, Wire
 from tests.api.loads import SteadyLoad
+from tests.disk.log.memory import MemoryDirectory
 from tests.gateway.wiring import connect
 from tests.rosters import roster_of
 from tests.shard.script import StoppedWall

@@ -90,23 +90,12 @@ def with_leases(rows: Iterable[Row], leases: LeaseIds) -> list[Row]:
     return [row_of((*row[:5], leases[row[0]])) if row[0] in leases else row for row in rows]
 
 
-class PastRow(NamedTuple):
-    """An old version of a row. It was current from `mod_revision` until `end_revision` replaced or deleted it.
-
-    `mod_revision < end_revision`. The versions of a key never overlap, so `key` and `mod_revision` identify one.
-    """
-
-    key: bytes
-    value: bytes
-    create_revision: int
-    mod_revision: int
-    version: int
-    lease: int
-    end_revision: int
-
-
 PastFields = tuple[bytes, bytes, int, int, int, int, int]
-"""The fields of a `PastRow`, in order. This is a plain tuple for speed, because every overwrite creates one."""
+"""An old version of a row: the fields of a `Row`, and the `end_revision` that replaced or deleted it.
+
+`mod_revision < end_revision`. The versions of a key never overlap, so `key` and `mod_revision` identify one. This is a
+plain tuple for speed, because every overwrite creates one.
+"""
 
 MOD: Final = 3
 END: Final = 6

@@ -14,7 +14,7 @@ from ostraka._devcluster.plan import Node, node_toml, nodes_in, write_cluster_js
 from ostraka.checking import dump_operations
 from ostraka.checking.jsonl import load_operations
 from ostraka.cli.formats.reader import read_records
-from ostraka.cli.formats.records import BadFile, BadRecord, decode_record, encode_record
+from ostraka.cli.formats.records import BadFile, BadRecord, encode_record
 from ostraka.position import Position
 from ostraka.v1.common_pb2 import INVALID
 from ostraka_server.commands.results import (
@@ -55,6 +55,7 @@ from ostraka_server.machine.sessions import decode_session, encode_session
 from ostraka_server.values import Row
 from ostraka_server.wire.record_pb2 import Compacted, Lease, Leased, Lock, LockClaim, Moments, Session
 from ostraka_server.wire.replica_pb2 import Hello, Seen
+from tests.cli.formats.lines import decode_record
 from tests.fuzz.decoder import Decoder
 
 _FORMATS = "ostraka.cli.formats"
@@ -112,7 +113,7 @@ def decoders(directory: Path) -> list[Decoder]:
         Decoder("position as text", ("ostraka.position:Position.parse",), _position, _POSITIONS, (ValueError,)),
         Decoder("settings as text", (), _settings, _SETTINGS, (ConfigError,), share=2),
         Decoder(
-            "record to load", (f"{_FORMATS}.records:bytes_of", f"{_FORMATS}.records:decode_record"), _cli_record,
+            "record to load", (f"{_FORMATS}.records:bytes_of", f"{_FORMATS}.records:record_of"), _cli_record,
             [encode_record(b"k", b"v"), encode_record(b"\xff", b"\xfe" * 9)], (BadRecord,),
         ),
         Decoder("file to load", (f"{_FORMATS}.json_reader:JsonReader.value",), _cli_file, _FILES_TO_LOAD, (BadFile,)),

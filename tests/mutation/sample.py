@@ -37,7 +37,7 @@ REPLICATION = ("tests/shard", "tests/driver", "tests/hosting", SNAPSHOTS, *LOCKS
 
 PACKAGES = (
     Package("paxos", "server/ostraka_server/paxos", ("tests/paxos",)),
-    Package("log", "server/ostraka_server/disk/log", ("tests/disk/log", "tests/disk/directory"), ("memory.py",)),
+    Package("log", "server/ostraka_server/disk/log", ("tests/disk/log", "tests/disk/directory")),
     Package("machine", "server/ostraka_server/machine", ("tests/machine", "tests/model")),
     Package("store", "server/ostraka_server/disk/store", ("tests/disk/store", "tests/model")),
     Package("shard", "server/ostraka_server/shard", REPLICATION),

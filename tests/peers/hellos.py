@@ -8,7 +8,6 @@ from random import Random
 from typing import Any
 
 from ostraka_server.config import Address, Config, Limits, Log, Member, Paxos
-from ostraka_server.disk.log import MemoryDirectory
 from ostraka_server.levels import HIGHEST
 from ostraka_server.membership.directory import Contact
 from ostraka_server.paxos.formation import Announcement, Identity, Stage
@@ -17,6 +16,7 @@ from ostraka_server.peers.admission.hellos import describe
 from ostraka_server.peers.admission.identities import first_directory, record_of
 from ostraka_server.wire.replica_pb2 import Hello
 from tests.api.cluster import ManualClock
+from tests.disk.log.memory import MemoryDirectory
 
 
 def identity(number: int, name: str = "") -> Identity:

@@ -9,13 +9,13 @@ from random import Random
 from ostraka_server.config import Limits
 from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.disk.directory.storage import open_log
-from ostraka_server.disk.log import MemoryDirectory
 from ostraka_server.disk.store import MemoryFactory
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.routing import FIRST_GROUP
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.levels import Level
 from ostraka_server.membership.notices import NoticeBoard
+from tests.disk.log.memory import MemoryDirectory
 from tests.gateway.wiring import connect
 from tests.metered_node import CONFIG as DEFAULTS
 from tests.metered_node import FORMED, FREE

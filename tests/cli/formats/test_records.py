@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ostraka.cli.formats.records import BadRecord, decode_record, encode_record
+from ostraka.cli.formats.records import BadRecord, encode_record
+from tests.cli.formats.lines import decode_record
 
 
 @given(st.binary(), st.binary() | st.text().map(str.encode))

@@ -4,17 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from ostraka_server.disk.log import (
-    AcceptorLog,
-    EntryDamaged,
-    LogConfig,
-    LogFailed,
-    LogRefused,
-    MemoryDirectory,
-    RecoveredGroup,
-)
+from ostraka_server.disk.log import AcceptorLog, EntryDamaged, LogConfig, LogFailed, LogRefused, RecoveredGroup
 from ostraka_server.disk.log.format import MAX_GROUPS, MAX_RECORDS
 from ostraka_server.values import Entry
+from tests.disk.log.memory import MemoryDirectory
 from tests.disk.log.workload import OWNER, SMALL, reopen
 
 LOW, HIGH = (1, 1, 7), (1, 2, 3)

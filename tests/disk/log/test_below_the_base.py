@@ -2,8 +2,9 @@
 
 import pytest
 
-from ostraka_server.disk.log import AcceptorLog, LogConfig, MemoryDirectory
+from ostraka_server.disk.log import AcceptorLog, LogConfig
 from ostraka_server.values import Ballot
+from tests.disk.log.memory import MemoryDirectory
 
 
 @pytest.mark.parametrize("is_pending", [False, True])

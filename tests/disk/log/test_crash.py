@@ -8,9 +8,10 @@ from random import Random
 
 import pytest
 
-from ostraka_server.disk.log import AcceptorLog, FaultySlot, LogFailed, LogRefused, MemoryDirectory
+from ostraka_server.disk.log import AcceptorLog, FaultySlot, LogFailed, LogRefused
 from ostraka_server.disk.log.format import BLOCK, DATA_AT, MARKS_AT, MAX_RECORDS, SECTOR, digest
 from tests import audit
+from tests.disk.log.memory import MemoryDirectory
 from tests.disk.log.workload import Contents, PowerLoss, Workload, contents, reopen
 from tests.tiers import short_and_long
 

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from ostraka_server.disk.log import Damage, FaultySlot, LogConfig, LogCorrupt, LogRefused, MemoryDirectory
+from ostraka_server.disk.log import Damage, FaultySlot, LogConfig, LogCorrupt, LogRefused
 from ostraka_server.disk.log.format import (
     BLOCK,
     DATA_AT,
@@ -21,7 +21,7 @@ from ostraka_server.disk.log.format import (
     digest,
     unpack_manifest,
 )
-from ostraka_server.disk.log.memory import MemoryFile
+from tests.disk.log.memory import MemoryDirectory, MemoryFile
 from tests.disk.log.workload import SMALL, Contents, Workload, contents, faulty_slots, reopen
 
 FIRST, SECOND = "0000000001.segment", "0000000002.segment"

@@ -9,9 +9,9 @@ from random import Random
 
 import pytest
 
-from ostraka_server.disk.log import AcceptorLog, Directory, MemoryDirectory, PosixDirectory
+from ostraka_server.disk.log import AcceptorLog, Directory, PosixDirectory
 from ostraka_server.disk.log.format import SECTOR
-from ostraka_server.disk.log.memory import LOST
+from tests.disk.log.memory import LOST, MemoryDirectory
 from tests.disk.log.workload import OWNER, SMALL
 
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from random import Random
 
-from ostraka_server.disk.log import AcceptorLog, FaultySlot, LogConfig, MemoryDirectory
+from ostraka_server.disk.log import AcceptorLog, FaultySlot, LogConfig
 from ostraka_server.disk.log.format import BLOCK, digest
 from ostraka_server.values import Ballot
+from tests.disk.log.memory import MemoryDirectory
 
 OWNER = b"node 1 of cluster c"
 SMALL = LogConfig(segment_bytes=48 * BLOCK, blank_ahead_bytes=BLOCK)

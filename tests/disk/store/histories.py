@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from random import Random
 
-from ostraka_server.values import Delta, MachineState, PastRow, Row
+from ostraka_server.values import Delta, MachineState, Row
+from tests.past_rows import PastRow
 
 LEAP = 10_000
 

@@ -25,8 +25,9 @@ from ostraka_server.disk.store import (
 )
 from ostraka_server.disk.store.factory import PAGE_BYTES
 from ostraka_server.disk.store.verification import verify_file
-from ostraka_server.values import Delta, MachineState, PastRow, Row
+from ostraka_server.values import Delta, MachineState, Row
 from tests.disk.store.histories import History
+from tests.past_rows import PastRow
 
 OWNER = Owner("c", "n1", 1)
 TABLES = ("kv", "past", "record")

@@ -8,7 +8,8 @@ import pytest
 
 from ostraka_server.disk.store import DamagedStore, MemoryFactory, Owner, Store, blocks
 from ostraka_server.disk.store.verification import verify
-from ostraka_server.values import END, Delta, MachineState, PastRow
+from ostraka_server.values import END, Delta, MachineState
+from tests.past_rows import PastRow
 
 PLAIN = [PastRow(b"a", b"one", 2, 3, 2, 0, 5), PastRow(b"bb", b"", 4, 4, 1, 0, 6)]
 LEASED = [PLAIN[0], PLAIN[1]._replace(lease=2**64 - 2)]

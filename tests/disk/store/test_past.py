@@ -9,9 +9,10 @@ from random import Random
 import pytest
 
 from ostraka_server.disk.store import ConnectionFactory, FileFactory, MemoryFactory, Owner, Store, blocks, past
-from ostraka_server.values import END, Delta, MachineState, PastRow
+from ostraka_server.values import END, Delta, MachineState
 from tests.disk.store.histories import History
 from tests.machine.bases import DictBase
+from tests.past_rows import PastRow
 from tests.tiers import short_and_long
 
 OWNER = Owner("c", "n1", 1)

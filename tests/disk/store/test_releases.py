@@ -13,7 +13,8 @@ import pytest
 
 from ostraka_server.disk.store import FileFactory, Owner, Store, complete, copy_for_child, take
 from ostraka_server.disk.store.factory import PAGE_BYTES
-from ostraka_server.values import Delta, MachineState, PastRow, Row
+from ostraka_server.values import Delta, MachineState, Row
+from tests.past_rows import PastRow
 from tests.upgrade.releases import BY_TIER, wheel
 
 NEW, OLD = Owner("c", "new", 1), Owner("c", "old", 1)

@@ -14,7 +14,8 @@ import pytest
 from bench import store_space
 from ostraka_server.disk.store import FileFactory, Owner, Store, StoreError, trimming
 from ostraka_server.disk.store.factory import PAGE_BYTES
-from ostraka_server.values import Delta, MachineState, PastRow, Row
+from ostraka_server.values import Delta, MachineState, Row
+from tests.past_rows import PastRow
 
 OWNER = Owner("c", "n1", 1)
 ROWS = [Row(b"key %04d" % number, Random(number).randbytes(500), 2, 2, 1) for number in range(3000)]

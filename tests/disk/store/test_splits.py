@@ -16,7 +16,8 @@ from ostraka_server.disk.store import (
     records_in,
 )
 from ostraka_server.disk.store.verification import verify
-from ostraka_server.values import Delta, MachineState, PastRow, Row
+from ostraka_server.values import Delta, MachineState, Row
+from tests.past_rows import PastRow
 
 PARENT, CHILD = Owner("c", "n1", 2), Owner("c", "n1", 3)
 KEYS = [b"a", b"c", b"c\0", b"l\xff", b"m", b"m\0", b"z", b"\xff\xff"]

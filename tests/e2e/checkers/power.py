@@ -14,7 +14,7 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
-from ostraka_server.disk.log import MemoryDirectory
+from tests.disk.log.memory import MemoryDirectory
 from tests.e2e.checkers.strace import NAMES, OTHERS, Syscall
 
 SHARED_MEMORY = "-shm"

@@ -44,15 +44,6 @@ def encode_record(key: bytes, value: bytes) -> bytes:
     return encode_json(dict([text_field("key", key), text_field("value", value)])) + b"\n"
 
 
-def decode_record(line: bytes) -> tuple[bytes, bytes]:
-    """Return the key and value in a line of JSON, which need not be canonical. Raises BadRecord if it is invalid."""
-    try:
-        document = json.loads(line)
-    except (ValueError, RecursionError) as error:
-        raise BadRecord(f"invalid JSON: {error}") from error
-    return record_of(document)
-
-
 def record_of(document: object) -> tuple[bytes, bytes]:
     """Return the key and value of a record written by `dump` or `range --json`. Raises BadRecord if it is invalid."""
     if not isinstance(document, dict):

@@ -8,7 +8,6 @@ from ostraka_server.disk.log.errors import Damage, EntryDamaged, LogCorrupt, Log
 from ostraka_server.disk.log.files import Directory, File, PosixDirectory
 from ostraka_server.disk.log.format import MAX_GROUPS
 from ostraka_server.disk.log.index import Held
-from ostraka_server.disk.log.memory import MemoryDirectory
 from ostraka_server.disk.log.reader import FaultySlot
 from ostraka_server.disk.log.segment import LogConfig
 
@@ -26,7 +25,6 @@ __all__ = [
     "LogError",
     "LogFailed",
     "LogRefused",
-    "MemoryDirectory",
     "PosixDirectory",
     "RecoveredGroup",
 ]

@@ -1,7 +1,6 @@
 """The file system interface that the log needs, and its POSIX implementation.
 
-`memory.py` has an in-memory implementation that injects faults. All calls block, no calls are concurrent, and every
-failure is an OSError.
+All calls block, no calls are concurrent, and every failure is an OSError.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Opens the connections of a store: to a file in production, and to memory in the simulator."""
+"""Opens the connections of a store: to a file, or to memory."""
 
 from __future__ import annotations
 
@@ -305,7 +305,9 @@ class FileFactory:
 
 
 class MemoryFactory:
-    """Opens a shard's store as an in-memory SQLite database, for the simulator and tests.
+    """Opens a shard's store as an in-memory SQLite database.
+
+    A recovery builds the store of an empty shard in it (`recovery/rebuild.py`), and the simulator uses it for all.
 
     It is for one thread only: it has no WAL, and its reader and writer are the same connection. `image` is the initial
     database from an earlier factory's `serialize`, and may be damaged. `saved` is called with the database's bytes

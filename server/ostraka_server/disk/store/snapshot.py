@@ -219,7 +219,7 @@ class FileImage:
 
 
 class MemoryImage:
-    """A temporary copy of a store's database in memory, for the simulator and tests."""
+    """A temporary copy of a store that `MemoryFactory` keeps in memory."""
 
     def __init__(self, data: bytes = b"", *, name: str) -> None:
         self.name = name

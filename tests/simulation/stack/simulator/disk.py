@@ -6,7 +6,6 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from random import Random
 
-from ostraka_server.disk.log import MemoryDirectory
 from ostraka_server.disk.log.format import (
     DATA_AT,
     MARKS_AT,
@@ -18,6 +17,7 @@ from ostraka_server.disk.log.format import (
     unpack_manifest,
 )
 from ostraka_server.paxos.formation import Announcement
+from tests.disk.log.memory import MemoryDirectory
 
 IMAGES_KEPT = 5
 """Flushes are not synced, so a power loss can revert a store to any of this many recent flushes."""

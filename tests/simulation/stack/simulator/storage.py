@@ -12,9 +12,9 @@ from typing import Any, Protocol, TypeVar
 from zlib import crc32
 
 from ostraka_server.disk.directory.data_directory import REPLICA_ID_BITS
-from ostraka_server.disk.log import MemoryDirectory
 from ostraka_server.disk.store import MemoryFactory
 from ostraka_server.paxos.formation import Announcement, Identity, Stage
+from tests.disk.log.memory import MemoryDirectory
 from tests.simulation.stack.simulator.disk import Disk
 from tests.simulation.stack.simulator.process import Process, resolve
 from tests.simulation.timeline import Timeline
