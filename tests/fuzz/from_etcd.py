@@ -27,7 +27,7 @@ from ostraka_server.api.etcd.keyspace import Rpc
 from ostraka_server.api.etcd.methods import Method
 from ostraka_server.api.grpc.interceptor import Malformed, lenient
 from ostraka_server.api.v1.peer_calls import PeerCalls
-from ostraka_server.calls.caller import acting_as
+from ostraka_server.calls.call import acting_as
 from ostraka_server.cluster.etcd_alarms import SET_ALARM
 from ostraka_server.wire import etcd_pb2 as etcd
 from ostraka_server.wire.membership_pb2 import SetAlarmRequest, SetAlarmResponse

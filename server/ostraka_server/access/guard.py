@@ -25,8 +25,7 @@ from ostraka_server.access.rights import Need, Rights
 from ostraka_server.access.shortcuts import shortcuts
 from ostraka_server.access.source import PolicySource
 from ostraka_server.access.text import show
-from ostraka_server.calls.call import Call
-from ostraka_server.calls.caller import NODE, Caller, acting_as, current_caller
+from ostraka_server.calls.call import NODE, Call, Caller, acting_as, current_caller
 from ostraka_server.calls.conditions import Condition, is_overloaded
 from ostraka_server.calls.stamping import stamp
 from ostraka_server.commands.spec import CommandSpec

@@ -13,7 +13,7 @@ from ostraka.v1.access_pb2 import LOCK, WRITE
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.lease_pb2 import LeaseKeysRequest, RenewRequest
 from ostraka_server.access.rights import Need, Rights
-from ostraka_server.calls.caller import NODE
+from ostraka_server.calls.call import NODE
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.unary import execute
 from ostraka_server.machine.lease.leases import Lease

@@ -17,7 +17,7 @@ from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, PinRequest, Reply
 from ostraka.v1.kv_pb2 import Compare, GetRequest
 from ostraka_server.calls import errors
-from ostraka_server.calls.caller import NODE
+from ostraka_server.calls.call import NODE
 from ostraka_server.calls.conditions import is_overloaded, is_transient
 from ostraka_server.cluster import system_group
 from ostraka_server.cluster.admin import Admin

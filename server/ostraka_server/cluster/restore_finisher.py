@@ -14,7 +14,7 @@ from ostraka._leases.protocol import FIRST_KEY
 from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.restore_pb2 import RestoreFinishRequest, RestoreResponse, RestoreStateRequest
-from ostraka_server.calls.caller import NODE
+from ostraka_server.calls.call import NODE
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.unary import execute
 from ostraka_server.logging_setup import fields

@@ -30,8 +30,7 @@ from ostraka.clock import Clock, Timer
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import GetRequest, GetResponse, PutRequest, PutResponse, TxnRequest, TxnResponse
 from ostraka_server.calls import errors
-from ostraka_server.calls.call import Call
-from ostraka_server.calls.caller import NODE, Caller, current_caller
+from ostraka_server.calls.call import NODE, Call, Caller, current_caller
 from ostraka_server.calls.conditions import should_retry_separately
 from ostraka_server.commands.table import SPECS
 from ostraka_server.commands.txn_validation import keys_if_simple, uses_leases

@@ -18,8 +18,7 @@ from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.transaction_pb2 import Attempt, OutcomeResponse
 from ostraka_server.calls import errors
-from ostraka_server.calls.call import Call
-from ostraka_server.calls.caller import NODE, Caller, current_caller
+from ostraka_server.calls.call import NODE, Call, Caller, current_caller
 from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.calls.request_levels import has_unknown_fields
 from ostraka_server.commands.prefix_limits import validate

@@ -18,7 +18,7 @@ from ostraka.v1.exchange_pb2 import Command, Error, Reply
 from ostraka.v1.lease_pb2 import GrantRequest, LeasesRequest, RenewRequest, RenewResponse, RevokeRequest, RevokeResponse
 from ostraka.v1.lock_pb2 import LocksRequest, ReleaseRequest
 from ostraka_server.calls import errors
-from ostraka_server.calls.caller import current_caller
+from ostraka_server.calls.call import current_caller
 from ostraka_server.calls.conditions import is_overloaded, is_transient
 from ostraka_server.commands.table import GRANT, LEASES, RELEASE, RENEW, REVOKE, request_in
 from ostraka_server.gateway.gateway import Gateway

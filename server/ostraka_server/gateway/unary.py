@@ -22,8 +22,7 @@ from ostraka.v1.lock_pb2 import (
     ReleaseRequest,
     WaitRequest,
 )
-from ostraka_server.calls.call import await_reply
-from ostraka_server.calls.caller import NODE, Caller, current_caller
+from ostraka_server.calls.call import NODE, Caller, await_reply, current_caller
 from ostraka_server.calls.conditions import is_timeout
 from ostraka_server.commands.table import request_in
 from ostraka_server.gateway.gateway import Gateway

@@ -13,7 +13,7 @@ from ostraka_server.api.etcd.errors import Known
 from ostraka_server.api.etcd.keyspace import Rpc
 from ostraka_server.api.etcd.leases import RENEWALS_QUEUED_MAX
 from ostraka_server.calls import errors
-from ostraka_server.calls.caller import acting_as
+from ostraka_server.calls.call import acting_as
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.access.guarded_node import GuardedNode, virtual_time
 from tests.api.etcd.lone_services import ALL, Services, error_of, lease_ids

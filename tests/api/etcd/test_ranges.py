@@ -15,7 +15,7 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.api.etcd.errors import Known
 from ostraka_server.api.etcd.keyspace import Rpc
 from ostraka_server.api.etcd.ranges import RESPONSES_HELD_MAX
-from ostraka_server.calls.caller import NODE, acting_as
+from ostraka_server.calls.call import NODE, acting_as
 from ostraka_server.config import Limits
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.access.guarded_node import GuardedNode, virtual_time

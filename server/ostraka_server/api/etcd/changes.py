@@ -12,8 +12,7 @@ from ostraka.v1.kv_pb2 import RangeRequest
 from ostraka.v1.watch_pb2 import ChangesRequest, ChangesResponse
 from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply
 from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
-from ostraka_server.calls.call import await_reply
-from ostraka_server.calls.caller import NODE, Caller, current_caller
+from ostraka_server.calls.call import NODE, Caller, await_reply, current_caller
 from ostraka_server.calls.change_responses import required_revision
 from ostraka_server.calls.conditions import is_overloaded, is_transient
 from ostraka_server.wire import etcd_pb2 as etcd

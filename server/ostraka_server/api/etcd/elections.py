@@ -12,7 +12,7 @@ from ostraka_server.api.etcd.errors import EtcdError, RecipeFailure, from_reply
 from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
 from ostraka_server.api.etcd.kv import KvService
 from ostraka_server.api.etcd.waiters import Waiters, if_created_at, queue_of, recipe_errors
-from ostraka_server.calls.caller import current_caller
+from ostraka_server.calls.call import current_caller
 from ostraka_server.commands.table import CHANGES
 from ostraka_server.wire import etcd_pb2 as etcd
 

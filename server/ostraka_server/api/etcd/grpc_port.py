@@ -24,7 +24,7 @@ from ostraka_server.api.grpc.credentials import credentials_with
 from ostraka_server.api.grpc.health import Health
 from ostraka_server.api.grpc.interceptor import Conventions, Handler, Malformed, RpcStats, lenient
 from ostraka_server.api.grpc.server import Server, new_server
-from ostraka_server.calls.caller import current_caller
+from ostraka_server.calls.call import current_caller
 from ostraka_server.config import Config
 from ostraka_server.tls.certificates import Certificates
 

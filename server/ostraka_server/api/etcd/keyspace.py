@@ -16,7 +16,7 @@ from ostraka.v1 import common_pb2
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import RangeRequest
 from ostraka_server.api.etcd.errors import Known, from_reply, not_enabled
-from ostraka_server.calls.caller import Caller, current_caller
+from ostraka_server.calls.call import Caller, current_caller
 from ostraka_server.calls.conditions import Condition, is_overloaded, is_timeout
 from ostraka_server.commands.bounds import FROM_KEY_ON, after_prefix
 from ostraka_server.commands.table import request_in

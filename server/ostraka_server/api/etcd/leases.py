@@ -12,7 +12,7 @@ from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.lease_pb2 import GrantRequest, LeaseInfo, LeaseKeysRequest, LeasesRequest, RenewRequest, RevokeRequest
 from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply
 from ostraka_server.api.etcd.keyspace import Keyspace, Rpc, signed, unsigned
-from ostraka_server.calls.caller import current_caller
+from ostraka_server.calls.call import current_caller
 from ostraka_server.commands.expiry import TTL_MS_MAX
 from ostraka_server.gateway.leases import Leases
 from ostraka_server.wire import etcd_pb2 as etcd

@@ -17,7 +17,7 @@ from ostraka_server.api.etcd.errors import EtcdError, Known
 from ostraka_server.api.etcd.keyspace import Keyspace, Rpc, member_id
 from ostraka_server.api.etcd.members import Members
 from ostraka_server.calls import errors
-from ostraka_server.calls.caller import NODE, acting_as
+from ostraka_server.calls.call import NODE, acting_as
 from ostraka_server.consistency.checker import Checker
 from ostraka_server.status.node_status import NodeStatus
 from ostraka_server.wire import etcd_pb2 as etcd

@@ -25,7 +25,7 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply
 from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
 from ostraka_server.api.etcd.translation import add_kvs
-from ostraka_server.calls.caller import NODE, current_caller
+from ostraka_server.calls.call import NODE, current_caller
 from ostraka_server.commands.table import RANGE
 from ostraka_server.wire import etcd_pb2 as etcd
 

@@ -17,7 +17,7 @@ from ostraka.v1.watch_pb2 import ChangesRequest, ChangesResponse, Event
 from ostraka_server.api.etcd.changes import LEADERLESS_S, ChangeReader, outage_error
 from ostraka_server.api.etcd.errors import EtcdError, Known, WatchRejection, cancel_reason, from_reply
 from ostraka_server.api.etcd.keyspace import LOWEST_KEY, Keyspace, Rpc
-from ostraka_server.calls.caller import current_caller
+from ostraka_server.calls.call import current_caller
 from ostraka_server.commands.bounds import FROM_KEY_ON
 from ostraka_server.commands.table import CHANGES
 from ostraka_server.wire import etcd_pb2 as etcd

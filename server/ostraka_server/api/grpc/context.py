@@ -8,7 +8,7 @@ import grpc
 
 from ostraka.transport import DETAIL_KEY
 from ostraka.v1.exchange_pb2 import Error
-from ostraka_server.calls.caller import current_caller
+from ostraka_server.calls.call import current_caller
 
 Context = grpc.aio.ServicerContext[Any, Any]
 

@@ -28,7 +28,7 @@ from ostraka_server.api.grpc.context import Context, abort, seconds_left
 from ostraka_server.api.grpc.credentials import chain_of, credentials_of
 from ostraka_server.api.grpc.orca import Load, Trailers
 from ostraka_server.calls import errors
-from ostraka_server.calls.caller import set_caller
+from ostraka_server.calls.call import set_caller
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.logging_setup import LogLimiter, fields
 from ostraka_server.metrics.histogram import seconds

@@ -18,7 +18,7 @@ from ostraka.v1.cluster_pb2_grpc import ClusterServicer
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.api.grpc.context import Context, abort, timeout_s
 from ostraka_server.calls import errors
-from ostraka_server.calls.caller import current_caller
+from ostraka_server.calls.call import current_caller
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.cluster.etcd_pin import EtcdPin
 from ostraka_server.cluster.node_changes import ChangeRequest

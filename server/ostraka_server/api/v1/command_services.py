@@ -23,7 +23,7 @@ from ostraka.v1.lock_pb2_grpc import LockServicer
 from ostraka.v1.session_pb2_grpc import SessionServicer
 from ostraka_server.api.grpc.context import abort, seconds_left
 from ostraka_server.calls import errors
-from ostraka_server.calls.caller import current_caller
+from ostraka_server.calls.call import current_caller
 from ostraka_server.gateway.batcher import Batcher
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.leases import Leases

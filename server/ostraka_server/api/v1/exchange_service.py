@@ -29,8 +29,7 @@ from ostraka_server.api.grpc.context import Context, abort
 from ostraka_server.api.grpc.interceptor import Malformed, lenient
 from ostraka_server.api.grpc.orca import Load
 from ostraka_server.calls import errors
-from ostraka_server.calls.call import Call
-from ostraka_server.calls.caller import current_caller
+from ostraka_server.calls.call import Call, current_caller
 from ostraka_server.calls.conditions import carries_rows, is_overloaded
 from ostraka_server.commands.table import CHANGES
 from ostraka_server.config import Limits

@@ -15,7 +15,7 @@ from ostraka.v1.common_pb2 import ErrorDetail
 from ostraka.v1.exchange_pb2 import Error, Reply
 from ostraka_server.api.grpc.services import FrontEnd
 from ostraka_server.calls import errors
-from ostraka_server.calls.caller import NODE, acting_as
+from ostraka_server.calls.call import NODE, acting_as
 from ostraka_server.cluster.etcd_alarms import SET_ALARM, set_alarm
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.status.serving import Serving

@@ -16,8 +16,7 @@ from ostraka.v1.watch_pb2 import ChangesRequest, Event, WatchRequest, WatchRespo
 from ostraka.v1.watch_pb2_grpc import WatchServicer
 from ostraka_server.api.grpc.context import abort
 from ostraka_server.calls import errors
-from ostraka_server.calls.call import await_reply
-from ostraka_server.calls.caller import current_caller
+from ostraka_server.calls.call import await_reply, current_caller
 from ostraka_server.calls.conditions import is_overloaded, is_transient
 from ostraka_server.commands.table import CHANGES
 from ostraka_server.config import Limits

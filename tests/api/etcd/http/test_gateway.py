@@ -14,7 +14,7 @@ from ostraka.v1.access_pb2 import ACCESS_ON
 from ostraka_server.access.permissions import METHODS, Audience
 from ostraka_server.api.etcd.http.gateway import PREFIXES
 from ostraka_server.api.etcd.keyspace import Rpc
-from ostraka_server.calls.caller import NODE, current_caller
+from ostraka_server.calls.call import NODE, current_caller
 from ostraka_server.config import Limits
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.access.guarded_node import token_of, virtual_time

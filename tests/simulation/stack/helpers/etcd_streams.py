@@ -10,7 +10,7 @@ from typing import Any
 from ostraka_server.access.credentials import Credentials
 from ostraka_server.api.etcd.errors import EtcdError
 from ostraka_server.api.etcd.keyspace import Rpc
-from ostraka_server.calls.caller import set_caller
+from ostraka_server.calls.call import set_caller
 from ostraka_server.node.etcd_ports import etcd_api
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.simulation.stack.helpers.placement import sharded

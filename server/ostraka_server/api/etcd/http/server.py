@@ -21,7 +21,7 @@ import h11
 from ostraka.clock import Clock, next_turn, time_limit
 from ostraka.tls import MadeOfFiles
 from ostraka_server.api import PortTaken
-from ostraka_server.calls.caller import Caller, acting_as
+from ostraka_server.calls.call import Caller, acting_as
 from ostraka_server.config import Address, Limits
 from ostraka_server.config.parsers import is_loopback
 from ostraka_server.tls import listening
