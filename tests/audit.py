@@ -49,7 +49,7 @@ CANONICAL: Mapping[type, Callable[[Any], object]] = {
 PLAIN = int | float | str | bytes | bool | None | array | Set
 
 
-def of_machine(machine: Machine) -> list[str]:
+def machine_differences(machine: Machine) -> list[str]:
     """Return the differences for a state machine that is not being flushed. It must not be used afterwards."""
     base: Any = machine._layers._base
     delta = machine.begin_flush()
@@ -64,7 +64,7 @@ def of_machine(machine: Machine) -> list[str]:
     return [*drifted, *(f"machine.leases: {lease} never expires" for _, lease in sorted(unplaced))]
 
 
-def of_log(log: AcceptorLog, acceptors: Mapping[int, Acceptor]) -> list[str]:
+def log_differences(log: AcceptorLog, acceptors: Mapping[int, Acceptor]) -> list[str]:
     """Close and reopen a log, and return the differences for it and for the acceptors whose state it stores."""
     log.close()
     rebuilt = AcceptorLog.open(log._directory, log._owner, log._config)

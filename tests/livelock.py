@@ -9,7 +9,7 @@ It exceeds the nanosecond by which a timer fires late if its delay is below the 
 """
 
 
-class Rounds:
+class IterationCounter:
     """Counts the iterations of one event loop that runs on virtual time."""
 
     def __init__(self, iterations_max: int) -> None:
@@ -21,4 +21,6 @@ class Rounds:
         if now - self._began > MOMENT_S:
             self._began, self._count = now, 0
         self._count += 1
-        assert self._count < self._max, f"{self._max:,} rounds in less than {MOMENT_S} s: something turns for ever"
+        assert self._count < self._max, (
+            f"the event loop is in a livelock: {self._max:,} iterations in {MOMENT_S} s"
+        )

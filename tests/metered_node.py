@@ -252,10 +252,10 @@ class MeteredNode:
         clocks.receive(SimpleNamespace(name="n2"), Report(sent_unix_ms=3000))
         metric_definitions.show_clocks(self.metrics, clocks)
         self.clock.advance(2.0)
-        self.turn()
+        self.iterate()
         assert all(group.replica.serving for group in self.replicas.groups.values())
 
-    def turn(self) -> None:
+    def iterate(self) -> None:
         async def main() -> None:
             for _ in range(8):
                 await self.replicas.driver.iterate()
@@ -266,7 +266,7 @@ class MeteredNode:
         replies: list[Reply] = []
         for command in commands:
             self.gateway.submit(command.SerializeToString(), 1000, replies.append)
-        self.turn()
+        self.iterate()
         assert len(replies) == len(commands)
         return replies
 
@@ -279,6 +279,6 @@ class MeteredNode:
         (value,) = (sample.value for sample in samples if (sample.name, sample.labels) == (name, labels))
         return value
 
-    def of_group(self, prefix: str, *names: str) -> Mapping[str, float]:
+    def group_values(self, prefix: str, *names: str) -> Mapping[str, float]:
         """Return the values of the given metrics for the data group."""
         return {name: self.value(prefix + name, group="1") for name in names}

@@ -7,7 +7,9 @@ from ostraka.checking import Call, History, Kind
 from ostraka.errors import OutcomeUnknown, Retryable
 
 
-async def ask(client: Client, history: History, caller: int, kind: Kind, key: bytes, value: bytes) -> Exception | None:
+async def record_call(
+    client: Client, history: History, caller: int, kind: Kind, key: bytes, value: bytes
+) -> Exception | None:
     """Make and record one call. Only a put uses `value`.
 
     Returns the error if the cluster was unreachable or busy, and raises any other error.

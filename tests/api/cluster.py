@@ -71,12 +71,12 @@ class ManualClock:
 
 
 class Wire:
-    """An `ostraka.transport.Transport` that records unary calls, responds with `answer`, and rejects streams."""
+    """An `ostraka.transport.Transport` that records unary calls, responds with `response`, and rejects streams."""
 
     def __init__(self) -> None:
         self.calls: list[tuple[str, str, bytes]] = []
         """The address, method and request of each call."""
-        self.answer: bytes | Error = b""
+        self.response: bytes | Error = b""
         self.shards = b""
         """The response to Shards, which is not recorded."""
 
@@ -87,9 +87,9 @@ class Wire:
         if method.endswith("/Shards"):
             return self.shards
         self.calls.append((address, method, request))
-        if isinstance(self.answer, Error):
-            raise TransportError(self.answer)
-        return self.answer
+        if isinstance(self.response, Error):
+            raise TransportError(self.response)
+        return self.response
 
     async def close(self) -> None:
         pass

@@ -8,11 +8,11 @@ from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from tests.machine.commands import txn
-from tests.shard.calls import Asked, delete, get, local_get, put, whole_range
+from tests.shard.calls import RecordedCall, delete, get, local_get, put, whole_range
 
 
 def test_only_the_first_reply_counts() -> None:
-    call = Asked(put())
+    call = RecordedCall(put())
     call.respond(errors.deadline(surely_not_done=False))
     call.respond(Reply())
     assert len(call.replies) == 1
@@ -46,5 +46,5 @@ def test_reply_from_within_the_reply_callback_is_ignored() -> None:
     ],
 )
 def test_commands_are_classified_as_reads_and_local_reads(command: Command, is_read: bool, is_local_read: bool) -> None:
-    call = Asked(command)
+    call = RecordedCall(command)
     assert (call.is_read, call.is_local_read) == (is_read, is_local_read)

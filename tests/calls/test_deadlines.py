@@ -5,7 +5,7 @@ from __future__ import annotations
 from ostraka_server.calls import errors
 from ostraka_server.calls.deadlines import RESOLUTION_S, DeadlineQueue
 from tests.client.virtual_time import virtual_time
-from tests.shard.calls import Asked, put
+from tests.shard.calls import RecordedCall, put
 
 
 def unknown(call):
@@ -15,7 +15,7 @@ def unknown(call):
 @virtual_time
 async def test_each_call_times_out_at_its_own_deadline(clock):
     queue, start = DeadlineQueue(clock), clock.now()
-    late, early = Asked(put(), start + 2), Asked(put(), start + 1)
+    late, early = RecordedCall(put(), start + 2), RecordedCall(put(), start + 1)
     queue.add(late, None)
     queue.add(early, None)
     await clock.sleep(0.999)
@@ -29,7 +29,7 @@ async def test_each_call_times_out_at_its_own_deadline(clock):
 @virtual_time
 async def test_only_the_current_owner_chooses_the_timeout_reply(clock):
     queued, proposed = DeadlineQueue(clock), DeadlineQueue(clock, unknown)
-    call = Asked(put(), clock.now() + 1)
+    call = RecordedCall(put(), clock.now() + 1)
     queued.add(call, None)
     proposed.add(call, None)
     assert not queued
@@ -41,7 +41,7 @@ async def test_only_the_current_owner_chooses_the_timeout_reply(clock):
 async def test_a_call_with_a_reply_leaves_immediately_and_its_owner_is_notified(clock):
     dropped = []
     queue = DeadlineQueue(clock, on_drop=lambda call, value: dropped.append(value))
-    cancelled, removed = Asked(put()), Asked(put())
+    cancelled, removed = RecordedCall(put()), RecordedCall(put())
     queue.add(cancelled, "cancelled")
     queue.add(removed, "removed")
     cancelled.respond(errors.cancelled())
@@ -54,7 +54,7 @@ async def test_a_call_with_a_reply_leaves_immediately_and_its_owner_is_notified(
 
 @virtual_time
 async def test_a_timeout_handler_may_add_the_call_again_and_move_other_calls(clock):
-    first, second = Asked(put(), clock.now() + 5), Asked(put(), clock.now() + 5)
+    first, second = RecordedCall(put(), clock.now() + 5), RecordedCall(put(), clock.now() + 5)
     timed_out = []
 
     def extend_both(call):
@@ -74,6 +74,6 @@ async def test_close_deadlines_share_one_scan(clock):
     times, start = set(), clock.now()
     queue = DeadlineQueue(clock, lambda call: times.add(clock.now()))
     for step in range(100):
-        queue.add(Asked(put(), start + 1 + step * RESOLUTION_S / 200), None)
+        queue.add(RecordedCall(put(), start + 1 + step * RESOLUTION_S / 200), None)
     await clock.sleep(1 + 1.1 * RESOLUTION_S)
     assert not queue and len(times) == 2

@@ -18,20 +18,20 @@ from ostraka_server.values import Row
 from ostraka_server.wire.entry_pb2 import Entry
 from tests.machine.bases import apply, empty
 from tests.machine.commands import compact, entry, gets, puts, txn
-from tests.shard.calls import Asked, delete, get, put
-from tests.shard.script import ANSWERS
+from tests.shard.calls import RecordedCall, delete, get, put
+from tests.shard.script import REPLIES
 
 
-def write(machine: Machine, command: Command) -> Asked:
-    call = Asked(command)
+def write(machine: Machine, command: Command) -> RecordedCall:
+    call = RecordedCall(command)
     (result,) = apply(machine, entry(command))
-    call.respond(ANSWERS.to_write(call, result, machine, 4))
+    call.respond(REPLIES.to_write(call, result, machine, 4))
     return call
 
 
-def read(machine: Machine, command: Command) -> Asked:
-    call = Asked(command)
-    call.respond(ANSWERS.to_read(call, machine, 4))
+def read(machine: Machine, command: Command) -> RecordedCall:
+    call = RecordedCall(command)
+    call.respond(REPLIES.to_read(call, machine, 4))
     return call
 
 
@@ -210,6 +210,6 @@ def test_the_estimate_of_a_leased_row_keeps_responses_below_4_mib(key_bytes: int
 def test_a_change_counts_for_at_least_its_encoded_size(key_bytes: int, value_bytes: int) -> None:
     row = Row(bytes(key_bytes), bytes(value_bytes), *[2**63 - 1] * 3, 2**64 - 1)
     change, query = (row.mod_revision, row.key, row, (*row, row.mod_revision)), ChangeQuery(b"", None, 1, 2, prev=True)
-    (event,) = (reply := ANSWERS.to_changes(query, ChangePage([change], 2), 2, 4)).changes.events
+    (event,) = (reply := REPLIES.to_changes(query, ChangePage([change], 2), 2, 4)).changes.events
     assert event.kv.lease == event.prev_kv.lease == row.lease
     assert reply.ByteSize() <= change_bytes(change, prev=True)

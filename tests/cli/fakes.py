@@ -22,8 +22,8 @@ from ostraka.values import DeleteResult, KeyValue, PutResult
 from ostraka_server.machine import Machine
 from tests.machine.bases import apply, empty
 from tests.machine.commands import entry
-from tests.shard.calls import Asked
-from tests.shard.script import ANSWERS
+from tests.shard.calls import RecordedCall
+from tests.shard.script import REPLIES
 
 
 def given(options: dict[str, object]) -> dict[str, object]:
@@ -151,8 +151,8 @@ class FakeClient:
         command = Command(txn=TxnRequest())
         transaction.fill(command.txn)
         (result,) = apply(self.machine, entry(command))
-        asked = Asked(command)
-        asked.respond(ANSWERS.to_write(asked, result, self.machine, 1))
+        asked = RecordedCall(command)
+        asked.respond(REPLIES.to_write(asked, result, self.machine, 1))
         return transaction.read(asked.reply.txn)
 
     async def position(self, at: object = None) -> Position:

@@ -21,7 +21,7 @@ from tests.client.fake_cluster import client_of
 from tests.client.leases.test_copies import TTL_S, holding
 from tests.client.lone_cluster import ADDRESS, LoneCluster
 from tests.client.virtual_time import turns, virtual_time
-from tests.gateway.test_gateway import Entrance
+from tests.gateway.test_gateway import GatewayRig
 from tests.machine.splitting import split_shard
 from tests.shard.calls import whole_range
 from tests.simulation.stack.simulator.cluster import run
@@ -37,13 +37,13 @@ def test_no_shard_begins_with_a_key_over_key_bytes_max():
 
 @virtual_time
 async def test_a_range_that_waits_for_its_read_point_outlives_a_split(clock):
-    entrance = Entrance(clock)
-    entrance.data.lead()
-    replies = entrance.submit(whole_range())
-    entrance.data.turn()
-    split_shard(entrance.data.group.machine, 2, b"m")
-    entrance.local.refresh()
-    entrance.data.acknowledge()
+    rig = GatewayRig(clock)
+    rig.data.lead()
+    replies = rig.submit(whole_range())
+    rig.data.turn()
+    split_shard(rig.data.group.machine, 2, b"m")
+    rig.local.refresh()
+    rig.data.acknowledge()
     await turns()
     assert Reason.INVALID not in [reply.error.detail.reason for reply in replies]
 

@@ -18,12 +18,12 @@ import ostraka
 from ostraka import aio
 from ostraka._routing.endpoints import tls_of
 from ostraka.tls import CertificateError, MadeOfFiles, Tls, flaw_of, why_not_connected
-from tests.certificates import EXPIRED, made
+from tests.certificates import EXPIRED, create_certs
 
 
 @pytest.fixture
 def certs(tmp_path: Path) -> Path:
-    return made(tmp_path / "certs", "n1", "n2", clients=("shop",))
+    return create_certs(tmp_path / "certs", "n1", "n2", clients=("shop",))
 
 
 def test_what_is_in_the_files_is_read(certs: Path) -> None:
@@ -58,7 +58,7 @@ def test_what_is_made_of_files_is_made_anew_when_they_have_changed_and_fit(
     present = MadeOfFiles([cert, key], Tls(cert=cert, key=key).read)
     before = present.get()
     assert present.get() is before
-    made(certs.with_name("new"), "n1")
+    create_certs(certs.with_name("new"), "n1")
     with caplog.at_level(logging.WARNING, "ostraka"):
         (certs.with_name("new") / "n1.key").replace(key)
         assert present.get() is before and present.get() is before
@@ -151,5 +151,5 @@ def test_a_key_with_a_password_is_refused_with_the_remedy(certs: Path) -> None:
 
 def test_a_certificate_that_nobody_takes_is_known_by_its_flaw(certs: Path, tmp_path: Path) -> None:
     assert flaw_of(certs / "shop.crt", certs / "shop.key") is None
-    late = made(tmp_path / "late", clients=("late",), days=EXPIRED)
+    late = create_certs(tmp_path / "late", clients=("late",), days=EXPIRED)
     assert flaw_of(late / "late.crt", late / "late.key") == "certificate has expired"

@@ -32,8 +32,8 @@ from ostraka_server.machine import Machine
 from tests.client.fake_cluster import FakeCluster
 from tests.machine.bases import apply, empty
 from tests.machine.commands import entry
-from tests.shard.calls import Asked
-from tests.shard.script import ANSWERS
+from tests.shard.calls import RecordedCall
+from tests.shard.script import REPLIES
 
 
 class Shard:
@@ -44,15 +44,15 @@ class Shard:
         self.entries = 0
 
     def serve(self, call: Call) -> Reply:
-        asked = Asked(call.command)
+        asked = RecordedCall(call.command)
         problem = asked.spec.validate(asked.request, Limits())
         if problem is not None:
             return rejected(problem)
         if asked.is_read:
-            return ANSWERS.to_read(asked, self.machine, 1)
+            return REPLIES.to_read(asked, self.machine, 1)
         self.entries += 1
         (result,) = apply(self.machine, entry(call.command))
-        return ANSWERS.to_write(asked, result, self.machine, 1)
+        return REPLIES.to_write(asked, result, self.machine, 1)
 
 
 @pytest.fixture

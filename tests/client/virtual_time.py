@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from ostraka.clock import Timer, next_turn
-from tests.livelock import Rounds
+from tests.livelock import IterationCounter
 
 ROUNDS_MAX = 200_000
 """In a moment; more than any test needs."""
@@ -20,7 +20,7 @@ class _Selector(selectors.DefaultSelector):
     def __init__(self) -> None:
         super().__init__()
         self.now = 0.0
-        self._rounds = Rounds(ROUNDS_MAX)
+        self._rounds = IterationCounter(ROUNDS_MAX)
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         if timeout is None:

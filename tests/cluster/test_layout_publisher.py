@@ -11,7 +11,7 @@ from ostraka_server.cluster.leader_tasks import run_while_leading
 from ostraka_server.gateway.routing import FIRST_LAYOUT, LAYOUT_KEY, RoutingTable
 from ostraka_server.shard.group import Group
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
-from tests.gateway.test_gateway import Entrance
+from tests.gateway.test_gateway import GatewayRig
 from tests.shard.script import Script, new_group
 
 
@@ -56,9 +56,9 @@ async def test_a_follower_publishes_nothing(clock: VirtualClock) -> None:
 
 @virtual_time
 async def test_unproposed_layout_is_not_forwarded_as_a_client_put(clock: VirtualClock) -> None:
-    entrance = Entrance(clock)
-    system = Script(entrance.system)
-    system.host.on_reroute = partial(entrance.gateway.reroute, system.group.id)
+    rig = GatewayRig(clock)
+    system = Script(rig.system)
+    system.host.on_reroute = partial(rig.gateway.reroute, system.group.id)
     task = await publish(system.group, clock)
     await lead(system)
     assert system.group.queued_writes, "the write is queued until the next iteration"
@@ -66,15 +66,15 @@ async def test_unproposed_layout_is_not_forwarded_as_a_client_put(clock: Virtual
     system.led_by_2(b"")
     await clock.sleep(10.0)
     task.cancel()
-    assert not entrance.forwarder.forwarded
+    assert not rig.forwarder.forwarded
     assert not system.group.queued_writes
 
 
 @virtual_time
 async def test_layout_that_lost_its_slot_is_not_forwarded(clock: VirtualClock) -> None:
-    entrance = Entrance(clock)
-    system = Script(entrance.system)
-    system.host.on_reroute = partial(entrance.gateway.reroute, system.group.id)
+    rig = GatewayRig(clock)
+    system = Script(rig.system)
+    system.host.on_reroute = partial(rig.gateway.reroute, system.group.id)
     task = await publish(system.group, clock)
     await lead(system)
     system.turn()
@@ -82,4 +82,4 @@ async def test_layout_that_lost_its_slot_is_not_forwarded(clock: VirtualClock) -
     system.led_by_2(b"")
     await clock.sleep(10.0)
     task.cancel()
-    assert not entrance.forwarder.forwarded
+    assert not rig.forwarder.forwarded

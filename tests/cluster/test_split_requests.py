@@ -78,7 +78,7 @@ def test_leader_splits_at_the_key_or_in_the_middle_within_the_deadline() -> None
 
 def test_follower_forwards_the_request_to_the_leader_once() -> None:
     node = SplitNode("n2")
-    node.wire.answer = SplitResponse(shard=2, key=b"m").SerializeToString()
+    node.wire.response = SplitResponse(shard=2, key=b"m").SerializeToString()
     assert node(key=b"m").shard == 2
     ((address, method, request),) = node.wire.calls
     assert (address, method) == ("n1:7401", SPLIT.path)

@@ -54,7 +54,7 @@ class Splitting:
         self.clock = clock
         self.node = LoneNode(clock, level=level)
         for key in keys:
-            self.node.ask(put(key))
+            self.node.submit(put(key))
         self.hosted = dict[int, Hosted]()
         for group in self.node.groups.values():
             self.host(group)
@@ -105,7 +105,7 @@ async def test_a_split_that_is_proposed_behind_a_pin_is_rejected(clock: VirtualC
     split = proposer.split
 
     def pin_and_split(number: int, at: bytes) -> bool:
-        splitting.node.ask(Command(pin={"key": b"\0"}))
+        splitting.node.submit(Command(pin={"key": b"\0"}))
         return split(number, at)
 
     with patch.object(proposer, "split", pin_and_split):
@@ -152,11 +152,11 @@ def test_split_without_a_key_chooses_one_near_the_middle(count: int, monkeypatch
 async def test_shard_with_fewer_than_two_keys_has_no_middle(clock: VirtualClock) -> None:
     splitting = Splitting(clock, b"a", b"b", b"z")
     await splitting.split(1, b"b")
-    splitting.node.ask(delete(b"z"))
+    splitting.node.submit(delete(b"z"))
     for shard in (1, 2):
         reason, message = await splitting.rejected(shard)
         assert (reason, message) == (Reason.INVALID, f"shard {shard} has too few keys to be split in the middle")
-    splitting.node.ask(put(b"c"))
+    splitting.node.submit(put(b"c"))
     assert await splitting.split(2) == b"c"
 
 

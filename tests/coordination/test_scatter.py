@@ -141,13 +141,13 @@ def three_shards(clock: VirtualClock, value: bytes = b"v") -> LoneNode:
     node = LoneNode(clock)
     node.split(b"m", b"t")
     for key in (b"a", b"m", b"z"):
-        node.ask(put(key, value))
+        node.submit(put(key, value))
     return node
 
 
 @virtual_time
 async def test_gets_of_several_shards_have_one_reply_with_the_header_of_the_first_key(clock: VirtualClock) -> None:
-    replies = three_shards(clock).ask(GETS)
+    replies = three_shards(clock).submit(GETS)
     await clock.sleep(1.0)
     (page,) = (reply.range for reply in replies)
     assert (sorted(kv.key for kv in page.kvs), page.count, page.more) == ([b"a", b"m", b"z"], 4, False)
@@ -167,7 +167,7 @@ def test_gets_are_rejected_soon_if_one_shard_cannot_reply(obstacle: str) -> None
     async def check(clock: VirtualClock) -> None:
         node = three_shards(clock)
         OBSTACLES[obstacle](node.groups)
-        replies = node.ask(GETS)
+        replies = node.submit(GETS)
         await clock.sleep(1.1 * SLOW_SHARD_S)
         (reply,) = replies
         assert (reply.error.detail.reason, reply.error.detail.surely_not_done) == (Reason.INVALID, True)

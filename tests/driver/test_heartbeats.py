@@ -8,24 +8,24 @@ from ostraka_server.driver import codec
 from ostraka_server.paxos import messages as m
 from ostraka_server.values import Ballot
 from tests.client.virtual_time import turns, virtual_time
-from tests.shard.calls import Asked, put
-from tests.shard.driver_rig import Turner
+from tests.shard.calls import RecordedCall, put
+from tests.shard.driver_rig import DriverRig
 from tests.shard.script import new_group, peer
 
 GROUPS = (1, 2, 3)
 
 
-class AtRest:
+class IdleGroups:
     """Replica 1 of three idle groups. It either follows replica 2 in all of them, or leads all of them."""
 
     def __init__(self, clock):
         self.clock = clock
-        self.turner = Turner(clock, *(new_group(number=number, now=clock.now) for number in GROUPS))
-        self.driver = self.turner.driver
+        self.rig = DriverRig(clock, *(new_group(number=number, now=clock.now) for number in GROUPS))
+        self.driver = self.rig.driver
         self.sent = []
-        self.turner.transport.send = self._send
-        self.turned = []
-        for group in self.turner.groups:
+        self.rig.transport.send = self._send
+        self.stepped = []
+        for group in self.rig.groups:
             self._watch(group)
             group._host.on_wake = partial(self.driver.wake, group)
 
@@ -36,39 +36,39 @@ class AtRest:
         step = group.step
 
         def noted(now):
-            self.turned.append(group.id)
+            self.stepped.append(group.id)
             return step(now)
 
         group.step = noted
 
-    def hear(self, sender, *messages):
+    def receive(self, sender, *messages):
         """Deliver encoded messages from a node."""
         self.driver.receive(peer(sender), messages)
 
     def clear(self):
         self.sent.clear()
-        self.turned.clear()
+        self.stepped.clear()
 
     async def led_by_2(self):
-        self.hear(2, *(codec.encode(number, 2, 1, heartbeat(number, 1)) for number in GROUPS))
+        self.receive(2, *(codec.encode(number, 2, 1, heartbeat(number, 1)) for number in GROUPS))
         await turns()
         self.clear()
 
     async def lead(self):
         """Become the leader of all groups, with replica 2 granting every request."""
-        while not all(group.replica.serving for group in self.turner.groups):
+        while not all(group.replica.serving for group in self.rig.groups):
             requests = [each for node, messages in self.sent if node == "n2" for part in messages for each in part]
             self.sent.clear()
             for number, _, _, message in requests:
                 for answer in responses(message):
-                    self.hear(2, codec.encode(number, 2, 1, answer))
+                    self.receive(2, codec.encode(number, 2, 1, answer))
             await self.clock.sleep(0.05)
         await self.clock.sleep(0.3)
-        self.answer()
+        self.acknowledge()
         await turns()
         self.clear()
 
-    def answer(self):
+    def acknowledge(self):
         """Make replica 2 acknowledge all heartbeats sent so far, with one message for each message that it received."""
         for node, messages in self.sent:
             for part in messages:
@@ -78,7 +78,7 @@ class AtRest:
                     if node == "n2" and isinstance(message, m.Heartbeat)
                 ]
                 if acks:
-                    self.hear(2, codec.encode_beats(2, 1, acks))
+                    self.receive(2, codec.encode_beats(2, 1, acks))
 
 
 def responses(message):
@@ -96,75 +96,75 @@ def heartbeat(number, nonce, decided_through=0):
 
 @virtual_time
 async def test_idle_followers_ack_together_without_an_iteration(clock):
-    idle = AtRest(clock)
+    idle = IdleGroups(clock)
     await idle.led_by_2()
-    idle.hear(2, codec.encode_beats(2, 1, [(number, heartbeat(number, 7)) for number in GROUPS]))
+    idle.receive(2, codec.encode_beats(2, 1, [(number, heartbeat(number, 7)) for number in GROUPS]))
     expected = [(number, 1, 2, m.HeartbeatAck(heartbeat(number, 7).ballot, 7, 0)) for number in GROUPS]
     assert idle.sent == [("n2", [expected])], "the acks must be sent immediately"
     await turns()
-    assert idle.turned == []
-    await idle.turner.stop()
+    assert idle.stepped == []
+    await idle.rig.stop()
 
 
 @virtual_time
 async def test_followers_that_receive_idle_heartbeats_do_not_campaign(clock):
-    idle = AtRest(clock)
+    idle = IdleGroups(clock)
     await idle.led_by_2()
     for nonce in range(2, 30):
         await clock.sleep(0.25)
-        idle.hear(2, codec.encode_beats(2, 1, [(number, heartbeat(number, nonce)) for number in GROUPS]))
+        idle.receive(2, codec.encode_beats(2, 1, [(number, heartbeat(number, nonce)) for number in GROUPS]))
     assert {type(each[3]) for _, messages in idle.sent for part in messages for each in part} == {m.HeartbeatAck}
     await clock.sleep(2.0)
     assert m.PrePrepare in {type(each[3]) for _, messages in idle.sent for part in messages for each in part}
-    await idle.turner.stop()
+    await idle.rig.stop()
 
 
 @virtual_time
 async def test_only_the_group_with_a_change_needs_an_iteration(clock):
-    idle = AtRest(clock)
+    idle = IdleGroups(clock)
     await idle.led_by_2()
     heartbeats = [(1, heartbeat(1, 7)), (2, heartbeat(2, 7, decided_through=4)), (3, heartbeat(3, 7))]
-    idle.hear(2, codec.encode_beats(2, 1, heartbeats))
+    idle.receive(2, codec.encode_beats(2, 1, heartbeats))
     await turns()
-    assert set(idle.turned) == {2}
+    assert set(idle.stepped) == {2}
     sent = [each for _, messages in idle.sent for part in messages for each in part]
     assert sorted(number for number, _, _, message in sent if isinstance(message, m.HeartbeatAck)) == [1, 2, 3]
-    await idle.turner.stop()
+    await idle.rig.stop()
 
 
 @virtual_time
 async def test_heartbeats_of_unknown_groups_are_rejected_and_the_others_accepted(clock):
-    idle = AtRest(clock)
+    idle = IdleGroups(clock)
     await idle.led_by_2()
-    idle.hear(2, codec.encode_beats(2, 1, [(9, heartbeat(9, 7)), (1, heartbeat(1, 7))]))
+    idle.receive(2, codec.encode_beats(2, 1, [(9, heartbeat(9, 7)), (1, heartbeat(1, 7))]))
     assert idle.driver.rejected_messages == 1
     assert [each[0] for _, messages in idle.sent for part in messages for each in part] == [1]
-    idle.hear(3, codec.encode_beats(2, 1, [(1, heartbeat(1, 8))]))
+    idle.receive(3, codec.encode_beats(2, 1, [(1, heartbeat(1, 8))]))
     assert idle.driver.rejected_messages == 2, "the claimed sender is on another node"
-    await idle.turner.stop()
+    await idle.rig.stop()
 
 
 @virtual_time
 async def test_idle_leaders_batch_their_heartbeats_and_stay_in_office(clock):
-    idle = AtRest(clock)
+    idle = IdleGroups(clock)
     await idle.lead()
     for _ in range(10):
         await clock.sleep(0.25)
-        idle.answer()
+        idle.acknowledge()
         idle.sent, sent = [], idle.sent
         assert {node for node, _ in sent} == {"n2", "n3"}
         assert all({each[0] for each in part} == set(GROUPS) for _, messages in sent for part in messages)
-    assert all(group.replica.serving for group in idle.turner.groups)
-    await idle.turner.stop()
+    assert all(group.replica.serving for group in idle.rig.groups)
+    await idle.rig.stop()
 
 
 @virtual_time
 async def test_only_the_leader_with_a_write_needs_an_iteration(clock):
-    idle = AtRest(clock)
+    idle = IdleGroups(clock)
     await idle.lead()
-    idle.turner.groups[1].submit(Asked(put(), deadline=1e9))
+    idle.rig.groups[1].submit(RecordedCall(put(), deadline=1e9))
     idle.driver.wake(2)
     await turns()
-    assert set(idle.turned) == {2}
+    assert set(idle.stepped) == {2}
     assert {each[0] for _, messages in idle.sent for part in messages for each in part} == {2}
-    await idle.turner.stop()
+    await idle.rig.stop()

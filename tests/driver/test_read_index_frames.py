@@ -7,8 +7,8 @@ from ostraka_server.paxos.messages import Heartbeat
 from ostraka_server.shard.reads.read_index import ReadIndexRequest, ReadIndexResponse
 from ostraka_server.wire import replica_pb2 as wire
 from tests.client.virtual_time import turns, virtual_time
-from tests.shard.calls import Asked, get
-from tests.shard.driver_rig import LEADER, Turner
+from tests.shard.calls import RecordedCall, get
+from tests.shard.driver_rig import LEADER, DriverRig
 from tests.shard.script import FIRST_NONCE, new_group, peer
 
 GROUPS = (1, 2, 3, 4)
@@ -16,46 +16,46 @@ GROUPS = (1, 2, 3, 4)
 
 async def following(clock):
     """Return a node that follows n2 in all groups, and the list of the frames that it sends from now on."""
-    turner, frames = Turner(clock, *(new_group(number=number, clock=clock) for number in GROUPS)), []
-    turner.transport.send = lambda node, messages: frames.append((node, list(messages)))
+    rig, frames = DriverRig(clock, *(new_group(number=number, clock=clock) for number in GROUPS)), []
+    rig.transport.send = lambda node, messages: frames.append((node, list(messages)))
     for number in GROUPS:
-        await turner.hear(2, Heartbeat(LEADER, 1, 0), group=number)
+        await rig.hear(2, Heartbeat(LEADER, 1, 0), group=number)
     frames.clear()
-    return turner, frames
+    return rig, frames
 
 
 @virtual_time
 async def test_reads_of_several_shards_send_one_frame_to_their_leader_and_need_no_iteration(clock):
-    turner, frames = await following(clock)
-    calls, before = [Asked(get()) for _ in GROUPS], turner.turns
-    for group, call in zip(turner.groups, calls, strict=True):
+    rig, frames = await following(clock)
+    calls, before = [RecordedCall(get()) for _ in GROUPS], rig.turns
+    for group, call in zip(rig.groups, calls, strict=True):
         group.submit(call)
     await turns()
     assert frames == [("n2", [codec.encode(number, 1, 2, ReadIndexRequest(LEADER, FIRST_NONCE)) for number in GROUPS])]
     response = ReadIndexResponse(LEADER, FIRST_NONCE, 0, decided=True)
-    turner.driver.receive(peer(2), [codec.encode(number, 2, 1, response) for number in GROUPS])
+    rig.driver.receive(peer(2), [codec.encode(number, 2, 1, response) for number in GROUPS])
     await turns()
-    assert all(call.reply.HasField("get") for call in calls) and turner.turns == before
-    await turner.stop()
+    assert all(call.reply.HasField("get") for call in calls) and rig.turns == before
+    await rig.stop()
 
 
 @virtual_time
 async def test_a_lost_request_is_repeated_on_an_idle_node(clock):
-    turner, frames = await following(clock)
-    turner.group.submit(Asked(get()))
-    await clock.sleep(2.1 * turner.group.replica.config.heartbeat_s)
+    rig, frames = await following(clock)
+    rig.group.submit(RecordedCall(get()))
+    await clock.sleep(2.1 * rig.group.replica.config.heartbeat_s)
     assert [codec.decode(data)[-1].nonce for _, (data,) in frames] == [FIRST_NONCE, FIRST_NONCE + 1]
-    await turner.stop()
+    await rig.stop()
 
 
 @virtual_time
 async def test_a_quorum_read_of_an_older_node_immediately_gets_a_response_without_groups(clock):
     """A node of level 9 then uses ReadIndex for all groups. Without a response, it would first wait for 50 ms."""
-    turner, frames = await following(clock)
+    rig, frames = await following(clock)
     ballot, body = wire.Ballot(epoch=1, round=5, replica=2), wire.AskHighest(nonce=42, groups=GROUPS)
     request = wire.Message(group=1, sender=3, receiver=1, ballot=ballot, ask_highest=body)
-    turner.driver.receive(peer(3), [request.SerializeToString()])
+    rig.driver.receive(peer(3), [request.SerializeToString()])
     ((node, (data,)),) = frames
     response = wire.Message(group=1, sender=1, receiver=3, ballot=ballot, highest=wire.Highest(nonce=42))
     assert (node, wire.Message.FromString(data)) == ("n3", response)
-    await turner.stop()
+    await rig.stop()

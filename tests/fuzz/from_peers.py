@@ -38,7 +38,7 @@ from tests.fuzz.traffic import Traffic
 from tests.gateway.wiring import connect, hosting
 from tests.machine.bases import DictBase, apply, empty, flush
 from tests.machine.commands import delete, entry, put
-from tests.shard.snapshot_sink import answers
+from tests.shard.snapshot_sink import sink_responses
 
 OWNER = Owner("cluster", "n1", 1)
 
@@ -195,7 +195,7 @@ class _Transfer:
         self._wire, self._service = node.wire, node.service
 
     def __call__(self, answer: bytes) -> None:
-        self._wire.answer = answer
+        self._wire.response = answer
         self._wire.calls.clear()
         request = cluster_pb2.TransferLeaderRequest(shard=1, node="n3")
         call = self._service.TransferLeader(request, cast(grpc.aio.ServicerContext, _Context()))  # type: ignore[type-arg]
@@ -254,6 +254,6 @@ def _pieces(body: bytes) -> None:
 
     @virtual_time
     async def receive(clock: VirtualClock) -> None:
-        await answers(clock, *deliveries)
+        await sink_responses(clock, *deliveries)
 
     receive()

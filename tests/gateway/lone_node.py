@@ -56,7 +56,7 @@ class LoneNode:
         self.local = hosting(self.groups)
         connect(self.gateway, self.local, clock)
 
-    def ask(self, command: Command, timeout_ms: int = 0, *, forwarded: bool = False) -> list[Reply]:
+    def submit(self, command: Command, timeout_ms: int = 0, *, forwarded: bool = False) -> list[Reply]:
         """Submit a command, and return the list that receives its reply."""
         replies: list[Reply] = []
         self.gateway.submit(command.SerializeToString(), timeout_ms, replies.append, forwarded=forwarded)

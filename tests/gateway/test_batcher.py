@@ -15,7 +15,7 @@ from ostraka_server.machine.claims import of_key
 from tests.api.v1.test_command_services import Aborted, Context, leading
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.gateway.lone_node import LoneNode
-from tests.gateway.test_gateway import Entrance
+from tests.gateway.test_gateway import GatewayRig
 
 
 def putting(kv: KvService, *keys: bytes, remaining_s: float | None = None) -> list[asyncio.Task]:
@@ -27,35 +27,35 @@ async def settle() -> None:
     await turns(3 * QUIET_ITERATIONS)
 
 
-async def commit(entrance: Entrance) -> None:
-    entrance.data.turn()
-    entrance.data.accept()
+async def commit(rig: GatewayRig) -> None:
+    rig.data.turn()
+    rig.data.accept()
     await settle()
 
 
 @virtual_time
 async def test_puts_of_one_iteration_share_a_command_and_get_consecutive_revisions(clock: VirtualClock) -> None:
-    entrance, kv = leading(clock)
+    rig, kv = leading(clock)
     puts = putting(kv, b"a", b"b", b"a")
     await settle()
-    assert entrance.gateway.in_flight == 3 and entrance.data.group.queued_writes == 1
-    await commit(entrance)
+    assert rig.gateway.in_flight == 3 and rig.data.group.queued_writes == 1
+    await commit(rig)
     assert [put.result().header.revision for put in puts] == [2, 3, 4]
     assert puts[0].result().header.node == "n1"
 
 
 @virtual_time
 async def test_gets_of_one_iteration_share_a_read(clock: VirtualClock) -> None:
-    entrance, kv = leading(clock)
+    rig, kv = leading(clock)
     puts = putting(kv, b"a")
     await settle()
-    await commit(entrance)
+    await commit(rig)
     assert puts[0].done()
     gets = [asyncio.create_task(kv.Get(GetRequest(key=key), Context())) for key in (b"a", b"none", b"a")]
     await settle()
-    assert entrance.data.group.pending_reads == 1
-    entrance.data.turn()
-    entrance.data.acknowledge()
+    assert rig.data.group.pending_reads == 1
+    rig.data.turn()
+    rig.data.acknowledge()
     a, none, again = await asyncio.gather(*gets)
     assert a.kv.value == again.kv.value == b"v" and a.read_revision == 2 and a.header.revision == 2
     assert not none.HasField("kv")
@@ -63,53 +63,53 @@ async def test_gets_of_one_iteration_share_a_read(clock: VirtualClock) -> None:
 
 @virtual_time
 async def test_an_invalid_request_fails_without_affecting_its_batch(clock: VirtualClock) -> None:
-    entrance, kv = leading(clock)
-    limit = entrance.gateway._limits.key_bytes_max
+    rig, kv = leading(clock)
+    limit = rig.gateway._limits.key_bytes_max
     fine, wrong = putting(kv, b"a", b"k" * (limit + 1))
     await settle()
     with pytest.raises(Aborted):
         await wrong
-    await commit(entrance)
+    await commit(rig)
     assert fine.result().header.revision == 2
 
 
 @virtual_time
 async def test_requests_accumulate_until_a_reply_arrives_or_the_batch_in_flight_stalls(clock: VirtualClock) -> None:
-    entrance, kv = leading(clock)
+    rig, kv = leading(clock)
     (first,) = putting(kv, b"a")
     await settle()
     second = putting(kv, b"b")
     await settle()
     second += putting(kv, b"c")
     await settle()
-    assert entrance.gateway.in_flight == 1, "the others wait"
-    await commit(entrance)
-    assert first.done() and entrance.gateway.in_flight == 2
+    assert rig.gateway.in_flight == 1, "the others wait"
+    await commit(rig)
+    assert first.done() and rig.gateway.in_flight == 2
     third = putting(kv, b"d")
     await settle()
-    assert entrance.gateway.in_flight == 2
+    assert rig.gateway.in_flight == 2
     await clock.sleep(STALLED_S)
-    assert entrance.gateway.in_flight == 3
-    await commit(entrance)
+    assert rig.gateway.in_flight == 3
+    await commit(rig)
     assert all(put.done() for put in (*second, *third))
 
 
 @virtual_time
 async def test_command_is_withdrawn_once_all_its_callers_have_cancelled(clock: VirtualClock) -> None:
-    entrance, kv = leading(clock)
+    rig, kv = leading(clock)
     puts = putting(kv, b"a", b"b")
     await settle()
     puts[0].cancel()
     await settle()
-    assert entrance.gateway.in_flight == 2
+    assert rig.gateway.in_flight == 2
     puts[1].cancel()
     await settle()
-    assert entrance.gateway.in_flight == 0
+    assert rig.gateway.in_flight == 0
 
 
 @virtual_time
 async def test_a_timeout_reaches_every_caller(clock: VirtualClock) -> None:
-    kv = KvService(Entrance(clock).gateway, clock)
+    kv = KvService(GatewayRig(clock).gateway, clock)
     contexts = [Context(0.5), Context(0.5)]
     puts = [asyncio.create_task(kv.Put(PutRequest(key=b"k"), context)) for context in contexts]
     await clock.sleep(0.6)
@@ -119,50 +119,50 @@ async def test_a_timeout_reaches_every_caller(clock: VirtualClock) -> None:
 
 @virtual_time
 async def test_a_request_with_a_short_timeout_waits_only_briefly_for_a_stalled_batch(clock):
-    entrance, kv = leading(clock)
+    rig, kv = leading(clock)
     puts = putting(kv, b"a")
     await settle()
     puts += putting(kv, b"b", remaining_s=0.1)
     await clock.sleep(1.1 * DEADLINE_SHARE * 0.1)
-    assert entrance.gateway.in_flight == 2
-    await commit(entrance)
+    assert rig.gateway.in_flight == 2
+    await commit(rig)
     assert all(put.done() for put in puts)
 
 
 @virtual_time
 async def test_requests_that_arrive_a_few_iterations_apart_share_a_batch_without_any_wait(clock):
-    entrance, kv = leading(clock)
+    rig, kv = leading(clock)
     began, puts = clock.now(), putting(kv, b"a", b"b")
     for _ in range(10):
         await turns(QUIET_ITERATIONS // 2)
         puts += putting(kv, b"c")
-    assert entrance.gateway.in_flight == 0
+    assert rig.gateway.in_flight == 0
     await turns(2 * QUIET_ITERATIONS)
-    assert (entrance.gateway.in_flight, clock.now()) == (len(puts), began)
-    await commit(entrance)
+    assert (rig.gateway.in_flight, clock.now()) == (len(puts), began)
+    await commit(rig)
     assert all(put.done() for put in puts)
 
 
 @virtual_time
 async def test_a_single_request_is_sent_in_the_next_iteration(clock):
-    entrance, kv = leading(clock)
+    rig, kv = leading(clock)
     (put,) = putting(kv, b"a")
     await turns(2)
-    assert entrance.gateway.in_flight == 1
-    await commit(entrance)
+    assert rig.gateway.in_flight == 1
+    await commit(rig)
     assert put.done()
 
 
 @virtual_time
 async def test_a_full_batch_does_not_wait(clock):
-    entrance, kv = leading(clock)
+    rig, kv = leading(clock)
     puts = putting(kv, b"a")
     await settle()
     puts += putting(kv, *[b"b"] * (BATCH_REQUESTS_MAX + 1))
     await settle()
-    assert entrance.gateway.in_flight == 1 + BATCH_REQUESTS_MAX
-    await commit(entrance)
-    await commit(entrance)
+    assert rig.gateway.in_flight == 1 + BATCH_REQUESTS_MAX
+    await commit(rig)
+    await commit(rig)
     assert all(put.done() for put in puts)
 
 
@@ -181,20 +181,20 @@ async def test_a_silent_shard_does_not_delay_other_shards(clock):
 
 @virtual_time
 async def test_a_put_that_is_cancelled_in_the_queue_is_not_sent(clock):
-    entrance, kv = leading(clock)
+    rig, kv = leading(clock)
     puts = putting(kv, b"a")
     await settle()
     puts += putting(kv, b"gone", b"b")
     await settle()
     puts[1].cancel()
-    await commit(entrance)
-    await commit(entrance)
-    assert puts[2].done() and entrance.data.group.machine.get(b"gone") is None
+    await commit(rig)
+    await commit(rig)
+    assert puts[2].done() and rig.data.group.machine.get(b"gone") is None
 
 
 @virtual_time
 async def test_without_a_leader_each_request_keeps_its_own_deadline(clock):
-    gateway = Entrance(clock).gateway
+    gateway = GatewayRig(clock).gateway
     kv = KvService(gateway, clock)
     patient, cancelled = putting(kv, b"a", b"b", remaining_s=30.0)
     (hasty,), (by_default,) = putting(kv, b"c", remaining_s=0.5), putting(kv, b"d")
@@ -210,11 +210,11 @@ async def test_without_a_leader_each_request_keeps_its_own_deadline(clock):
 
 @virtual_time
 async def test_a_put_is_not_applied_after_its_deadline_and_does_not_shorten_another_deadline(clock):
-    entrance, kv = leading(clock)
+    rig, kv = leading(clock)
     (patient,), (hasty,) = putting(kv, b"a", remaining_s=30.0), putting(kv, b"b", remaining_s=0.1)
     await clock.sleep(0.2)
-    entrance.data.expire(clock.now())
-    await commit(entrance)
+    rig.data.expire(clock.now())
+    await commit(rig)
     assert patient.result().header.revision == 2 and isinstance(hasty.exception(), Aborted)
 
 

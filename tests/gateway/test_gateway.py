@@ -30,7 +30,7 @@ LIMITS = Limits(calls_in_flight_max=3, default_timeout_ms=2000, timeout_ms_max=4
 WAIT_S = LIMITS.read_point_wait_ms / 1000
 
 
-class Entrance:
+class GatewayRig:
     """A gateway on n1 in front of the data shard's replica. The test plays the replica's peers."""
 
     def __init__(self, clock: VirtualClock, *, opened: bool = True) -> None:
@@ -79,9 +79,9 @@ def reason(replies: list[Reply]) -> Reason.ValueType:
 
 @virtual_time
 async def test_calls_are_rejected_before_the_groups_are_open(clock: VirtualClock) -> None:
-    entrance = Entrance(clock, opened=False)
-    entrance.gateway.waits_for(["n2", "n3"])
-    (reply,) = entrance.submit(put())
+    rig = GatewayRig(clock, opened=False)
+    rig.gateway.waits_for(["n2", "n3"])
+    (reply,) = rig.submit(put())
     assert reply.error.detail.reason == Reason.NOT_READY
     assert "n2, n3" in reply.error.message
     assert reply.error.detail.surely_not_done
@@ -89,60 +89,60 @@ async def test_calls_are_rejected_before_the_groups_are_open(clock: VirtualClock
 
 @virtual_time
 async def test_malformed_command_is_rejected(clock: VirtualClock) -> None:
-    entrance = Entrance(clock)
+    rig = GatewayRig(clock)
     for junk in (b"\xff\xff", b"", Command(), put(b""), put(b"k" * (LIMITS.key_bytes_max + 1))):
-        call, replies = entrance.submit_call(junk)
+        call, replies = rig.submit_call(junk)
         assert call is None
         assert reason(replies) in (Reason.INVALID, Reason.TOO_LARGE)
-    assert entrance.gateway.in_flight == 0
+    assert rig.gateway.in_flight == 0
 
 
 @virtual_time
 async def test_leader_accepts_the_call_and_wakes_the_group(clock: VirtualClock) -> None:
-    entrance = Entrance(clock)
-    entrance.data.lead()
-    replies = entrance.submit(put())
-    assert entrance.wakes == 1
-    entrance.data.turn()
-    entrance.data.accept()
+    rig = GatewayRig(clock)
+    rig.data.lead()
+    replies = rig.submit(put())
+    assert rig.wakes == 1
+    rig.data.turn()
+    rig.data.accept()
     assert replies[0].HasField("put")
-    assert entrance.gateway.in_flight == 0
+    assert rig.gateway.in_flight == 0
 
 
 @virtual_time
 async def test_without_a_leader_only_callers_with_another_node_are_sent_away(clock: VirtualClock) -> None:
-    entrance = Entrance(clock)
+    rig = GatewayRig(clock)
     redirected: list[Reply] = []
-    entrance.gateway.submit(put().SerializeToString(), 4000, redirected.append, prefers_other_node=True)
-    parked = entrance.submit(put(), 4000)
+    rig.gateway.submit(put().SerializeToString(), 4000, redirected.append, prefers_other_node=True)
+    parked = rig.submit(put(), 4000)
     await clock.sleep(WAIT_S - 0.01)
     assert not redirected
     await clock.sleep(0.1)
     assert_goes_elsewhere(redirected)
     await clock.sleep(3.0)
-    entrance.led_by_2()
+    rig.led_by_2()
     assert not parked
-    assert len(entrance.forwarder.forwarded) == 1
+    assert len(rig.forwarder.forwarded) == 1
 
 
 @virtual_time
 async def test_a_write_that_could_go_elsewhere_waits_out_a_leader_transfer(clock: VirtualClock) -> None:
-    entrance = Entrance(clock)
+    rig = GatewayRig(clock)
     replies: list[Reply] = []
-    entrance.gateway.submit(put().SerializeToString(), 4000, replies.append, prefers_other_node=True)
+    rig.gateway.submit(put().SerializeToString(), 4000, replies.append, prefers_other_node=True)
     await clock.sleep(WAIT_S / 2)
-    entrance.led_by_2()
+    rig.led_by_2()
     await clock.sleep(2 * WAIT_S)
     assert not replies
-    assert len(entrance.forwarder.forwarded) == 1
+    assert len(rig.forwarder.forwarded) == 1
 
 
 @virtual_time
 async def test_follower_forwards_the_call_to_the_leader(clock: VirtualClock) -> None:
-    entrance = Entrance(clock)
-    entrance.led_by_2()
-    replies = entrance.submit(put())
-    (sent,) = entrance.forwarder.forwarded
+    rig = GatewayRig(clock)
+    rig.led_by_2()
+    replies = rig.submit(put())
+    (sent,) = rig.forwarder.forwarded
     assert sent.node == "n2"
     sent.reply(Reply(id=5))
     assert replies == [Reply(id=5)]
@@ -150,59 +150,59 @@ async def test_follower_forwards_the_call_to_the_leader(clock: VirtualClock) -> 
 
 @virtual_time
 async def test_forwarded_call_is_not_forwarded_again(clock: VirtualClock) -> None:
-    entrance = Entrance(clock)
-    entrance.led_by_2()
-    (reply,) = entrance.submit(put(), forwarded=True)
+    rig = GatewayRig(clock)
+    rig.led_by_2()
+    (reply,) = rig.submit(put(), forwarded=True)
     assert reply.error.detail.reason == Reason.NOT_LEADER
     assert (reply.error.detail.leader_node, reply.error.detail.leader_address) == ("n2", "n2:7401")
     assert reply.error.detail.surely_not_done
-    assert not entrance.forwarder.forwarded
+    assert not rig.forwarder.forwarded
 
 
 @virtual_time
 async def test_forwarded_call_does_not_wait_for_a_leader(clock: VirtualClock) -> None:
-    entrance = Entrance(clock)
-    assert reason(entrance.submit(put(), forwarded=True)) == Reason.NO_LEADER
+    rig = GatewayRig(clock)
+    assert reason(rig.submit(put(), forwarded=True)) == Reason.NO_LEADER
 
 
 @virtual_time
 async def test_local_read_is_served_without_a_leader(clock: VirtualClock) -> None:
-    entrance = Entrance(clock)
-    (reply,) = entrance.submit(local_get())
+    rig = GatewayRig(clock)
+    (reply,) = rig.submit(local_get())
     assert reply.HasField("get")
 
 
 @virtual_time
 async def test_bounded_read_is_served_locally_once_the_leader_returns_a_read_index(clock: VirtualClock) -> None:
-    entrance = Entrance(clock)
-    entrance.led_by_2()
-    replies = entrance.submit(bounded_get(100))
-    assert entrance.wakes == 0, "the read index is requested without waking the group"
-    entrance.data.return_read_index(0)
+    rig = GatewayRig(clock)
+    rig.led_by_2()
+    replies = rig.submit(bounded_get(100))
+    assert rig.wakes == 0, "the read index is requested without waking the group"
+    rig.data.return_read_index(0)
     assert replies[0].HasField("get")
-    assert not entrance.forwarder.forwarded
-    assert entrance.submit(bounded_get(100))[0].HasField("get"), "the replica is fresh enough now"
-    assert entrance.wakes == 0
+    assert not rig.forwarder.forwarded
+    assert rig.submit(bounded_get(100))[0].HasField("get"), "the replica is fresh enough now"
+    assert rig.wakes == 0
 
 
 @virtual_time
 async def test_bounded_read_without_a_read_index_is_sent_to_another_node(clock: VirtualClock) -> None:
     for forwarded in (False, True):
-        entrance = Entrance(clock)
-        entrance.led_by_2()  # The leader never responds in this test.
-        replies = entrance.submit(bounded_get(100), 2000, forwarded=forwarded)
+        rig = GatewayRig(clock)
+        rig.led_by_2()  # The leader never responds in this test.
+        replies = rig.submit(bounded_get(100), 2000, forwarded=forwarded)
         await clock.sleep(WAIT_S - 0.01)
-        entrance.data.expire(clock.now())
+        rig.data.expire(clock.now())
         assert not replies
         await clock.sleep(0.01)
-        entrance.data.expire(clock.now())
+        rig.data.expire(clock.now())
         assert_goes_elsewhere(replies)
 
 
 @virtual_time
 async def test_bounded_read_waits_no_longer_for_a_leader_than_for_a_read_index(clock: VirtualClock) -> None:
-    entrance = Entrance(clock)
-    replies, write, strict = (entrance.submit(command, 2000) for command in (bounded_get(100), put(), get()))
+    rig = GatewayRig(clock)
+    replies, write, strict = (rig.submit(command, 2000) for command in (bounded_get(100), put(), get()))
     await clock.sleep(WAIT_S - 0.01)
     assert not replies
     await clock.sleep(0.01 + PARKED_RETRY_S)
@@ -212,8 +212,8 @@ async def test_bounded_read_waits_no_longer_for_a_leader_than_for_a_read_index(c
 
 @virtual_time
 async def test_bounded_read_times_out_if_its_deadline_comes_first(clock: VirtualClock) -> None:
-    entrance = Entrance(clock)
-    replies = entrance.submit(bounded_get(100), 300)
+    rig = GatewayRig(clock)
+    replies = rig.submit(bounded_get(100), 300)
     await clock.sleep(0.29)
     assert not replies
     await clock.sleep(0.01 + PARKED_RETRY_S)
@@ -222,145 +222,145 @@ async def test_bounded_read_times_out_if_its_deadline_comes_first(clock: Virtual
 
 @virtual_time
 async def test_a_bounded_read_of_a_lost_store_goes_to_the_leader(clock: VirtualClock) -> None:
-    entrance = Entrance(clock)
-    entrance.led_by_2()
-    entrance.data.group.applier.lose()
-    entrance.submit(bounded_get(100))
-    assert [sent.node for sent in entrance.forwarder.forwarded] == ["n2"]
+    rig = GatewayRig(clock)
+    rig.led_by_2()
+    rig.data.group.applier.lose()
+    rig.submit(bounded_get(100))
+    assert [sent.node for sent in rig.forwarder.forwarded] == ["n2"]
 
 
 @virtual_time
 async def test_parked_call_is_forwarded_as_soon_as_a_leader_is_known(clock: VirtualClock) -> None:
-    entrance = Entrance(clock)
-    replies = entrance.submit(put())
+    rig = GatewayRig(clock)
+    replies = rig.submit(put())
     await clock.sleep(1.0)
     assert not replies
-    assert entrance.gateway.parked == 1
-    entrance.led_by_2()
-    assert [sent.node for sent in entrance.forwarder.forwarded] == ["n2"]
-    assert entrance.gateway.parked == 0
+    assert rig.gateway.parked == 1
+    rig.led_by_2()
+    assert [sent.node for sent in rig.forwarder.forwarded] == ["n2"]
+    assert rig.gateway.parked == 0
 
 
 @virtual_time
 async def test_call_without_a_leader_times_out_at_its_deadline(clock: VirtualClock) -> None:
-    entrance = Entrance(clock)
-    replies = entrance.submit(put(), 1000)
+    rig = GatewayRig(clock)
+    replies = rig.submit(put(), 1000)
     await clock.sleep(0.99)
     assert not replies
     await clock.sleep(0.02 + PARKED_RETRY_S)
     assert reason(replies) == Reason.DEADLINE
     assert replies[0].error.detail.surely_not_done
-    assert entrance.gateway.in_flight == 0
+    assert rig.gateway.in_flight == 0
 
 
 @virtual_time
 async def test_returned_call_is_retried_after_a_delay(clock: VirtualClock) -> None:
-    entrance = Entrance(clock)
-    entrance.led_by_2()
-    replies = entrance.submit(put())
-    entrance.forwarder.forwarded[0].reply(errors.no_leader(1))
+    rig = GatewayRig(clock)
+    rig.led_by_2()
+    replies = rig.submit(put())
+    rig.forwarder.forwarded[0].reply(errors.no_leader(1))
     await turns()
-    assert len(entrance.forwarder.forwarded) == 1
+    assert len(rig.forwarder.forwarded) == 1
     await clock.sleep(PARKED_RETRY_S)
-    assert len(entrance.forwarder.forwarded) == 2
+    assert len(rig.forwarder.forwarded) == 2
     assert not replies
 
 
 @virtual_time
 async def test_returned_call_is_executed_locally_if_this_node_is_now_the_leader(clock: VirtualClock) -> None:
-    entrance = Entrance(clock)
-    entrance.led_by_2()
-    entrance.submit(put())
-    entrance.data.lead()
-    entrance.forwarder.forwarded[0].reply(errors.no_leader(1))
+    rig = GatewayRig(clock)
+    rig.led_by_2()
+    rig.submit(put())
+    rig.data.lead()
+    rig.forwarder.forwarded[0].reply(errors.no_leader(1))
     await clock.sleep(PARKED_RETRY_S)
-    entrance.data.turn()
-    assert len(entrance.data.proposed()) == 2
+    rig.data.turn()
+    assert len(rig.data.proposed()) == 2
 
 
 @virtual_time
 async def test_cancelled_parked_call_is_not_forwarded(clock: VirtualClock) -> None:
-    entrance = Entrance(clock)
-    call, replies = entrance.submit_call(put())
+    rig = GatewayRig(clock)
+    call, replies = rig.submit_call(put())
     assert call is not None
-    entrance.gateway.cancel(call)
-    assert entrance.gateway.in_flight == 0
-    assert entrance.gateway.tally.operations["put", Status.CANCELLED] == 1
-    assert not entrance.gateway.tally.errors[Reason.DEADLINE], "a cancellation is not a timeout"
-    entrance.led_by_2()
+    rig.gateway.cancel(call)
+    assert rig.gateway.in_flight == 0
+    assert rig.gateway.tally.operations["put", Status.CANCELLED] == 1
+    assert not rig.gateway.tally.errors[Reason.DEADLINE], "a cancellation is not a timeout"
+    rig.led_by_2()
     await clock.sleep(5.0)
-    assert not entrance.forwarder.forwarded
+    assert not rig.forwarder.forwarded
     assert len(replies) == 1
 
 
 @virtual_time
 async def test_a_withdrawn_write_is_not_proposed(clock: VirtualClock) -> None:
-    entrance = Entrance(clock)
-    entrance.data.lead()
-    call, replies = entrance.submit_call(put())
+    rig = GatewayRig(clock)
+    rig.data.lead()
+    call, replies = rig.submit_call(put())
     assert call is not None
-    entrance.gateway.cancel(call)
-    entrance.data.turn()
-    assert len(entrance.data.proposed()) == 1, "only the barrier is proposed"
+    rig.gateway.cancel(call)
+    rig.data.turn()
+    assert len(rig.data.proposed()) == 1, "only the barrier is proposed"
     assert not replies[0].error.detail.surely_not_done, "the gateway does not check whether the write was proposed"
 
 
 @virtual_time
 async def test_call_gets_one_reply_despite_leader_change_cancellation_and_timeout(clock: VirtualClock) -> None:
-    entrance = Entrance(clock)
-    entrance.data.lead()
-    call, replies = entrance.submit_call(put(), 1000)
-    entrance.data.turn()
+    rig = GatewayRig(clock)
+    rig.data.lead()
+    call, replies = rig.submit_call(put(), 1000)
+    rig.data.turn()
     assert call is not None
-    entrance.data.deposed()
-    entrance.gateway.cancel(call)
-    entrance.data.expire(clock.now() + 100)
-    entrance.data.led_by_2(b"")
+    rig.data.deposed()
+    rig.gateway.cancel(call)
+    rig.data.expire(clock.now() + 100)
+    rig.data.led_by_2(b"")
     await clock.sleep(5.0)
     assert len(replies) == 1
-    assert entrance.gateway.in_flight == 0
-    assert not entrance.forwarder.forwarded
+    assert rig.gateway.in_flight == 0
+    assert not rig.forwarder.forwarded
 
 
 @virtual_time
 async def test_multi_key_request_counts_as_one_call_per_key(clock: VirtualClock) -> None:
-    entrance = Entrance(clock)
-    entrance.submit(puts((b"a", b""), (b"b", b""), (b"c", b"")))
-    assert entrance.gateway.in_flight == 3
-    assert reason(entrance.submit(gets(b"a", b"b"))) == Reason.OVERLOADED
+    rig = GatewayRig(clock)
+    rig.submit(puts((b"a", b""), (b"b", b""), (b"c", b"")))
+    assert rig.gateway.in_flight == 3
+    assert reason(rig.submit(gets(b"a", b"b"))) == Reason.OVERLOADED
     await clock.sleep(3.0)
-    assert entrance.gateway.in_flight == 0
-    assert entrance.gateway.tally.operations["put", Status.DEADLINE_EXCEEDED] == 3
-    assert sum(entrance.gateway.tally.seconds["put"].counts) == 3
+    assert rig.gateway.in_flight == 0
+    assert rig.gateway.tally.operations["put", Status.DEADLINE_EXCEEDED] == 3
+    assert sum(rig.gateway.tally.seconds["put"].counts) == 3
 
 
 @virtual_time
 async def test_batch_members_are_counted_by_kind(clock: VirtualClock) -> None:
-    entrance = Entrance(clock)
-    assert reason(entrance.submit(batch(put(b"a"), delete(b"b"), put(b"", b"")))) == Reason.INVALID
-    operations = entrance.gateway.tally.operations
+    rig = GatewayRig(clock)
+    assert reason(rig.submit(batch(put(b"a"), delete(b"b"), put(b"", b"")))) == Reason.INVALID
+    operations = rig.gateway.tally.operations
     assert operations["put", Status.INVALID_ARGUMENT] == 2 and operations["delete", Status.INVALID_ARGUMENT] == 1
 
 
 @virtual_time
 async def test_calls_in_flight_are_bounded(clock: VirtualClock) -> None:
-    entrance = Entrance(clock)
-    waiting = [entrance.submit(put()) for _ in range(LIMITS.calls_in_flight_max)]
-    (reply,) = entrance.submit(get())
+    rig = GatewayRig(clock)
+    waiting = [rig.submit(put()) for _ in range(LIMITS.calls_in_flight_max)]
+    (reply,) = rig.submit(get())
     assert reply.error.detail.reason == Reason.OVERLOADED
     assert reply.error.detail.retry_after_ms > 0
     assert "calls_in_flight_max" in reply.error.message
     await clock.sleep(3.0)
     assert [reason(replies) for replies in waiting] == [Reason.DEADLINE] * 3
-    assert entrance.submit(get()) == []
+    assert rig.submit(get()) == []
 
 
 @pytest.mark.parametrize(("requested_ms", "given_s"), [(0, 2.0), (500, 0.5), (3_600_000, 4.0)])
 def test_every_call_has_a_deadline(requested_ms: int, given_s: float) -> None:
     @virtual_time
     async def check(clock: VirtualClock) -> None:
-        entrance = Entrance(clock)
-        call, _ = entrance.submit_call(put(), requested_ms)
+        rig = GatewayRig(clock)
+        call, _ = rig.submit_call(put(), requested_ms)
         assert call is not None
         assert call.deadline == clock.now() + given_s
 
@@ -369,54 +369,54 @@ def test_every_call_has_a_deadline(requested_ms: int, given_s: float) -> None:
 
 @virtual_time
 async def test_closing_gateway_rejects_new_calls_and_waits_for_those_in_flight(clock: VirtualClock) -> None:
-    entrance = Entrance(clock)
-    waiting = entrance.submit(put(), 1000)
-    await entrance.gateway.close()
+    rig = GatewayRig(clock)
+    waiting = rig.submit(put(), 1000)
+    await rig.gateway.close()
     assert clock.now() == pytest.approx(1.0, abs=2 * PARKED_RETRY_S)
     assert reason(waiting) == Reason.DEADLINE
-    (reply,) = entrance.submit(put())
+    (reply,) = rig.submit(put())
     assert reply.error.detail.reason == Reason.SHUTTING_DOWN
     assert reply.error.detail.surely_not_done
 
 
 @virtual_time
 async def test_idle_gateway_closes_immediately(clock: VirtualClock) -> None:
-    await Entrance(clock).gateway.close()
+    await GatewayRig(clock).gateway.close()
     assert clock.now() == 0.0
 
 
 @virtual_time
 async def test_request_with_a_shard_number_goes_to_that_group(clock: VirtualClock) -> None:
-    entrance = Entrance(clock)
-    entrance.data.lead()
+    rig = GatewayRig(clock)
+    rig.data.lead()
     for shard in (0, 1):
-        entrance.submit(put())
-        replies = entrance.submit(Command(compact=CompactRequest(shard=shard, revision=1 + shard)))
-        entrance.data.accept()
+        rig.submit(put())
+        replies = rig.submit(Command(compact=CompactRequest(shard=shard, revision=1 + shard)))
+        rig.data.accept()
         assert replies[0].compact.header.shard == 1
-    assert entrance.data.group.machine.compact_revision == 2
-    replies = entrance.submit(Command(compact=CompactRequest(shard=7, revision=1)))
+    assert rig.data.group.machine.compact_revision == 2
+    replies = rig.submit(Command(compact=CompactRequest(shard=7, revision=1)))
     await clock.sleep(LAYOUT_LAG_S + 0.1)  # The gateway waits because the shard may be about to appear.
     (reply,) = replies
     assert reply.error.detail.reason == Reason.NO_SUCH_SHARD
-    assert entrance.gateway.in_flight == 0
+    assert rig.gateway.in_flight == 0
 
 
 @virtual_time
 async def test_shard_number_is_required_if_there_are_several_shards(clock: VirtualClock) -> None:
-    entrance = Entrance(clock)
-    split_shard(entrance.data.group.machine, 2, b"m")
-    entrance.local.refresh()
-    (reply,) = entrance.submit(Command(compact=CompactRequest(revision=1)))
+    rig = GatewayRig(clock)
+    split_shard(rig.data.group.machine, 2, b"m")
+    rig.local.refresh()
+    (reply,) = rig.submit(Command(compact=CompactRequest(revision=1)))
     assert reply.error.detail.reason == Reason.INVALID
     assert "shard" in reply.error.message
-    assert entrance.gateway.in_flight == 0
+    assert rig.gateway.in_flight == 0
 
 
 @virtual_time
 async def test_a_request_is_retried_while_the_level_that_it_needs_is_being_raised(clock):
-    entrance, increment = Entrance(clock), Command(update={"key": b"counter", "increment": 1})
-    entrance.data.lead()
-    assert reason(entrance.submit(increment)) == Reason.NOT_UPGRADED
-    assert entrance.data.group.proposer.raise_level(Level.UPDATES)
-    assert reason(entrance.submit(increment)) == Reason.NO_LEADER
+    rig, increment = GatewayRig(clock), Command(update={"key": b"counter", "increment": 1})
+    rig.data.lead()
+    assert reason(rig.submit(increment)) == Reason.NOT_UPGRADED
+    assert rig.data.group.proposer.raise_level(Level.UPDATES)
+    assert reason(rig.submit(increment)) == Reason.NO_LEADER

@@ -34,10 +34,10 @@ ALL = [
 
 async def second_reply(clock, first, second):
     node = LoneNode(clock)
-    node.ask(register(7))
+    node.submit(register(7))
     node.split(b"m")
     for command in (first, second):
-        replies = node.ask(numbered(command, 7, 1))
+        replies = node.submit(numbered(command, 7, 1))
         await turns(30)
     (reply,) = replies
     return reply

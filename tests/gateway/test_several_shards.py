@@ -45,7 +45,7 @@ def test_a_single_shard_command_that_spans_two_shards_is_rejected(command: Comma
     @virtual_time
     async def check(clock: VirtualClock) -> None:
         node = two_shards(clock)
-        replies = node.ask(command)
+        replies = node.submit(command)
         await turns()
         (reply,) = replies
         assert reply.error.detail.reason == Reason.INVALID
@@ -58,9 +58,9 @@ def test_a_single_shard_command_that_spans_two_shards_is_rejected(command: Comma
 @virtual_time
 async def test_a_command_within_one_shard_is_executed_there(clock: VirtualClock) -> None:
     node = two_shards(clock)
-    (reply,) = node.ask(txn(then=[put(b"m"), put(b"z")]))
+    (reply,) = node.submit(txn(then=[put(b"m"), put(b"z")]))
     assert reply.txn.succeeded
-    (reply,) = node.ask(Command(acquire=AcquireRequest(name=b"n", owner=5, ttl_ms=1000)))
+    (reply,) = node.submit(Command(acquire=AcquireRequest(name=b"n", owner=5, ttl_ms=1000)))
     assert reply.HasField("acquire"), reply
     assert (node.groups[1].machine.revision, node.groups[2].machine.revision) == (1, 3)
 
@@ -70,20 +70,20 @@ async def test_a_session_request_without_a_shard_goes_to_every_shard(clock: Virt
     """Clients of the first releases are not aware of shards."""
     node = two_shards(clock)
     for command, status in ((register(7), 0), (close(7), Status.FAILED_PRECONDITION)):
-        replies = node.ask(command)
+        replies = node.submit(command)
         await turns()
         assert replies[0].WhichOneof("result") == command.WhichOneof("request")
         for sequence, key in enumerate((b"a", b"z"), 1):
-            (reply,) = node.ask(numbered(put(key), 7, sequence))
+            (reply,) = node.submit(numbered(put(key), 7, sequence))
             assert reply.error.code == status, reply
 
 
 @virtual_time
 async def test_a_lease_is_granted_in_the_shard_of_its_key(clock: VirtualClock) -> None:
     node = two_shards(clock)
-    (reply,) = node.ask(Command(grant=GrantRequest(lease=5, ttl_ms=1000)))
+    (reply,) = node.submit(Command(grant=GrantRequest(lease=5, ttl_ms=1000)))
     assert "key is empty, but the cluster has several shards" in reply.error.message
-    (reply,) = node.ask(Command(grant=GrantRequest(key=b"z", lease=5, ttl_ms=1000)))
+    (reply,) = node.submit(Command(grant=GrantRequest(key=b"z", lease=5, ttl_ms=1000)))
     assert reply.HasField("grant")
     assert [len(node.groups[number].machine.lessor.leases) for number in (1, 2)] == [0, 1]
 
@@ -91,8 +91,8 @@ async def test_a_lease_is_granted_in_the_shard_of_its_key(clock: VirtualClock) -
 @virtual_time
 async def test_compaction_applies_to_one_shard(clock: VirtualClock) -> None:
     node = two_shards(clock)
-    node.ask(put(b"z"))
-    assert node.ask(Command(compact=CompactRequest(shard=2, revision=2)))[0].HasField("compact")
+    node.submit(put(b"z"))
+    assert node.submit(Command(compact=CompactRequest(shard=2, revision=2)))[0].HasField("compact")
     assert [node.groups[number].machine.compact_revision for number in (1, 2)] == [0, 2]
 
 
@@ -101,7 +101,7 @@ async def test_a_call_routed_by_an_old_layout_reaches_the_shard_of_its_key(clock
     node = two_shards(clock)
     table = node.local.table
     current, table.layout = table.layout, FIRST_LAYOUT
-    write, read = node.ask(put(b"z")), node.ask(get(b"z"))
+    write, read = node.submit(put(b"z")), node.submit(get(b"z"))
     assert not write and not read, "shard 1 does not own the key"
     table.layout = current
     await clock.sleep(PARKED_RETRY_S)
@@ -112,7 +112,7 @@ async def test_a_call_routed_by_an_old_layout_reaches_the_shard_of_its_key(clock
 @virtual_time
 async def test_a_forwarded_read_that_now_spans_shards_returns_to_its_sender(clock: VirtualClock) -> None:
     node = two_shards(clock)
-    (reply,) = node.ask(whole_range(), forwarded=True)
+    (reply,) = node.submit(whole_range(), forwarded=True)
     assert reply.error.detail.reason == Reason.WRONG_SHARD
     assert reply.error.detail.surely_not_done
 
@@ -122,9 +122,9 @@ async def test_range_waits_for_a_missing_shard_until_its_deadline(
     clock: VirtualClock,
 ) -> None:
     node = two_shards(clock)
-    node.ask(put(b"z"))
+    node.submit(put(b"z"))
     late = node.groups.pop(2)
-    found, missed = node.ask(whole_range(), 1000), node.ask(whole_range(), 200)
+    found, missed = node.submit(whole_range(), 1000), node.submit(whole_range(), 200)
     await clock.sleep(0.5)
     assert not found
     assert [reply.error.detail.reason for reply in missed] == [Reason.DEADLINE]
@@ -143,7 +143,7 @@ def test_an_invalid_position_is_rejected(starts: Sequence[bytes], revision: int)
     async def check(clock: VirtualClock) -> None:
         position = Position(parts=[Position.Part(start=start, revision=revision) for start in starts])
         node = two_shards(clock)
-        replies = node.ask(Command(range=RangeRequest(key=b"a", range_end=b"\0", position=position)))
+        replies = node.submit(Command(range=RangeRequest(key=b"a", range_end=b"\0", position=position)))
         await turns()
         assert "the position is invalid; use one that the server returned" in replies[0].error.message
 
@@ -153,7 +153,7 @@ def test_an_invalid_position_is_rejected(starts: Sequence[bytes], revision: int)
 @virtual_time
 async def test_a_cross_shard_range_counts_as_one_call(clock: VirtualClock) -> None:
     node = two_shards(clock)
-    replies: list[Reply] = node.ask(whole_range())
+    replies: list[Reply] = node.submit(whole_range())
     assert node.gateway.in_flight == 1
     await turns(10)
     assert len(replies) == 1
@@ -163,11 +163,11 @@ async def test_a_cross_shard_range_counts_as_one_call(clock: VirtualClock) -> No
 @virtual_time
 async def test_a_write_retried_after_a_split_gets_its_saved_reply(clock: VirtualClock) -> None:
     node = LoneNode(clock)
-    node.ask(register(5))
+    node.submit(register(5))
     write = numbered(txn(then=[put(b"a"), put(b"z")]), 5, 1)
-    (first,) = node.ask(write)
+    (first,) = node.submit(write)
     node.split(b"m")
-    replies = node.ask(write)
+    replies = node.submit(write)
     await turns()
     assert replies[0].txn.succeeded
     assert replies[0].txn.header.revision == first.txn.header.revision
@@ -177,7 +177,7 @@ async def test_a_write_retried_after_a_split_gets_its_saved_reply(clock: Virtual
 @virtual_time
 async def test_call_for_a_shard_that_only_the_client_knows_yet_waits_for_it(clock: VirtualClock) -> None:
     node = LoneNode(clock)
-    replies = node.ask(register(5, shard=2))
+    replies = node.submit(register(5, shard=2))
     assert not replies
     node.split(b"m")
     await clock.sleep(2 * PARKED_RETRY_S)
@@ -204,7 +204,7 @@ def test_a_leader_does_not_abort_the_attempt_of_a_later_leader(rounds_ahead: int
 async def test_a_request_of_a_newer_release_is_rejected_as_not_upgraded(clock: VirtualClock) -> None:
     node = LoneNode(clock)
     field_99 = b"\x9a\x06\x00"
-    reasons = [node.ask(Command.FromString(data))[0].error.detail.reason for data in (field_99, b"")]
+    reasons = [node.submit(Command.FromString(data))[0].error.detail.reason for data in (field_99, b"")]
     assert reasons == [Reason.NOT_UPGRADED, Reason.INVALID]
 
 
@@ -212,7 +212,7 @@ async def test_a_request_of_a_newer_release_is_rejected_as_not_upgraded(clock: V
 async def test_a_commit_whose_keys_were_split_returns_to_its_coordinator(clock: VirtualClock) -> None:
     """Routing it again would repeat it until its deadline, while its transaction holds claims in other shards."""
     node = LoneNode(clock)
-    node.ask(register(7))
+    node.submit(register(7))
     node.split(b"m")
     commit = numbered(Command(commit={"attempt": {"group": 1, "anchor": b"a"}, "start": b"a", "end": b"z"}), 7, 1)
     replies: list[Reply] = []

@@ -7,7 +7,7 @@ from ostraka.v1.kv_pb2 import BY_VALUE, RangeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, LocksRequest, WaitRequest
 from ostraka_server.levels import Level
 from ostraka_server.paxos.messages import Accepted, Heartbeat
-from tests.shard.calls import Asked, get, local_get, put, whole_range
+from tests.shard.calls import RecordedCall, get, local_get, put, whole_range
 from tests.shard.script import Script
 
 NEW, AT = 5, b"m"
@@ -20,7 +20,7 @@ def leading(*commands):
     script.group.proposer.raise_level(Level.SHARDS)
     script.accept()
     for command in commands:
-        script.group.submit(Asked(command))
+        script.group.submit(RecordedCall(command))
         script.accept()
     return script
 
@@ -37,7 +37,7 @@ def acquire(name, owner):
 
 
 def submitted(script, command):
-    call = Asked(command, deadline=1e9)
+    call = RecordedCall(command, deadline=1e9)
     script.group.submit(call)
     script.turn()
     return call
@@ -56,7 +56,7 @@ def test_reads_that_wait_for_a_read_index_go_to_the_new_owner_of_their_key():
 def test_serializable_read_is_not_served_by_the_former_owner_of_the_key():
     script = leading(put(b"z"))
     split(script)
-    call = Asked(local_get(b"z"))
+    call = RecordedCall(local_get(b"z"))
     script.group.read_locally(call)
     assert (script.rerouted, call.replies) == ([call], [])
 
@@ -93,7 +93,7 @@ def test_unfinished_scan_is_rerouted():
     script.turn()
     slots = range(script.group.replica.decided_through + 1, script.group.replica.decided_through + 3)
     script.hear(2, Accepted(script.ballot, tuple(slots)))
-    call = Asked(Command(range=RangeRequest(key=b"a", range_end=b"\0", sort_target=BY_VALUE)), deadline=1e9)
+    call = RecordedCall(Command(range=RangeRequest(key=b"a", range_end=b"\0", sort_target=BY_VALUE)), deadline=1e9)
     script.group.read_locally(call)
     assert not call.replies
     script.turn()

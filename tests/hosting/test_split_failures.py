@@ -18,7 +18,7 @@ from ostraka_server.shard.snapshots.messages import Chunk, OfferSnapshot
 from ostraka_server.values import EMPTY_STATE
 from tests.client.virtual_time import turns, virtual_time
 from tests.disk.store.test_splits import KEYS, delete_all_outside, filled, keys_in
-from tests.driver.test_heartbeats import AtRest
+from tests.driver.test_heartbeats import IdleGroups
 from tests.hosting.test_splits_and_snapshots import lose, received
 from tests.machine.bases import DictBase
 from tests.machine.commands import puts
@@ -182,14 +182,14 @@ async def test_inherited_history_does_not_count_as_load_of_the_child(clock):
 
 @virtual_time
 async def test_idle_leaders_are_not_stepped(clock):
-    rest = AtRest(clock)
+    rest = IdleGroups(clock)
     await rest.lead()
     for _ in range(40):
         await clock.sleep(0.25)
-        rest.answer()
+        rest.acknowledge()
         rest.sent = []
-    assert rest.turned == []
-    await rest.turner.stop()
+    assert rest.stepped == []
+    await rest.rig.stop()
 
 
 def test_damage_found_while_searching_for_the_middle_loses_only_the_store(tmp_path):

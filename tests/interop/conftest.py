@@ -46,7 +46,9 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
 
 @pytest.fixture(scope="session")
 def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredStore]:
-    directory = certificates.made(tmp_path_factory.mktemp("secured"), "n1", clients=("admin", "kubernetes", "patroni"))
+    directory = certificates.create_certs(
+        tmp_path_factory.mktemp("secured"), "n1", clients=("admin", "kubernetes", "patroni")
+    )
     ports = ("client", "replica", "http", "etcd", "etcd-http")
     addresses = {name: f"127.0.0.1:{port}" for name, port in zip(ports, find_free(len(ports)), strict=True)}
     command = [

@@ -272,7 +272,7 @@ class Twins:
         assert end == b"\0" or list(rows.rows) == list(expected.rows)
         if self.steady.applied_slot > self.steady.key_range.split_slot:
             assert all(map(self.steady.get, self.steady.lessor.leases.attached))
-        assert audit.of_machine(self.steady) == audit.of_machine(self.restarting) == []
+        assert audit.machine_differences(self.steady) == audit.machine_differences(self.restarting) == []
         self.store.close()
 
 

@@ -98,7 +98,7 @@ def test_a_child_starts_with_the_voters_at_its_split_and_then_moves_independentl
     apply(child, b"")
     flush(child, copy)
     assert Machine(copy, copy.state, group=2).configuration == inherited
-    assert audit.of_machine(child) == []
+    assert audit.machine_differences(child) == []
     apply(child, seal(2, {6: "n6"}))
     flush(child, copy)
     assert Machine(copy, copy.state, group=2).configuration == Configuration(3, {6: "n6"}, began=4)

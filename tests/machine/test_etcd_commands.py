@@ -36,10 +36,10 @@ def is_split(shard, at):
 
 def test_a_pin_prevents_splits_after_a_restart_until_it_is_removed():
     shard = Shard(pin())
-    shard.restarts()
+    shard.restart()
     assert not is_split(shard, b"m") and shard.machine.revision == 1
-    shard.does(pin(release=True))
-    shard.restarts()
+    shard.apply(pin(release=True))
+    shard.restart()
     assert is_split(shard, b"m")
 
 
@@ -47,29 +47,29 @@ def test_a_pin_prevents_splits_after_a_restart_until_it_is_removed():
 def test_a_pin_fails_unless_it_names_the_exact_key_range(wanted):
     shard = Shard()
     assert is_split(shard, b"m")
-    assert shard.does(wanted)[0].reason == INVALID and not shard.machine.key_range.is_pinned
-    assert not isinstance(shard.does(pin(end=b"m"))[0], Rejected) and shard.machine.key_range.is_pinned
+    assert shard.apply(wanted)[0].reason == INVALID and not shard.machine.key_range.is_pinned
+    assert not isinstance(shard.apply(pin(end=b"m"))[0], Rejected) and shard.machine.key_range.is_pinned
 
 
 def test_a_child_shard_keeps_a_pin_of_its_own_and_the_digest_covers_it():
-    child, unpinned = Shard().splits(b"m"), Shard().splits(b"m")
-    child.does(pin(b"m"))
-    unpinned.does(pin(b"m", release=True))
+    child, unpinned = Shard().split(b"m"), Shard().split(b"m")
+    child.apply(pin(b"m"))
+    unpinned.apply(pin(b"m", release=True))
     assert child.machine.digest != unpinned.machine.digest
     assert not is_split(child, b"t") and is_split(unpinned, b"t")
 
 
 @pytest.mark.parametrize("command", [pin(), create(), txn(Compare(key=b"k", signed_lease=0))])
 def test_the_commands_are_unknown_below_level_10(command):
-    assert Shard(level=Level.LEASES).does(command)[0].reason == INVALID
+    assert Shard(level=Level.LEASES).apply(command)[0].reason == INVALID
 
 
 def test_an_exclusive_grant_does_not_renew_and_can_reuse_the_id_of_an_ended_lease():
     shard = Shard()
-    (results,) = shard.does(batch(create(user="ann"), create(ttl_ms=5000)), time_ms=100)
+    (results,) = shard.apply(batch(create(user="ann"), create(ttl_ms=5000)), time_ms=100)
     assert (results.results[0].numbers, results.results[1].reason) == ((1000, 7), LEASE_EXISTS)
-    assert shard.does(create(user="ann"), time_ms=1100)[0].numbers == (1000, 7)
-    assert [each.reason for each in shard.does(create(user="ann"), create(user="bob"))] == [
+    assert shard.apply(create(user="ann"), time_ms=1100)[0].numbers == (1000, 7)
+    assert [each.reason for each in shard.apply(create(user="ann"), create(user="bob"))] == [
         LEASE_EXISTS,
         PERMISSION_DENIED,
     ]
@@ -97,7 +97,7 @@ def test_a_signed_compare_orders_high_lease_ids_below_zero():
     shard = Shard(create(2**64 - 5), leased(b"k", 2**64 - 5))
 
     def holds(operator, **target):
-        return shard.does(txn(Compare(key=b"k", operator=operator, **target)))[0].succeeded
+        return shard.apply(txn(Compare(key=b"k", operator=operator, **target)))[0].succeeded
 
     assert holds(Compare.EQUAL, signed_lease=-5) and holds(Compare.LESS, signed_lease=0)
     assert holds(Compare.GREATER, signed_lease=-6) and holds(Compare.GREATER, lease=0)
@@ -111,8 +111,8 @@ def test_a_descending_order_with_ascending_ties_needs_level_10(target):
     )
     order = {"sort_order": "DESCENDING_TIES_ASCENDING", "sort_target": target}
     read = txn(then=[Command(range={"key": b"a", "range_end": b"z", "limit": 3, **order})])
-    assert [row.key for row in Shard(*writes).does(read)[0].results[0].found.rows] == [b"b", b"d", b"a"]
-    assert Shard(level=Level.LEASES).does(read)[0].reason == INVALID
+    assert [row.key for row in Shard(*writes).apply(read)[0].results[0].found.rows] == [b"b", b"d", b"a"]
+    assert Shard(level=Level.LEASES).apply(read)[0].reason == INVALID
 
 
 def test_every_request_that_names_a_lease_is_stamped_with_its_user():

@@ -244,7 +244,7 @@ def test_the_limits_of_the_node_apply_to_imports():
 
 @pytest.mark.parametrize("steps", [1, 2, 3])
 def test_everything_that_a_step_changes_is_saved(steps):
-    assert audit.of_machine(after(*[begin(), import_of(A, B), finish(token_floor=1 << 52)][:steps])) == []
+    assert audit.machine_differences(after(*[begin(), import_of(A, B), finish(token_floor=1 << 52)][:steps])) == []
 
 
 def test_a_shard_below_level_10_does_not_know_the_steps():

@@ -353,7 +353,7 @@ def test_a_restart_before_between_and_after_splits_makes_no_difference_to_the_sh
     assert restarted.digest == expected.digest
     assert restarted.key_range.children == expected.key_range.children and len(expected.key_range.children) == 2
     assert leases_of(restarted) == leases_of(expected)
-    assert audit.of_machine(restarted) == []
+    assert audit.machine_differences(restarted) == []
 
 
 @pytest.mark.parametrize(
@@ -365,7 +365,7 @@ def test_a_restart_makes_no_difference_to_the_new_shard(flushed_at):
     assert restarted.key_range.range == expected.key_range.range == (AT, b"t")
     assert (restarted.key_range.parent, restarted.key_range.began) == (PARENT, SPLIT_SLOT)
     assert leases_of(restarted) == leases_of(expected)
-    assert audit.of_machine(restarted) == []
+    assert audit.machine_differences(restarted) == []
 
 
 @pytest.mark.parametrize("copied_after", range(len(OWN) + 1))

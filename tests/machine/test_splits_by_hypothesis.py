@@ -167,7 +167,7 @@ class Split(RuleBasedStateMachine):
 
     def teardown(self):
         for machine, _ in self.shards:
-            assert audit.of_machine(machine) == []
+            assert audit.machine_differences(machine) == []
 
 
 TestSplit = Split.TestCase

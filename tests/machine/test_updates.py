@@ -45,30 +45,30 @@ def first(result):
 
 
 def as_command(shard, request):
-    return shard.does(Command(update=request))[0]
+    return shard.apply(Command(update=request))[0]
 
 
 def in_batch(shard, request):
-    return first(shard.does(batch(Command(update=request)))[0])
+    return first(shard.apply(batch(Command(update=request)))[0])
 
 
 def in_transaction(shard, request):
-    return first(shard.does(transact(request))[0])
+    return first(shard.apply(transact(request))[0])
 
 
 def in_batched_transaction(shard, request):
-    return first(first(shard.does(Command(txns={"txns": [transact(request).txn]}))[0]))
+    return first(first(shard.apply(Command(txns={"txns": [transact(request).txn]}))[0]))
 
 
 def in_commit(shard, request):
-    return first(shard.does(Command(commit={"attempt": attempt(), "part": {"operations": operations([request])}}))[0])
+    return first(shard.apply(Command(commit={"attempt": attempt(), "part": {"operations": operations([request])}}))[0])
 
 
 def in_staged_part(shard, request):
-    (staged,) = shard.does(stage(request))
+    (staged,) = shard.apply(stage(request))
     if not isinstance(staged, Rejected):
-        shard.restarts()
-        shard.does(resolve(staged))
+        shard.restart()
+        shard.apply(resolve(staged))
     return first(staged)
 
 
@@ -120,7 +120,7 @@ def test_a_value_that_is_no_counter_or_an_overflow_changes_nothing(execute):
 @pytest.mark.parametrize("together", [transact, stage])
 def test_a_failed_increment_cancels_the_earlier_updates_of_its_transaction(together):
     shard = Shard(put(b"k", b"text"))
-    (rejected,) = shard.does(together(update(b"a", SET, increment=1), update(increment=1)))
+    (rejected,) = shard.apply(together(update(b"a", SET, increment=1), update(increment=1)))
     assert (rejected.reason, shard.value(b"a"), shard.machine.revision, leases(shard)) == (NOT_A_COUNTER, None, 2, {})
 
 
@@ -128,9 +128,9 @@ def test_a_failed_increment_cancels_the_earlier_updates_of_its_transaction(toget
 def test_a_retry_gets_the_saved_result_even_after_a_restart(wrap):
     shard = Shard(register(9), put(b"k", b"-5"))
     command = numbered(wrap(Command(update=update(expiry=SET, increment=1))), 9, 1)
-    results = shard.does(command, command)
-    shard.restarts()
-    results += shard.does(command)
+    results = shard.apply(command, command)
+    shard.restart()
+    results += shard.apply(command)
     (lease,) = leases(shard)
     assert [each if type(each) is UpdateResult else first(each) for each in results] == [(3, None, True, -4, lease)] * 3
     assert shard.value(b"k") == b"-4"
@@ -148,15 +148,15 @@ def test_each_kind_of_expiry(execute):
     assert replaced != created and leases(shard) == {replaced: [b"k"]} and shard.machine.get(b"k").lease == replaced
     assert (execute(shard, update(expiry=REMOVE)).lease, leases(shard)) == (0, {})
     assert (shard.value(b"k"), shard.machine.get(b"k").version) == (b"3", 5)
-    assert audit.of_machine(shard.machine) == []
+    assert audit.machine_differences(shard.machine) == []
 
 
 def test_keeping_the_expiry_does_not_extend_it(execute):
     shard = Shard()
     lease = execute(shard, update(expiry=SET_IF_NONE, increment=1)).lease
-    shard.does(time_ms=TTL_MS - 1)
+    shard.apply(time_ms=TTL_MS - 1)
     assert execute(shard, update(expiry=SET_IF_NONE, increment=1)).number == 2
-    shard.does(time_ms=TTL_MS)
+    shard.apply(time_ms=TTL_MS)
     again = execute(shard, update(expiry=SET_IF_NONE, increment=1))
     assert again.number == 1 and again.lease != lease
 
@@ -171,7 +171,7 @@ def test_a_new_expiry_leaves_the_other_keys_of_a_lease_alone(execute):
     shard = Shard(GRANT, leased(b"a", 7), leased(b"k", 7))
     own = execute(shard, update(expiry=SET)).lease
     assert leases(shard) == {7: [b"a"], own: [b"k"]}
-    shard.does(delete(b"k"))
+    shard.apply(delete(b"k"))
     assert leases(shard) == {7: [b"a"]}
 
 
@@ -179,7 +179,7 @@ def test_a_new_expiry_leaves_the_other_keys_of_a_lease_alone(execute):
 def test_increments_with_a_ttl_leave_one_lease_per_key(expiry):
     shard = Shard()
     for time_ms in range(0, 3 * TTL_MS, 100):
-        shard.does(
+        shard.apply(
             batch(*(Command(update=update(b"%d" % key, expiry, increment=1)) for key in range(100))), time_ms=time_ms
         )
         assert len(leases(shard)) == 100
@@ -201,10 +201,10 @@ def test_a_key_exists_until_its_expired_lease_is_ended(execute, monkeypatch, exp
     shard = Shard(leased(b"k", 7, b"5", TTL_MS))
     with monkeypatch.context() as backlog:
         backlog.setattr(lessor, "ENDED_MAX", 0)
-        shard.does(time_ms=TTL_MS)
+        shard.apply(time_ms=TTL_MS)
         assert ttl(shard, b"k", TTL_MS) == (True, 7, 0)
         assert execute(shard, update(expiry=expiry, increment=1)).number == 6
-    shard.does(time_ms=TTL_MS + 1)
+    shard.apply(time_ms=TTL_MS + 1)
     assert shard.value(b"k") == after and 7 not in leases(shard)
 
 
@@ -221,14 +221,14 @@ def test_a_kept_lease_has_its_size_limit(execute, monkeypatch):
 def test_the_updates_of_a_transaction_share_the_size_limit_of_a_lease(monkeypatch):
     shard = Shard(GRANT, leased(b"a", 7), leased(b"k", 7))
     monkeypatch.setattr(lessor, "DELETE_BYTES_MAX", 2 * deleted_bytes(b"k", b"1"))
-    too_long, fits = shard.does(*(transact(update(b"a", value=value), update(value=b"1")) for value in (b"12", b"1")))
+    too_long, fits = shard.apply(*(transact(update(b"a", value=value), update(value=b"1")) for value in (b"12", b"1")))
     assert too_long.reason == TOO_LARGE and fits.succeeded
 
 
 def test_at_the_limit_of_leases_an_expiry_can_only_be_replaced(execute, monkeypatch):
     monkeypatch.setattr(lessor, "LEASES_MAX", 1)
     shard = Shard()
-    assert shard.does(transact(update(b"a", SET, value=b""), update(b"b", SET, value=b"")))[0].reason == TOO_LARGE
+    assert shard.apply(transact(update(b"a", SET, value=b""), update(b"b", SET, value=b"")))[0].reason == TOO_LARGE
     for _ in range(2):
         lease = execute(shard, update(expiry=SET, value=b"")).lease
     assert execute(shard, update(b"a", SET, value=b"")).reason == TOO_LARGE
@@ -239,7 +239,7 @@ def test_at_the_limit_of_leases_an_expiry_can_only_be_replaced(execute, monkeypa
 def test_the_values_that_a_transaction_keeps_are_limited(monkeypatch, together):
     shard = Shard(put(b"a", bytes(1000)), put(b"b", bytes(1000)))
     monkeypatch.setattr(evaluation, "DELETE_BYTES_MAX", 1999)
-    both, one = shard.does(together(update(b"a", SET), update(b"b", SET)), together(update(b"a", SET)))
+    both, one = shard.apply(together(update(b"a", SET), update(b"b", SET)), together(update(b"a", SET)))
     assert both.reason == TOO_LARGE and first(one).existed
 
 
@@ -269,37 +269,37 @@ def test_an_update_is_unknown_below_its_level(execute):
 
 def test_a_staged_update_claims_its_key_and_its_leases():
     shard = Shard(GRANT, leased(b"a", 7))
-    (staged,) = shard.does(stage(update(b"a", value=b"1"), update(expiry=SET, increment=1)))
+    (staged,) = shard.apply(stage(update(b"a", value=b"1"), update(expiry=SET, increment=1)))
     revokes = [Command(revoke={"lease": each.lease}) for each in staged.results]
-    assert [each.reason for each in shard.does(Command(update=update(increment=1)), *revokes)] == [CLAIMED] * 3
+    assert [each.reason for each in shard.apply(Command(update=update(increment=1)), *revokes)] == [CLAIMED] * 3
 
 
 def test_a_staged_lease_can_be_renewed_and_counts_towards_the_limit(monkeypatch):
     monkeypatch.setattr(lessor, "LEASES_MAX", 1)
     shard = Shard()
-    (staged,) = shard.does(stage(update(expiry=SET, value=b"1")))
+    (staged,) = shard.apply(stage(update(expiry=SET, value=b"1")))
     lease = first(staged).lease
-    renewed, granted = shard.does(Command(renew={"leases": [lease]}), GRANT, time_ms=500)
+    renewed, granted = shard.apply(Command(renew={"leases": [lease]}), GRANT, time_ms=500)
     assert (renewed.numbers, granted.reason) == ((TTL_MS,), TOO_LARGE)
-    shard.does(resolve(staged), time_ms=TTL_MS + 499)
+    shard.apply(resolve(staged), time_ms=TTL_MS + 499)
     assert leases(shard) == {lease: [b"k"]}
 
 
 @pytest.mark.parametrize("expiry", [KEEP, SET])
 def test_a_lease_that_expires_while_its_update_is_staged_ends_after_it(expiry):
     shard = Shard(leased(b"k", 7, b"1", TTL_MS))
-    (staged,) = shard.does(stage(update(expiry=expiry, increment=1)))
-    shard.does(resolve(staged), time_ms=TTL_MS)
+    (staged,) = shard.apply(stage(update(expiry=expiry, increment=1)))
+    shard.apply(resolve(staged), time_ms=TTL_MS)
     assert shard.value(b"k") == b"2"
-    shard.does(time_ms=TTL_MS + lessor.POSTPONED_MS)
+    shard.apply(time_ms=TTL_MS + lessor.POSTPONED_MS)
     assert (shard.value(b"k"), leases(shard)) == (None, {})
 
 
 def test_an_aborted_update_leaves_no_lease():
     shard = Shard(leased(b"k", 7, b"1", TTL_MS))
-    shard.does(stage(update(expiry=SET, increment=1)))
-    shard.restarts()
-    shard.does(resolve())
+    shard.apply(stage(update(expiry=SET, increment=1)))
+    shard.restart()
+    shard.apply(resolve())
     assert (shard.value(b"k"), leases(shard)) == (b"1", {7: [b"k"]})
 
 
@@ -307,21 +307,21 @@ def test_an_aborted_update_leaves_no_lease():
 @pytest.mark.parametrize("committed", [0, 1])
 def test_either_response_to_a_duplicated_stage_reports_the_right_lease(in_one_entry, committed):
     shard, command = Shard(), stage(update(expiry=SET, increment=1))
-    responses = shard.does(command, command) if in_one_entry else shard.does(command) + shard.does(command)
-    shard.does(resolve(responses[committed]))
+    responses = shard.apply(command, command) if in_one_entry else shard.apply(command) + shard.apply(command)
+    shard.apply(resolve(responses[committed]))
     assert (shard.value(b"k"), leases(shard)) == (b"1", {first(responses[committed]).lease: [b"k"]})
 
 
 def test_a_split_divides_staged_updates():
     parent = Shard()
-    (staged,) = parent.does(stage(update(b"a", SET, increment=1), update(b"z", SET, increment=2)))
-    child, low, high = parent.splits(b"m"), *(each.lease for each in staged.results)
-    parent.does(resolve(staged, key=b"a"))
-    child.does(resolve(staged, key=b"z"))
+    (staged,) = parent.apply(stage(update(b"a", SET, increment=1), update(b"z", SET, increment=2)))
+    child, low, high = parent.split(b"m"), *(each.lease for each in staged.results)
+    parent.apply(resolve(staged, key=b"a"))
+    child.apply(resolve(staged, key=b"z"))
     assert (parent.value(b"a"), child.value(b"z")) == (b"1", b"2")
     assert (leases(parent), leases(child)) == ({low: [b"a"], high: []}, {low: [], high: [b"z"]})
     for shard in (parent, child):
-        shard.does(time_ms=TTL_MS)
+        shard.apply(time_ms=TTL_MS)
         assert leases(shard) == {}
 
 
@@ -339,7 +339,7 @@ def test_an_update_that_needs_its_key_fails_without_it(execute):
 @pytest.mark.parametrize("together", [transact, stage])
 def test_a_missing_key_cancels_the_earlier_updates_of_its_transaction(together):
     shard = Shard()
-    (rejected,) = shard.does(together(update(b"a", SET, value=b"v"), update(must_exist=True)))
+    (rejected,) = shard.apply(together(update(b"a", SET, value=b"v"), update(must_exist=True)))
     assert (rejected.reason, shard.value(b"a"), leases(shard)) == (NO_SUCH_KEY, None, {})
 
 
@@ -348,18 +348,18 @@ def test_an_update_moves_its_key_to_a_lease_and_keeps_the_value(execute):
     assert execute(shard, update(expiry=ATTACH, lease=8)).reason == NO_SUCH_LEASE
     assert execute(shard, update(expiry=ATTACH, lease=7, must_exist=True)).lease == 7
     assert (shard.value(b"k"), leases(shard)) == (b"v", {7: [b"k"]})
-    assert audit.of_machine(shard.machine) == []
+    assert audit.machine_differences(shard.machine) == []
 
 
 def test_a_staged_update_keeps_its_lease_from_being_revoked():
     shard = Shard(GRANT, stage(update(expiry=ATTACH, lease=7, value=b"v")))
-    assert shard.does(Command(revoke={"lease": 7}))[0].reason == CLAIMED
+    assert shard.apply(Command(revoke={"lease": 7}))[0].reason == CLAIMED
 
 
 def test_attached_keys_count_towards_the_size_of_their_lease(monkeypatch):
     monkeypatch.setattr(lessor, "DELETE_BYTES_MAX", deleted_bytes(b"a", b"v"))
     shard = Shard(GRANT)
     first_key, second_key = (update(key, ATTACH, lease=7, value=b"v") for key in (b"a", b"b"))
-    assert shard.does(transact(first_key, second_key))[0].reason == TOO_LARGE
+    assert shard.apply(transact(first_key, second_key))[0].reason == TOO_LARGE
     assert [as_command(shard, first_key).lease for _ in range(2)] == [7, 7]
     assert as_command(shard, second_key).reason == TOO_LARGE

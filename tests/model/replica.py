@@ -50,9 +50,9 @@ class Replica:
         self._store.close()
 
     def drifted(self) -> list[str]:
-        """Finish any flush, and return the result of `audit.of_machine`."""
+        """Finish any flush, and return the result of `audit.machine_differences`."""
         self.end_flush()
-        return audit.of_machine(self.machine)
+        return audit.machine_differences(self.machine)
 
     def execute(self, commands: Sequence[Command]) -> list[Outcome]:
         """Apply the last entry, which begins with these commands, and return their outcomes."""

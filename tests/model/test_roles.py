@@ -89,7 +89,7 @@ def pieces(roles: tuple[str, ...]) -> tuple[list[Compare], list[Operation]]:
 def staged(roles: tuple[str, ...]) -> tuple[Shard, StagedResult]:
     shard, (compares, operations) = prepared(), pieces(roles)
     part = Part(checks=[Part.Check(compares=compares, expected=Part.Check.ALL_HOLD)], operations=operations)
-    (result,) = shard.does(Command(stage=StageRequest(attempt=attempt(), part=part)))
+    (result,) = shard.apply(Command(stage=StageRequest(attempt=attempt(), part=part)))
     assert isinstance(result, StagedResult) and result.slot, (roles, result)
     return shard, result
 
@@ -100,8 +100,8 @@ def wrong_claims(*, restart: bool) -> Iterator[tuple[tuple[str, ...], str]]:
         for name, other in OTHERS.items():
             shard, _ = staged(roles)
             if restart:
-                shard.restarts()
-            (result,) = shard.does(other.message)
+                shard.restart()
+            (result,) = shard.apply(other.message)
             is_blocked = isinstance(result, Rejected) and result.reason == CLAIMED
             if is_blocked != any(conflicts(ROLES[role], other) for role in roles):
                 yield roles, name
@@ -120,8 +120,8 @@ def test_a_resolved_part_has_the_effect_of_the_same_transaction_in_one_shard() -
 
     for roles in combinations():
         (shard, result), plain, (compares, operations) = staged(roles), prepared(), pieces(roles)
-        shard.does(resolve(result))
-        plain.does(Command(txn=TxnRequest(compares=compares, then=operations)))
+        shard.apply(resolve(result))
+        plain.apply(Command(txn=TxnRequest(compares=compares, then=operations)))
         assert state(shard) == state(plain), roles
         assert not shard.machine.staging.claims, roles
 

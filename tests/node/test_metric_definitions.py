@@ -41,18 +41,18 @@ def node() -> MeteredNode:
 
 def test_group_exposes_its_consensus_state(node: MeteredNode) -> None:
     node.call(PUT, PUT, PUT)
-    assert node.of_group("ostraka_group_", "leader", "has_leader", "epoch", "ballot_round") == {
+    assert node.group_values("ostraka_group_", "leader", "has_leader", "epoch", "ballot_round") == {
         "leader": 1,
         "has_leader": 1,
         "epoch": 1,
         "ballot_round": node.group.replica.ballot.round,
     }
-    assert node.of_group("ostraka_group_", "decided_slot", "applied_slot", "pending_entries") == {
+    assert node.group_values("ostraka_group_", "decided_slot", "applied_slot", "pending_entries") == {
         "decided_slot": 2,  # The barrier and one entry.
         "applied_slot": 2,
         "pending_entries": 0,
     }
-    assert node.of_group("ostraka_group_", "elections_total", "leaders_total", "proposals_total") == {
+    assert node.group_values("ostraka_group_", "elections_total", "leaders_total", "proposals_total") == {
         "elections_total": 1,
         "leaders_total": 1,
         "proposals_total": 1,
@@ -62,7 +62,7 @@ def test_group_exposes_its_consensus_state(node: MeteredNode) -> None:
 def test_group_exposes_its_work(node: MeteredNode) -> None:
     node.call(PUT, PUT, PUT)
     node.call(GET)
-    assert node.of_group("ostraka_group_", "revision", "commands_applied_total", "reads_total") == {
+    assert node.group_values("ostraka_group_", "revision", "commands_applied_total", "reads_total") == {
         "revision": 4,
         "commands_applied_total": 3,
         "reads_total": 1,
@@ -73,18 +73,24 @@ def test_group_exposes_its_work(node: MeteredNode) -> None:
 def test_queued_calls_are_exposed(node: MeteredNode) -> None:
     for command in (PUT, PUT, GET):
         node.gateway.submit(command.SerializeToString(), 1000, lambda reply: None)
-    assert node.of_group("ostraka_group_", "queued_writes", "pending_reads") == {"queued_writes": 2, "pending_reads": 1}
-    node.turn()
-    assert node.of_group("ostraka_group_", "queued_writes", "pending_reads") == {"queued_writes": 0, "pending_reads": 0}
+    assert node.group_values("ostraka_group_", "queued_writes", "pending_reads") == {
+        "queued_writes": 2,
+        "pending_reads": 1,
+    }
+    node.iterate()
+    assert node.group_values("ostraka_group_", "queued_writes", "pending_reads") == {
+        "queued_writes": 0,
+        "pending_reads": 0,
+    }
 
 
 def test_lost_store_is_exposed(node: MeteredNode) -> None:
-    assert node.of_group("ostraka_group_", "store_lost", "damaged_stores_total") == {
+    assert node.group_values("ostraka_group_", "store_lost", "damaged_stores_total") == {
         "store_lost": 0,
         "damaged_stores_total": 0,
     }
     node.group.applier.report_damage(DamagedStore("store", "a flipped bit"))
-    assert node.of_group("ostraka_group_", "store_lost", "damaged_stores_total") == {
+    assert node.group_values("ostraka_group_", "store_lost", "damaged_stores_total") == {
         "store_lost": 1,
         "damaged_stores_total": 1,
     }
@@ -93,7 +99,7 @@ def test_lost_store_is_exposed(node: MeteredNode) -> None:
 def test_store_damage_found_at_startup_is_exposed() -> None:
     node = MeteredNode(b"no database")
     node.serve()
-    assert node.of_group("ostraka_group_", "damaged_stores_total") == {"damaged_stores_total": 1}
+    assert node.group_values("ostraka_group_", "damaged_stores_total") == {"damaged_stores_total": 1}
 
 
 def test_an_entry_falls_into_the_bucket_of_its_commands(node: MeteredNode) -> None:
@@ -126,11 +132,11 @@ def test_syncs_of_the_log_are_counted_and_measured(node: MeteredNode) -> None:
 def test_log_contents_are_exposed_until_they_are_truncated(node: MeteredNode) -> None:
     for _ in range(3):
         node.call(PUT)
-    held = node.of_group("ostraka_log_", "base_slot", "entries", "bytes")
+    held = node.group_values("ostraka_log_", "base_slot", "entries", "bytes")
     assert (held["base_slot"], held["entries"]) == (0, 4)  # The barrier and three entries.
     node.replicas.driver.truncate(1, 3)
-    node.turn()
-    left = node.of_group("ostraka_log_", "base_slot", "entries", "bytes")
+    node.iterate()
+    left = node.group_values("ostraka_log_", "base_slot", "entries", "bytes")
     assert (left["base_slot"], left["entries"]) == (3, 1)
     assert 0 < left["bytes"] < held["bytes"]
     assert node.value("ostraka_log_segments") == 1
@@ -139,7 +145,7 @@ def test_log_contents_are_exposed_until_they_are_truncated(node: MeteredNode) ->
 def test_log_damage_found_at_startup_stays_counted(node: MeteredNode) -> None:
     damaged = FaultySlot(3, (1, 1, 1), b"hash")
     node.replicas.log.recovered = {1: RecoveredGroup((1, 1, 1), 5, 0, [], (damaged,))}
-    assert node.of_group("ostraka_log_", "faulty_slots_found_total", "faulty_slots") == {
+    assert node.group_values("ostraka_log_", "faulty_slots_found_total", "faulty_slots") == {
         "faulty_slots_found_total": 1,
         "faulty_slots": 0,
     }
@@ -147,15 +153,15 @@ def test_log_damage_found_at_startup_stays_counted(node: MeteredNode) -> None:
 
 def test_flushes_and_checkpoints_of_the_store_are_timed(node: MeteredNode) -> None:
     node.call(PUT)
-    unflushed = node.of_group("ostraka_group_", "applied_slot", "checkpoint_slot", "unflushed_bytes")
+    unflushed = node.group_values("ostraka_group_", "applied_slot", "checkpoint_slot", "unflushed_bytes")
     assert (unflushed["applied_slot"], unflushed["checkpoint_slot"]) == (2, 0)
     assert unflushed["unflushed_bytes"] > 0
     asyncio.run(node.replicas.hosted[1].flusher.flush())
-    assert node.of_group("ostraka_group_", "checkpoint_slot", "unflushed_bytes") == {
+    assert node.group_values("ostraka_group_", "checkpoint_slot", "unflushed_bytes") == {
         "checkpoint_slot": 2,
         "unflushed_bytes": 0,
     }
-    assert node.of_group("ostraka_store_", "flush_seconds_count", "flush_seconds_sum") == {
+    assert node.group_values("ostraka_store_", "flush_seconds_count", "flush_seconds_sum") == {
         "flush_seconds_count": 1,
         "flush_seconds_sum": pytest.approx(SYNC_S),
     }
@@ -164,7 +170,7 @@ def test_flushes_and_checkpoints_of_the_store_are_timed(node: MeteredNode) -> No
 def test_snapshots_are_counted(node: MeteredNode) -> None:
     node.replicas.hosted[1].source.taken = 1
     node.replicas.hosted[1].sink.installed, node.replicas.hosted[1].sink.refused = 2, 3
-    assert node.of_group("ostraka_snapshots_", "taken_total", "installed_total", "refused_total") == {
+    assert node.group_values("ostraka_snapshots_", "taken_total", "installed_total", "refused_total") == {
         "taken_total": 1,
         "installed_total": 2,
         "refused_total": 3,
@@ -190,7 +196,7 @@ def test_calls_are_timed_from_admission_to_reply(node: MeteredNode) -> None:
     node.gateway.submit(data, 1000, lambda reply: None)
     assert (node.value("ostraka_calls_in_flight"), node.value("ostraka_calls_in_flight_bytes")) == (1, len(data))
     node.clock.advance(0.5)
-    node.turn()
+    node.iterate()
     assert node.value("ostraka_calls_in_flight") == node.value("ostraka_calls_in_flight_bytes") == 0
     assert node.value("ostraka_operation_seconds_count", operation="put") == 1
     assert node.value("ostraka_operation_seconds_sum", operation="put") == pytest.approx(0.5 + SYNC_S)

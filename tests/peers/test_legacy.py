@@ -21,7 +21,7 @@ from ostraka_server.wire.replica_pb2 import Message
 from tests.client.calls.test_slow_connections import Distant
 from tests.client.fake_cluster import FakeCluster, silent
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
-from tests.shard.calls import Asked, put
+from tests.shard.calls import RecordedCall, put
 
 MEMBERS = tuple(Identity(f"n{i}", ((0, 10 * i), (1, 10 * i + 1))) for i in (1, 2, 3))
 STAGE = Command(stage={"start": b"a", "end": b"b"})
@@ -42,7 +42,7 @@ class Node:
 
     def send(self, command: Command, node: str = "n1") -> tuple[list[Reply], Cancel]:
         replies: list[Reply] = []
-        cancel = self.adapter.send(node, Asked(command), replies.append, relay=False)
+        cancel = self.adapter.send(node, RecordedCall(command), replies.append, relay=False)
         assert cancel is not None
         return replies, cancel
 

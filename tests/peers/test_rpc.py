@@ -13,7 +13,7 @@ from ostraka_server.peers.frames import FrameReader
 from ostraka_server.peers.rpc import RpcClient, RpcServer
 from ostraka_server.wire.replica_pb2 import Frame, Request
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
-from tests.shard.calls import Asked, get, put
+from tests.shard.calls import RecordedCall, get, put
 
 DONE = Reply(put={})
 
@@ -55,7 +55,7 @@ class Connection:
 
     def send(self, command: Command) -> tuple[list[Reply], Cancel]:
         replies: list[Reply] = []
-        return replies, self.client.send(Asked(command), replies.append, relay=False)
+        return replies, self.client.send(RecordedCall(command), replies.append, relay=False)
 
     async def exchange(self) -> None:
         await turns()

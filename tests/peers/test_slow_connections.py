@@ -18,7 +18,7 @@ from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.resolver import SLOW_LOOKUP_S, Resolver
 from ostraka_server.peers.sockets import CONNECT_TIMEOUT_S, TLS_TIMEOUT_S, TcpSockets
 from tests.api.cluster import ManualClock
-from tests.certificates import made
+from tests.certificates import create_certs
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.peers.test_connections import Handler, listening, no_requests
 from tests.tls.test_listening import LOOPS, certificates_of
@@ -99,7 +99,7 @@ def test_an_ip_address_needs_no_lookup() -> None:
 @LOOPS
 @pytest.mark.parametrize("delay_s", [3 * CONNECT_TIMEOUT_S, TLS_TIMEOUT_S])
 def test_the_tls_handshake_has_its_own_timeout(loop: Any, delay_s: float, tmp_path: Path) -> None:
-    certs = made(tmp_path, "n1", "n2")
+    certs = create_certs(tmp_path, "n1", "n2")
 
     async def main() -> None:
         clock, running = ManualClock(), asyncio.get_running_loop()

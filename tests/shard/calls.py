@@ -8,7 +8,7 @@ from ostraka.v1.kv_pb2 import DeleteRequest, GetRequest, GetsRequest, PutRequest
 from ostraka_server.calls.call import Call
 
 
-class Asked(Call):
+class RecordedCall(Call):
     """A call that records all its replies, so that a test can check that there is exactly one."""
 
     __slots__ = ("replies",)

@@ -16,7 +16,7 @@ from ostraka_server.shard.snapshots.messages import SnapshotMessage
 from ostraka_server.values import Ballot, Entry
 from tests.client.virtual_time import VirtualClock, turns
 from tests.machine.bases import DictBase
-from tests.shard.calls import Asked
+from tests.shard.calls import RecordedCall
 from tests.shard.script import new_group, peer
 
 T = TypeVar("T")
@@ -109,7 +109,7 @@ class RecordingTransport:
             self.sent.append((node, message))
 
 
-class Turner:
+class DriverRig:
     """A running driver of one or more groups on n1."""
 
     def __init__(self, clock: VirtualClock, *groups: Group) -> None:
@@ -119,7 +119,7 @@ class Turner:
         self.transport = RecordingTransport(self.done)
         self.driver = Driver(log=self.log, log_runner=self.runner, transport=self.transport, clock=clock)
         self.groups = groups or (new_group(clock=clock),)
-        self.rerouted: list[Asked] = []
+        self.rerouted: list[RecordedCall] = []
         for group in self.groups:
             host = cast(Any, group._host)
             group.applier._budget = self.driver.apply_budget  # The group was created before the driver.

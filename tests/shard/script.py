@@ -33,7 +33,7 @@ from tests.machine.bases import DictBase
 
 CONFIG = PaxosConfig()
 FIRST_NONCE = 100
-ANSWERS = ReplyBuilder(cluster=77, shard=1, node="n1", range_bytes_max=1000)
+REPLIES = ReplyBuilder(cluster=77, shard=1, node="n1", range_bytes_max=1000)
 
 
 class RecordingHost:
@@ -137,7 +137,7 @@ def new_group(
         replica=replica,
         names=nodes,
         machine=Machine(base or DictBase(), EMPTY_STATE, group=number),
-        replies=ANSWERS,
+        replies=REPLIES,
         host=host or RecordingHost(),
         clock=clock or ScriptClock(now),
         apply_budget=apply_budget,

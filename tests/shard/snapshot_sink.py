@@ -54,7 +54,7 @@ def reserve_with_spare(clock, size):
     return space
 
 
-async def answers(
+async def sink_responses(
     clock: VirtualClock,
     *messages: Delivery,
     runner: Runner | None = None,

@@ -15,7 +15,7 @@ from ostraka_server.wire.entry_pb2 import Entry as EntryPayload
 from tests.machine.bases import DictBase, flush
 from tests.machine.commands import entry as entry_of
 from tests.machine.commands import txn
-from tests.shard.calls import Asked, delete, get, local_get, put
+from tests.shard.calls import RecordedCall, delete, get, local_get, put
 from tests.shard.script import Script, new_group
 
 
@@ -25,7 +25,7 @@ def leading() -> Script:
     return script
 
 
-def submitted(script: Script, call: Asked) -> Asked:
+def submitted(script: Script, call: RecordedCall) -> RecordedCall:
     """Submit a call, and run one iteration, which proposes it if it is a write."""
     script.group.submit(call)
     script.turn()
@@ -37,7 +37,7 @@ def submitted(script: Script, call: Asked) -> Asked:
 
 def test_write_gets_its_reply_once_it_is_decided_and_applied() -> None:
     script = leading()
-    call = submitted(script, Asked(put()))
+    call = submitted(script, RecordedCall(put()))
     script.turn()
     assert not call.replies, "the leader's own vote is not a quorum"
     script.accept()
@@ -48,7 +48,7 @@ def test_write_gets_its_reply_once_it_is_decided_and_applied() -> None:
 
 def test_writes_of_one_iteration_share_an_entry_and_get_their_own_replies() -> None:
     script = leading()
-    calls = [Asked(put(b"a")), Asked(delete(b"a")), Asked(delete(b"a"))]
+    calls = [RecordedCall(put(b"a")), RecordedCall(delete(b"a")), RecordedCall(delete(b"a"))]
     for call in calls[:-1]:
         script.group.submit(call)
     submitted(script, calls[-1])
@@ -61,7 +61,7 @@ def test_writes_of_one_iteration_share_an_entry_and_get_their_own_replies() -> N
 def test_nothing_is_proposed_before_the_barrier_is_decided() -> None:
     script = Script()
     script.elect()
-    call = submitted(script, Asked(put()))
+    call = submitted(script, RecordedCall(put()))
     assert [entry.payload for entry in script.proposed()] == [b""]
     script.accept()
     script.accept()
@@ -70,7 +70,7 @@ def test_nothing_is_proposed_before_the_barrier_is_decided() -> None:
 
 def test_follower_reroutes_writes_and_reads() -> None:
     script = Script()
-    write, read = Asked(put()), Asked(get())
+    write, read = RecordedCall(put()), RecordedCall(get())
     script.group.submit(write)
     script.group.submit(read)
     script.turn()
@@ -80,7 +80,7 @@ def test_follower_reroutes_writes_and_reads() -> None:
 
 def test_deposed_leader_reroutes_unproposed_writes() -> None:
     script = leading()
-    call = Asked(put())
+    call = RecordedCall(put())
     script.group.submit(call)
     script.deposed()
     assert script.rerouted == [call]
@@ -88,7 +88,7 @@ def test_deposed_leader_reroutes_unproposed_writes() -> None:
 
 def test_a_proposed_write_of_a_deposed_leader_waits_for_its_slot() -> None:
     script = leading()
-    call = submitted(script, Asked(put(), deadline=100.0))
+    call = submitted(script, RecordedCall(put(), deadline=100.0))
     script.deposed()
     script.expire(99.0)
     assert not call.replies
@@ -99,7 +99,7 @@ def test_a_proposed_write_of_a_deposed_leader_waits_for_its_slot() -> None:
 
 def test_proposed_write_succeeds_if_the_next_leader_decides_it() -> None:
     script = leading()
-    call = submitted(script, Asked(put()))
+    call = submitted(script, RecordedCall(put()))
     (_, entry) = script.proposed()
     script.deposed()
     script.led_by_2(entry.payload)
@@ -109,7 +109,7 @@ def test_proposed_write_succeeds_if_the_next_leader_decides_it() -> None:
 
 def test_a_proposed_write_that_lost_its_slot_may_be_sent_elsewhere() -> None:
     script = leading()
-    call = submitted(script, Asked(put()))
+    call = submitted(script, RecordedCall(put()))
     script.deposed()
     script.led_by_2(b"")
     assert script.rerouted == [call]
@@ -119,7 +119,7 @@ def test_a_proposed_write_that_lost_its_slot_may_be_sent_elsewhere() -> None:
 
 def test_write_that_times_out_and_then_loses_its_slot_gets_one_reply() -> None:
     script = leading()
-    call = submitted(script, Asked(put(), deadline=5.0))
+    call = submitted(script, RecordedCall(put(), deadline=5.0))
     script.expire(5.0)
     script.deposed()
     script.led_by_2(b"")
@@ -128,24 +128,24 @@ def test_write_that_times_out_and_then_loses_its_slot_gets_one_reply() -> None:
 
 def test_proposed_write_is_still_applied_after_its_timeout() -> None:
     script = leading()
-    call = submitted(script, Asked(put(), deadline=5.0))
+    call = submitted(script, RecordedCall(put(), deadline=5.0))
     script.expire(5.0)
     script.accept()
     assert len(call.replies) == 1
     assert script.group.machine.get(b"k") is not None
 
 
-def twice_proposed(script: Script) -> tuple[Asked, Asked, list[Entry]]:
+def twice_proposed(script: Script) -> tuple[RecordedCall, RecordedCall, list[Entry]]:
     """Make a leader propose two different entries for slot 3, and return the two calls and entries.
 
     It proposes in the slots 2 and 3, is deposed, is elected again by replicas that saw neither entry, and then proposes
     in slot 3 again.
     """
-    submitted(script, Asked(put(b"a")))
-    first = submitted(script, Asked(put(b"b")))
+    submitted(script, RecordedCall(put(b"a")))
+    first = submitted(script, RecordedCall(put(b"b")))
     script.deposed()
     script.lead()
-    second = submitted(script, Asked(put(b"c")))
+    second = submitted(script, RecordedCall(put(b"c")))
     entries = [entry for entry in script.proposed() if entry.slot == 3]
     assert len(entries) == 2
     return first, second, entries
@@ -180,7 +180,7 @@ def test_both_writes_for_a_slot_expire() -> None:
 
 def test_read_is_served_once_a_quorum_confirms_its_read_index() -> None:
     script = leading()
-    call = submitted(script, Asked(get()))
+    call = submitted(script, RecordedCall(get()))
     assert not call.replies
     script.acknowledge()
     assert call.reply.HasField("get")
@@ -188,10 +188,10 @@ def test_read_is_served_once_a_quorum_confirms_its_read_index() -> None:
 
 def test_read_only_transaction_uses_no_slot() -> None:
     script = leading()
-    put_first = submitted(script, Asked(put()))
+    put_first = submitted(script, RecordedCall(put()))
     script.accept()
     proposals = script.group.stats.proposals
-    call = submitted(script, Asked(txn(then=[get()], otherwise=[get()])))
+    call = submitted(script, RecordedCall(txn(then=[get()], otherwise=[get()])))
     assert put_first.replies and not call.replies, "like any read, it waits for a quorum"
     script.acknowledge()
     assert call.reply.txn.responses[0].get.kv.value == b"v"
@@ -200,7 +200,7 @@ def test_read_only_transaction_uses_no_slot() -> None:
 
 def test_a_transaction_that_may_write_is_one_command() -> None:
     script = leading()
-    call = submitted(script, Asked(txn(then=[get()], otherwise=[put()])))
+    call = submitted(script, RecordedCall(txn(then=[get()], otherwise=[put()])))
     script.accept()
     assert call.reply.txn.succeeded and not call.reply.txn.responses[0].get.HasField("kv")
     assert script.group.stats.proposals == 1
@@ -208,23 +208,23 @@ def test_a_transaction_that_may_write_is_one_command() -> None:
 
 def test_a_read_that_a_deposed_leader_cannot_confirm_goes_elsewhere() -> None:
     script = leading()
-    call = submitted(script, Asked(get()))
+    call = submitted(script, RecordedCall(get()))
     script.deposed()
     assert script.rerouted == [call]
 
 
 def test_a_read_sees_what_was_decided_before_it() -> None:
     script = leading()
-    submitted(script, Asked(put()))
+    submitted(script, RecordedCall(put()))
     script.accept()
-    call = submitted(script, Asked(get()))
+    call = submitted(script, RecordedCall(get()))
     script.acknowledge()
     assert call.reply.get.kv.value == b"v"
 
 
 def test_a_local_read_needs_no_leader() -> None:
     group = new_group()
-    call = Asked(local_get())
+    call = RecordedCall(local_get())
     group.read_locally(call)
     assert call.reply.HasField("get")
 
@@ -241,11 +241,11 @@ def lagging(base: DictBase, unflushed_max: int) -> Script:
 def test_a_leader_whose_store_lags_proposes_nothing_until_it_caught_up() -> None:
     base = DictBase()
     script = lagging(base, 3)  # The barrier counts as one entry.
-    first = [submitted(script, Asked(put(b"%d" % i))) for i in range(3)]
+    first = [submitted(script, RecordedCall(put(b"%d" % i))) for i in range(3)]
     script.accept()
     assert [len(call.replies) for call in first] == [1, 1, 0]
-    held = submitted(script, Asked(put(b"held")))
-    read = submitted(script, Asked(get(b"2")))
+    held = submitted(script, RecordedCall(put(b"held")))
+    read = submitted(script, RecordedCall(get(b"2")))
     script.acknowledge()
     assert len(script.proposed()) == 4, "barrier and three writes"
     assert not held.replies
@@ -264,7 +264,7 @@ def test_unflushed_data_is_also_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch
     script = lagging(base, 1000)
     calls = []
     for number in range(12):
-        calls.append(submitted(script, Asked(put(b"%d" % number, bytes(1000)))))
+        calls.append(submitted(script, RecordedCall(put(b"%d" % number, bytes(1000)))))
         script.accept()
     assert 0 < sum(not call.replies for call in calls) < 12
     assert script.group.machine.unflushed_bytes < 8000 + 1500
@@ -356,13 +356,13 @@ def test_step_down_without_any_message_counts_as_a_change() -> None:
 def test_leader_steps_down_after_a_nack() -> None:
     script = leading()
     script.hear(3, Nack(script.ballot, Ballot(1, script.ballot.round + 5, 3)))
-    call = submitted(script, Asked(put()))
+    call = submitted(script, RecordedCall(put()))
     assert script.rerouted == [call]
 
 
 def test_rejection_at_apply_reaches_the_caller() -> None:
     script = leading()
-    call = submitted(script, Asked(put(b"")))
+    call = submitted(script, RecordedCall(put(b"")))
     script.accept()
     assert call.error.detail.reason == Reason.INVALID
     assert call.error.detail.surely_not_done
@@ -387,7 +387,7 @@ def test_proposal_has_the_level_that_the_group_has_applied_so_far() -> None:
     script.lead()
     script.group.proposer.raise_level(9)
     for _ in range(2):
-        script.group.submit(Asked(put()))
+        script.group.submit(RecordedCall(put()))
         script.accept()
     formats = [EntryPayload.FromString(entry.payload).format for entry in script.proposed() if entry.payload]
     assert formats == [9, 4, 9]

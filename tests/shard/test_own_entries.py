@@ -7,7 +7,7 @@ import pytest
 from ostraka_server.levels import Level
 from ostraka_server.wire.entry_pb2 import Entry
 from tests.machine.commands import puts
-from tests.shard.calls import Asked, put
+from tests.shard.calls import RecordedCall, put
 from tests.shard.script import Script
 
 
@@ -66,7 +66,7 @@ def test_level_is_proposed_once_per_ballot():
 def test_write_proposed_after_a_split_is_rerouted_to_the_child(command):
     script = leading()
     script.group.proposer.split(5, b"m")
-    theirs, own = Asked(command), Asked(put(b"a"))
+    theirs, own = RecordedCall(command), RecordedCall(put(b"a"))
     script.group.submit(theirs)
     script.group.submit(own)
     script.accept()

@@ -13,7 +13,7 @@ from ostraka_server.shard.proposals import ENTRY_COMMANDS_MAX, REPLACED_BYTES_MA
 from ostraka_server.values import Ballot, Entry
 from ostraka_server.wire.entry_pb2 import Entry as EntryPayload
 from tests.machine.commands import puts
-from tests.shard.calls import Asked, put
+from tests.shard.calls import RecordedCall, put
 from tests.shard.script import Script, ScriptClock, StoppedWall, new_group
 
 
@@ -32,7 +32,7 @@ def pending(
     return PendingWrites(clock or ScriptClock(), replaced, **limit)
 
 
-def proposed(proposals: PendingWrites, slot: int, *calls: Asked) -> bytes:
+def proposed(proposals: PendingWrites, slot: int, *calls: RecordedCall) -> bytes:
     """Propose the calls as one entry, and return a unique payload for it."""
     for call in calls:
         proposals.add(call)
@@ -48,7 +48,7 @@ def payloads_for(*batches: list[Command], window_bytes: int = 1 << 20) -> list[b
     script.sent.clear()
     for batch in batches:
         for command in batch:
-            script.group.submit(Asked(command))
+            script.group.submit(RecordedCall(command))
         script.turn()
     return [entry.payload for entry in script.proposed()]
 
@@ -78,7 +78,7 @@ def test_entry_is_limited_in_bytes_and_a_larger_command_gets_its_own() -> None:
     proposals = pending(no_value, entry_bytes_max=1000)
     small, large = put(value=bytes(300)), put(value=bytes(2000))
     for command in (small, small, small, small, large, small):
-        proposals.add(Asked(command))
+        proposals.add(RecordedCall(command))
     batches = [proposals.next_batch() for _ in range(4)]
     assert [len(batch) for batch in batches] == [3, 1, 1, 1]
     assert not proposals.next_batch()
@@ -91,7 +91,7 @@ def test_range_delete_gets_its_own_entry() -> None:
     nested = Command(txn=TxnRequest(then=[Operation(txn=TxnRequest(otherwise=[Operation(delete=many.delete)]))]))
     plain = Command(txn=TxnRequest(then=[Operation(delete=one.delete)]))
     for command in (put(), one, many, many, nested, put(), plain):
-        proposals.add(Asked(command))
+        proposals.add(RecordedCall(command))
     assert [len(proposals.next_batch()) for _ in range(5)] == [2, 1, 1, 1, 2]
     assert not proposals.next_batch()
 
@@ -102,7 +102,7 @@ def test_commands_that_replace_large_values_are_divided_among_entries() -> None:
     both = Command(txn=TxnRequest(then=[Operation(delete=large.delete)], otherwise=[Operation(put=put(b"large").put)]))
     proposals = pending(replacing(REPLACED_BYTES_MAX // 4))
     for command in (large, put(), put(b"large"), put(), both, large, put(), both, both, both):
-        proposals.add(Asked(command))
+        proposals.add(RecordedCall(command))
     assert [len(proposals.next_batch()) for _ in range(3)] == [5, 3, 2]
     assert not proposals.next_batch()
 
@@ -110,7 +110,11 @@ def test_commands_that_replace_large_values_are_divided_among_entries() -> None:
 def test_multi_put_that_replaces_too_much_is_rejected_without_affecting_others() -> None:
     proposals = pending(replacing(REPLACED_BYTES_MAX // 2))
     large = (b"large", b"")
-    within, beyond, after = Asked(puts(large, large)), Asked(puts(large, large, large)), Asked(puts(large, (b"k", b"")))
+    within, beyond, after = (
+        RecordedCall(puts(large, large)),
+        RecordedCall(puts(large, large, large)),
+        RecordedCall(puts(large, (b"k", b""))),
+    )
     for call in (within, beyond, after):
         proposals.add(call)
     assert [proposals.next_batch() for _ in range(2)] == [[within], [after]]
@@ -125,13 +129,13 @@ def test_many_tiny_commands_do_not_make_an_entry_longer_than_its_bound() -> None
 def test_entry_is_limited_in_its_number_of_commands() -> None:
     proposals = pending()
     for _ in range(ENTRY_COMMANDS_MAX + 1):
-        proposals.add(Asked(put(b"k", b"")))
+        proposals.add(RecordedCall(put(b"k", b"")))
     assert [len(proposals.next_batch()) for _ in range(2)] == [ENTRY_COMMANDS_MAX, 1]
 
 
 def test_write_that_gets_a_reply_before_it_is_proposed_is_dropped() -> None:
     proposals = pending()
-    first, withdrawn, last = (Asked(put(value=bytes([i]) * 600)) for i in range(3))
+    first, withdrawn, last = (RecordedCall(put(value=bytes([i]) * 600)) for i in range(3))
     for call in (first, withdrawn, last):
         proposals.add(call)
     withdrawn.respond(Reply())
@@ -140,7 +144,7 @@ def test_write_that_gets_a_reply_before_it_is_proposed_is_dropped() -> None:
 
 def test_slot_decided_with_our_payload_returns_its_writes_as_applied() -> None:
     proposals = pending()
-    call = Asked(put())
+    call = RecordedCall(put())
     payload = proposed(proposals, 5, call)
     assert proposals.settle(decided(5, payload)) == ([call], [])
     assert proposals.settle(decided(5, payload)) == ((), [])
@@ -149,14 +153,14 @@ def test_slot_decided_with_our_payload_returns_its_writes_as_applied() -> None:
 
 def test_slot_decided_with_another_payload_returns_the_writes_as_lost() -> None:
     proposals = pending()
-    call = Asked(put())
+    call = RecordedCall(put())
     proposed(proposals, 5, call)
     assert proposals.settle(decided(5, b"another's")) == ((), [call])
 
 
 def test_other_slots_do_not_settle_the_writes() -> None:
     proposals = pending()
-    call = Asked(put())
+    call = RecordedCall(put())
     payload = proposed(proposals, 5, call)
     assert proposals.settle(decided(4, payload)) == ((), [])
     assert proposals.settle(decided(5, payload)) == ([call], [])
@@ -165,14 +169,14 @@ def test_other_slots_do_not_settle_the_writes() -> None:
 def test_of_two_entries_for_a_slot_either_may_be_decided() -> None:
     for winner in (0, 1):
         proposals = pending()
-        calls = [Asked(put()), Asked(put())]
+        calls = [RecordedCall(put()), RecordedCall(put())]
         batches = [proposed(proposals, 5, call) for call in calls]
         assert proposals.settle(decided(5, batches[winner])) == ([calls[winner]], [calls[1 - winner]])
 
 
 def test_queued_write_times_out_as_definitely_not_applied() -> None:
     proposals = pending(clock=(clock := ScriptClock()))
-    call = Asked(put(), deadline=10.0)
+    call = RecordedCall(put(), deadline=10.0)
     proposals.add(call)
     clock.run_timers(9.9)
     assert not call.replies
@@ -183,7 +187,7 @@ def test_queued_write_times_out_as_definitely_not_applied() -> None:
 
 def test_a_proposed_write_expires_with_its_outcome_unknown() -> None:
     proposals = pending(clock=(clock := ScriptClock()))
-    first, second = Asked(put(), deadline=10.0), Asked(put(), deadline=10.0)
+    first, second = RecordedCall(put(), deadline=10.0), RecordedCall(put(), deadline=10.0)
     proposed(proposals, 5, first)
     proposed(proposals, 5, second)
     clock.run_timers(10.0)
@@ -193,16 +197,16 @@ def test_a_proposed_write_expires_with_its_outcome_unknown() -> None:
 
 def test_finished_calls_do_not_accumulate_behind_a_waiting_one() -> None:
     proposals = pending(clock=(clock := ScriptClock()))
-    proposals.add(Asked(put(), deadline=1000.0))
+    proposals.add(RecordedCall(put(), deadline=1000.0))
     for _ in range(100):
-        proposals.add(Asked(put(), deadline=1.0))
+        proposals.add(RecordedCall(put(), deadline=1.0))
     clock.run_timers(2.0)
     assert proposals.queued == 1
 
 
 def test_follower_returns_queued_writes_but_keeps_proposed_ones() -> None:
     proposals = pending(clock=(clock := ScriptClock()))
-    in_flight, queued, expired = Asked(put()), Asked(put()), Asked(put(), deadline=1.0)
+    in_flight, queued, expired = RecordedCall(put()), RecordedCall(put()), RecordedCall(put(), deadline=1.0)
     proposed(proposals, 5, in_flight)
     proposals.add(expired)
     clock.run_timers(2.0)
@@ -214,18 +218,18 @@ def test_follower_returns_queued_writes_but_keeps_proposed_ones() -> None:
 
 def test_a_write_that_lost_its_slot_no_longer_times_out_here() -> None:
     proposals = pending(clock=(clock := ScriptClock()))
-    proposed(proposals, 5, call := Asked(put(), deadline=10.0))
+    proposed(proposals, 5, call := RecordedCall(put(), deadline=10.0))
     proposals.settle(decided(5, b"another's"))
     clock.run_timers(10.0)
     assert not call.replies
 
 
 def test_a_lazy_write_is_due_with_the_next_write_or_after_its_delay() -> None:
-    proposals, lazy, next_write = pending(), Asked(put()), Asked(put())
+    proposals, lazy, next_write = pending(), RecordedCall(put()), RecordedCall(put())
     proposals.add(lazy, due=0.01)
     assert proposals.due == 0.01
     proposals.add(next_write)
     assert proposals.due < 0
     assert proposals.next_batch() == [lazy, next_write]
-    proposals.add(Asked(put()), due=5.0)
+    proposals.add(RecordedCall(put()), due=5.0)
     assert proposals.due == 5.0

@@ -69,7 +69,7 @@ class Agreement:
             raise Violation("P15", f"replica {replica} promised {ballot} before that epoch began")
         self._promised[replica] = ballot
 
-    def told(self, replica: int, ballot: Ballot) -> None:
+    def promise_sent(self, replica: int, ballot: Ballot) -> None:
         """Record that the replica sent a promise, which is binding even if its disk later loses it."""
         self._promised[replica] = max(ballot, self._promised.get(replica, ballot))
 

@@ -36,7 +36,7 @@ class Execution:
         self._applied[replica] = slot
         self._check(replica, slot, digest)
 
-    def believed(self, replica: int, decided_through: int) -> None:
+    def considers_decided(self, replica: int, decided_through: int) -> None:
         """Check a replica that considers every slot through `decided_through` decided."""
         if decided_through > self._agreement.chosen_through:
             raise Violation(
@@ -54,7 +54,7 @@ class Execution:
             )
 
     def _check(self, replica: int, slot: int, digest: bytes) -> None:
-        self.believed(replica, slot)
+        self.considers_decided(replica, slot)
         while len(self._digests) <= slot:
             choice = self._agreement.chosen[len(self._digests)]
             self._digests.append(next_digest(self._digests[-1], choice.payload))

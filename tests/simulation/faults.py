@@ -63,4 +63,4 @@ class Fault(StrEnum):
     MALFORMED = "malformed-bytes", "F38"
     TINY_LIMITS = "tiny-limits", "F39"
     SLUGGISH = "sluggish-processes", "F39"
-    FEW_HEAR = "few-hear", "F39"
+    BARE_QUORUM = "few-hear", "F39"

@@ -23,7 +23,7 @@ class History:
         self.acknowledged += 1
         self.floor = max(self.floor, slot)
 
-    def answered(self, floor: int, read_point: int, applied: int) -> None:
+    def read_served(self, floor: int, read_point: int, applied: int) -> None:
         """Check a read that began at `floor`, had the read index `read_point`, and saw the state at `applied`."""
         if read_point < floor:
             raise Violation("P10", f"read confirmed at {read_point}, but {floor} had been seen before it began")

@@ -71,8 +71,8 @@ def test_p2_vote_below_an_explicit_or_implied_promise() -> None:
 
 def test_sent_promise_is_binding_even_if_the_disk_lost_it() -> None:
     agreement = Agreement((1, 2, 3))
-    agreement.told(1, HIGH)
-    agreement.told(1, LOW)  # An earlier promise may be sent later.
+    agreement.promise_sent(1, HIGH)
+    agreement.promise_sent(1, LOW)  # An earlier promise may be sent later.
     assert_violates("P1", lambda: agreement.promised(1, LOW))
     assert_violates("P2", lambda: agreement.voted(1, 1, LOW, b"a"))
 
@@ -198,8 +198,8 @@ def test_p6_gaps_repeats_and_wrong_states() -> None:
 
 def test_p8_slot_is_considered_decided_but_is_not_chosen() -> None:
     execution = Execution(chosen(b"a"))
-    execution.believed(1, 1)
-    assert_violates("P8", lambda: execution.believed(1, 2))
+    execution.considers_decided(1, 1)
+    assert_violates("P8", lambda: execution.considers_decided(1, 2))
     assert_violates("P8", lambda: execution.restarted(1, 2, AB))
     assert_violates("P8", lambda: execution.learned(1, 1, b"b"))
     assert_violates("P8", lambda: execution.learned(1, 2, b"b"))
@@ -216,8 +216,8 @@ def test_p10_a_read_that_misses_what_was_acknowledged_or_read_before_it_began() 
     history = History(chosen(b"a", b"b", b"c"))
     early = history.floor
     history.wrote(2, b"b")
-    history.answered(early, read_point=1, applied=1)
-    assert_violates("P10", lambda: history.answered(history.floor, read_point=1, applied=3))
-    history.answered(history.floor, read_point=2, applied=3)
-    assert_violates("P10", lambda: history.answered(history.floor, read_point=2, applied=3))
-    assert_violates("P10", lambda: history.answered(early, read_point=3, applied=2))
+    history.read_served(early, read_point=1, applied=1)
+    assert_violates("P10", lambda: history.read_served(history.floor, read_point=1, applied=3))
+    history.read_served(history.floor, read_point=2, applied=3)
+    assert_violates("P10", lambda: history.read_served(history.floor, read_point=2, applied=3))
+    assert_violates("P10", lambda: history.read_served(early, read_point=3, applied=2))

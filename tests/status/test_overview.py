@@ -65,7 +65,7 @@ def test_the_first_request_after_a_pause_reports_the_current_state() -> None:
                 ["n2 is not ready, because it is copying data. It has no replicas, so no quorum depends on it."],
             ),
         ]:
-            wire.answer = response
+            wire.response = response
             found = await overview.document()
             assert (found["nodes"][1]["state"], found["problems"]) == (state, problems)
             node.clock.advance(POLL_SHARED_S)
@@ -85,7 +85,7 @@ def test_concurrent_requests_share_one_poll_even_if_the_first_is_cancelled() -> 
 
     node, wire = MeteredNode(), Wire()
     node.serve()
-    wire.answer = StatusResponse(ready=True).SerializeToString()
+    wire.response = StatusResponse(ready=True).SerializeToString()
     overview = with_a_second_node(node, wire)
     asyncio.run(visit())
     assert len(wire.calls) == 1
@@ -106,7 +106,7 @@ def test_pending_nodes_voters_and_blocked_moves_are_shown_and_counted() -> None:
     assert "node n2 is unreachable" in found["moves"][1]["waits_for"]
     assert [node.value("ostraka_nodes", state=state) for state in ("pending", "active", "leaving")] == [1, 3, 0]
     assert (node.value("ostraka_moves"), node.value("ostraka_moves_blocked")) == (2, 2)
-    assert node.of_group("ostraka_group_", "voters", "live_voters") == {"voters": 1, "live_voters": 1}
+    assert node.group_values("ostraka_group_", "voters", "live_voters") == {"voters": 1, "live_voters": 1}
 
 
 def test_a_connected_node_that_stays_silent_after_its_start_is_unreachable() -> None:
@@ -128,12 +128,12 @@ def test_locks_are_shown_with_their_holders_and_queues_and_names_stay_text() -> 
     node = MeteredNode()
     node.serve()
     node.group.proposer.raise_level(HIGHEST)
-    node.turn()
+    node.iterate()
     by = lock_pb2.LockClient(host="db1", pid=7, label="nightly \x1b[1m")
     for owner in (1, 2, 3):
         wanted = Command(acquire=lock_pb2.AcquireRequest(name=HARMFUL, owner=owner, ttl_ms=60_000, by=by))
         node.gateway.submit(wanted.SerializeToString(), 1000, lambda reply: None)
-    node.turn()
+    node.iterate()
     node.call(Command(put=kv_pb2.PutRequest(key=b"k")))
     locks = document(node)["locks"]
     assert (locks["held"], locks["waiting"]) == (1, 2)
@@ -154,7 +154,7 @@ def test_longest_held_lock_comes_first_among_those_without_waiters() -> None:
     node = MeteredNode()
     node.serve()
     node.group.proposer.raise_level(HIGHEST)
-    node.turn()
+    node.iterate()
     for owner, name in enumerate((b"old", b"young"), 1):
         node.call(Command(acquire=lock_pb2.AcquireRequest(name=name, owner=owner, ttl_ms=600_000)))
         node.clock.advance(5.0)
@@ -169,7 +169,7 @@ def test_the_locks_of_remote_shards_come_from_their_leaders_and_omitted_shards_a
         ShardDescriptor(Shard(2, 2, b"g", b""), 1, ("n2",), "n2"), ShardDescriptor(Shard(3, 3, b"p", b""), 1, ("n3",))
     )
     roles = {1: "leader", 2: "leader", 3: "learner"}  # Shard 1 is local, so it must not be counted twice.
-    wire.answer = StatusResponse(
+    wire.response = StatusResponse(
         replicas=[{"group": n, "shard": n, "role": roles[n], "locks_held": 7, "lock_waiters": 2} for n in roles],
         locks=[{"name": b"a", "shard": 1}, {"name": b"h", "shard": 2, "holder": "db1:7"}],
     ).SerializeToString()

@@ -12,7 +12,7 @@ import pytest
 from ostraka.tls import CertificateError
 from ostraka_server.config import Tls
 from ostraka_server.tls.certificates import Certificates, names_in
-from tests.certificates import made
+from tests.certificates import create_certs
 from tests.e2e.harness import tool
 
 
@@ -21,7 +21,7 @@ def settings(certs: Path, node: str = "n1", **others: Path) -> Tls:
 
 
 def test_whether_a_client_certificate_is_required_depends_on_the_port(tmp_path: Path) -> None:
-    certs = made(tmp_path, "n1", clients=("shop",))
+    certs = create_certs(tmp_path, "n1", clients=("shop",))
     open_to_all = Certificates(settings(certs))
     assert open_to_all.replicas.get().verify_mode is ssl.CERT_REQUIRED
     assert open_to_all.http.get().verify_mode is ssl.CERT_NONE
@@ -35,21 +35,21 @@ def test_whether_a_client_certificate_is_required_depends_on_the_port(tmp_path: 
 
 
 def test_the_expiry_follows_the_current_file(tmp_path: Path) -> None:
-    certificates = Certificates(settings(made(tmp_path, "n1", days=3)))
+    certificates = Certificates(settings(create_certs(tmp_path, "n1", days=3)))
     now = datetime.now(UTC)
     assert certificates.expiry() == pytest.approx((now + timedelta(days=3)).timestamp(), abs=60)
-    made(tmp_path, "n1", days=9)
+    create_certs(tmp_path, "n1", days=9)
     assert certificates.expiry() == pytest.approx((now + timedelta(days=9)).timestamp(), abs=60)
 
 
 def test_a_new_certificate_is_already_valid(tmp_path: Path) -> None:
-    certificates = Certificates(settings(made(tmp_path, "n1", days=3)))
+    certificates = Certificates(settings(create_certs(tmp_path, "n1", days=3)))
     day_s = 24 * 3600
     assert certificates.expiry() - 4 * day_s < certificates.start() <= datetime.now(UTC).timestamp()
 
 
 def test_a_node_does_not_start_with_a_mismatched_key(tmp_path: Path) -> None:
-    certs = made(tmp_path, "n1", "n2")
+    certs = create_certs(tmp_path, "n1", "n2")
     (certs / "n1.key").write_bytes((certs / "n2.key").read_bytes())
     with pytest.raises(CertificateError, match=r"n1\.key is not the key of the certificate"):
         Certificates(settings(certs))
@@ -65,15 +65,15 @@ def test_the_names_of_a_certificate_are_its_common_name_and_dns_names() -> None:
 
 
 def test_the_expiry_is_that_of_the_certificate_in_use(tmp_path: Path) -> None:
-    certificates = Certificates(settings(made(tmp_path / "certs", "n1", days=3)))
+    certificates = Certificates(settings(create_certs(tmp_path / "certs", "n1", days=3)))
     before = certificates.expiry()
-    (made(tmp_path / "new", "n1", days=90) / "n1.crt").replace(tmp_path / "certs" / "n1.crt")
+    (create_certs(tmp_path / "new", "n1", days=90) / "n1.crt").replace(tmp_path / "certs" / "n1.crt")
     assert certificates.expiry() == before, "the new certificate must not be used before its key arrives"
 
 
 @pytest.mark.long
 def test_a_key_type_that_grpc_does_not_support_is_rejected(tmp_path: Path) -> None:
-    certs = made(tmp_path, "n1")
+    certs = create_certs(tmp_path, "n1")
     command = f"{tool('openssl')} req -x509 -newkey ed25519 -nodes -subj /CN=n1 -keyout n1.key -out n1.crt"
     subprocess.run(command.split(), cwd=certs, check=True, capture_output=True)
     with pytest.raises(CertificateError, match=r"n1\.crt has a key type that gRPC does not support \(Ed25519\)"):

@@ -25,7 +25,7 @@ from ostraka.transport import grpc as grpc_transport
 from ostraka_server import config
 from ostraka_server.api.grpc.server import listen, new_server
 from ostraka_server.tls.certificates import Certificates
-from tests.certificates import authority, made
+from tests.certificates import create_certs, node_ca
 from tests.e2e.harness import tool
 
 EC = "ec -pkeyopt ec_paramgen_curve:"
@@ -82,7 +82,7 @@ def connects(server_certificates: Certificates, client: Tls) -> bool:
 
 @pytest.fixture
 def certs(tmp_path: Path) -> Path:
-    return made(tmp_path / "certs", "n1")
+    return create_certs(tmp_path / "certs", "n1")
 
 
 @pytest.mark.long
@@ -131,13 +131,13 @@ def test_an_unsupported_ca_is_rejected_unless_it_is_one_of_several(certs: Path, 
 def test_ostraka_certs_does_not_issue_certificates_from_an_unsupported_ca(tmp_path: Path) -> None:
     issue(tmp_path, "ca", NEW_KEY["ECDSA secp256k1"])
     with pytest.raises(ValueError, match=r"the CA in .*\(ECDSA secp256k1\)"):
-        made(tmp_path, "n1")
+        create_certs(tmp_path, "n1")
     assert not (tmp_path / "n1.crt").exists()
 
 
 def reissued_ca(certs: Path, from_day: int, to_day: int) -> bytes:
     """Return the CA's certificate with the same name and key, but valid between other days, counted from today."""
-    ca, now = authority(certs), datetime.now(UTC)
+    ca, now = node_ca(certs), datetime.now(UTC)
     name, period = ca.certificate.subject, (now + timedelta(from_day), now + timedelta(to_day))
     extensions = list(ca.certificate.extensions)
     builder = x509.CertificateBuilder(name, name, ca.key.public_key(), x509.random_serial_number(), *period, extensions)
@@ -189,7 +189,7 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Point the default CA locations at a directory in which only bundled.pem exists, with an unrelated CA."""
     for variable in ("SSL_CERT_FILE", "SSL_CERT_DIR", GRPC_ROOTS):
         monkeypatch.delenv(variable, raising=False)
-    root = made(tmp_path / "machine", "unrelated")
+    root = create_certs(tmp_path / "machine", "unrelated")
     shutil.copy(root / "ca.crt", root / "bundled.pem")
     paths = ssl.get_default_verify_paths()._replace(openssl_cafile=f"{root}/cert.pem", openssl_capath=f"{root}/certs")
     monkeypatch.setattr(ssl, "get_default_verify_paths", lambda: paths)

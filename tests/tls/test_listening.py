@@ -19,7 +19,7 @@ from ostraka.clock import BootClock
 from ostraka_server.config import Address, Tls
 from ostraka_server.tls.certificates import Certificates
 from ostraka_server.tls.listening import HANDSHAKES_MAX, listen
-from tests.certificates import EXPIRED, made
+from tests.certificates import EXPIRED, create_certs
 
 LOOPS = pytest.mark.parametrize("loop", [asyncio.new_event_loop, uvloop.new_event_loop])
 TIMEOUT_S = 10.0
@@ -76,8 +76,8 @@ async def echoed(address: tuple[str, int], context: ssl.SSLContext | None) -> by
 def test_a_peer_with_a_valid_certificate_is_served_and_other_peers_are_logged(
     loop: Callable[[], asyncio.AbstractEventLoop], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    ours, foreign = made(tmp_path / "ours", "n1", "n2"), made(tmp_path / "foreign", "n2")
-    made(ours, "late", days=EXPIRED)
+    ours, foreign = create_certs(tmp_path / "ours", "n1", "n2"), create_certs(tmp_path / "foreign", "n2")
+    create_certs(ours, "late", days=EXPIRED)
     anonymous = ssl.create_default_context(cafile=ours / "ca.crt")
     anonymous.check_hostname = False
     stranger = certificates_of(foreign, "n2").to_replicas.get()
@@ -104,7 +104,7 @@ def test_a_peer_with_a_valid_certificate_is_served_and_other_peers_are_logged(
 def test_renewed_files_apply_to_the_next_connection(
     loop: Callable[[], asyncio.AbstractEventLoop], tmp_path: Path
 ) -> None:
-    certs = made(tmp_path, "n1", "n2")
+    certs = create_certs(tmp_path, "n1", "n2")
 
     async def connect() -> None:
         async with listening(certificates_of(certs, "n1")) as address:
@@ -113,7 +113,7 @@ def test_renewed_files_apply_to_the_next_connection(
                 _, writer = await asyncio.open_connection(*address, ssl=certificates_of(certs, "n2").to_replicas.get())
                 serial_numbers.append(writer.get_extra_info("peercert")["serialNumber"])
                 writer.close()
-                made(certs, "n1")
+                create_certs(certs, "n1")
             assert len(set(serial_numbers)) == 2
 
     run(loop, connect())
@@ -123,7 +123,7 @@ def test_renewed_files_apply_to_the_next_connection(
 def test_the_number_of_unfinished_handshakes_is_limited(
     loop: Callable[[], asyncio.AbstractEventLoop], tmp_path: Path
 ) -> None:
-    certs = made(tmp_path, "n1", "n2")
+    certs = create_certs(tmp_path, "n1", "n2")
 
     async def connect() -> None:
         async with listening(certificates_of(certs, "n1")) as address:
@@ -145,7 +145,7 @@ def test_the_number_of_unfinished_handshakes_is_limited(
 def test_a_wildcard_address_accepts_ipv4_and_ipv6(
     loop: Callable[[], asyncio.AbstractEventLoop], wildcard: str, secure: bool, tmp_path: Path
 ) -> None:
-    certificates = certificates_of(made(tmp_path, "n1"), "n1")
+    certificates = certificates_of(create_certs(tmp_path, "n1"), "n1")
     accepting, connecting = (certificates.replicas, certificates.to_replicas.get()) if secure else (None, None)
 
     async def connect() -> None:

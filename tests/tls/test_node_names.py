@@ -22,7 +22,7 @@ from ostraka_server.config import Address, Config, ConfigError, Limits
 from ostraka_server.peers.sockets import TcpSockets
 from ostraka_server.tls.certificates import Certificates, shared_ca_problem
 from ostraka_server.tls.node_names import NameCheck
-from tests.certificates import made
+from tests.certificates import create_certs
 from tests.tls.organization import NODE_NAMES, Organization
 
 Contexts = MadeOfFiles[ssl.SSLContext]
@@ -165,7 +165,7 @@ def test_a_setting_that_would_have_no_effect_is_rejected(value: str, problem: st
 
 
 def test_ostraka_certs_gives_the_shared_name_only_to_nodes(tmp_path: Path) -> None:
-    certs, check = made(tmp_path, "n1", clients=("shop",)), NameCheck(["node.ostraka.internal"])
+    certs, check = create_certs(tmp_path, "n1", clients=("shop",)), NameCheck(["node.ostraka.internal"])
     assert check((certs / "n1.crt").read_bytes()) == ""
     assert check((certs / "shop.crt").read_bytes())
 

@@ -22,7 +22,7 @@ from ostraka_server.api.grpc import server as rpc
 from ostraka_server.config import Address, Tls
 from ostraka_server.tls import listening
 from ostraka_server.tls.certificates import Certificates
-from tests.certificates import made
+from tests.certificates import create_certs
 from tests.tls.test_listening import Echo
 
 HOST = "127.0.0.1"
@@ -35,7 +35,7 @@ CA_OF = {"replica": "ca.crt", "http": "http-ca.crt", "client": "client-ca.crt"}
 @pytest.fixture
 def certs(tmp_path: Path) -> Path:
     """The files of the node under test. Each port has a CA file of its own."""
-    directory = made(tmp_path / "certs", "n1", "n2", clients=("shop",))
+    directory = create_certs(tmp_path / "certs", "n1", "n2", clients=("shop",))
     shutil.copy(directory / "client-ca.crt", directory / "http-ca.crt")
     return directory
 
@@ -123,7 +123,7 @@ async def connects(port: str, number: int, ca: Path, own: Path) -> bool:
 def test_a_port_presents_a_certificate_that_was_renewed_with_the_same_key(
     port: str, certs: Path, tmp_path: Path
 ) -> None:
-    other, certificates = made(tmp_path / "other", "n2"), node(certs)
+    other, certificates = create_certs(tmp_path / "other", "n2"), node(certs)
 
     async def check() -> None:
         async with serving(port, certificates) as number:
@@ -141,7 +141,7 @@ def test_a_port_presents_a_certificate_that_was_renewed_with_the_same_key(
 def test_a_port_keeps_the_old_pair_until_both_files_are_new(
     port: str, order: tuple[str, str], certs: Path, tmp_path: Path
 ) -> None:
-    other, certificates = made(tmp_path / "other", "n1", days=9), node(certs)
+    other, certificates = create_certs(tmp_path / "other", "n1", days=9), node(certs)
     expiry = certificates.expiry()
 
     async def check() -> None:
@@ -160,7 +160,7 @@ def test_a_port_keeps_the_old_pair_until_both_files_are_new(
 def test_a_ca_file_changes_which_certificates_its_ports_accept(
     port: str, changed: str, certs: Path, tmp_path: Path
 ) -> None:
-    other, before = made(tmp_path / "other", "n2"), (certs / changed).read_bytes()
+    other, before = create_certs(tmp_path / "other", "n2"), (certs / changed).read_bytes()
     trusted = shutil.copytree(certs, tmp_path / "trusted")
 
     async def check() -> None:
@@ -177,7 +177,7 @@ def test_a_ca_file_changes_which_certificates_its_ports_accept(
 @pytest.mark.parametrize("port", PORTS)
 def test_a_port_works_while_one_file_is_empty_or_missing(port: str, name: str, certs: Path, tmp_path: Path) -> None:
     file, trusted = certs / (CA_OF[port] if name == "own CA" else name), shutil.copytree(certs, tmp_path / "trusted")
-    other = made(tmp_path / "other", "n2")
+    other = create_certs(tmp_path / "other", "n2")
 
     async def check() -> None:
         async with serving(port, node(certs)) as number:
@@ -193,7 +193,7 @@ def test_a_port_works_while_one_file_is_empty_or_missing(port: str, name: str, c
 @pytest.mark.parametrize("port", ["replica", "client"])
 def test_a_caller_uses_its_one_changed_file(port: str, changed: str, certs: Path, tmp_path: Path) -> None:
     """The caller is a node or the SDK. It is rejected until one last file is replaced."""
-    own, other = shutil.copytree(certs, tmp_path / "own"), made(tmp_path / "other", "n2")
+    own, other = shutil.copytree(certs, tmp_path / "own"), create_certs(tmp_path / "other", "n2")
     wrong = {"ca.crt": (other / "ca.crt").read_bytes(), "n2.key": (other / "n2.key").read_bytes()}
     if changed == "ca.crt":
         replace(own / "ca.crt", wrong["ca.crt"])

@@ -9,7 +9,7 @@ import pytest
 
 from ostraka_server.config import Address
 from ostraka_server.tls.certificates import replica_port_problem
-from tests.certificates import made
+from tests.certificates import create_certs
 from tests.metered_node import CONFIG
 from tests.tls.test_certificates import settings
 
@@ -25,14 +25,14 @@ from tests.tls.test_certificates import settings
     ],
 )
 def test_a_ca_for_clients_must_be_independent(tmp_path: Path, setting: str, files: list[str], is_shared: bool) -> None:
-    certs, bundle = made(tmp_path, "n1", clients=("shop",)), tmp_path / "bundle.crt"
+    certs, bundle = create_certs(tmp_path, "n1", clients=("shop",)), tmp_path / "bundle.crt"
     bundle.write_text("".join((certs / name).read_text() for name in files))
     problem = replica_port_problem(replace(CONFIG, tls=settings(certs, **{setting: bundle})))
     assert problem.startswith(f"a CA in tls.{setting} is also in tls.ca") if is_shared else problem == ""
 
 
 def test_a_ca_file_that_cannot_be_read_is_not_assumed_to_be_safe(tmp_path: Path) -> None:
-    tls = settings(made(tmp_path, "n1"), client_ca=tmp_path / "missing.crt")
+    tls = settings(create_certs(tmp_path, "n1"), client_ca=tmp_path / "missing.crt")
     assert "cannot check" in replica_port_problem(replace(CONFIG, tls=tls))
 
 

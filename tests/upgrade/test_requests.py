@@ -136,7 +136,7 @@ def serve(level):
             if group.machine.unflushed_entries > 500:  # The node stops applying entries at 1,000.
                 node.flush(1)
             before = group.machine.applied_slot
-            replies = node.ask(command, timeout_ms=20)
+            replies = node.submit(command, timeout_ms=20)
             if not replies:  # It is executed by a task, or it waits for a lock to change and gets no reply.
                 await clock.sleep(0.01)
                 node.settle()

@@ -20,7 +20,7 @@ import ostraka
 from ostraka import aio
 from ostraka.transport import link
 from ostraka.transport.http2 import WINDOW_BYTES, Http2
-from tests.certificates import made
+from tests.certificates import create_certs
 from tests.e2e.harness import configured, connection_error, tool, until
 from tests.e2e.member import KILL_WITH_PARENT
 from tests.upgrade import releases
@@ -100,7 +100,7 @@ def prefix(request, tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def certs(tmp_path_factory):
-    return made(tmp_path_factory.mktemp("certs"), "n1", clients=("shop",))
+    return create_certs(tmp_path_factory.mktemp("certs"), "n1", clients=("shop",))
 
 
 @contextmanager

@@ -24,7 +24,7 @@ async def test_every_form_of_range_stays_within_the_prefix(clock: VirtualClock, 
     services, keys = Services(clock, prefix), [b"\0", b"k", b"k\0", b"l", b"\xff\xff"]
     foreign = [key for key in (b"a", b"a0", b"b", prefix) if prefix]
     for key in foreign:
-        services.node.ask(Command(put={"key": key}))
+        services.node.submit(Command(put={"key": key}))
     for key in keys:
         await services.put(key)
     assert await services.keys(**ALL) == keys
@@ -35,7 +35,7 @@ async def test_every_form_of_range_stays_within_the_prefix(clock: VirtualClock, 
         assert (await services.range(b"l", range_end=end)).count == 0
         assert (await services.delete(b"l", range_end=end)).deleted == 0
     assert (await services.delete(**ALL)).deleted == len(keys)
-    assert services.node.ask(Command(range=ALL))[0].range.count == len(foreign)
+    assert services.node.submit(Command(range=ALL))[0].range.count == len(foreign)
 
 
 @virtual_time

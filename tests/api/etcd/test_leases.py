@@ -56,7 +56,7 @@ async def test_all_keys_of_a_lease_are_listed_and_revoked(clock: VirtualClock) -
     await services.grant(10, 7)
     for first in range(0, len(keys), 100):
         await services.txn(success=[{"request_put": {"key": key, "lease": 7}} for key in keys[first : first + 100]])
-    services.node.ask(Command(leased_put={"put": {"key": b"native"}, "lease": 7}))
+    services.node.submit(Command(leased_put={"put": {"key": b"native"}, "lease": 7}))
     described = await services.time_to_live(7, keys=True)
     assert (described.TTL, described.grantedTTL, list(described.keys)) == (9, 10, keys)
     assert services.commands.count("lease_keys") > 1
@@ -81,9 +81,9 @@ async def test_an_unknown_lease(clock: VirtualClock, lease: int) -> None:
 async def test_the_list_has_all_pages_but_no_leases_of_native_keys_and_locks(clock: VirtualClock) -> None:
     services = Services(clock)
     grants = [{"grant": {"lease": lease, "ttl_ms": 9000}} for lease in range(1, 1003)]
-    services.node.ask(Command(batch={"commands": grants}))
-    services.node.ask(Command(leased_put={"put": {"key": b"native"}, "lease": 1}))
-    services.node.ask(Command(acquire={"name": b"lock", "owner": 5000, "ttl_ms": 9000}))
+    services.node.submit(Command(batch={"commands": grants}))
+    services.node.submit(Command(leased_put={"put": {"key": b"native"}, "lease": 1}))
+    services.node.submit(Command(acquire={"name": b"lock", "owner": 5000, "ttl_ms": 9000}))
     await services.put(b"k", lease=2)
     assert await listed(services) == list(range(2, 1003))
 

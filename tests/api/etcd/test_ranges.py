@@ -64,7 +64,7 @@ async def test_the_size_of_a_page_does_not_affect_the_response(clock: VirtualClo
 async def test_pages_are_read_at_one_revision(clock: VirtualClock, target: str) -> None:
     services = await filled(clock)
     expected = await services.range(**ALL, sort_target=target)
-    after_each_command(services, lambda: services.node.ask(Command(delete={"key": b"a/", "range_end": b"a0"})))
+    after_each_command(services, lambda: services.node.submit(Command(delete={"key": b"a/", "range_end": b"a0"})))
     assert await services.range(**ALL, sort_target=target) == expected
 
 
@@ -77,8 +77,8 @@ async def test_a_compaction_between_pages_restarts_only_a_read_of_the_current_st
 
     def compact() -> None:
         if next(left, None) is not None:
-            (reply,) = services.node.ask(Command(put={"key": b"other"}))
-            services.node.ask(Command(compact={"revision": reply.put.header.revision}))
+            (reply,) = services.node.submit(Command(put={"key": b"other"}))
+            services.node.submit(Command(compact={"revision": reply.put.header.revision}))
 
     after_each_command(services, compact)
     reading = services.keys(**ALL, revision=revision)

@@ -17,14 +17,14 @@ ASKED_BY_S, TERMINATED_BY_S = 12.0, 17.0
 
 @virtual_time
 async def test_old_stream_is_asked_once_to_retire_and_keeps_serving(clock: VirtualClock) -> None:
-    entrance = leading(clock)
-    stream = Stream(entrance, exchange_service(entrance, AGING))
+    rig = leading(clock)
+    stream = Stream(rig, exchange_service(rig, AGING))
     await clock.sleep(10.0)
     assert stream.asked_to_retire == 0
     await clock.sleep(ASKED_BY_S - 10.0)
     await stream.send(put())
-    stream.entrance.data.turn()
-    stream.entrance.data.accept()
+    stream.rig.data.turn()
+    stream.rig.data.accept()
     await stream.send(local_get(), first_id=2)
     await stream.half_close()
     await stream.task
@@ -34,9 +34,9 @@ async def test_old_stream_is_asked_once_to_retire_and_keeps_serving(clock: Virtu
 
 @virtual_time
 async def test_stream_is_terminated_after_the_grace_period(clock: VirtualClock) -> None:
-    entrance = leading(clock)
-    service = exchange_service(entrance, AGING)
-    stream = Stream(entrance, service)
+    rig = leading(clock)
+    service = exchange_service(rig, AGING)
+    stream = Stream(rig, service)
     await clock.sleep(ASKED_BY_S)
     await stream.send(put())
     assert not stream.task.done()
@@ -45,15 +45,15 @@ async def test_stream_is_terminated_after_the_grace_period(clock: VirtualClock) 
     assert stream.status[0] is grpc.StatusCode.DEADLINE_EXCEEDED
     assert "connection_age_grace_ms (5000 ms)" in stream.status[1]
     assert not stream.detail.surely_not_done, "the outcome of the put is unknown"
-    assert (service.streams, service.streams_cut, entrance.gateway.in_flight) == (0, 1, 0)
+    assert (service.streams, service.streams_cut, rig.gateway.in_flight) == (0, 1, 0)
     await asyncio.gather(stream.task, return_exceptions=True)
 
 
 @virtual_time
 async def test_retirement_age_of_streams_has_jitter(clock: VirtualClock) -> None:
-    entrance = leading(clock)
-    service = exchange_service(entrance, AGING)
-    streams = [Stream(entrance, service) for _ in range(100)]
+    rig = leading(clock)
+    service = exchange_service(rig, AGING)
+    streams = [Stream(rig, service) for _ in range(100)]
     await clock.sleep((11.0 + ASKED_BY_S) / 2)
     assert 25 < sum(stream.asked_to_retire for stream in streams) < 75
     for stream in streams:

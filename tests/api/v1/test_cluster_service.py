@@ -244,7 +244,7 @@ def test_request_is_not_forwarded_to_another_cluster() -> None:
 def test_leaders_error_reaches_the_caller_unchanged() -> None:
     async def main() -> None:
         node = Node(elected("n1"), "n2")
-        node.wire.answer = Error(code=9, message="it would not", detail=ErrorDetail(surely_not_done=True))
+        node.wire.response = Error(code=9, message="it would not", detail=ErrorDetail(surely_not_done=True))
         async with node.client() as stub:
             error = await error_of(stub.TransferLeader(pb.TransferLeaderRequest(shard=1, node="n3")))
         assert error == (grpc.StatusCode.FAILED_PRECONDITION, "it would not", ErrorDetail(surely_not_done=True))
@@ -263,7 +263,7 @@ def test_leaders_error_reaches_the_caller_unchanged() -> None:
 def test_a_forwarded_request_that_fails_without_a_reason_gets_one(code: Status, reason: Reason.ValueType) -> None:
     async def main() -> None:
         node = Node(elected("n1"), "n2")
-        node.wire.answer = Error(code=code, message="failed")
+        node.wire.response = Error(code=code, message="failed")
         async with node.client() as stub:
             _, _, detail = await error_of(stub.TransferLeader(pb.TransferLeaderRequest(shard=1, node="n3")))
         assert (detail.reason, detail.surely_not_done) == (reason, False)
@@ -274,7 +274,7 @@ def test_a_forwarded_request_that_fails_without_a_reason_gets_one(code: Status, 
 def test_malformed_response_is_an_internal_error_that_names_the_leader() -> None:
     async def main() -> None:
         node = Node(elected("n1"), "n2")
-        node.wire.answer = b"\xff\xff"
+        node.wire.response = b"\xff\xff"
         async with node.client() as stub:
             code, message, _ = await error_of(stub.TransferLeader(pb.TransferLeaderRequest(shard=1, node="n3")))
         assert code is grpc.StatusCode.INTERNAL

@@ -13,7 +13,7 @@ from ostraka.v1.common_pb2 import SERIALIZABLE, ErrorDetail, Reason
 from ostraka.v1.kv_pb2 import DeleteRequest, GetRequest, PutRequest, RangeRequest
 from ostraka_server.api.v1.command_services import KvService
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
-from tests.gateway.test_gateway import LIMITS, Entrance
+from tests.gateway.test_gateway import LIMITS, GatewayRig
 
 
 class Aborted(Exception):
@@ -40,40 +40,40 @@ class Context:
         raise Aborted
 
 
-def leading(clock: VirtualClock) -> tuple[Entrance, KvService]:
-    entrance = Entrance(clock)
-    entrance.data.lead()
-    return entrance, KvService(entrance.gateway, clock)
+def leading(clock: VirtualClock) -> tuple[GatewayRig, KvService]:
+    rig = GatewayRig(clock)
+    rig.data.lead()
+    return rig, KvService(rig.gateway, clock)
 
 
-async def write(entrance: Entrance, call: Any) -> Any:
+async def write(rig: GatewayRig, call: Any) -> Any:
     """Commit a write, and return its response."""
     task = asyncio.create_task(call)
     await turns()
-    entrance.data.turn()
-    entrance.data.accept()
+    rig.data.turn()
+    rig.data.accept()
     return await task
 
 
-async def read(entrance: Entrance, call: Any) -> Any:
+async def read(rig: GatewayRig, call: Any) -> Any:
     """Complete a linearizable read, and return its response."""
     task = asyncio.create_task(call)
     await turns()
-    entrance.data.turn()
-    entrance.data.acknowledge()
+    rig.data.turn()
+    rig.data.acknowledge()
     return await task
 
 
 @virtual_time
 async def test_each_method_returns_its_response(clock: VirtualClock) -> None:
-    entrance, kv = leading(clock)
-    put = await write(entrance, kv.Put(PutRequest(key=b"k", value=b"v"), Context()))
+    rig, kv = leading(clock)
+    put = await write(rig, kv.Put(PutRequest(key=b"k", value=b"v"), Context()))
     assert put.header.revision == 2
-    get = await read(entrance, kv.Get(GetRequest(key=b"k"), Context()))
+    get = await read(rig, kv.Get(GetRequest(key=b"k"), Context()))
     assert get.kv.value == b"v"
-    found = await read(entrance, kv.Range(RangeRequest(key=b"k", range_end=b"\0"), Context()))
+    found = await read(rig, kv.Range(RangeRequest(key=b"k", range_end=b"\0"), Context()))
     assert [each.key for each in found.kvs] == [b"k"]
-    delete = await write(entrance, kv.Delete(DeleteRequest(key=b"k"), Context()))
+    delete = await write(rig, kv.Delete(DeleteRequest(key=b"k"), Context()))
     assert delete.deleted == 1
 
 
@@ -102,7 +102,7 @@ async def test_rejection_becomes_a_status_with_its_detail(clock: VirtualClock) -
 def test_call_uses_the_deadline_of_the_rpc(remaining_s: float | None, expected_s: float) -> None:
     @virtual_time
     async def check(clock: VirtualClock) -> None:
-        kv = KvService(Entrance(clock).gateway, clock)
+        kv = KvService(GatewayRig(clock).gateway, clock)
         context = Context(remaining_s)
         with pytest.raises(Aborted):
             await kv.Put(PutRequest(key=b"k"), context)
@@ -116,7 +116,7 @@ def test_call_uses_the_deadline_of_the_rpc(remaining_s: float | None, expected_s
 def test_expired_deadline_is_treated_as_short_rather_than_absent(remaining_s: float) -> None:
     @virtual_time
     async def check(clock: VirtualClock) -> None:
-        kv = KvService(Entrance(clock).gateway, clock)
+        kv = KvService(GatewayRig(clock).gateway, clock)
         with pytest.raises(Aborted):
             await kv.Put(PutRequest(key=b"k"), Context(remaining_s))
         assert clock.now() < 0.2
@@ -126,25 +126,25 @@ def test_expired_deadline_is_treated_as_short_rather_than_absent(remaining_s: fl
 
 @virtual_time
 async def test_cancelled_rpc_withdraws_its_call(clock: VirtualClock) -> None:
-    entrance, kv = leading(clock)
+    rig, kv = leading(clock)
     task = asyncio.create_task(kv.Put(PutRequest(key=b"k"), Context()))
     await turns()
-    assert entrance.gateway.in_flight == 1
+    assert rig.gateway.in_flight == 1
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
     assert task.cancelled()
-    assert entrance.gateway.in_flight == 0
-    entrance.data.turn()
-    assert len(entrance.data.proposed()) == 1, "only the barrier is proposed"
+    assert rig.gateway.in_flight == 0
+    rig.data.turn()
+    assert len(rig.data.proposed()) == 1, "only the barrier is proposed"
 
 
 @virtual_time
 async def test_reply_that_races_with_a_cancellation_is_harmless(clock: VirtualClock) -> None:
-    entrance, kv = leading(clock)
+    rig, kv = leading(clock)
     task = asyncio.create_task(kv.Put(PutRequest(key=b"k"), Context()))
     await turns()
-    entrance.data.turn()
+    rig.data.turn()
     task.cancel()
-    entrance.data.accept()
+    rig.data.accept()
     await asyncio.gather(task, return_exceptions=True)
-    assert entrance.gateway.in_flight == 0
+    assert rig.gateway.in_flight == 0

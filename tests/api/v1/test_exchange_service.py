@@ -20,12 +20,12 @@ from ostraka_server.config import Limits
 from tests.api.loads import SteadyLoad
 from tests.api.serving import serving
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
-from tests.gateway.test_gateway import Entrance
+from tests.gateway.test_gateway import GatewayRig
 from tests.shard.calls import get, local_get, put
 
 
-def exchange_service(entrance: Entrance, limits: Limits | None = None) -> ExchangeService:
-    return ExchangeService(entrance.gateway, limits or Limits(), entrance.clock, Random(0), SteadyLoad())
+def exchange_service(rig: GatewayRig, limits: Limits | None = None) -> ExchangeService:
+    return ExchangeService(rig.gateway, limits or Limits(), rig.clock, Random(0), SteadyLoad())
 
 
 class Aborted(Exception):
@@ -35,8 +35,8 @@ class Aborted(Exception):
 class Stream:
     """Both the client's side of a stream and the service's context. It sends and receives the public messages."""
 
-    def __init__(self, entrance: Entrance, service: ExchangeService | None = None) -> None:
-        self.entrance = entrance
+    def __init__(self, rig: GatewayRig, service: ExchangeService | None = None) -> None:
+        self.rig = rig
         self.frames: list[list[Reply]] = []
         self._inbox: asyncio.Queue[Any] = asyncio.Queue()
         self.reads = asyncio.Event()
@@ -45,7 +45,7 @@ class Stream:
         self.asked_to_retire = 0
         self.status: tuple[grpc.StatusCode, str] | None = None
         self.detail = ErrorDetail()
-        service = service or exchange_service(entrance)
+        service = service or exchange_service(rig)
         self.task = asyncio.create_task(service.exchange(None, cast(Any, self)))
 
     async def read(self) -> Any:
@@ -92,10 +92,10 @@ class Stream:
         await asyncio.gather(self.task, return_exceptions=True)
 
 
-def leading(clock: VirtualClock) -> Entrance:
-    entrance = Entrance(clock)
-    entrance.data.lead()
-    return entrance
+def leading(clock: VirtualClock) -> GatewayRig:
+    rig = GatewayRig(clock)
+    rig.data.lead()
+    return rig
 
 
 @virtual_time
@@ -111,8 +111,8 @@ async def test_replies_arrive_out_of_order_with_their_ids(clock: VirtualClock) -
     stream = Stream(leading(clock))
     await stream.send(put(), local_get())
     assert list(stream.replies) == [2]
-    stream.entrance.data.turn()
-    stream.entrance.data.accept()
+    stream.rig.data.turn()
+    stream.rig.data.accept()
     await turns()
     assert list(stream.replies) == [2, 1]
     assert stream.replies[1].HasField("put")
@@ -125,8 +125,8 @@ async def test_clients_bytes_reach_the_log_unchanged(clock: VirtualClock) -> Non
     unknown_field = b"\xa2\x06\x03new"  # Field 100, as sent by a client of another version.
     command = put().SerializeToString() + unknown_field
     await stream.send_raw(frames.ExchangeRequest(calls=[frames.Call(id=1, command=command)]).SerializeToString())
-    stream.entrance.data.turn()
-    assert command in stream.entrance.data.proposed()[-1].payload
+    stream.rig.data.turn()
+    assert command in stream.rig.data.proposed()[-1].payload
     await stream.stop()
 
 
@@ -161,13 +161,13 @@ async def test_call_id_in_use_is_rejected(clock: VirtualClock) -> None:
     await stream.send(put(), first_id=4)
     await stream.send(put(), first_id=4)
     assert "call id 4 is in use" in stream.replies[4].error.message
-    assert stream.entrance.gateway.in_flight == 1
+    assert stream.rig.gateway.in_flight == 1
     await stream.stop()
 
 
 @virtual_time
 async def test_forwarded_flag_reaches_the_gateway(clock: VirtualClock) -> None:
-    stream = Stream(Entrance(clock))
+    stream = Stream(GatewayRig(clock))
     await stream.send(put(), forwarded=True)
     assert stream.replies[1].error.detail.reason == Reason.NO_LEADER
     await stream.stop()
@@ -178,15 +178,15 @@ async def test_a_cancelled_call_is_withdrawn(clock: VirtualClock) -> None:
     stream = Stream(leading(clock))
     await stream.send(put(), get())
     await stream.cancel(1, 99)
-    assert stream.entrance.gateway.in_flight == 1
-    stream.entrance.data.turn()
-    assert len(stream.entrance.data.proposed()) == 1, "only the barrier is proposed"
+    assert stream.rig.gateway.in_flight == 1
+    stream.rig.data.turn()
+    assert len(stream.rig.data.proposed()) == 1, "only the barrier is proposed"
     await stream.stop()
 
 
 @virtual_time
 async def test_each_call_has_its_own_deadline(clock: VirtualClock) -> None:
-    stream = Stream(Entrance(clock))
+    stream = Stream(GatewayRig(clock))
     await stream.send(put(), timeout_ms=100)
     await stream.send(put(), first_id=2, timeout_ms=3000)
     await clock.sleep(0.2)
@@ -201,8 +201,8 @@ async def test_calls_in_flight_get_replies_after_a_half_close(clock: VirtualCloc
     await stream.send(put())
     await stream.half_close()
     assert not stream.task.done()
-    stream.entrance.data.turn()
-    stream.entrance.data.accept()
+    stream.rig.data.turn()
+    stream.rig.data.accept()
     await stream.task
     assert stream.replies[1].HasField("put")
 
@@ -216,13 +216,13 @@ async def test_an_idle_stream_ends_with_its_half_close(clock: VirtualClock) -> N
 
 @virtual_time
 async def test_a_broken_stream_withdraws_its_calls(clock: VirtualClock) -> None:
-    entrance = leading(clock)
-    broken, other = Stream(entrance), Stream(entrance)
+    rig = leading(clock)
+    broken, other = Stream(rig), Stream(rig)
     await broken.send(put(), get())
     await other.send(put())
-    assert entrance.gateway.in_flight == 3
+    assert rig.gateway.in_flight == 3
     await broken.stop()
-    assert entrance.gateway.in_flight == 1
+    assert rig.gateway.in_flight == 1
     await other.stop()
 
 
@@ -240,14 +240,14 @@ async def test_large_replies_are_divided_into_frames_within_the_limit(clock: Vir
 
 @virtual_time
 async def test_calls_on_a_stream_are_bounded(clock: VirtualClock) -> None:
-    entrance = leading(clock)
-    stream = Stream(entrance, exchange_service(entrance, Limits(calls_per_stream_max=2)))
+    rig = leading(clock)
+    stream = Stream(rig, exchange_service(rig, Limits(calls_per_stream_max=2)))
     await stream.send(*[put()] * 3)
     error = stream.replies[3].error
     assert (error.detail.reason, error.detail.surely_not_done) == (Reason.OVERLOADED, True)
     assert error.detail.retry_after_ms > 0
     assert "calls_per_stream_max (2)" in error.message
-    assert entrance.gateway.tally.errors[Reason.OVERLOADED] == 1
+    assert rig.gateway.tally.errors[Reason.OVERLOADED] == 1
     await stream.stop()
 
 
@@ -274,9 +274,9 @@ def test_a_frame_of_too_many_calls_ends_its_stream(kind: str) -> None:
 
 @virtual_time
 async def test_streams_are_bounded(clock: VirtualClock) -> None:
-    entrance = leading(clock)
-    service = exchange_service(entrance, Limits(streams_max=2))
-    first, second, third = (Stream(entrance, service) for _ in range(3))
+    rig = leading(clock)
+    service = exchange_service(rig, Limits(streams_max=2))
+    first, second, third = (Stream(rig, service) for _ in range(3))
     await turns()
     assert third.status is not None
     assert third.status[0] is grpc.StatusCode.RESOURCE_EXHAUSTED
@@ -284,7 +284,7 @@ async def test_streams_are_bounded(clock: VirtualClock) -> None:
     assert third.detail.reason == Reason.OVERLOADED
     assert third.detail.surely_not_done
     await first.half_close()
-    again = Stream(entrance, service)
+    again = Stream(rig, service)
     await again.send(local_get())
     assert again.replies[1].HasField("get")
     for stream in (second, third, again):
@@ -296,20 +296,20 @@ SMALL_BUFFERS = Limits(unsent_bytes_per_stream_max=4000, unsent_bytes_max=2500)
 """Limits that allow one reply of 1000 bytes per stream, and two across all streams."""
 
 
-async def with_a_large_value(entrance: Entrance) -> None:
-    stream = Stream(entrance)
+async def with_a_large_value(rig: GatewayRig) -> None:
+    stream = Stream(rig)
     await stream.send(put(b"k", bytes(1000)))
-    entrance.data.turn()
-    entrance.data.accept()
+    rig.data.turn()
+    rig.data.accept()
     await stream.stop()
 
 
 @virtual_time
 async def test_reads_are_rejected_as_overloaded_while_replies_are_unread(clock: VirtualClock) -> None:
-    entrance = leading(clock)
-    await with_a_large_value(entrance)
-    service = exchange_service(entrance, SMALL_BUFFERS)
-    stream = Stream(entrance, service)
+    rig = leading(clock)
+    await with_a_large_value(rig)
+    service = exchange_service(rig, SMALL_BUFFERS)
+    stream = Stream(rig, service)
     stream.reads.clear()
     await stream.send(local_get(), local_get(), local_get())
     assert service.unsent_bytes < SMALL_BUFFERS.unsent_bytes_per_stream_max
@@ -329,10 +329,10 @@ async def test_reads_are_rejected_as_overloaded_while_replies_are_unread(clock: 
 
 @virtual_time
 async def test_unsent_replies_are_bounded_across_all_streams(clock: VirtualClock) -> None:
-    entrance = leading(clock)
-    await with_a_large_value(entrance)
-    service = exchange_service(entrance, SMALL_BUFFERS)
-    streams = [Stream(entrance, service) for _ in range(3)]
+    rig = leading(clock)
+    await with_a_large_value(rig)
+    service = exchange_service(rig, SMALL_BUFFERS)
+    streams = [Stream(rig, service) for _ in range(3)]
     for stream in streams:
         stream.reads.clear()
         await stream.send(local_get(b"absent"), local_get())
@@ -347,9 +347,9 @@ async def test_unsent_replies_are_bounded_across_all_streams(clock: VirtualClock
 
 @virtual_time
 async def test_stream_of_a_client_that_never_reads_is_terminated(clock: VirtualClock) -> None:
-    entrance = leading(clock)
-    service = exchange_service(entrance, SMALL_BUFFERS)
-    stream, other = Stream(entrance, service), Stream(entrance, service)
+    rig = leading(clock)
+    service = exchange_service(rig, SMALL_BUFFERS)
+    stream, other = Stream(rig, service), Stream(rig, service)
     stream.reads.clear()
     await stream.send(put())
     await stream.send(*[put(b"")] * 200, first_id=2)
@@ -357,7 +357,7 @@ async def test_stream_of_a_client_that_never_reads_is_terminated(clock: VirtualC
     assert stream.status[0] is grpc.StatusCode.RESOURCE_EXHAUSTED
     assert "unsent_bytes_per_stream_max (4000 bytes)" in stream.status[1]
     assert not stream.detail.surely_not_done, "the outcome of the put is unknown"
-    assert entrance.gateway.in_flight == service.unsent_bytes == 0
+    assert rig.gateway.in_flight == service.unsent_bytes == 0
     await other.send(local_get())
     assert other.replies[1].HasField("get")
     await asyncio.gather(stream.task, return_exceptions=True)
@@ -375,8 +375,8 @@ def test_real_stream_of_a_client_that_never_reads_is_terminated() -> None:
 
 async def send_and_never_read() -> None:
     clock = BootClock()
-    entrance = Entrance(cast(VirtualClock, clock))
-    service = exchange_service(entrance, Limits(unsent_bytes_per_stream_max=1 << 20))
+    rig = GatewayRig(cast(VirtualClock, clock))
+    service = exchange_service(rig, Limits(unsent_bytes_per_stream_max=1 << 20))
 
     def add(server: grpc.aio.Server) -> None:
         server.add_generic_rpc_handlers((service.handler(),))

@@ -168,7 +168,7 @@ async def test_copies_that_were_granted_separately_are_all_reached(node):
 @on_a_node
 async def test_requests_with_a_key_and_commands_concern_one_shard(node):
     lease = await node.grant(b"a", b"z")
-    (reply,) = node.node.ask(Command(leased_put={"put": {"key": b"n"}, "lease": lease}))
+    (reply,) = node.node.submit(Command(leased_put={"put": {"key": b"n"}, "lease": lease}))
     assert reply.error.detail.reason == Reason.NO_SUCH_LEASE
     assert await node.renew(lease, key=b"n") == [0]
     assert (await node.revoke(lease, key=b"z")).shards == [1]

@@ -17,30 +17,30 @@ FULL = LIMITS.calls_in_flight_max
 
 @virtual_time
 async def test_each_call_of_a_frame_is_rejected_when_the_node_is_full(clock: VirtualClock) -> None:
-    entrance = leading(clock)
-    full, late = Stream(entrance), Stream(entrance)
+    rig = leading(clock)
+    full, late = Stream(rig), Stream(rig)
     await full.send(*[put()] * FULL)
     await late.send(*[put()] * 3, first_id=2**40)
     assert sorted(late.replies) == [2**40, 2**40 + 1, 2**40 + 2]
     for reply in late.replies.values():
         assert (reply.error.detail.reason, reply.error.detail.surely_not_done) == (Reason.OVERLOADED, True)
         assert "calls_in_flight_max" in reply.error.message
-    assert entrance.gateway.in_flight == FULL
-    assert entrance.gateway.tally.errors[Reason.OVERLOADED] == 3
+    assert rig.gateway.in_flight == FULL
+    assert rig.gateway.tally.errors[Reason.OVERLOADED] == 3
     await full.stop()
     await late.stop()
 
 
 @virtual_time
 async def test_cancellations_in_a_rejected_frame_still_take_effect(clock: VirtualClock) -> None:
-    entrance = leading(clock)
-    stream = Stream(entrance)
+    rig = leading(clock)
+    stream = Stream(rig)
     await stream.send(*[put()] * FULL)
     frame = ExchangeRequest(cancel=[1])
     frame.calls.add(id=FULL + 1, command=put())
     await stream.send_raw(frame.SerializeToString())
     assert stream.replies[FULL + 1].HasField("error")
-    assert entrance.gateway.in_flight == FULL - 1
+    assert rig.gateway.in_flight == FULL - 1
     await stream.stop()
 
 
@@ -49,8 +49,8 @@ async def test_rejections_do_not_wait_for_the_intake(clock: VirtualClock) -> Non
     async def never(*_: object) -> None:
         raise AssertionError("a rejected frame entered the intake")
 
-    entrance = leading(clock)
-    full, late = Stream(entrance), Stream(entrance)
+    rig = leading(clock)
+    full, late = Stream(rig), Stream(rig)
     await full.send(*[put()] * FULL)
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(Intake, "enter", never)

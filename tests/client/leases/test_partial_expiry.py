@@ -22,7 +22,7 @@ async def outlive(here, lease: int, *keys: bytes) -> None:
     node = here.node if isinstance(here, Node) else here.cluster.node
     for _ in range(4):
         for key in keys:
-            node.ask(Command(renew={"key": key, "leases": [lease]}))
+            node.submit(Command(renew={"key": key, "leases": [lease]}))
         await here.pass_time(1)
 
 

@@ -13,7 +13,7 @@ from ostraka.transport.grpc import GrpcTransport
 from ostraka_server import config
 from ostraka_server.api.grpc.server import listen, new_server
 from ostraka_server.tls.certificates import Certificates
-from tests.certificates import made
+from tests.certificates import create_certs
 from tests.client.transport.name_server import NAME, NameServer
 from tests.client.transport.test_grpc import error_of
 from tests.client.transport.test_reaching_nodes import SetClock, started
@@ -24,7 +24,7 @@ HTTP_1 = b"HTTP/1.1 400 Bad Request\r\n\r\n"
 
 @pytest.fixture
 def certs(tmp_path):
-    return made(tmp_path / "certs", "n1")
+    return create_certs(tmp_path / "certs", "n1")
 
 
 @asynccontextmanager
@@ -117,7 +117,7 @@ def test_new_certificates_end_the_backoff(certs, tmp_path):
         transport = GrpcTransport(SetClock(), Tls(certs / "ca.crt"))
         async with responding(HTTP_1) as (port, accepted):
             await message_of(transport, f"{NODE}:{port}")
-            (made(tmp_path / "new", "n1") / "ca.crt").replace(certs / "ca.crt")
+            (create_certs(tmp_path / "new", "n1") / "ca.crt").replace(certs / "ca.crt")
             await message_of(transport, f"{NODE}:{port}")
             assert len(accepted) == 2
 

@@ -19,7 +19,7 @@ from ostraka.transport.identity import OneCluster
 from ostraka_server import config
 from ostraka_server.api.grpc.server import listen, new_server
 from ostraka_server.tls.certificates import Certificates
-from tests.certificates import made
+from tests.certificates import create_certs
 from tests.client.transport.name_server import NAME, NameServer
 from tests.client.transport.test_connect_failures import HTTP_1, NODE, message_of, responding
 from tests.client.transport.test_grpc import error_of
@@ -155,7 +155,7 @@ async def tls_node(certs, host, **settings):
 
 def test_a_client_whose_certificate_is_rejected_backs_off_like_any_failed_handshake(tmp_path, monkeypatch):
     async def main():
-        own, other = made(tmp_path / "own", "n1"), made(tmp_path / "other", "n1")
+        own, other = create_certs(tmp_path / "own", "n1"), create_certs(tmp_path / "other", "n1")
         async with tls_node(own, "127.0.0.1", client_ca=own / "ca.crt") as address:
             tls = Tls(own / "ca.crt", other / "n1.crt", other / "n1.key")
             assert await times_of_attempts(address, counted_attempts(monkeypatch).__len__, tls) == [0, 1, 3]
@@ -165,7 +165,7 @@ def test_a_client_whose_certificate_is_rejected_backs_off_like_any_failed_handsh
 
 def test_a_certificate_without_the_ip_address_is_explained(tmp_path):
     async def main():
-        certs = made(tmp_path / "certs", "n1")
+        certs = create_certs(tmp_path / "certs", "n1")
         async with tls_node(certs, NODE) as address:
             message = await message_of(GrpcTransport(SetClock(), Tls(certs / "ca.crt")), address)
         assert f"not valid for {NODE}" in message

@@ -91,7 +91,7 @@ def comparable(message: Message) -> Any:
 
 
 async def _execute(node: LoneNode, command: Command) -> Reply:
-    replies = node.ask(command)
+    replies = node.submit(command)
     while not replies:
         await turns(50)
     return replies[0]

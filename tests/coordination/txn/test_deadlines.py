@@ -30,7 +30,7 @@ def test_a_transaction_gets_its_reply_at_its_deadline(silent: str, surely_not_do
         node.split(b"m")
         puts = [Operation(put=PutRequest(key=key, value=b"v")) for key in (b"a", b"z")]
         with patch.object(ShardClient, "request", request_or_hang):
-            replies = node.ask(Command(txn=TxnRequest(then=puts)))
+            replies = node.submit(Command(txn=TxnRequest(then=puts)))
             await clock.sleep(Limits().default_timeout_ms / 1000 - 0.001)
             assert not replies
             await clock.sleep(0.001)

@@ -14,7 +14,7 @@ from ostraka_server.commands.growth import Growth
 from ostraka_server.disk.directory.disk_reserve import CHECK_INTERVAL_S, DiskReserve, free_bytes
 from ostraka_server.gateway.local import Shortage
 from tests.client.virtual_time import VirtualClock, virtual_time
-from tests.gateway.test_gateway import Entrance, reason
+from tests.gateway.test_gateway import GatewayRig, reason
 from tests.shard.calls import get, put
 
 T = TypeVar("T")
@@ -98,24 +98,24 @@ def test_free_space_is_read_from_the_file_system(tmp_path: Path) -> None:
 
 @virtual_time
 async def test_leader_rejects_writes_and_serves_reads(clock: VirtualClock) -> None:
-    entrance = Entrance(clock)
-    entrance.data.lead()
-    entrance.shortage = Shortage(Growth.NONE, errors.disk_low("/data", 1, 2))
-    assert reason(entrance.submit(put())) == Reason.OVERLOADED
-    replies = entrance.submit(get())
-    entrance.data.turn()
-    entrance.data.acknowledge()
+    rig = GatewayRig(clock)
+    rig.data.lead()
+    rig.shortage = Shortage(Growth.NONE, errors.disk_low("/data", 1, 2))
+    assert reason(rig.submit(put())) == Reason.OVERLOADED
+    replies = rig.submit(get())
+    rig.data.turn()
+    rig.data.acknowledge()
     assert replies[0].HasField("get")
-    assert entrance.gateway.in_flight == 0
+    assert rig.gateway.in_flight == 0
 
 
 @virtual_time
 async def test_follower_forwards_writes(clock: VirtualClock) -> None:
-    entrance = Entrance(clock)
-    entrance.led_by_2()
-    entrance.shortage = Shortage(Growth.NONE, errors.disk_low("/data", 1, 2))
-    assert entrance.submit(put()) == []
-    assert len(entrance.forwarder.forwarded) == 1
+    rig = GatewayRig(clock)
+    rig.led_by_2()
+    rig.shortage = Shortage(Growth.NONE, errors.disk_low("/data", 1, 2))
+    assert rig.submit(put()) == []
+    assert len(rig.forwarder.forwarded) == 1
 
 
 @virtual_time

@@ -47,7 +47,7 @@ def test_state_in_memory_matches_the_files(seed: int) -> None:
     for _ in range(40):
         workload.flush(log)
         workload.truncate(log)
-    assert audit.of_log(log, {}) == []
+    assert audit.log_differences(log, {}) == []
 
 
 @pytest.mark.parametrize("flushes", [1, 2, 22])

@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 from ostraka import Client
-from tests.certificates import made
+from tests.certificates import create_certs
 from tests.e2e.harness import Cluster, configured
 from tests.e2e.member import KILL_WITH_PARENT, environment
 from tests.repo.sources import ROOT
@@ -38,7 +38,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
             await cluster.until_ready(client)
 
     directory = tmp_path_factory.mktemp("forks")
-    with configured(directory / "cluster", size=1, certs=made(directory / "certs", "n1")) as cluster:
+    with configured(directory / "cluster", size=1, certs=create_certs(directory / "certs", "n1")) as cluster:
         cluster.start()
         asyncio.run(until_ready())
         yield cluster

@@ -18,7 +18,7 @@ import pytest
 from ostraka import Client, PermissionDenied, Unauthenticated
 from ostraka._devcluster.ports import HOST
 from ostraka._shared import tokens
-from tests.certificates import made
+from tests.certificates import create_certs
 from tests.e2e.commands import OSTRAKA, output, run
 from tests.e2e.harness import Cluster, configured, tool
 from tests.e2e.member import Member, environment
@@ -128,10 +128,10 @@ def started(directory: Path, certs: Path, size: int) -> Iterator[Secured]:
 def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
     """Three nodes in mode `on`, with two shards. The certificate `nobody` identifies no user."""
     directory = tmp_path_factory.mktemp("access")
-    certs = made(directory / "certs", clients=("n1",))
+    certs = create_certs(directory / "certs", clients=("n1",))
     for suffix in ("crt", "key"):
         (certs / f"n1.{suffix}").rename(certs / f"named-like-n1.{suffix}")
-    made(certs, *NODES, clients=("admin", "shop", "nobody"))
+    create_certs(certs, *NODES, clients=("admin", "shop", "nobody"))
     for node in NODES:
         (certs / f"{node}.token").write_text(f"{tokens.generate()}\n")
     with started(directory, certs, len(NODES)) as secured, secured.client("admin") as admin:

@@ -12,7 +12,7 @@ from ostraka.aio import Client
 from ostraka.backup.create import create_backup
 from ostraka.errors import FutureRevision
 from ostraka.txn import Put
-from tests.certificates import made
+from tests.certificates import create_certs
 from tests.e2e.harness import configured, until
 from tests.e2e.scenarios.splits import until_shards_ready
 from tests.e2e.tools.monitored import queries
@@ -51,7 +51,7 @@ def queries_without_data(server: Prometheus) -> list[str]:
 
 
 def test_every_query_finds_data(tmp_path: Path) -> None:
-    certs = made(tmp_path / "certs", "n1", "n2", "n3")
+    certs = create_certs(tmp_path / "certs", "n1", "n2", "n3")
     without: list[str] = []
 
     async def all_have_data() -> bool:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from ostraka.checking import Outcome
-from tests.certificates import EXPIRED, made
+from tests.certificates import EXPIRED, create_certs
 from tests.e2e.checkers.history_check import prove
 from tests.e2e.commands import OSTRAKA, output, run
 from tests.e2e.harness import Cluster, configured, connection_error, tool, until
@@ -36,9 +36,9 @@ async def error_with(cluster: Cluster, **files: Path) -> str:
 
 @pytest.mark.long
 def test_only_a_client_with_a_valid_certificate_is_accepted(tmp_path: Path) -> None:
-    certs = made(tmp_path / "certs", *NODES, clients=("shop",))
-    foreign = made(tmp_path / "foreign", *NODES, clients=("shop",))
-    late = made(tmp_path / "late", clients=("late",), days=EXPIRED)
+    certs = create_certs(tmp_path / "certs", *NODES, clients=("shop",))
+    foreign = create_certs(tmp_path / "foreign", *NODES, clients=("shop",))
+    late = create_certs(tmp_path / "late", clients=("late",), days=EXPIRED)
     own = {"cert": certs / "shop.crt", "key": certs / "shop.key"}
 
     async def scenario() -> None:
@@ -79,8 +79,8 @@ def test_only_a_client_with_a_valid_certificate_is_accepted(tmp_path: Path) -> N
 def test_a_node_with_an_invalid_certificate_is_rejected_with_the_reason(
     stranger: str | None, days: float, why: str, tmp_path: Path
 ) -> None:
-    certs = made(tmp_path / "certs", "n1", "n2")
-    bad = made(tmp_path / "foreign", "n3") if stranger is None else made(certs, stranger, days=days)
+    certs = create_certs(tmp_path / "certs", "n1", "n2")
+    bad = create_certs(tmp_path / "foreign", "n3") if stranger is None else create_certs(certs, stranger, days=days)
     for suffix in ("crt", "key"):
         (certs / f"n3.{suffix}").write_bytes((bad / f"{stranger or 'n3'}.{suffix}").read_bytes())
 
@@ -95,7 +95,7 @@ def test_a_node_with_an_invalid_certificate_is_rejected_with_the_reason(
 
 @pytest.mark.long
 def test_a_node_with_a_mismatched_key_reports_it_and_does_not_start(tmp_path: Path) -> None:
-    certs = made(tmp_path / "certs", *NODES)
+    certs = create_certs(tmp_path / "certs", *NODES)
     with configured(tmp_path / "cluster", certs=certs) as cluster:
         (certs / "n1.key").write_bytes((certs / "n2.key").read_bytes())
         result = run(OSTRAKA, "serve", "--config", str(cluster["n1"].node.config_file))
@@ -104,7 +104,7 @@ def test_a_node_with_a_mismatched_key_reports_it_and_does_not_start(tmp_path: Pa
 
 
 def test_certificates_are_replaced_under_load_and_no_call_is_lost(tmp_path: Path) -> None:
-    certs = made(tmp_path / "certs", *NODES, clients=("shop",))
+    certs = create_certs(tmp_path / "certs", *NODES, clients=("shop",))
 
     async def rotate() -> None:
         async with cluster.client(cert=certs / "shop.crt", key=certs / "shop.key") as client:
@@ -112,7 +112,7 @@ def test_certificates_are_replaced_under_load_and_no_call_is_lost(tmp_path: Path
             load = Load(client, "rotating/", callers=10, pause_s=BACKGROUND_PAUSE_S)
             async with load:
                 for _ in range(ROTATIONS):
-                    made(certs, *NODES, clients=("shop",))
+                    create_certs(certs, *NODES, clients=("shop",))
                     await load.run(3 * AGE_MS / 1000)
             failed = [each for each in load.history.operations() if each.outcome is not Outcome.OK]
             assert not failed, f"{len(failed)} calls did not succeed, such as {failed[:3]}"

@@ -15,7 +15,7 @@ from typing import Self
 from ostraka.aio import Client
 from ostraka.checking import Gap, History, Kind, Outcome, longest_gap
 from ostraka.clock import BootClock
-from tests.recorded_calls import ask, read
+from tests.recorded_calls import read, record_call
 
 CALLERS_PER_KEY = 10
 KEYS_PER_TEN_CALLERS = 12
@@ -96,7 +96,7 @@ class Load:
             key = self._key(caller, rng)
             kind = rng.choices((Kind.PUT, Kind.GET, Kind.DELETE), (PUTS, GETS, DELETES))[0]
             value = f"{caller}:{number}:".ljust(VALUE_BYTES, ".").encode()
-            if error := await ask(self._client, self.history, caller, kind, key, value):
+            if error := await record_call(self._client, self.history, caller, kind, key, value):
                 self.errors.append(f"{datetime.now(UTC).time().isoformat('milliseconds')} {kind.value}: {error!r}")
             elif kind is not Kind.GET:
                 self._written += 1

@@ -133,7 +133,7 @@ class Modelled(RuleBasedStateMachine):
             flush(self.machine, self.base)
 
     def teardown(self) -> None:
-        assert audit.of_machine(self.machine) == []
+        assert audit.machine_differences(self.machine) == []
 
     @invariant()
     def state_matches_the_model(self) -> None:
@@ -272,7 +272,7 @@ def test_memory_matches_a_restarted_machine_after_each_command(length: int) -> N
     for command in HISTORY[:length]:
         (result,) = apply(machine, entry(command))
         assert not isinstance(result, Rejected)
-    assert audit.of_machine(machine) == []
+    assert audit.machine_differences(machine) == []
 
 
 def test_locks_are_listed_in_order_with_their_past_holders() -> None:

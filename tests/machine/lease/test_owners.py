@@ -108,11 +108,11 @@ RELEASES = {"holder": release(b"door", HOLDER), "waiter": release(b"door", WAITE
 @pytest.mark.parametrize("use", USES)
 def test_only_the_owner_may_use_a_lease(use):
     shard = shard_of(ANN)
-    shard.restarts()
+    shard.restart()
     before, command = state_of(shard), USES[use](shard)
-    assert all(map(is_denied, shard.does(by(BOB, command), by(ADMIN, command))))
+    assert all(map(is_denied, shard.apply(by(BOB, command), by(ADMIN, command))))
     assert state_of(shard) == before
-    assert not any(map(is_denied, shard.does(by(ANN, command))))
+    assert not any(map(is_denied, shard.apply(by(ANN, command))))
 
 
 @pytest.mark.parametrize("use", USES)
@@ -121,13 +121,13 @@ def test_only_the_owner_may_use_a_lease(use):
 )
 def test_a_lease_is_protected_only_if_it_has_an_owner_and_the_stamp_is_enforced(use, owner, user):
     shard = shard_of(owner)
-    assert not any(map(is_denied, shard.does(by(user, USES[use](shard)))))
+    assert not any(map(is_denied, shard.apply(by(user, USES[use](shard)))))
     assert owner is None or set(owners(shard).values()) == {"ann"}
 
 
 @pytest.mark.parametrize("name", [b"door", b"free"])
 def test_another_users_lease_cannot_hold_a_lock(name):
-    assert is_denied(*shard_of(ANN).does(by(BOB, acquire(name, LEASE))))
+    assert is_denied(*shard_of(ANN).apply(by(BOB, acquire(name, LEASE))))
 
 
 @pytest.mark.parametrize("kind", RELEASES)
@@ -135,26 +135,26 @@ def test_only_the_owner_or_an_admin_may_release_a_lock(kind):
     for user, is_allowed in ((BOB, False), (ANN, True), (ADMIN, True), (AUDITED, True), (None, True)):
         shard = shard_of(ANN)
         before = state_of(shard)
-        assert is_denied(*shard.does(by(user, RELEASES[kind]))) != is_allowed
+        assert is_denied(*shard.apply(by(user, RELEASES[kind]))) != is_allowed
         assert (state_of(shard) != before) == is_allowed
 
 
 def test_another_users_lease_looks_absent_to_renewals_and_revocations():
     shard = shard_of(ANN)
-    shard.splits(b"m")
-    shard.does(by(BOB, grant(1)))
+    shard.split(b"m")
+    shard.apply(by(BOB, grant(1)))
     before, link = state_of(shard), Command(renew={"key": b"a", "leases": [LEASE], "add": True, "shards": [5]})
     shorten = Command(renew={"key": b"a", "leases": [LEASE, 1], "ttl_ms": 1000})
-    results = shard.does(by(BOB, link), by(ADMIN, link), by(BOB, shorten), by(BOB, revoke()))
+    results = shard.apply(by(BOB, link), by(ADMIN, link), by(BOB, shorten), by(BOB, revoke()))
     assert [tuple(each.numbers) for each in results] == [(0,), (0,), (0, 1000), (0, 0)]
     assert state_of(shard) == before
 
 
 def test_an_admin_can_find_the_shards_of_a_lease_and_revoke_it_but_cannot_renew_it():
     shard = shard_of(ANN)
-    shard.splits(b"m")
+    shard.split(b"m")
     commands = renew([LEASE], 0, add=False), renew([LEASE], 5, add=True), renew([LEASE], 0, add=True), revoke()
-    results = shard.does(*(by(ADMIN, each) for each in commands))
+    results = shard.apply(*(by(ADMIN, each) for each in commands))
     renewed = (1000, CHILD, CONFIRMED_COPY + CHILD)
     assert [tuple(each.numbers) for each in results] == [(0,), (0,), renewed, (1, 1, CHILD)]
 
@@ -163,17 +163,17 @@ def test_an_admin_can_find_the_shards_of_a_lease_and_revoke_it_but_cannot_renew_
 @pytest.mark.parametrize("first", [BOB, AUDITED], ids=["on", "audit"])
 def test_a_lease_without_an_owner_goes_to_the_first_user_who_renews_it(renewal, first):
     shard = shard_of(None)
-    assert is_denied(*shard.does(by(BOB, revoke())))
-    shard.restarts()
-    shard.does(by(first, renewal), by(Actor(user="ann"), renewal), renewal)
+    assert is_denied(*shard.apply(by(BOB, revoke())))
+    shard.restart()
+    shard.apply(by(first, renewal), by(Actor(user="ann"), renewal), renewal)
     assert ids(listed(shard, BOB)) == [LEASE]
-    shard.restarts()
+    shard.restart()
     assert owners(shard) == {LEASE: "bob", HOLDER: ""}
-    assert shard.does(by(BOB, revoke()))[0].numbers[0] == shard.does(by(ADMIN, revoke(HOLDER)))[0].numbers[0] == 1
+    assert shard.apply(by(BOB, revoke()))[0].numbers[0] == shard.apply(by(ADMIN, revoke(HOLDER)))[0].numbers[0] == 1
 
 
 def test_a_lock_that_was_acquired_without_a_user_can_be_released():
-    assert shard_of(None).does(by(BOB, RELEASES["holder"]))[0].numbers == (1,)
+    assert shard_of(None).apply(by(BOB, RELEASES["holder"]))[0].numbers == (1,)
 
 
 @pytest.mark.parametrize(
@@ -201,9 +201,9 @@ def test_a_stamp_does_not_extend_to_the_next_command():
 
 def test_a_staged_write_keeps_its_user_although_the_resolve_has_no_stamp():
     shard = shard_of(ANN)
-    (staged,) = shard.does(by(ANN, stage(leased(b"x", LEASE), expire(b"y"))))
-    shard.restarts()
-    shard.does(resolve(staged))
+    (staged,) = shard.apply(by(ANN, stage(leased(b"x", LEASE), expire(b"y"))))
+    shard.restart()
+    shard.apply(resolve(staged))
     assert [owners(shard)[shard.machine.get(key).lease] for key in (b"x", b"y")] == ["ann", "ann"]
 
 
@@ -213,10 +213,10 @@ def test_a_lock_passes_to_a_lease_of_the_waiters_user_when_its_holder_expires():
         shard.machine.digest
         != Shard(by(ANN, acquire(b"door", HOLDER)), by(ANN, acquire(b"door", WAITER))).machine.digest
     )
-    shard.restarts()
-    shard.does(by(ANN, put(b"k")), time_ms=1000)
+    shard.restart()
+    shard.apply(by(ANN, put(b"k")), time_ms=1000)
     assert owners(shard) == {WAITER: "bob"}
-    assert audit.of_machine(shard.machine) == []
+    assert audit.machine_differences(shard.machine) == []
 
 
 @pytest.mark.parametrize(
@@ -233,19 +233,19 @@ def test_a_lock_passes_to_a_lease_of_the_waiters_user_when_its_holder_expires():
 )
 def test_another_writer_can_keep_replace_or_remove_the_ttl_of_a_key(write, expected):
     shard = Shard(by(ANN, leased(b"k", 1, ttl_ms=1000)))
-    (result,) = shard.does(by(BOB, write))
+    (result,) = shard.apply(by(BOB, write))
     if write.HasField("stage"):
-        shard.does(resolve(result))
+        shard.apply(resolve(result))
     assert (shard.value(b"k"), list(owners(shard).values())) == (b"new", expected)
 
 
 def test_both_shards_of_a_split_keep_the_owners():
     parent = shard_of(ANN)
-    child = parent.splits(b"c")
+    child = parent.split(b"c")
     for shard in (parent, child):
-        shard.does()
+        shard.apply()
     assert (owners(parent), owners(child)) == ({LEASE: "ann"}, {LEASE: "ann", HOLDER: "ann"})
-    child.does(by(ANN, RELEASES["holder"]))
+    child.apply(by(ANN, RELEASES["holder"]))
     assert ids(listed(child, ANN)) == [LEASE, WAITER]
 
 

@@ -58,7 +58,7 @@ class FullCopies(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         if self.delta is None:
-            assert audit.of_machine(self.machine) == []
+            assert audit.machine_differences(self.machine) == []
 
     def _apply(self, command: Command) -> Result:
         self.log.append(entry(command))

@@ -38,9 +38,9 @@ class Shard:
     def __init__(self, *commands, level=HIGHEST):
         self.base, self.level = DictBase(), level
         self.machine = Machine(self.base, self.base.state, group=GROUP)
-        self.does(*commands)
+        self.apply(*commands)
 
-    def does(self, *commands, round=1, time_ms=0):
+    def apply(self, *commands, round=1, time_ms=0):
         """Apply an entry with these commands, proposed in a ballot of this round, and return the results."""
         data = [command.SerializeToString() for command in commands]
         return apply(
@@ -48,11 +48,11 @@ class Shard:
             Entry(format=self.level, round=round, proposer=LEADER, commands=data, group_ms=time_ms).SerializeToString(),
         )
 
-    def restarts(self):
+    def restart(self):
         flush(self.machine, self.base)
         self.machine = Machine(self.base, self.base.state, group=GROUP)
 
-    def splits(self, at):
+    def split(self, at):
         """Split the shard at `at`, and return the child."""
         apply(self.machine, split_entry(CHILD, at))
         flush(self.machine, self.base)
@@ -94,41 +94,41 @@ def leased(key, lease, value=b"", ttl_ms=0):
 
 def test_staged_write_becomes_visible_when_it_is_resolved_as_committed():
     shard = Shard(put(b"k", b"before"))
-    (staged,) = shard.does(stage(put(b"k", b"after")))
+    (staged,) = shard.apply(stage(put(b"k", b"after")))
     assert isinstance(staged, StagedResult)
     assert (staged.group, staged.slot, shard.value(b"k")) == (GROUP, 2, b"before")
     assert staged.results[0].revision == shard.machine.revision == 3
-    shard.restarts()
-    shard.does(resolve(staged))
+    shard.restart()
+    shard.apply(resolve(staged))
     assert (shard.value(b"k"), shard.machine.revision) == (b"after", 4)
     assert not shard.machine.staging.claims
-    assert audit.of_machine(shard.machine) == []
+    assert audit.machine_differences(shard.machine) == []
 
 
 @pytest.mark.parametrize("named", [[], [StagedResult(0, GROUP, 99, (), ())]], ids=["not committed", "another copy"])
 def test_stage_that_the_commit_does_not_name_is_dropped(named):
     shard = Shard()
-    shard.does(stage(put(b"k")))
-    shard.does(resolve(*named))
+    shard.apply(stage(put(b"k")))
+    shard.apply(resolve(*named))
     assert shard.value(b"k") is None
     assert not shard.machine.staging.stages
 
 
 def test_resolve_affects_only_its_attempt_and_is_idempotent():
     shard = Shard()
-    (mine,) = shard.does(stage(put(b"a", b"1")))
-    shard.does(stage(put(b"b", b"1"), of=attempt(2)))
+    (mine,) = shard.apply(stage(put(b"a", b"1")))
+    shard.apply(stage(put(b"b", b"1"), of=attempt(2)))
     for _ in range(2):
-        shard.does(resolve(mine))
+        shard.apply(resolve(mine))
         assert (shard.value(b"a"), shard.value(b"b")) == (b"1", None)
     assert len(shard.machine.staging.stages) == 1
 
 
 def test_duplicate_stages_in_one_entry_are_merged():
     shard = Shard()
-    first, second = shard.does(stage(put(b"a", b"1")), stage(put(b"a", b"1")))
+    first, second = shard.apply(stage(put(b"a", b"1")), stage(put(b"a", b"1")))
     assert first.slot == second.slot
-    shard.does(resolve(first))
+    shard.apply(resolve(first))
     assert shard.value(b"a") == b"1"
     assert not shard.machine.staging.claims
 
@@ -145,79 +145,79 @@ CONFLICTING = {
 @pytest.mark.parametrize("command", CONFLICTING.values(), ids=CONFLICTING)
 def test_claim_blocks_conflicting_commands_until_it_is_resolved(command):
     shard = Shard(put(b"b", b"before"), register(7))
-    shard.does(stage(put(b"b", b"after")))
-    (rejected,) = shard.does(command)
+    shard.apply(stage(put(b"b", b"after")))
+    (rejected,) = shard.apply(command)
     assert isinstance(rejected, Rejected)
     assert rejected.reason == common_pb2.CLAIMED
-    shard.does(resolve())
-    (done,) = shard.does(command)
+    shard.apply(resolve())
+    (done,) = shard.apply(command)
     assert not isinstance(done, Rejected)
 
 
 def test_read_claim_allows_reads_and_blocks_writes():
     shard = Shard(put(b"b"), put(b"c"))
-    shard.does(stage(compares=[Compare(key=b"b", range_end=b"d", version=1)]))
-    (read,) = shard.does(stage(of=attempt(2), compares=[Compare(key=b"c", version=1)]))
+    shard.apply(stage(compares=[Compare(key=b"b", range_end=b"d", version=1)]))
+    (read,) = shard.apply(stage(of=attempt(2), compares=[Compare(key=b"c", version=1)]))
     assert read.slot
-    (rejected,) = shard.does(put(b"ba"))
+    (rejected,) = shard.apply(put(b"ba"))
     assert rejected.reason == common_pb2.CLAIMED, "the claim also covers new keys in the range"
 
 
 def test_write_blocked_by_a_claim_can_be_retried_with_its_sequence_number():
     shard = Shard(register(7))
-    shard.does(stage(put(b"b")))
+    shard.apply(stage(put(b"b")))
     write = numbered(put(b"b", b"mine"), 7, 1)
-    shard.does(write)
-    shard.does(resolve())
-    shard.does(write)
+    shard.apply(write)
+    shard.apply(resolve())
+    shard.apply(write)
     assert shard.value(b"b") == b"mine"
 
 
 def test_commit_is_valid_only_in_the_ballot_of_its_attempt():
     shard = Shard()
-    (late,) = shard.does(commit(put(b"a")), round=2)
+    (late,) = shard.apply(commit(put(b"a")), round=2)
     assert late.reason == common_pb2.NOT_LEADER
-    shard.restarts()
-    (after,) = shard.does(commit(put(b"a")))
+    shard.restart()
+    (after,) = shard.apply(commit(put(b"a")))
     assert after.reason == common_pb2.NOT_LEADER, "an entry of a later leader was applied before"
-    (done,) = shard.does(commit(put(b"a"), of=attempt(round=2)), round=2)
+    (done,) = shard.apply(commit(put(b"a"), of=attempt(round=2)), round=2)
     assert isinstance(done, CommitResult)
 
 
 def test_sequence_number_is_committed_once_across_attempts():
     shard = Shard(register(7))
     rejected = numbered(commit(delete(b"a"), of=attempt(1, round=9)), 7, 1)
-    shard.does(rejected)
-    (first,) = shard.does(numbered(commit(put(b"a", b"1"), of=attempt(2)), 7, 1))
-    (again,) = shard.does(numbered(commit(put(b"a", b"2"), of=attempt(3)), 7, 1))
+    shard.apply(rejected)
+    (first,) = shard.apply(numbered(commit(put(b"a", b"1"), of=attempt(2)), 7, 1))
+    (again,) = shard.apply(numbered(commit(put(b"a", b"2"), of=attempt(3)), 7, 1))
     assert again.attempt == first.attempt == attempt(2)
     assert shard.value(b"a") == b"1"
 
 
 def test_anchor_keeps_the_outcome_until_the_forget_command():
     shard, parts = Shard(), [Staged(group=9, slot=4, start=b"x", end=b"y")]
-    shard.does(commit(put(b"a"), staged=parts))
-    shard.restarts()
+    shard.apply(commit(put(b"a"), staged=parts))
+    shard.restart()
     query = Command(outcome=OutcomeRequest(attempt=attempt()))
-    (known,) = shard.does(query)
+    (known,) = shard.apply(query)
     assert isinstance(known, OutcomeResult)
     assert list(known.staged) == parts
-    shard.does(Command(forget=ForgetRequest(attempts=[attempt()])))
-    (gone,) = shard.does(query)
+    shard.apply(Command(forget=ForgetRequest(attempts=[attempt()])))
+    (gone,) = shard.apply(query)
     assert not gone.staged
 
 
 def test_split_divides_the_stages_and_the_commits():
     shard = Shard()
-    (staged,) = shard.does(stage(put(b"b", b"1"), delete(b"c", b"w"), put(b"x", b"1")))
-    shard.does(commit(put(b"a"), of=attempt(2), staged=[Staged(group=9, slot=4)]))
-    child = shard.splits(b"m")
+    (staged,) = shard.apply(stage(put(b"b", b"1"), delete(b"c", b"w"), put(b"x", b"1")))
+    shard.apply(commit(put(b"a"), of=attempt(2), staged=[Staged(group=9, slot=4)]))
+    child = shard.split(b"m")
     for each, own, other in ((shard, b"b", b"x"), (child, b"x", b"b")):
-        each.does()
+        each.apply()
         assert bool(each.machine.staging.commits) == (each is shard)
-        (rejected,) = each.does(put(own))
+        (rejected,) = each.apply(put(own))
         assert rejected.reason == common_pb2.CLAIMED
-        each.does(resolve(staged, key=own))
+        each.apply(resolve(staged, key=own))
         assert (each.value(own), each.value(other)) == (b"1", None)
         assert not each.machine.staging.claims
 
@@ -228,14 +228,14 @@ def test_leases_and_locks_persist_while_a_transaction_depends_on_them():
         Command(acquire=AcquireRequest(name=b"l", owner=6, ttl_ms=1000)),
     )
     token = shard.machine.lessor.locks.token(b"l")
-    (staged,) = shard.does(stage(leased(b"b", 5), compares=[Compare(key=b"l", held=token)]))
-    shard.does(time_ms=5000)
-    (rejected,) = shard.does(Command(release=ReleaseRequest(name=b"l", owner=6)))
+    (staged,) = shard.apply(stage(leased(b"b", 5), compares=[Compare(key=b"l", held=token)]))
+    shard.apply(time_ms=5000)
+    (rejected,) = shard.apply(Command(release=ReleaseRequest(name=b"l", owner=6)))
     assert rejected.reason == common_pb2.CLAIMED
     assert shard.machine.lessor.locks.token(b"l") == token
-    shard.does(resolve(staged))
+    shard.apply(resolve(staged))
     assert shard.value(b"b") == b""
-    shard.does(time_ms=6000)
+    shard.apply(time_ms=6000)
     assert shard.value(b"b") is None
     assert shard.machine.lessor.locks.token(b"l") == 0
 
@@ -243,21 +243,21 @@ def test_leases_and_locks_persist_while_a_transaction_depends_on_them():
 def test_keys_can_swap_the_leases_that_their_puts_created():
     shard = Shard(leased(b"x", 1, ttl_ms=1000), leased(b"y", 2, ttl_ms=9000))
     swap = [Operation(leased_put=leased(key, lease).leased_put) for key, lease in ((b"x", 2), (b"y", 1))]
-    shard.does(Command(txn=TxnRequest(then=swap)))
-    shard.restarts()
-    shard.does(time_ms=5000)
+    shard.apply(Command(txn=TxnRequest(then=swap)))
+    shard.restart()
+    shard.apply(time_ms=5000)
     assert (shard.value(b"x"), shard.value(b"y")) == (b"", None)
-    assert audit.of_machine(shard.machine) == []
+    assert audit.machine_differences(shard.machine) == []
 
 
 def test_lease_outlives_its_last_key_while_a_put_to_it_is_staged():
     shard = Shard(leased(b"y", 1, ttl_ms=9000), put(b"z", b"old"))
-    (staged,) = shard.does(stage(leased(b"z", 1, b"new")))
-    shard.does(delete(b"y"))
-    shard.restarts()
-    shard.does(resolve(staged))
+    (staged,) = shard.apply(stage(leased(b"z", 1, b"new")))
+    shard.apply(delete(b"y"))
+    shard.restart()
+    shard.apply(resolve(staged))
     assert shard.value(b"z") == b"new"
-    assert audit.of_machine(shard.machine) == []
+    assert audit.machine_differences(shard.machine) == []
 
 
 @pytest.mark.parametrize(
@@ -267,22 +267,22 @@ def test_lease_outlives_its_last_key_while_a_put_to_it_is_staged():
 )
 def test_lease_follows_a_staged_put_into_a_shard_that_has_nothing_else_of_it(lease_user):
     shard = Shard(lease_user)
-    (staged,) = shard.does(stage(leased(b"z", 1, b"new")))
-    child = shard.splits(b"m")
-    shard.does(resolve(staged, key=b"b"))
-    child.does(resolve(staged, key=b"z"))
+    (staged,) = shard.apply(stage(leased(b"z", 1, b"new")))
+    child = shard.split(b"m")
+    shard.apply(resolve(staged, key=b"b"))
+    child.apply(resolve(staged, key=b"z"))
     assert child.value(b"z") == b"new"
     assert shard.machine.lessor.leases.get(1).also == (CHILD,)
-    assert audit.of_machine(child.machine) == []
+    assert audit.machine_differences(child.machine) == []
 
 
 def test_lease_that_staged_puts_have_filled_beyond_its_limit_still_expires():
     shard, large = Shard(leased(b"a", 1, ttl_ms=1000), leased(b"b", 2, ttl_ms=2000)), bytes(9 << 20)
     attempts = attempt(1), attempt(2)
-    staged = shard.does(*(stage(leased(b"k%d" % each.number, 1, large), of=each) for each in attempts))
-    shard.does(*(resolve(part, of=each) for part, each in zip(staged, attempts, strict=True)))
+    staged = shard.apply(*(stage(leased(b"k%d" % each.number, 1, large), of=each) for each in attempts))
+    shard.apply(*(resolve(part, of=each) for part, each in zip(staged, attempts, strict=True)))
     for time_ms in (5000, 5001):
-        shard.does(time_ms=time_ms)
+        shard.apply(time_ms=time_ms)
     assert len(shard.machine.lessor.leases) == 0
 
 
@@ -291,27 +291,27 @@ def test_split_treats_a_part_without_claims_the_same_after_a_restart():
     for restarts in (False, True):
         shard = Shard(put(b"b"))
         past = Part(operations=[Operation(get=GetRequest(key=b"b", revision=2))])
-        shard.does(Command(stage=StageRequest(attempt=attempt(), part=past)))
+        shard.apply(Command(stage=StageRequest(attempt=attempt(), part=past)))
         if restarts:
-            shard.restarts()
-        shard.splits(b"m")
-        shard.does(resolve(key=b"b"))
+            shard.restart()
+        shard.split(b"m")
+        shard.apply(resolve(key=b"b"))
         digests.add(shard.machine.digest)
     assert len(digests) == 1
 
 
 def test_overdue_lease_blocks_claims_on_all_its_keys_until_it_ends():
     shard = Shard(leased(b"a", 1, ttl_ms=1000))
-    shard.does(stage(compares=[Compare(key=b"a", version=1)]))
+    shard.apply(stage(compares=[Compare(key=b"a", version=1)]))
 
     def is_blocked(key):
         return shard.machine.lessor.overdue.conflict_with([of_key(key, writes=False)])
 
     assert not is_blocked(b"a")
-    shard.does(time_ms=1000)
+    shard.apply(time_ms=1000)
     assert is_blocked(b"a") and not is_blocked(b"b")
-    shard.does(leased(b"b", 1), time_ms=1100)
+    shard.apply(leased(b"b", 1), time_ms=1100)
     assert is_blocked(b"b")
-    shard.does(resolve())
-    shard.does(time_ms=1200)
+    shard.apply(resolve())
+    shard.apply(time_ms=1200)
     assert not is_blocked(b"a")

@@ -20,8 +20,8 @@ from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.machine.bases import DictBase, flush
 from tests.machine.commands import compact, delete
 from tests.machine.commands import entry as entry_of
-from tests.shard.calls import Asked, local_get, put
-from tests.shard.driver_rig import LEADER, Turner
+from tests.shard.calls import RecordedCall, local_get, put
+from tests.shard.driver_rig import LEADER, DriverRig
 from tests.shard.script import Script, new_group
 
 KEYS = 100
@@ -42,13 +42,13 @@ def sorted_range(key: bytes = b"k", **fields: Any) -> Command:
     return Command(range=RangeRequest(key=key, range_end=b"l", **usual | fields))
 
 
-def start_read(script: Script, command: Command | None = None, deadline: float = 1e9) -> Asked:
-    call = Asked(command or sorted_range(without_count=True, limit=5), deadline)
+def start_read(script: Script, command: Command | None = None, deadline: float = 1e9) -> RecordedCall:
+    call = RecordedCall(command or sorted_range(without_count=True, limit=5), deadline)
     script.group.read_locally(call)
     return call
 
 
-def run_until_done(script: Script, *calls: Asked, iterations_max: int = 100) -> int:
+def run_until_done(script: Script, *calls: RecordedCall, iterations_max: int = 100) -> int:
     """Step the group until all calls have replies, and return the number of iterations."""
     for number in range(iterations_max):
         if all(call.replies for call in calls):
@@ -172,7 +172,7 @@ def test_number_of_scans_that_hold_rows_is_bounded() -> None:
 
 def test_staleness_of_a_bounded_scan_counts_from_the_state_that_it_read() -> None:
     script = filled()
-    call = Asked(sorted_range(strength=BOUNDED, max_staleness_ms=100, limit=1), 1e9)
+    call = RecordedCall(sorted_range(strength=BOUNDED, max_staleness_ms=100, limit=1), 1e9)
     script.group.submit(call)
     script.turn()
     script.return_read_index(1)
@@ -186,11 +186,11 @@ def test_staleness_of_a_bounded_scan_counts_from_the_state_that_it_read() -> Non
 def test_a_leaders_read_is_confirmed_first() -> None:
     script = Script(new_group(step_rows=STEP_ROWS))
     script.lead()
-    writes = [Asked(put(b"k%02d" % number), 1e9) for number in range(50)]
+    writes = [RecordedCall(put(b"k%02d" % number), 1e9) for number in range(50)]
     for write in writes:
         script.group.submit(write)
     script.accept()
-    call = Asked(sorted_range(strength=LINEARIZABLE, limit=1), 1e9)
+    call = RecordedCall(sorted_range(strength=LINEARIZABLE, limit=1), 1e9)
     script.group.submit(call)
     script.turn()
     assert not call.replies
@@ -236,20 +236,20 @@ def test_scan_continues_after_a_snapshot_is_installed() -> None:
 
 @virtual_time
 async def test_event_loop_runs_between_two_steps_of_a_scan(clock: VirtualClock) -> None:
-    turner = Turner(clock, new_group(step_rows=STEP_ROWS))
-    await turner.follow(FILL)
-    await turner.hear(2, m.Heartbeat(LEADER, 1, 1))
-    assert turner.group.machine.revision == REVISION
+    rig = DriverRig(clock, new_group(step_rows=STEP_ROWS))
+    await rig.follow(FILL)
+    await rig.hear(2, m.Heartbeat(LEADER, 1, 1))
+    assert rig.group.machine.revision == REVISION
     for is_syncing in (False, True):
         if is_syncing:
-            turner.runner.gate.clear()
-            await turner.follow(b"")
-        call = Asked(sorted_range(), 1e9)
-        turner.group.read_locally(call)
+            rig.runner.gate.clear()
+            await rig.follow(b"")
+        call = RecordedCall(sorted_range(), 1e9)
+        rig.group.read_locally(call)
         passed = 0
         while not call.replies:
             passed += 1
             await turns(1)
         assert passed >= KEYS // (STEP_ROWS + 1) - 1, "other tasks could run after each step"
-    turner.runner.gate.set()
-    await turner.stop()
+    rig.runner.gate.set()
+    await rig.stop()

@@ -11,7 +11,7 @@ from ostraka_server.paxos.messages import Accept
 from ostraka_server.shard.reads.read_index import ReadIndexRequest, ReadIndexResponse
 from ostraka_server.values import Ballot, Entry
 from tests.machine.commands import entry as entry_of
-from tests.shard.calls import Asked, bounded_get, get, get_many, get_since, put, whole_range
+from tests.shard.calls import RecordedCall, bounded_get, get, get_many, get_since, put, whole_range
 from tests.shard.script import FIRST_NONCE, Script, new_group
 
 
@@ -28,7 +28,7 @@ def leading() -> Script:
     return script
 
 
-def submitted(script: Script, call: Asked) -> Asked:
+def submitted(script: Script, call: RecordedCall) -> RecordedCall:
     script.group.submit(call)
     script.turn()
     return call
@@ -43,7 +43,7 @@ def nonces(script: Script) -> list[int]:
 
 def test_follower_serves_a_read_once_the_leaders_read_index_is_applied() -> None:
     script = following()
-    call = submitted(script, Asked(bounded_get(100)))
+    call = submitted(script, RecordedCall(bounded_get(100)))
     assert script.read_index_sent == [(2, ReadIndexRequest(script.ballot, FIRST_NONCE))]
     script.return_read_index(2)
     assert not call.replies, "slot 2 is not applied yet"
@@ -57,7 +57,7 @@ def test_entry_is_applied_if_the_read_index_marks_it_as_decided(decided: bool) -
     entry = Entry(2, script.ballot, entry_of(put(b"k", b"new")))
     script.hear(2, Accept(script.ballot, (entry,), 1))
     script.turn()
-    call = Asked(get())
+    call = RecordedCall(get())
     script.group.submit(call)
     script.group.receive_read_index(2, ReadIndexResponse(script.ballot, FIRST_NONCE, 2, decided=decided))
     script.turn()
@@ -68,7 +68,7 @@ def test_entry_is_applied_if_the_read_index_marks_it_as_decided(decided: bool) -
 
 def test_entry_that_arrives_just_before_the_read_index_is_also_applied() -> None:
     """This happens to a spare follower, which is sent its entries only when it requests a read index."""
-    script, call = following(), Asked(get())
+    script, call = following(), RecordedCall(get())
     script.group.submit(call)
     script.hear(2, Accept(script.ballot, (Entry(2, script.ballot, entry_of(put(b"k", b"new"))),), 1))
     script.group.receive_read_index(2, ReadIndexResponse(script.ballot, FIRST_NONCE, 2, decided=True))
@@ -78,8 +78,8 @@ def test_entry_that_arrives_just_before_the_read_index_is_also_applied() -> None
 
 def test_reads_that_arrive_while_a_request_is_in_flight_wait_for_the_next() -> None:
     script = following()
-    first = submitted(script, Asked(bounded_get(100)))
-    second = submitted(script, Asked(bounded_get(100)))
+    first = submitted(script, RecordedCall(bounded_get(100)))
+    second = submitted(script, RecordedCall(bounded_get(100)))
     assert len(script.read_index_sent) == 1
     script.return_read_index(1)
     assert first.replies
@@ -92,7 +92,7 @@ def test_reads_that_arrive_while_a_request_is_in_flight_wait_for_the_next() -> N
 
 def test_lost_request_is_repeated_with_a_new_nonce() -> None:
     script = following()
-    call = submitted(script, Asked(bounded_get(100)))
+    call = submitted(script, RecordedCall(bounded_get(100)))
     lost = script.read_index_sent[-1][1]
     script.now = script.group.read_index.deadline
     assert script.group.deadline <= script.now, "the driver must step the group in time"
@@ -106,21 +106,21 @@ def test_lost_request_is_repeated_with_a_new_nonce() -> None:
 
 def test_read_index_of_another_epoch_is_ignored() -> None:
     script = following()
-    call = submitted(script, Asked(bounded_get(100)))
+    call = submitted(script, RecordedCall(bounded_get(100)))
     script.group.receive_read_index(2, ReadIndexResponse(Ballot(2, 1, 2), FIRST_NONCE, 1))
     assert not call.replies
 
 
 def test_without_a_leader_the_read_goes_back_to_the_gateway() -> None:
     script = Script()
-    call = submitted(script, Asked(bounded_get(100)))
+    call = submitted(script, RecordedCall(bounded_get(100)))
     assert script.rerouted == [call]
     assert not script.read_index_sent
 
 
 def test_read_without_a_read_index_times_out_at_its_deadline() -> None:
     script = following()
-    call = submitted(script, Asked(bounded_get(100), deadline=0.5))
+    call = submitted(script, RecordedCall(bounded_get(100), deadline=0.5))
     script.expire(0.5)
     assert call.error.detail.reason == Reason.DEADLINE
     script.return_read_index(1)
@@ -129,7 +129,7 @@ def test_read_without_a_read_index_times_out_at_its_deadline() -> None:
 
 def test_a_read_whose_leader_is_gone_goes_back_to_the_gateway() -> None:
     script = following()
-    call = submitted(script, Asked(bounded_get(100)))
+    call = submitted(script, RecordedCall(bounded_get(100)))
     script.lead()
     assert script.rerouted == [call]
     submitted(script, call)
@@ -139,7 +139,7 @@ def test_a_read_whose_leader_is_gone_goes_back_to_the_gateway() -> None:
 
 def test_linearizable_reads_are_served_once_the_read_index_is_applied() -> None:
     script = following()
-    calls = [Asked(get()), Asked(get_many(b"k", b"l")), Asked(whole_range())]
+    calls = [RecordedCall(get()), RecordedCall(get_many(b"k", b"l")), RecordedCall(whole_range())]
     for call in calls:
         script.group.submit(call)
     assert nonces(script) == [FIRST_NONCE], "the first request is sent immediately"
@@ -154,7 +154,10 @@ def test_linearizable_reads_are_served_once_the_read_index_is_applied() -> None:
 
 def test_read_that_only_the_leader_can_serve_is_rerouted() -> None:
     script = following()
-    read, transaction = Asked(get()), Asked(Command(txn=TxnRequest(then=[Operation(get=GetRequest(key=b"k"))])))
+    read, transaction = (
+        RecordedCall(get()),
+        RecordedCall(Command(txn=TxnRequest(then=[Operation(get=GetRequest(key=b"k"))]))),
+    )
     script.group.submit(read)
     script.group.submit(transaction)
     script.turn()
@@ -166,7 +169,7 @@ def test_read_that_only_the_leader_can_serve_is_rerouted() -> None:
 def test_replica_with_a_lost_store_serves_no_reads() -> None:
     script = following()
     script.group.applier.lose()
-    call = submitted(script, Asked(bounded_get(100)))
+    call = submitted(script, RecordedCall(bounded_get(100)))
     assert script.rerouted == [call]
 
 
@@ -175,12 +178,12 @@ def test_replica_with_a_lost_store_serves_no_reads() -> None:
 
 def test_staleness_counts_from_when_the_request_was_sent() -> None:
     script = following()
-    submitted(script, Asked(bounded_get(0)))
+    submitted(script, RecordedCall(bounded_get(0)))
     script.now = 0.2
     script.return_read_index(1)
     script.now = 0.3
-    assert not script.group.can_read_locally(Asked(bounded_get(299)))
-    call = Asked(bounded_get(300))
+    assert not script.group.can_read_locally(RecordedCall(bounded_get(299)))
+    call = RecordedCall(bounded_get(300))
     assert script.group.can_read_locally(call)
     script.group.read_locally(call)
     assert call.reply.get.staleness_ms == 300
@@ -188,19 +191,19 @@ def test_staleness_counts_from_when_the_request_was_sent() -> None:
 
 def test_unapplied_read_index_does_not_prove_freshness() -> None:
     script = following()
-    submitted(script, Asked(bounded_get(0)))
+    submitted(script, RecordedCall(bounded_get(0)))
     script.return_read_index(2)
-    assert not script.group.can_read_locally(Asked(bounded_get(10_000)))
+    assert not script.group.can_read_locally(RecordedCall(bounded_get(10_000)))
 
 
 def test_heartbeat_alone_does_not_prove_freshness() -> None:
     script = following()
-    assert not script.group.can_read_locally(Asked(bounded_get(10_000)))
+    assert not script.group.can_read_locally(RecordedCall(bounded_get(10_000)))
 
 
 def test_reported_staleness_is_measured_at_the_reply_and_rounded_up() -> None:
     script = following()
-    call = submitted(script, Asked(bounded_get(0)))
+    call = submitted(script, RecordedCall(bounded_get(0)))
     script.now = 0.0101
     script.return_read_index(1)
     assert call.reply.get.staleness_ms == 11
@@ -208,18 +211,18 @@ def test_reported_staleness_is_measured_at_the_reply_and_rounded_up() -> None:
 
 def test_a_leader_is_as_fresh_as_its_last_confirmed_round() -> None:
     script = leading()
-    assert not script.group.can_read_locally(Asked(bounded_get(10_000)))
+    assert not script.group.can_read_locally(RecordedCall(bounded_get(10_000)))
     began = script.now
-    submitted(script, Asked(get()))
+    submitted(script, RecordedCall(get()))
     script.now = began + 0.1
     script.acknowledge()
-    assert script.group.can_read_locally(Asked(bounded_get(101)))
-    assert not script.group.can_read_locally(Asked(bounded_get(99)))
+    assert script.group.can_read_locally(RecordedCall(bounded_get(101)))
+    assert not script.group.can_read_locally(RecordedCall(bounded_get(99)))
 
 
 def test_replica_is_fresh_only_from_the_slot_of_its_read_index_on() -> None:
     script = following()
-    submitted(script, Asked(bounded_get(0)))
+    submitted(script, RecordedCall(bounded_get(0)))
     script.return_read_index(1)
     reads = script.group.read_index.pending
     assert reads.as_of(1) == 0.0
@@ -232,15 +235,15 @@ def test_replica_is_fresh_only_from_the_slot_of_its_read_index_on() -> None:
 @pytest.mark.parametrize("strength", [SERIALIZABLE, BOUNDED, LINEARIZABLE])
 def test_future_minimum_revision_is_rejected(strength: Strength.ValueType) -> None:
     script = leading()
-    call = submitted(script, Asked(get_since(2, strength=strength)))
+    call = submitted(script, RecordedCall(get_since(2, strength=strength)))
     script.acknowledge()
     assert call.error.detail.reason == Reason.FUTURE_REVISION
 
 
 def test_read_waits_for_the_clients_own_write() -> None:
     script = following()
-    assert script.group.can_read_locally(Asked(get_since(2)))
-    late = Asked(get_since(3))
+    assert script.group.can_read_locally(RecordedCall(get_since(2)))
+    late = RecordedCall(get_since(3))
     assert not script.group.can_read_locally(late)
     submitted(script, late)
     script.return_read_index(2)
@@ -271,7 +274,7 @@ def test_request_with_another_ballot_does_not_confirm_leadership(rounds: int) ->
 def test_larger_group_responds_only_after_a_later_heartbeat_round() -> None:
     script = Script(new_group(members=5))
     script.lead(followers=(2, 3))
-    submitted(script, Asked(get()))
+    submitted(script, RecordedCall(get()))
     script.group.receive_read_index(3, ReadIndexRequest(script.ballot, 33))
     script.turn()
     script.acknowledge((2, 4))

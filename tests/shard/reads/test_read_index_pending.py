@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.shard.reads.read_index import PendingReads
-from tests.shard.calls import Asked, get
+from tests.shard.calls import RecordedCall, get
 from tests.shard.script import ScriptClock
 
 
-def queued_reads(count: int, clock: ScriptClock | None = None) -> tuple[PendingReads, list[Asked]]:
+def queued_reads(count: int, clock: ScriptClock | None = None) -> tuple[PendingReads, list[RecordedCall]]:
     reads = PendingReads(clock or ScriptClock())
-    calls = [Asked(get()) for _ in range(count)]
+    calls = [RecordedCall(get()) for _ in range(count)]
     for call in calls:
         reads.add(call)
     return reads, calls
@@ -20,7 +20,7 @@ def test_reads_of_one_iteration_share_a_number_and_later_ones_get_the_next() -> 
     reads, _ = queued_reads(2)
     assert reads.start_request(0.0) == 1
     assert not reads.has_queued
-    reads.add(Asked(get()))
+    reads.add(RecordedCall(get()))
     assert reads.start_request(0.0) == 2
 
 
@@ -36,7 +36,7 @@ def test_confirmed_read_waits_for_its_read_index() -> None:
 def test_each_read_waits_for_its_own_read_index() -> None:
     reads, (first,) = queued_reads(1)
     reads.start_request(0.0)
-    second = Asked(get())
+    second = RecordedCall(get())
     reads.add(second)
     reads.start_request(0.0)
     reads.confirm(2, 4)
@@ -56,7 +56,7 @@ def test_failed_request_returns_its_reads_that_have_no_reply_yet() -> None:
 def test_take_queued_returns_only_reads_without_a_request() -> None:
     reads, _ = queued_reads(1)
     reads.start_request(0.0)
-    late = Asked(get())
+    late = RecordedCall(get())
     reads.add(late)
     assert reads.take_queued() == [late]
     assert len(reads) == 1
@@ -66,7 +66,7 @@ def test_read_times_out_in_every_state() -> None:
     reads, (confirmed,) = queued_reads(1, clock := ScriptClock())
     reads.start_request(0.0)
     reads.confirm(1, 100)
-    requested, queued, patient = Asked(get()), Asked(get()), Asked(get(), deadline=99.0)
+    requested, queued, patient = RecordedCall(get()), RecordedCall(get()), RecordedCall(get(), deadline=99.0)
     reads.add(requested)
     reads.add(patient)
     reads.start_request(0.0)
@@ -91,7 +91,7 @@ def test_read_indexes_whose_reads_are_gone_do_not_accumulate() -> None:
     reads, (patient,) = queued_reads(1)
     reads.confirm(reads.start_request(0.0), 10**6)
     for _ in range(100):
-        reads.add(cancelled := Asked(get()))
+        reads.add(cancelled := RecordedCall(get()))
         reads.confirm(reads.start_request(0.0), 10**6)
         cancelled.respond(Reply())
     assert len(reads._confirmed) <= 3

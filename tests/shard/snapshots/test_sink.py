@@ -30,7 +30,7 @@ from ostraka_server.shard.snapshots.sink import (
 from ostraka_server.values import NO_BALLOT, ReplicaId
 from tests.client.virtual_time import VirtualClock, virtual_time
 from tests.shard.script import new_group
-from tests.shard.snapshot_sink import FailingRunner, InlineRunner, answers, reserve_with_spare
+from tests.shard.snapshot_sink import FailingRunner, InlineRunner, reserve_with_spare, sink_responses
 
 
 def offer(data: bytes, size: int) -> OfferSnapshot:
@@ -39,7 +39,7 @@ def offer(data: bytes, size: int) -> OfferSnapshot:
 
 @virtual_time
 async def test_empty_offer_is_ignored(clock: VirtualClock) -> None:
-    assert await answers(clock, offer(b"", 0)) == []
+    assert await sink_responses(clock, offer(b"", 0)) == []
 
 
 @virtual_time
@@ -47,7 +47,7 @@ async def test_snapshot_that_is_not_a_database_is_not_installed(clock: VirtualCl
     data = b"no database" * 100
     digest = sha256(data).digest()
     chunk = Chunk(NO_BALLOT, digest, 0, data)
-    assert await answers(clock, offer(data, len(data)), chunk) == [RequestChunk(NO_BALLOT, digest, 0)]
+    assert await sink_responses(clock, offer(data, len(data)), chunk) == [RequestChunk(NO_BALLOT, digest, 0)]
 
 
 def test_snapshot_that_does_not_match_its_digest_is_rejected(caplog: pytest.LogCaptureFixture) -> None:
@@ -55,7 +55,7 @@ def test_snapshot_that_does_not_match_its_digest_is_rejected(caplog: pytest.LogC
 
     @virtual_time
     async def receive(clock: VirtualClock) -> None:
-        sent = await answers(clock, offered, Chunk(NO_BALLOT, offered.digest, 0, b"another" * 100))
+        sent = await sink_responses(clock, offered, Chunk(NO_BALLOT, offered.digest, 0, b"another" * 100))
         assert sent == [RequestChunk(NO_BALLOT, offered.digest, 0)]
 
     receive()
@@ -75,14 +75,14 @@ async def test_unrequested_chunks_are_ignored(clock: VirtualClock) -> None:
         Chunk(NO_BALLOT, digest, 0, b""),
         Chunk(NO_BALLOT, digest, 0, data + b"more"),
     ]
-    assert await answers(clock, *unexpected, offer(data, len(data)), *unexpected) == [requested]
+    assert await sink_responses(clock, *unexpected, offer(data, len(data)), *unexpected) == [requested]
 
 
 @virtual_time
 async def test_failed_chunk_write_ends_the_transfer_but_not_the_node(clock: VirtualClock) -> None:
     data = b"no database" * 100
     chunk = Chunk(NO_BALLOT, sha256(data).digest(), 0, data)
-    sent = await answers(clock, offer(data, 5000), chunk, chunk, offer(data, 5000), runner=FailingRunner(2))
+    sent = await sink_responses(clock, offer(data, 5000), chunk, chunk, offer(data, 5000), runner=FailingRunner(2))
     assert sent == [RequestChunk(NO_BALLOT, chunk.digest, 0)] * 2
 
 
@@ -90,7 +90,7 @@ def test_snapshot_that_would_use_the_disk_reserve_is_declined_and_logged_once(ca
     @virtual_time
     async def receive(clock: VirtualClock) -> None:
         small, large = offer(b"small", 999), offer(b"large", 1000)
-        sent = await answers(clock, large, large, small, space=reserve_with_spare(clock, 999))
+        sent = await sink_responses(clock, large, large, small, space=reserve_with_spare(clock, 999))
         assert sent == [RequestChunk(NO_BALLOT, small.digest, 0)]
 
     receive()

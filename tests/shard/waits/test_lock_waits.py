@@ -11,7 +11,7 @@ from ostraka_server.machine import Machine
 from ostraka_server.shard.waits.lock_waits import ABSENT_S, LockWaits
 from tests.machine.bases import apply, empty
 from tests.machine.commands import entry
-from tests.shard.calls import Asked
+from tests.shard.calls import RecordedCall
 from tests.shard.script import ScriptClock
 
 
@@ -24,8 +24,8 @@ def queued(clock: ScriptClock | None = None) -> tuple[Machine, LockWaits]:
     return machine, waits
 
 
-def call(deadline: float) -> Asked:
-    return Asked(Command(wait=WaitRequest(name=b"door", owner=4)), deadline)
+def call(deadline: float) -> RecordedCall:
+    return RecordedCall(Command(wait=WaitRequest(name=b"door", owner=4)), deadline)
 
 
 def test_waiter_without_a_call_is_evicted_after_the_grace_period() -> None:

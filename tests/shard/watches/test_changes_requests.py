@@ -13,7 +13,7 @@ from ostraka_server.shard.watches.replay import REPLAY_COST_ROWS
 from ostraka_server.values import EMPTY_STATE
 from tests.machine.bases import DictBase
 from tests.machine.commands import delete, entry, put
-from tests.shard.calls import Asked
+from tests.shard.calls import RecordedCall
 from tests.shard.script import Script, new_group
 
 KEYS = 300
@@ -44,12 +44,12 @@ def command(key: bytes = b"k", range_end: bytes = b"l", after: int = REVISION, *
     return Command(changes=ChangesRequest(key=key, range_end=range_end, after=after, **fields))
 
 
-def request(script: Script, *arguments, **fields) -> Asked:
-    script.group.submit(call := Asked(command(*arguments, **fields), 1e9))
+def request(script: Script, *arguments, **fields) -> RecordedCall:
+    script.group.submit(call := RecordedCall(command(*arguments, **fields), 1e9))
     return call
 
 
-def keys_of(call: Asked) -> list[bytes]:
+def keys_of(call: RecordedCall) -> list[bytes]:
     return [event.kv.key for event in call.reply.changes.events]
 
 
@@ -75,7 +75,7 @@ def test_a_change_wakes_only_the_requests_whose_range_and_filters_match() -> Non
 
 def test_a_reply_may_cancel_another_request_that_the_same_change_wakes() -> None:
     script, first = leader(), command()
-    second = Asked(first, 1e9)
+    second = RecordedCall(first, 1e9)
     script.group.submit(Call(first.SerializeToString(), first, 1e9, lambda _: second.respond(errors.cancelled())))
     script.group.submit(second)
     third = request(script)
@@ -131,7 +131,7 @@ def test_a_snapshot_reports_no_progress_over_the_changes_that_it_skips() -> None
     machine.apply(10, entry(put(b"k000", b"skipped"), level=HIGHEST))
     script.group.install(machine, script.now)
     assert (keys_of(waiting), waiting.reply.changes.through) == ([], REVISION)
-    script.group.read_locally(again := Asked(command(), 1e9))
+    script.group.read_locally(again := RecordedCall(command(), 1e9))
     for _ in range(KEYS):
         script.group.step_scans()
     assert keys_of(again) == [b"k000"]

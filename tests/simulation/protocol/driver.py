@@ -225,7 +225,7 @@ class Life:
     def _iterate(self) -> None:
         replica = self.replica
         ready = replica.ready()
-        self._execution.believed(self.me, replica.decided_through)
+        self._execution.considers_decided(self.me, replica.decided_through)
         if replica.leads != self._led:
             self._notice_role()
         if ready:
@@ -330,7 +330,7 @@ class Life:
         while self._confirmed:
             read, read_index = self._confirmed.popleft()
             self._note(f"answers read {read} at {read_index}")
-            self._world.watch.history.answered(self._reads.pop(read), read_index, self.state.slot)
+            self._world.watch.history.read_served(self._reads.pop(read), read_index, self.state.slot)
         if self.state.slot >= disk.store.slot + plan.checkpoint_entries:
             disk.store = self.state
             if Fault.SHORT_LOG in plan.lasting:

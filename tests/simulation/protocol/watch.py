@@ -63,7 +63,7 @@ class Watch:
             self._count_fills(message)
         check_sent(self.agreement, replica, message)
         if isinstance(message, Promise):
-            self.agreement.told(replica, message.ballot)
+            self.agreement.promise_sent(replica, message.ballot)
         name = COUNTED.get(type(message))
         if name is not None:
             self.trace.count(name)

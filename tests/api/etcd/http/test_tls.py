@@ -18,7 +18,7 @@ from ostraka_server.config import Address, Tls
 from ostraka_server.tls.certificates import Certificates
 from tests.api.etcd.http.client import b64
 from tests.api.etcd.http.json_node import JsonNode
-from tests.certificates import made
+from tests.certificates import create_certs
 
 
 def put(address: Address, certs: Path, client: str | None) -> int:
@@ -34,7 +34,7 @@ def put(address: Address, certs: Path, client: str | None) -> int:
 
 
 def test_the_port_requires_and_identifies_the_certificates_of_clients(tmp_path: Path) -> None:
-    certs = made(tmp_path, "n1", clients=("a.example", "b.example"))
+    certs = create_certs(tmp_path, "n1", clients=("a.example", "b.example"))
     settings = Tls(ca=certs / "ca.crt", cert=certs / "n1.crt", key=certs / "n1.key", client_ca=certs / "client-ca.crt")
 
     async def check() -> None:

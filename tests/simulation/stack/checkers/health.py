@@ -35,7 +35,7 @@ VISIBLE = frozenset({
     Fault.PAUSE, Fault.SLOW_NODE, Fault.POWER_LOSS, Fault.TORN_WRITE, Fault.DECAY, Fault.STORE_DECAY, Fault.STRAY_WRITE,
     Fault.TRUNCATION, Fault.IO_ERROR, Fault.DISK_FULL, Fault.SLOW_SYNC, Fault.WIPED_DISK, Fault.STALE_DISK, Fault.JUMP,
     Fault.DRIFT, Fault.STROBE, Fault.SUSPEND, Fault.TRANSFER, Fault.LOST_STORE, Fault.SHORT_LOG, Fault.SPLIT,
-    Fault.OLDER_RELEASE, Fault.CLIENT_CRASH, Fault.MALFORMED, Fault.SLUGGISH, Fault.FEW_HEAR, Fault.MEMBERSHIP,
+    Fault.OLDER_RELEASE, Fault.CLIENT_CRASH, Fault.MALFORMED, Fault.SLUGGISH, Fault.BARE_QUORUM, Fault.MEMBERSHIP,
     Fault.MOVE, Fault.DRAIN,
 })  # fmt: skip
 """The fault classes that `Health` takes into account. Tiny limits are not among them: they make requests queue."""

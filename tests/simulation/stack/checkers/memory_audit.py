@@ -29,11 +29,11 @@ def _differences(replicas: Replicas) -> list[str]:
     log, groups, found = replicas.log, replicas.groups, list[str]()
     for group in groups.values():
         if not group.lost and group.machine._layers._flushing is None:
-            found += audit.of_machine(group.machine)
+            found += audit.machine_differences(group.machine)
     damaged = any(log.unreadable(number) for number in groups)
     mid_iteration = any(
         log._states[number].decided_through < groups[number].replica.decided_through for number in groups
     )
     if not log.pending and not damaged and not mid_iteration:
-        found += audit.of_log(log, {number: group.replica.acceptor for number, group in groups.items()})
+        found += audit.log_differences(log, {number: group.replica.acceptor for number, group in groups.items()})
     return found

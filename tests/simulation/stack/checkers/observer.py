@@ -189,14 +189,14 @@ class Watch:
             self.membership.voted(group.id, entry)
         if ready.promise is not None or entries or learned:
             self._writing[node].append(Written(group, ready.promise, entries, learned))
-        self.groups[group.id].execution.believed(group.replica.id, group.replica.decided_through)
+        self.groups[group.id].execution.considers_decided(group.replica.id, group.replica.decided_through)
         return ready
 
     def _posted(self, post: Callable[..., None], group: Group, to: ReplicaId, message: ReplicaMessage) -> None:
         agreement, replica = self.groups[group.id].agreement, group.replica.id
         check_sent(agreement, replica, message)  # type: ignore[arg-type]  # It ignores snapshots.
         if isinstance(message, Promise):
-            agreement.told(replica, message.ballot)
+            agreement.promise_sent(replica, message.ballot)
         post(group, to, message)
 
     def _applied(self, apply: Callable[[Entry], None], group: Group, entry: Entry) -> None:

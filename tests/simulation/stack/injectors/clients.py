@@ -39,7 +39,7 @@ class ClientInjectors:
         self._scene.fired(Fault.CLIENT_CRASH)
         client.process.kill()
         self._scene.cluster.wires.break_connections(client.process)
-        self._load.hire(random)
+        self._load.add_client(random)
 
     def _overload(self, random: Random) -> None:
         """Overload the cluster with a burst of concurrent calls, all of which keep retrying."""

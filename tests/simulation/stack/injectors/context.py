@@ -178,7 +178,7 @@ class Scene:
             host.disk = self.spares.pop(host.label, host.disk)
             self.cluster.retire(host)
         elif rejects_disk(host.ended_by):
-            self.cluster.trace.count("refused by name")
+            self.cluster.trace.count("data directory rejected")
             self._replace(host)
         elif host.ended_by is not None:
             if not fails(host.ended_by):

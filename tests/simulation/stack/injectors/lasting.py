@@ -34,7 +34,7 @@ class Lasting:
             trace.count(Fault.SLUGGISH)
             self._slow_down(plan.sluggish_s)
             self._cluster.host_listeners.append(lambda host: host.slow_down(plan.sluggish_s * self._active))
-        if Fault.FEW_HEAR in plan.lasting:
+        if Fault.BARE_QUORUM in plan.lasting:
             self._choose_receivers()
         for fault in (Fault.SHORT_LOG, Fault.TINY_LIMITS):
             if fault in plan.lasting:

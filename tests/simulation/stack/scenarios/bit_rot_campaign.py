@@ -125,7 +125,7 @@ class Rot:
 
     async def _check(self, case: str) -> None:
         """Check that every replica has all acknowledged data, and that the logs agree."""
-        await self._cluster.until_level(30.0)
+        await self._cluster.until_caught_up(30.0)
         for node in self._cluster.nodes:
             found = ranged(node.up.group.machine, b"\0", b"\0", bytes_max=1 << 30)
             assert {row.key: row.value for row in found.rows} == self._acknowledged, f"{case}: lost on {node.name}"

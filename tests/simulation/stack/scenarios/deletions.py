@@ -31,7 +31,7 @@ def _scripted(**settings: Any) -> Callable[[Script], Callable[[int], None]]:
         follower = next(host for host in cluster.voters(PARENT) if host is not cluster.must_lead)
         await script(cluster, client, follower, outsiders(cluster, PARENT)[0])
         await settled(cluster, client)
-        await must(cluster, "all replicas are level", lambda: all(map(cluster.is_level, cluster.watch.groups)))
+        await must(cluster, "all replicas are level", lambda: all(map(cluster.is_caught_up, cluster.watch.groups)))
         assert [(await client.get(key)).value for key in "az"] == [b"in the parent", b"in the child"]
 
     def decorate(script: Script) -> Callable[[int], None]:
@@ -91,7 +91,7 @@ async def replayed_split(cluster: Cluster, client: SimulatedClient, follower: Ho
     follower.kill()
     follower.lose_store(PARENT)
     follower.start()
-    await must(cluster, "the parent is rebuilt", lambda: follower.whole and cluster.is_level(PARENT))
+    await must(cluster, "the parent is rebuilt", lambda: follower.whole and cluster.is_caught_up(PARENT))
 
 
 @_scripted(log=replace(LOG, retain_entries=2), store=Store(flush_interval_ms=50))

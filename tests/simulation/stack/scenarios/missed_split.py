@@ -26,5 +26,5 @@ async def _scenario(cluster: Cluster) -> None:
     await cluster.until(lambda: late.serves and late.up.group.machine.applied_slot > split_slot, 20.0)
     late.kill()
     late.start()
-    await cluster.until_level()
+    await cluster.until_caught_up()
     assert (await client.get("z")).value == b"in the child"

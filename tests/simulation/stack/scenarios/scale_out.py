@@ -49,7 +49,7 @@ def move_away_and_back(seed: int, times: int) -> None:
         for load in loads:
             load.stop()
         await settled(cluster, client)
-        await cluster.until_level()
+        await cluster.until_caught_up()
         for load in loads:
             load.check()
         counts = cluster.trace.counts

@@ -298,11 +298,11 @@ class Cluster:
             assert node.ended_by is not None
             raise node.ended_by
 
-    async def until_level(self, within_s: float = 10.0) -> None:
+    async def until_caught_up(self, within_s: float = 10.0) -> None:
         """Wait until every running voter has its groups, and all replicas have reached the same state."""
         await self.until(lambda: all(node.serves for node in self.admitted if node.life is not None), within_s)
         for number in self.group_numbers:
-            await self.until(partial(self.is_level, number), within_s)
+            await self.until(partial(self.is_caught_up, number), within_s)
             assert len({group.machine.digest for group in self.groups(number)}) == 1
 
     async def write_until_truncated(self, client: SimulatedClient, key: str, value: str, *, beyond: int) -> None:
@@ -311,7 +311,7 @@ class Cluster:
             await client.put(key, value)
             await self.sleep(0.05)
 
-    def is_level(self, number: int) -> bool:
+    def is_caught_up(self, number: int) -> bool:
         """Return whether every running voter has a replica of the group, and all replicas are at the same slot."""
         if any(node.serves and number not in node.up.replicas.groups for node in self.voters(number)):
             return False

@@ -14,7 +14,7 @@ from contextvars import Context, copy_context
 from itertools import count
 from typing import Any, TypeVar
 
-from tests.livelock import Rounds
+from tests.livelock import IterationCounter
 from tests.simulation.timeline import Timeline
 
 T = TypeVar("T")
@@ -57,7 +57,7 @@ class Loop(asyncio.BaseEventLoop):
         self._started = started
         self._failure: BaseException | None = None
         self._winding_down = False
-        self._rounds = Rounds(ROUNDS_MAX)
+        self._rounds = IterationCounter(ROUNDS_MAX)
         self.unhandled: list[str] = []
         self.set_task_factory(_make_task)
         self.set_exception_handler(self._on_unhandled)

@@ -77,7 +77,7 @@ class Frames(Network[Letter]):
         if (rough or link in self.unheard) and message.is_rpc:
             self._send_rpc(link, message)
         elif link in self.unheard and not message.is_hello:
-            self._trace.count(Fault.FEW_HEAR)
+            self._trace.count(Fault.BARE_QUORUM)
             self._trace.message(source, target, None, message)
         elif not rough or message.is_hello:
             self._sent.append((link, message))

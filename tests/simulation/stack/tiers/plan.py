@@ -14,7 +14,7 @@ KiB = 1024
 
 LASTING = frozenset({
     Fault.LOSS, Fault.DELAY, Fault.REORDER, Fault.DUPLICATE, Fault.BANDWIDTH, Fault.POWER_LOSS, Fault.SHORT_LOG,
-    Fault.TINY_LIMITS, Fault.SLUGGISH, Fault.FEW_HEAR,
+    Fault.TINY_LIMITS, Fault.SLUGGISH, Fault.BARE_QUORUM,
 })  # fmt: skip
 """The conditions that hold for the whole run. All other faults are injected at points in time."""
 

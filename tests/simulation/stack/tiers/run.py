@@ -202,12 +202,12 @@ class Run:
         hindered = scene.damaged if scene.damaged in hosts else random.choice(hosts)
         if random.random() < 0.5:
             hindered.slow_down(random.uniform(0.001, 0.005))
-            self.trace.count("healed but for one that is slow")
+            self.trace.count("healed with one node slow")
         else:
             scene.away = hindered
             if hindered.life is not None:
                 hindered.kill()
-            self.trace.count("healed but for one that is down")
+            self.trace.count("healed with one node down")
         return hindered
 
     async def _must_catch_up(self, hindered: Host) -> None:
@@ -220,8 +220,8 @@ class Run:
         def has_all(node: Host) -> bool:
             groups = node.up.replicas.groups if node.serves else {}
             named = decided.keys() & {SYSTEM_GROUP, *self._cluster.watch.membership.groups_of(node.id)}
-            is_level = all(n in groups and groups[n].machine.applied_slot >= decided[n] for n in named)
-            return is_level or node not in self._cluster.admitted
+            is_caught_up = all(n in groups and groups[n].machine.applied_slot >= decided[n] for n in named)
+            return is_caught_up or node not in self._cluster.admitted
 
         await self._must(
             f"all nodes except {hindered.name} have caught up", CAUGHT_UP_WITHIN_S, lambda: all(map(has_all, others))
@@ -233,7 +233,7 @@ class Run:
         decided = max(group.replica.decided_through for group in groups)
         while self._cluster.now < end:
             if all(group.applier.base > decided for group in groups):
-                self.trace.count("healed but for one that is far behind")
+                self.trace.count("healed with one node far behind")
                 return
             await self._cluster.sleep(POLL_S)
 
@@ -314,7 +314,7 @@ class Run:
     def _is_caught_up(self, scene: Scene) -> bool:
         """Return whether every voter has its groups, and all replicas of each group have applied the same entries."""
         cluster = self._cluster
-        return all(node.whole for node in scene.usable) and all(map(cluster.is_level, cluster.watch.groups))
+        return all(node.whole for node in scene.usable) and all(map(cluster.is_caught_up, cluster.watch.groups))
 
     def _is_drained(self) -> bool:
         return all(node.up.gateway.in_flight == 0 for node in self._cluster.alive)

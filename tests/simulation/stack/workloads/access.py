@@ -140,11 +140,11 @@ class AccessLoad:
         self._rpcs: dict[tuple[str, Host, str], Rpc] = {}
         self._start(self._operate(plan.random("access operator")))
         for number in range(plan.clients):
-            self.hire(plan.random(f"client {number}"))
+            self.add_client(plan.random(f"client {number}"))
 
     # The application, which uses the SDK
 
-    def hire(self, random: Random) -> SimulatedClient:
+    def add_client(self, random: Random) -> SimulatedClient:
         client = self._cluster.client(token=token_of(APPLICATION))
         client.process.start(self._write(client, random))
         return client

@@ -9,7 +9,7 @@ from typing import Self
 
 from ostraka.aio import Client
 from ostraka.checking import History, Kind, Operation, Outcome, check_linearizable, lost_writes
-from tests.recorded_calls import ask, read
+from tests.recorded_calls import read, record_call
 from tests.simulation.stack.simulator.cluster import Cluster
 
 CALLERS = 8
@@ -55,7 +55,7 @@ class Load:
         for number in range(KEYS):
             key = f"key {number}".encode()
             final[key] = await read(self._clients[0], self.history, self._callers, key)
-        await self._cluster.until_level()
+        await self._cluster.until_caught_up()
         operations = self.history.operations()
         assert lost_writes(operations, final) == []
         verdict = check_linearizable(operations)
@@ -73,5 +73,5 @@ class Load:
             key = f"key {random.randrange(KEYS)}".encode()
             kind = random.choices((Kind.PUT, Kind.GET, Kind.DELETE), (PUTS, GETS, DELETES))[0]
             value = f"{caller}:{number}".encode()
-            await ask(client, self.history, caller, kind, key, value)
+            await record_call(client, self.history, caller, kind, key, value)
             await self._cluster.sleep(random.expovariate(1 / THINK_S))

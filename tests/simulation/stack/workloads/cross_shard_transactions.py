@@ -59,11 +59,11 @@ class TxnLoad:
         self._counters = Counters(("key", _key(12), _key(13)), self._stamp)  # They are in the first and last shards.
         self._healed_at, self._in_flight = cluster.now + plan.duration_s, 0
         for number in range(plan.clients):
-            self.hire(plan.random(f"client {number}"))
+            self.add_client(plan.random(f"client {number}"))
         dividing = cluster.client()
         dividing.process.start(self._divide(dividing))
 
-    def hire(self, random):
+    def add_client(self, random):
         """Start another client process, which generates its share of the load."""
         client = self._cluster.client()
         client.process.start(self._live(client, random))

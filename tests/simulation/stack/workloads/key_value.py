@@ -64,9 +64,9 @@ class Load:
         clocks = {Fault.DRIFT, Fault.STROBE}
         self._reads = Reads(cluster, true_clocks=not clocks & {injection.fault for injection in plan.injections})
         for number in range(plan.clients):
-            self.hire(plan.random(f"client {number}"))
+            self.add_client(plan.random(f"client {number}"))
 
-    def hire(self, random: Random) -> SimulatedClient:
+    def add_client(self, random: Random) -> SimulatedClient:
         """Start another client process, which generates its share of the load."""
         known = [node.address for node in self._cluster.admitted]
         client = self._cluster.client(*random.sample(known, random.randint(1, len(known))))

@@ -89,8 +89,8 @@ class LeaseLoad(LockLoad):
         random = plan.random("names")
         self._guarded = {self._new_key(random): self._new_key(random) for _ in range(3)}
 
-    def hire(self, random):
-        client = super().hire(random)
+    def add_client(self, random):
+        client = super().add_client(random)
         for _ in range(LEASES):
             client.process.start(self._keep_leasing(client, random, self._hold))
         client.process.start(self._keep_leasing(client, random, self._hold_by_id))
@@ -157,7 +157,7 @@ class LeaseLoad(LockLoad):
 
     def _is_only_split(self):
         """Return whether the only faults were splits. The healing phase of a run can also kill a node."""
-        return self._plan.faults <= {Fault.SPLIT} and not self._cluster.trace.counts["healed but for one that is down"]
+        return self._plan.faults <= {Fault.SPLIT} and not self._cluster.trace.counts["healed with one node down"]
 
     async def _step(self, client, lease, keys, random):
         """Put another key with the lease, or check that one of its keys exists."""

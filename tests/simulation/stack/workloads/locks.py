@@ -38,9 +38,9 @@ class LockLoad:
         self._written = defaultdict(int)
         """For each lock, the highest token that was granted, and the highest token of an acknowledged write."""
         for number in range(plan.clients + self.extra_clients):
-            self.hire(plan.random(f"client {number}"))
+            self.add_client(plan.random(f"client {number}"))
 
-    def hire(self, random):
+    def add_client(self, random):
         """Start another client process, which generates its share of the load."""
         client = self._cluster.client()
         client.process.start(self._live(client, random))

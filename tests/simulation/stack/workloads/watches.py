@@ -71,9 +71,9 @@ class WatchLoad:
         self._in_flight = 0
         self._is_stopped = self._is_closing = False
         for number in range(plan.clients):
-            self.hire(plan.random(f"client {number}"))
+            self.add_client(plan.random(f"client {number}"))
 
-    def hire(self, random: Random) -> SimulatedClient:
+    def add_client(self, random: Random) -> SimulatedClient:
         """Start another client process, which writes, watches and has a cache."""
         client = self._cluster.client()
         client.process.start(self._keep_writing(client, random))

@@ -105,7 +105,7 @@ def test_another_user_cannot_take_the_id_in_a_shard_without_a_copy():
     async def scenario(cluster):
         ann, bob, _ = await start(cluster)
         await (lease := ann.lease(TTL)).grant()
-        await cluster.until_level()
+        await cluster.until_caught_up()
         async with bob.lock("b") as near, bob.lock("y") as far:
             put = {"put": {"key": b"q"}, "lease": lease.id, "ttl_ms": 9000}
             grant = Command(grant={"key": b"q", "lease": lease.id, "ttl_ms": 9000})

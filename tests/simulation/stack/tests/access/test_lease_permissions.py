@@ -150,7 +150,7 @@ def test_the_keys_in_all_shards_decide_who_may_claim_a_lease(is_remote):
         ann, bob, root = await users(cluster, "off")
         await execute(ann, Command(grant={"key": b"a", "lease": 7, "ttl_ms": 60_000}))
         await ann.put("z", "", lease=7)
-        await cluster.until_level()
+        await cluster.until_caught_up()
         await root.access.set_mode("on")
         await root.transfer_leader(FIRST_GROUP, leader.name)
         await cluster.until(lambda: cluster.leader is leader and (far in leader.up.replicas.groups) != is_remote, 20.0)

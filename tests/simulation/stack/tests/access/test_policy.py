@@ -235,7 +235,7 @@ def test_a_confirmed_revocation_survives_a_power_loss_without_a_leader_of_the_sy
 
     async def with_three_voters(cluster: Cluster) -> None:
         await recovery.admit(cluster, cluster.client(timeout=20), 1)
-        await cluster.until_level()
+        await cluster.until_caught_up()
         assert len(cluster.voters(SYSTEM_GROUP)) == 3
         await scenario(cluster)
 
@@ -282,7 +282,7 @@ def test_an_isolated_node_rejects_clients_only_in_mode_on(mode: str) -> None:
 def test_a_node_that_was_down_while_access_control_was_turned_on_serves_no_client_unchecked() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.client().put("a", "secret")
-        await cluster.until_level()
+        await cluster.until_caught_up()
         host = system_follower(cluster)
         host.kill()
         await turn_on(cluster)

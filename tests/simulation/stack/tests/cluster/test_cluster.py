@@ -80,7 +80,7 @@ def test_serializable_reads_need_no_majority() -> None:
     async def scenario(cluster: Cluster) -> None:
         async with cluster.client() as client:
             await client.put("k", "v")
-            await cluster.until_level()
+            await cluster.until_caught_up()
             others = cluster.nodes[1:]
             for node in others:
                 node.kill()
@@ -106,7 +106,7 @@ def test_invalid_requests_are_rejected_with_the_reason() -> None:
 def test_the_layout_is_published_where_clients_cannot_reach_it() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.until(lambda: all(each.machine.get(LAYOUT_KEY) for each in cluster.groups(SYSTEM_GROUP)), 5.0)
-        await cluster.until_level()
+        await cluster.until_caught_up()
         for system in cluster.groups(SYSTEM_GROUP):
             row = system.machine.get(LAYOUT_KEY)
             assert row is not None

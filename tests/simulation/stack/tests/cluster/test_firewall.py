@@ -60,7 +60,7 @@ def test_balancing_node_changes_and_checks_work_without_a_warning(caplog):
 def test_a_recovery_works():
     async def scenario(cluster: Cluster) -> None:
         await cluster.client().put("key", "value")
-        await cluster.until_level()
+        await cluster.until_caught_up()
         recovery.lose(cluster, *(lost := cluster.nodes[2:]))
         await recovery.recover(cluster, lost)
         assert (await cluster.client(timeout=20.0).get("key")).value == b"value"

@@ -143,7 +143,7 @@ def test_the_cluster_recovers_when_all_addresses_change_and_each_node_knows_one(
         await cluster.until(lambda: three.up.node.peers.is_reachable(two.name), 5.0)
         one.kill()
         client = cluster.client(two.address)
-        await client.put("key", "without the node that both were told", timeout=10)
+        await client.put("key", "without the node that both had known", timeout=10)
         assert [node.client_address for node in (await client.nodes()).nodes] == ["a:1", "b:1", "c:1"]
 
     run(scenario)
@@ -181,7 +181,7 @@ def test_a_node_that_was_down_while_all_its_peers_were_replaced_catches_up() -> 
         cluster.retire(three)
         away.start()
         await cluster.until(lambda: away.whole and len(away.up.replicas.groups) == 3, WAIT_S)
-        await cluster.until_level()
+        await cluster.until_caught_up()
         cluster.nodes[-1].kill()
         await cluster.client(away.address).put("a write", "that needs its vote", timeout=10)
         await load.check()
@@ -224,7 +224,7 @@ def test_the_upgrade_is_finished_without_a_dead_node_which_is_then_replaced() ->
         assert await client.finish_upgrade(without=[dead.name]) == HIGHEST
         await replace_node(cluster, await ready(cluster), dead, cluster.join())
         assert voters(cluster) == only(*cluster.nodes)
-        await cluster.until_level()
+        await cluster.until_caught_up()
 
     from_older_releases(scenario)
 
@@ -265,7 +265,7 @@ def test_a_removal_that_is_cancelled_leaves_the_node_active() -> None:
         new.disk.slowness.clear()
         await client.remove_nodes(old.name, cancel=True, wait_timeout=WAIT_S)
         assert [node.state for node in (await client.nodes()).nodes] == [Node.ACTIVE] * 4
-        await cluster.until_level()
+        await cluster.until_caught_up()
 
     run(scenario)
 

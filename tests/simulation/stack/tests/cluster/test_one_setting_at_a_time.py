@@ -88,7 +88,7 @@ async def restart_as_leader(cluster: Cluster, node: Host) -> None:
     node.start()
     await cluster.until_serves(node)
     await cluster.until(lambda: cluster.leader is not None, 10.0)
-    await cluster.until_level()
+    await cluster.until_caught_up()
     if cluster.leader is not node:
         await cluster.client().transfer_leader(1, node.name)
 
@@ -109,7 +109,7 @@ def test_one_node_restarts_with_one_changed_setting_and_loses_nothing(section: s
             await client.txn(then=[Put(f"a {keys[0]}", "v"), Put(f"z {keys[1]}", "v")])
             written += [*keys[2:], f"a {keys[0]}", f"z {keys[1]}"]
             assert [kv.key.decode() async for kv in client.range()] == sorted(written), name
-            await cluster.until_level()
+            await cluster.until_caught_up()
         assert written
 
     run(scenario, limits=USUAL_LIMITS, log=USUAL_LOG, store=USUAL_STORE, paxos=draw(0).paxos)

@@ -64,7 +64,7 @@ def test_the_survivor_keeps_its_accepted_writes_and_the_cluster_grows_again() ->
 
         await admit(cluster, client, 2)
         await cluster.until(lambda: all(len(cluster.voters(group)) == 3 for group in (0, 1)), 20.0)
-        await cluster.until_level()
+        await cluster.until_caught_up()
         lose(cluster, survivor)
         assert (await cluster.client(timeout=20).put("last", "again", prev=True)).prev.value == b"last"
 
@@ -224,7 +224,7 @@ def test_only_groups_without_a_quorum_change_and_a_shard_without_a_copy_needs_co
         await client.put("q", "new")
         await client.configure_placement(paused=False, wait_timeout=60)
         await cluster.until(lambda: all(len(cluster.voters(each)) == 3 for each in (healthy, reduced, empty)), 30.0)
-        await cluster.until_level()
+        await cluster.until_caught_up()
         lose(cluster, n1)
         assert await contents(client) == {"a": "b", "i": "i", "q": "new"}
 
@@ -242,7 +242,7 @@ def test_missed_splits_are_repeated_without_overriding_a_surviving_child() -> No
         await admit(cluster, client, 1)
         await client.configure_placement(paused=False, wait_timeout=60)
         await cluster.until(lambda: all(len(cluster.voters(each.shard)) == 3 for each in plan.groups), 30.0)
-        await cluster.until_level()
+        await cluster.until_caught_up()
         lose(cluster, cluster.nodes[0])
         assert await contents(client) == {"a": "old", "n": "new", "z": "old"}
 
@@ -341,7 +341,7 @@ def test_entries_that_only_a_survivor_without_a_store_has_are_kept() -> None:
         await recover(cluster, await _lose_all_but_a_copy_and_a_log(cluster))
         found = await contents(cluster.client(timeout=20))
         assert (found["first"], found["last"]) == ("kept", "kept")
-        await cluster.until_level()
+        await cluster.until_caught_up()
 
     with (
         patch("ostraka_server.recovery.survivor.PAGE_SLOTS", 7),

@@ -71,7 +71,7 @@ def test_nodes_can_be_upgraded_and_rolled_back_until_the_upgrade_is_finished() -
         assert await client.finish_upgrade() == HIGHEST
         await cluster.until(lambda: levels(cluster) == {HIGHEST}, 1.0)
         await client.put("key", "after")
-        await cluster.until_level()
+        await cluster.until_caught_up()
 
     from_older_releases(scenario)
 
@@ -96,7 +96,7 @@ def test_a_node_that_was_rolled_back_while_the_upgrade_finished_is_rejected_by_i
         late.kill()
         late.older_release = False
         late.start()
-        await cluster.until_level()
+        await cluster.until_caught_up()
         assert levels(cluster) == {HIGHEST}
 
     from_older_releases(scenario)

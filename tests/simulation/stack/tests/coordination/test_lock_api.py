@@ -143,7 +143,7 @@ def test_keys_are_deleted_with_their_lease_unless_a_plain_put_has_detached_them(
         await client.put("brief", "1", ttl=0.5)
         await cluster.sleep(0.3)
         assert await client.get("brief")
-        await cluster.until_level()
+        await cluster.until_caught_up()
         await cluster.sleep(1)
         assert await client.get("brief") is None
         for _ in range(3):

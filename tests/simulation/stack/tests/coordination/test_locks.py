@@ -236,7 +236,7 @@ def test_two_clients_never_consider_the_same_lock_held(seed):
         await cluster.until(lambda: cluster.leader is not None, 10)
         await cluster.sleep(TTL + ELECTION)
         assert not (await cluster.client().lock("door").locked())
-        await cluster.until_level()
+        await cluster.until_caught_up()
 
     run(scenario, seed=seed, store=Store(flush_interval_ms=500))
 
@@ -247,7 +247,7 @@ def test_leases_and_locks_survive_a_restart_of_all_nodes():
         lock = client.lock("door", timeout=8, renew=False)
         await lock.acquire()
         await client.put("k", "1", ttl=8)
-        await cluster.until_level()
+        await cluster.until_caught_up()
         await cluster.sleep(1)
         before = cluster.must_lead.up.group.machine.digest
         for node in cluster.nodes:

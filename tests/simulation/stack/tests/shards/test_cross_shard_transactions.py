@@ -36,7 +36,7 @@ def test_every_operation_is_applied_in_its_shard() -> None:
         assert [kv.key for kv in done.results[0].kvs] == [b"a", b"i", b"z"]
         assert done.results[1].deleted == 2
         assert [kv.key async for kv in client.range()] == [b"z"]
-        await cluster.until_level()
+        await cluster.until_caught_up()
         await nothing_is_left(cluster)
 
     run(scenario)
@@ -134,7 +134,7 @@ def test_an_invalid_transaction_is_rejected_with_its_reason_and_claims_nothing()
     run(scenario)
 
 
-def test_two_of_three_shards_are_not_enough() -> None:
+def test_a_transaction_has_no_effect_if_one_of_its_shards_is_unavailable() -> None:
     """The third shard has no leader. The parts that the others have staged stay invisible, and are removed."""
 
     async def scenario(cluster: Cluster) -> None:

@@ -29,7 +29,7 @@ def test_both_shards_serve_after_a_split() -> None:
             await client.put(f"key {number:02}", f"{number} again")
         assert [kv.value async for kv in client.range()] == [f"{number} again".encode() for number in range(40)]
         assert await client.count() == 40
-        await cluster.until_level()
+        await cluster.until_caught_up()
 
     run(scenario)
 
@@ -80,7 +80,7 @@ def test_a_node_that_was_down_during_a_split_gets_the_new_shard(away: str) -> No
         node.start()
         await cluster.until_serves(node, 20.0)
         await cluster.until(lambda: {2, 4} <= node.up.replicas.hosted.keys(), 10.0)
-        await cluster.until_level()
+        await cluster.until_caught_up()
 
     run(scenario)
 
@@ -90,7 +90,7 @@ def test_a_read_at_a_position_is_the_same_on_a_node_that_has_missed_the_split() 
         client, node = cluster.client(), cluster.followers[0]
         for key in ("key 10", "key 30"):
             await client.put(key, "before")
-        await cluster.until_level()
+        await cluster.until_caught_up()
         cluster.cut_off([node], 2.0)
         await client.split("key 20")
         await client.put("key 30", "after")
@@ -133,7 +133,7 @@ def test_an_idle_shard_applies_the_entries_decided_during_a_snapshot_transfer() 
         await cluster.until(lambda: node.up.replicas.hosted[FIRST_GROUP].sink.received_bytes > 0, 5.0)
         await client.put("key 10", "")
         assert node.up.group.lost, "the snapshot must still be in transit"
-        await cluster.until_level()
+        await cluster.until_caught_up()
 
     run(scenario, log=Log(segment_bytes=512 * KiB, retain_entries=10))
 

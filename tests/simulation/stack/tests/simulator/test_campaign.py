@@ -16,9 +16,9 @@ pytestmark = [pytest.mark.simulation, pytest.mark.long, pytest.mark.first]
 SUBJECT = Subject("stack")
 FIRST_SEEDS = range(0, 48, 12)
 EVENTS = (
-    "snapshot installed", "refused by name", "ended by its disk", "connection lost by silence", "stall",
+    "snapshot installed", "data directory rejected", "ended by its disk", "connection lost by silence", "stall",
     "call ok", "call failed", "call unknown", "history searched",
-    "healed but for one that is down", "healed but for one that is slow",
+    "healed with one node down", "healed with one node slow",
     "read by strength", "compacted", "refused as compacted", "upgrade finished", "upgrade refused",
 )  # fmt: skip
 

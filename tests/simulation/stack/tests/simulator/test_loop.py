@@ -57,7 +57,7 @@ def test_a_livelock_fails_the_run() -> None:
             await process.clock.sleep(-1.0)
 
     for main in (without_a_timer, with_timers_that_are_overdue):
-        with pytest.raises(AssertionError, match="turns for ever"):
+        with pytest.raises(AssertionError, match="livelock"):
             run(timeline, main())
 
 

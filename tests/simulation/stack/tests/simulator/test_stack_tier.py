@@ -57,7 +57,7 @@ def test_the_cluster_heals_without_a_node_that_falls_behind_the_truncated_log() 
     for seed in range(20):
         outcome = TIER.run(only({Fault.SHORT_LOG}, seed))
         assert outcome.failure is None, outcome.failure.detail
-        if outcome.counts["healed but for one that is far behind"]:
+        if outcome.counts["healed with one node far behind"]:
             return
     pytest.fail("no node fell behind in 20 seeds")
 

@@ -111,7 +111,7 @@ def test_a_hold_follows_its_shard_to_another_node() -> None:
             await load(cluster, client, 1.0)
             target = next(node for node in cluster.nodes if node not in cluster.voters(1))
             await move(cluster, client, 1, cluster.must_lead, target)
-            await cluster.until_level()
+            await cluster.until_caught_up()
             await client.transfer_leader(1, target.name)
             await cluster.sleep(COMPACTS_WITHIN_S)
             assert await values_at(client, hold.cut) == [b"before"] * len(KEYS)
@@ -247,7 +247,7 @@ def test_the_time_of_the_last_backup_is_the_same_on_all_nodes_and_survives_a_res
         client = cluster.client_through(follower)
         time_ms = (await source.describe(client)).time_ms
         await source.record_backup(client, 1 << 62)
-        await cluster.until_level()
+        await cluster.until_caught_up()
         assert all(seconds is not None and abs(seconds - time_ms / 1000) < 60 for seconds in reported())
         await source.record_backup(client, time_ms - 5000)
         for node in cluster.nodes:
@@ -270,7 +270,7 @@ def test_a_restarted_node_without_a_quorum_returns_its_local_data(monkeypatch: p
         await put_in_system_group(cluster, b"settings/a", b"1")
         (lease,), expected = await client.leases(), await source.describe(client)
         rows = [(*kv, lease.lease if kv.key == KEYS[-1] else 0) async for kv in client.range()]
-        await cluster.until_level()
+        await cluster.until_caught_up()
         await cluster.sleep(5.0)
         survivor = cluster.nodes[0]
         for node in cluster.nodes:
@@ -304,7 +304,7 @@ def test_a_node_reports_the_ranges_of_which_it_has_no_replica() -> None:
         await client.split("m")
         target = next(node for node in cluster.nodes if node not in cluster.voters(2))
         await move(cluster, client, 2, cluster.voters(2)[0], target)
-        await cluster.until_level()
+        await cluster.until_caught_up()
         found = await source.describe_node(client, target.address)
         assert found.missing == ((b"\0", b"m"),)
         assert [row[0] async for page in source.node_rows(client, target.address, found) for row in page] == KEYS[50:]

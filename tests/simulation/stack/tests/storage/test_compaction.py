@@ -29,7 +29,7 @@ def test_successive_leaders_compact_automatically() -> None:
                 await client.put("key", str(number))
             before = max(compacted(cluster))
             await cluster.until(lambda before=before: min(compacted(cluster)) > before, within_s)  # type: ignore[misc]
-            await cluster.until_level()
+            await cluster.until_caught_up()
             with pytest.raises(Compacted):
                 await client.get("key", revision=before or 1)
             former = cluster.must_lead

@@ -63,7 +63,9 @@ def run(scenario: Scenario, check: Check = ON_DEMAND, **options) -> Trace:
 
 async def flushed(cluster: Cluster, group: int = 1) -> None:
     await cluster.until(
-        lambda: cluster.is_level(group) and not any(each.machine.unflushed_entries for each in cluster.groups(group)),
+        lambda: (
+            cluster.is_caught_up(group) and not any(each.machine.unflushed_entries for each in cluster.groups(group))
+        ),
         10,
     )
 
@@ -206,7 +208,7 @@ def test_a_leader_whose_digest_is_outvoted_hands_over_and_is_repaired():
         cluster.watch.expects_divergence, cluster.watch._check_state = True, lambda group, machine: None
         diverged.up.group.machine._digest = b"!" * 16
         await until_repaired(cluster, diverged)
-        await cluster.until_level()
+        await cluster.until_caught_up()
         assert cluster.must_lead is not diverged
 
     run(scenario)

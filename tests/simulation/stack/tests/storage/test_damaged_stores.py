@@ -46,7 +46,7 @@ WRONG_STATE = "UPDATE state SET applied_slot = applied_slot + 1"
 async def until_rebuilt(cluster: Cluster, node: Host, group: int = FIRST_GROUP) -> None:
     """Wait until a node that has detected damage has replaced its store, without a restart."""
     await cluster.until(lambda: installed(node, group) == 1, 15.0)
-    await cluster.until_level()
+    await cluster.until_caught_up()
     assert not node.up.replicas.groups[group].lost
     assert node.ended_by is None
 
@@ -120,7 +120,7 @@ def test_the_known_layout_stays_usable_while_the_system_groups_store_is_rebuilt(
         node.kill()
         node.start()
         await cluster.until(lambda: cluster.leader is not None, 5.0)
-        await cluster.until_level()
+        await cluster.until_caught_up()
         damage(node, "UPDATE kv SET value = x'00'", SYSTEM_GROUP)
         found = await cluster.client(node.address).get("row 7")
         assert found is not None and found.value == b"value 7"
@@ -148,7 +148,7 @@ def test_a_store_that_is_found_damaged_at_startup_is_rebuilt(truncated: bool) ->
             cluster.watch.store_struck(node.name, FIRST_GROUP)
             node.start()
             await cluster.until_serves(node)
-            await cluster.until_level()
+            await cluster.until_caught_up()
             assert installed(node) == truncated
         await load.check()
         row = node.up.group.applier.get(b"row 50")

@@ -154,7 +154,7 @@ def test_restarts_snapshots_splits_and_leader_changes_cause_no_false_alarm(caplo
         await cluster.sleep(3.0)
         for task in writes:
             task.cancel()
-        await cluster.until_level()
+        await cluster.until_caught_up()
         await cluster.sleep(2 * DETECTED_WITHIN_S)
         for node in cluster.nodes:
             checks, groups = node.up.replicas.digest_checks, node.up.replicas.groups

@@ -43,7 +43,7 @@ async def starts(cluster: Cluster, node: Host, damaged: list[tuple[str, int]]) -
         node.start()
         await cluster.until_serves(node)
         return False
-    await cluster.until_level()
+    await cluster.until_caught_up()
     log = node.up.replicas.log
     for number, group in node.up.replicas.groups.items():
         assert log.last_missing_slot(number, group.replica.decided_through) == log.base(number), (

@@ -20,10 +20,10 @@ def test_log_writes_during_startup_do_not_disguise_an_old_copy_at_this_or_the_ne
     async def scenario(cluster: Cluster) -> None:
         client, node = cluster.client(), cluster.nodes[1]
         await client.put("a", "1")
-        await cluster.until_level()
+        await cluster.until_caught_up()
         old = node.disk.copy()
         await client.put("a", "2")
-        await cluster.until_level()
+        await cluster.until_caught_up()
         await cluster.sleep(1.0)
         newest, open_replicas = node.up.replicas.log.sequence, Replicas.open
 
@@ -46,7 +46,7 @@ def test_log_writes_during_startup_do_not_disguise_an_old_copy_at_this_or_the_ne
         node.watch.trust(node.name)
         node.start()
         await client.put("a", "3")
-        await cluster.until_level()
+        await cluster.until_caught_up()
         assert node.serves
 
     run(scenario)
@@ -57,7 +57,7 @@ async def _outdated_copy(cluster: Cluster, node: Host) -> Disk:
     await cluster.sleep(2.0)  # The elections end, so that followers exchange no more consensus messages.
     copy = node.disk.copy()
     await cluster.client().put("a", "1")
-    await cluster.until_level()
+    await cluster.until_caught_up()
     await cluster.sleep(2.0)
     return copy
 
@@ -137,7 +137,7 @@ def test_relayed_evidence_of_its_current_process_does_not_stop_a_node() -> None:
         late.start()
         await cluster.until(lambda: node.life is None or node.up.node.peers.hears(late.name), 10.0)
         await client.put("a", "2")
-        await cluster.until_level()
+        await cluster.until_caught_up()
         assert all(cluster.serving)
 
     run(scenario)

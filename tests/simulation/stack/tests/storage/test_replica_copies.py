@@ -281,7 +281,7 @@ def test_a_recovery_skips_an_outvoted_survivor_and_keeps_its_rows(kept):
         corrupt(cluster, diverged)
         await check(cluster)
         await cluster.until(lambda: state(diverged).is_outvoted and cluster.leader not in (None, diverged), 5.0)
-        await cluster.until_level()
+        await cluster.until_caught_up()
         recovery.lose(cluster, *lost)
         await recovery.recover(cluster, lost)
         await cluster.until(lambda: values(cluster) == [RIGHT] * 2, 30.0)

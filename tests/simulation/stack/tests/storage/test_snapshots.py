@@ -76,7 +76,7 @@ def test_a_snapshot_contains_exactly_the_uncompacted_history() -> None:
         away.start()
         await cluster.until_serves(away)
         await cluster.until(lambda: installed(away) == 1 and not away.up.group.lost, 5.0)
-        await cluster.until_level()
+        await cluster.until_caught_up()
 
         local = cluster.client(away.address)
         for number in (50, 51, 99):
@@ -130,7 +130,7 @@ def test_a_node_that_has_lost_its_store_still_counts_toward_a_quorum() -> None:
         left.start()
         await cluster.until(lambda: cluster.leader is not None and not lost.up.group.lost, 10.0)
         assert (await client.get("key 99")) is not None
-        await cluster.until_level()
+        await cluster.until_caught_up()
 
     run(scenario, seed=6, store=FLUSHING, log=SHORT)
 

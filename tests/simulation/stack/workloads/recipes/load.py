@@ -37,11 +37,11 @@ class RecipeLoad:
         self._workloads = [make(self._scene) for make in WORKLOADS]
         self._tasks: list[tuple[SimulatedClient, asyncio.Task[None]]] = []
         for number in range(CLIENTS):
-            self.hire(plan.random(f"client {number}"))
+            self.add_client(plan.random(f"client {number}"))
         operator = cluster.client()
         self._tasks.append((operator, operator.process.start(self._disturb(operator, plan.random("disturbances")))))
 
-    def hire(self, random: Random) -> SimulatedClient:
+    def add_client(self, random: Random) -> SimulatedClient:
         """Start a client that runs every workload."""
         client = self._cluster.client(timeout=random.choice((1.0, 5.0)))
         self._tasks += [(client, client.process.start(self._repeat(each, client, random))) for each in self._workloads]
