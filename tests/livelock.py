@@ -21,6 +21,4 @@ class IterationCounter:
         if now - self._began > MOMENT_S:
             self._began, self._count = now, 0
         self._count += 1
-        assert self._count < self._max, (
-            f"the event loop is in a livelock: {self._max:,} iterations in {MOMENT_S} s"
-        )
+        assert self._count < self._max, f"the event loop is in a livelock: {self._max:,} iterations in {MOMENT_S} s"

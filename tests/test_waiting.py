@@ -10,7 +10,7 @@ import pytest
 from ostraka._shared.waiting import Backoff, Retry, interruptible, until, within
 from ostraka.clock import time_limit
 from ostraka.v1.exchange_pb2 import Reply
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
 
 
 @virtual_time

@@ -16,8 +16,8 @@ from ostraka_server.access.audit import AuditLog
 from ostraka_server.access.guard import Caller, ClientCaller, Credentials, Guard
 from ostraka_server.access.policy import Policy
 from ostraka_server.commands.bounds import after_prefix
-from tests.client.virtual_time import virtual_runner
-from tests.gateway.lone_node import LoneNode
+from tests.rigs.clocks import virtual_runner
+from tests.rigs.node.stepped import LoneNode
 
 EPOCH_MS = 1_700_000_000_000
 

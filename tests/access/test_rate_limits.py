@@ -10,7 +10,7 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.access.guard import NODE
 from ostraka_server.access.rate_limits import POSITION_OPERATIONS
 from tests.access.guarded_node import GuardedNode, put, virtual_time, watch
-from tests.client.virtual_time import VirtualClock
+from tests.rigs.clocks import VirtualClock
 
 EXCHANGE = "/ostraka.v1.Exchange/Exchange"
 GET = Command(get={"key": b"a/1"})

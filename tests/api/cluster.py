@@ -19,8 +19,8 @@ from ostraka_server.paxos import Durable, PaxosConfig, Replica
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.reads.read_index import ReadIndexMessage
 from ostraka_server.values import EMPTY_STATE, NO_BALLOT
-from tests.gateway.wiring import connect, hosting
 from tests.machine.bases import DictBase
+from tests.rigs.node.base import connect, hosting
 from tests.shard.script import StoppedWall
 
 CLUSTER = 0xC1

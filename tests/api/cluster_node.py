@@ -18,7 +18,7 @@ from ostraka_server.shard.divergence import DigestCheck
 from ostraka_server.shard.group import Group
 from ostraka_server.status.node_status import NodeStatus
 from tests.api.cluster import Cluster, Wire
-from tests.metered_node import CONFIG
+from tests.rigs.node.metered import CONFIG
 from tests.rosters import roster_of
 
 

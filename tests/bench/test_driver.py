@@ -15,7 +15,7 @@ from bench.workload import Workload
 from ostraka.clock import Clock
 from ostraka.errors import NoLeader, OutcomeUnknown
 from tests.bench.targets import SlowTarget
-from tests.client.virtual_time import VirtualClock, virtual_time
+from tests.rigs.clocks import VirtualClock, virtual_time
 
 
 async def _run(target: Target, workload: Workload, clock: Clock) -> list[Interval]:

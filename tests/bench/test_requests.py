@@ -9,7 +9,7 @@ import pytest
 from bench.requests import Request, fill, requests
 from bench.workload import Operation, Workload
 from tests.bench.targets import SlowTarget
-from tests.client.virtual_time import VirtualClock, virtual_time
+from tests.rigs.clocks import VirtualClock, virtual_time
 
 
 def _drawn(workload: Workload, count: int, seed: int = 1) -> list[Request]:

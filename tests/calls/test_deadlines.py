@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ostraka_server.calls import errors
 from ostraka_server.calls.deadlines import RESOLUTION_S, DeadlineQueue
-from tests.client.virtual_time import virtual_time
+from tests.rigs.clocks import virtual_time
 from tests.shard.calls import RecordedCall, put
 
 

@@ -11,9 +11,9 @@ from ostraka.cli.app import run
 from ostraka.cli.session import Failure, Session, exit_code_of
 from ostraka.errors import OstrakaError
 from tests.cli.fakes import Outcome
-from tests.client.fake_cluster import client_of
-from tests.client.lone_cluster import LoneCluster
-from tests.client.virtual_time import virtual_runner
+from tests.rigs.clocks import virtual_runner
+from tests.rigs.transport.cluster import client_of
+from tests.rigs.transport.real_node import LoneCluster
 
 
 class InMemory:

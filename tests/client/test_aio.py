@@ -17,8 +17,8 @@ from ostraka.v1.kv_pb2 import RangeResponse
 from ostraka.v1.lease_pb2 import LeaseInfo, LeasesResponse
 from ostraka.v1.lock_pb2 import LockInfo, LocksResponse
 from ostraka.values import DeleteResult, KeyValue, PutResult
-from tests.client.fake_cluster import FakeCluster, client_of, failing
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
+from tests.rigs.transport.cluster import FakeCluster, client_of, failing
 
 
 @virtual_time

@@ -16,8 +16,8 @@ from ostraka.aio import Client
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1 import kv_pb2
 from ostraka.v1.exchange_pb2 import Reply
-from tests.client.fake_cluster import FakeCluster, client_of, failing
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
+from tests.rigs.transport.cluster import FakeCluster, client_of, failing
 
 NOON = datetime(2024, 3, 1, 12, tzinfo=UTC)
 

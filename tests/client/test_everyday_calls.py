@@ -14,10 +14,10 @@ from ostraka import DeleteResult, Event, KeyValue, PutResult
 from ostraka.aio import Client
 from ostraka.errors import AnswerLost, Fenced, NotACounter, NotUpgraded, OutcomeUnknown
 from ostraka.txn import Expire, Get, Increment, Put, Range, value
-from tests.client.fake_cluster import client_of
-from tests.client.lone_cluster import LoneCluster
 from tests.client.test_transactions import contents, over_shards
-from tests.client.virtual_time import virtual_time
+from tests.rigs.clocks import virtual_time
+from tests.rigs.transport.cluster import client_of
+from tests.rigs.transport.real_node import LoneCluster
 from tests.simulation.stack.simulator.cluster import run
 
 

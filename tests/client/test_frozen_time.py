@@ -9,10 +9,10 @@ import pytest
 
 from ostraka import Client, aio
 from ostraka.clock import BootClock, time_limit
-from tests.client.lock_cluster import LockCluster
-from tests.client.sync.served_cluster import WAIT_S
 from tests.client.sync.test_loop_thread import started
-from tests.client.watches.watched_cluster import WatchedCluster
+from tests.rigs.transport.grpc_servers import WAIT_S
+from tests.rigs.transport.locks import LockCluster
+from tests.rigs.transport.watches import WatchedCluster
 
 
 @pytest.fixture(params=[-1e9, 2e9], ids=["past", "future"])

@@ -11,8 +11,8 @@ from ostraka import errors
 from ostraka.v1.exchange_pb2 import Call, Command, Reply
 from ostraka.v1.lease_pb2 import GrantResponse, RenewResponse, RevokeResponse
 from ostraka.v1.lock_pb2 import AcquireResponse, ReleaseResponse
-from tests.client.fake_cluster import FakeCluster, client_of
-from tests.client.virtual_time import VirtualClock, virtual_time
+from tests.rigs.clocks import VirtualClock, virtual_time
+from tests.rigs.transport.cluster import FakeCluster, client_of
 
 TTL_S = 3.0
 

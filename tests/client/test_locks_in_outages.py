@@ -6,9 +6,9 @@ import math
 import pytest
 
 from ostraka import errors
-from tests.client.fake_cluster import client_of
-from tests.client.lock_cluster import LockCluster
-from tests.client.virtual_time import virtual_time
+from tests.rigs.clocks import virtual_time
+from tests.rigs.transport.cluster import client_of
+from tests.rigs.transport.locks import LockCluster
 
 TTL_S = 3.0
 KINDS = {

@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from ostraka import Client, LockError, errors
-from tests.client.lock_cluster import WAIT_SECONDS_MAX, LockCluster
+from tests.rigs.transport.locks import WAIT_SECONDS_MAX, LockCluster
 
 OFTEN_S = 0.1
 """A TTL that makes the client renew often. The fake cluster still promises an hour."""

@@ -17,12 +17,12 @@ from ostraka.errors import Fenced, TooLarge
 from ostraka.position import Position
 from ostraka.v1.common_pb2 import Position as Wire
 from ostraka.v1.common_pb2 import Reason
-from tests.client.fake_cluster import client_of
 from tests.client.leases.test_copies import TTL_S, holding
-from tests.client.lone_cluster import ADDRESS, LoneCluster
-from tests.client.virtual_time import turns, virtual_time
 from tests.gateway.test_gateway import GatewayRig
 from tests.machine.splitting import split_shard
+from tests.rigs.clocks import turns, virtual_time
+from tests.rigs.transport.cluster import client_of
+from tests.rigs.transport.real_node import ADDRESS, LoneCluster
 from tests.shard.calls import whole_range
 from tests.simulation.stack.simulator.cluster import run
 

@@ -7,7 +7,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 
 import ostraka
 from ostraka.prometheus import register
-from tests.client.fake_cluster import FakeCluster
+from tests.rigs.transport.cluster import FakeCluster
 
 
 def test_each_node_has_its_metrics() -> None:

@@ -6,9 +6,9 @@ import pytest
 
 import ostraka
 from ostraka.clock import BootClock
-from tests.client.fake_cluster import client_of
-from tests.client.lone_cluster import ADDRESS, LoneCluster
-from tests.client.virtual_time import VirtualClock, virtual_time
+from tests.rigs.clocks import VirtualClock, virtual_time
+from tests.rigs.transport.cluster import client_of
+from tests.rigs.transport.real_node import ADDRESS, LoneCluster
 
 
 def test_a_program_without_asyncio_splits_and_reads_positions() -> None:

@@ -8,9 +8,9 @@ import pytest
 
 from ostraka import Client, TooLarge, TxnResult
 from ostraka.txn import Get, Txn
-from tests.client.fake_cluster import FakeCluster
 from tests.client.test_transactions import contents, over_shards
-from tests.client.virtual_time import virtual_time
+from tests.rigs.clocks import virtual_time
+from tests.rigs.transport.cluster import FakeCluster
 
 
 @pytest.fixture

@@ -9,9 +9,9 @@ import pytest
 
 from ostraka.errors import Aborted, Fenced, OutcomeUnknown
 from ostraka.txn import Delete, Get, Put, Range, exists
-from tests.client.fake_cluster import client_of
-from tests.client.lone_cluster import LoneCluster
-from tests.client.virtual_time import virtual_time
+from tests.rigs.clocks import virtual_time
+from tests.rigs.transport.cluster import client_of
+from tests.rigs.transport.real_node import LoneCluster
 
 
 def over_shards(clock, *cuts):

@@ -29,9 +29,9 @@ from ostraka.v1.exchange_pb2 import Call, Reply
 from ostraka_server.calls.errors import rejected
 from ostraka_server.config import Limits
 from ostraka_server.machine import Machine
-from tests.client.fake_cluster import FakeCluster
 from tests.machine.bases import apply, empty
 from tests.machine.commands import entry
+from tests.rigs.transport.cluster import FakeCluster
 from tests.shard.calls import RecordedCall
 from tests.shard.script import REPLIES
 

@@ -10,8 +10,8 @@ from ostraka_server.cluster.layout_publisher import LayoutPublisher
 from ostraka_server.cluster.leader_tasks import run_while_leading
 from ostraka_server.gateway.routing import FIRST_LAYOUT, LAYOUT_KEY, RoutingTable
 from ostraka_server.shard.group import Group
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.gateway.test_gateway import GatewayRig
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.shard.script import Script, new_group
 
 

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from ostraka_server.cluster.leader_tasks import run_while_leading
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.shard.script import Script
 
 

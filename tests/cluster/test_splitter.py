@@ -18,10 +18,10 @@ from ostraka_server.gateway.routing import SHARDS_MAX, Shard, ShardDescriptor
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.levels import Level
 from ostraka_server.shard.group import Group
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
-from tests.gateway.lone_node import LoneNode
 from tests.machine.commands import delete, put
-from tests.metered_node import CONFIG
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
+from tests.rigs.node.metered import CONFIG
+from tests.rigs.node.stepped import LoneNode
 
 
 @dataclass

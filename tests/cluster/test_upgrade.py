@@ -15,7 +15,7 @@ from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.peers.admission.member_levels import MemberLevels
 from ostraka_server.wire.membership_pb2 import Notice, Notices
 from ostraka_server.wire.replica_pb2 import Hello
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.rosters import roster_of
 from tests.shard.script import Script
 

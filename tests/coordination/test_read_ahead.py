@@ -8,7 +8,7 @@ from typing import Any
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.commands.table import RANGE
 from ostraka_server.coordination.scatter import Scatter
-from tests.client.virtual_time import VirtualClock, virtual_time
+from tests.rigs.clocks import VirtualClock, virtual_time
 
 
 @virtual_time

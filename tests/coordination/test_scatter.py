@@ -18,9 +18,9 @@ from ostraka_server.coordination.scatter import OVERLOAD_RETRY_S, ScatterGather,
 from ostraka_server.gateway.routing import Shard
 from ostraka_server.gateway.shard_client import ShardClient
 from ostraka_server.machine.claims import of_key
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
-from tests.gateway.lone_node import LoneNode
 from tests.machine.commands import put, register
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
+from tests.rigs.node.stepped import LoneNode
 
 TWO_SHARDS = [Shard(1, 1, b"", b"m"), Shard(2, 2, b"m", b"")]
 COUNT = Command(range=RangeRequest(key=b"a", range_end=b"z", count_only=True))

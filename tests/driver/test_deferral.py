@@ -8,7 +8,7 @@ from ostraka_server.driver.deferral import DEFERRED_BYTES_MAX, DEFERRED_S
 from ostraka_server.paxos.leadership import SPARE_RESET_ENTRIES
 from ostraka_server.paxos.messages import Accept
 from ostraka_server.shard.reads.read_index import ReadIndexRequest, ReadIndexResponse
-from tests.client.virtual_time import turns, virtual_time
+from tests.rigs.clocks import turns, virtual_time
 from tests.shard.calls import RecordedCall, put
 from tests.shard.driver_rig import DriverRig
 from tests.shard.script import new_group

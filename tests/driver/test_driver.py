@@ -18,8 +18,8 @@ from ostraka_server.shard.group import INBOX_BYTES_MAX, INBOX_FULL
 from ostraka_server.shard.reads.read_index import ReadIndexResponse
 from ostraka_server.shard.snapshots.messages import WantSnapshot
 from ostraka_server.values import EMPTY_STATE, Entry
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.machine.bases import DictBase
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.shard.calls import RecordedCall, get, put
 from tests.shard.driver_rig import LEADER, DriverRig
 from tests.shard.script import new_group, peer

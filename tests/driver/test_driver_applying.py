@@ -8,9 +8,9 @@ from operator import itemgetter
 from ostraka_server.driver import codec
 from ostraka_server.paxos import messages as m
 from ostraka_server.values import Entry
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.machine import commands
 from tests.machine.commands import entry
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.shard.calls import RecordedCall, put
 from tests.shard.driver_rig import LEADER, DriverRig
 from tests.shard.script import new_group, peer

@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 from ostraka_server.paxos import messages as m
 from ostraka_server.values import Entry
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.shard.calls import RecordedCall, bounded_get
 from tests.shard.driver_rig import LEADER, DriverRig
 

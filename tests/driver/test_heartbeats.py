@@ -7,7 +7,7 @@ from functools import partial
 from ostraka_server.driver import codec
 from ostraka_server.paxos import messages as m
 from ostraka_server.values import Ballot
-from tests.client.virtual_time import turns, virtual_time
+from tests.rigs.clocks import turns, virtual_time
 from tests.shard.calls import RecordedCall, put
 from tests.shard.driver_rig import DriverRig
 from tests.shard.script import new_group, peer

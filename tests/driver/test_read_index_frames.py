@@ -6,7 +6,7 @@ from ostraka_server.driver import codec
 from ostraka_server.paxos.messages import Heartbeat
 from ostraka_server.shard.reads.read_index import ReadIndexRequest, ReadIndexResponse
 from ostraka_server.wire import replica_pb2 as wire
-from tests.client.virtual_time import turns, virtual_time
+from tests.rigs.clocks import turns, virtual_time
 from tests.shard.calls import RecordedCall, get
 from tests.shard.driver_rig import LEADER, DriverRig
 from tests.shard.script import FIRST_NONCE, new_group, peer

@@ -6,7 +6,7 @@ import asyncio
 from math import inf
 
 from ostraka_server.driver.schedule import Schedule
-from tests.client.virtual_time import turns, virtual_time
+from tests.rigs.clocks import turns, virtual_time
 from tests.shard.script import new_group
 
 

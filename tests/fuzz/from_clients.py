@@ -28,10 +28,10 @@ from ostraka_server.config import Limits
 from ostraka_server.gateway.gateway import PARKED_RETRY_S, Gateway
 from tests.api.cluster import ManualClock
 from tests.api.loads import SteadyLoad
-from tests.client.virtual_time import VirtualClock, virtual_time
 from tests.fuzz.decoder import Decoder
 from tests.fuzz.traffic import Traffic
-from tests.gateway.wiring import connect, hosting
+from tests.rigs.clocks import VirtualClock, virtual_time
+from tests.rigs.node.base import connect, hosting
 from tests.shard.script import Script, new_group
 
 EXPECTED_REASONS = (

@@ -33,9 +33,9 @@ from ostraka_server.wire import etcd_pb2 as etcd
 from ostraka_server.wire.membership_pb2 import SetAlarmRequest, SetAlarmResponse
 from tests.api.etcd.http.client import chunk, request
 from tests.api.etcd.http.json_node import JsonNode
-from tests.client.virtual_time import VirtualClock, turns, virtual_runner
 from tests.fuzz.decoder import Decoder
-from tests.gateway.lone_node import LoneNode
+from tests.rigs.clocks import VirtualClock, turns, virtual_runner
+from tests.rigs.node.stepped import LoneNode
 
 WAIT_S = 2.0
 """The virtual time after which a call that waits, such as a watch, is cancelled."""

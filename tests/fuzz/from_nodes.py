@@ -25,9 +25,9 @@ from ostraka.v1.cluster_pb2 import MembersResponse, ShardsResponse, StatusRespon
 from ostraka.v1.common_pb2 import NOT_LEADER, ErrorDetail
 from ostraka.v1.exchange_pb2 import ExchangeResponse
 from ostraka.values import KeyValue
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.fuzz.decoder import Decoder
 from tests.fuzz.traffic import Traffic
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
 
 TIMEOUT_S = 0.5
 ENDPOINT = "n1:7401"

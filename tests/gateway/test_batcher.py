@@ -13,9 +13,9 @@ from ostraka_server.api.v1.command_services import KvService
 from ostraka_server.gateway.batcher import BATCH_REQUESTS_MAX, DEADLINE_SHARE, QUIET_ITERATIONS, STALLED_S
 from ostraka_server.machine.claims import of_key
 from tests.api.v1.test_command_services import Aborted, Context, leading
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
-from tests.gateway.lone_node import LoneNode
 from tests.gateway.test_gateway import GatewayRig
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
+from tests.rigs.node.stepped import LoneNode
 
 
 def putting(kv: KvService, *keys: bytes, remaining_s: float | None = None) -> list[asyncio.Task]:

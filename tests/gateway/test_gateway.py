@@ -19,10 +19,10 @@ from ostraka_server.gateway.routing import RoutingTable
 from ostraka_server.levels import Level
 from ostraka_server.paxos.messages import Heartbeat
 from ostraka_server.values import Ballot
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
-from tests.gateway.wiring import OtherNodes, connect
 from tests.machine.commands import batch, delete, gets, puts
 from tests.machine.splitting import split_shard
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
+from tests.rigs.node.base import OtherNodes, connect
 from tests.shard.calls import bounded_get, get, local_get, put
 from tests.shard.script import Script, new_group
 

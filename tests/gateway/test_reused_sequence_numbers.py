@@ -6,9 +6,9 @@ import pytest
 
 from ostraka.v1.common_pb2 import INVALID
 from ostraka.v1.exchange_pb2 import Command
-from tests.client.virtual_time import turns, virtual_time
-from tests.gateway.lone_node import LoneNode
 from tests.machine.commands import batch, numbered, put, register, txn
+from tests.rigs.clocks import turns, virtual_time
+from tests.rigs.node.stepped import LoneNode
 
 GRANT = Command(grant={"key": b"a", "lease": 1 << 62, "ttl_ms": 5000})
 REVOKE = Command(revoke={"key": b"a", "lease": 1 << 62})

@@ -20,8 +20,8 @@ from ostraka_server.gateway.routing import (
     allot,
 )
 from ostraka_server.wire.layout_pb2 import Layout as StoredLayout
-from tests.gateway.wiring import hosting
 from tests.machine.splitting import split_shard
+from tests.rigs.node.base import hosting
 from tests.shard.script import Script, new_group
 
 

@@ -16,9 +16,9 @@ from ostraka.v1.transaction_pb2 import Attempt, OutcomeRequest
 from ostraka_server.calls.call import Call
 from ostraka_server.gateway.gateway import PARKED_RETRY_S
 from ostraka_server.gateway.routing import FIRST_LAYOUT
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
-from tests.gateway.lone_node import LoneNode
 from tests.machine.commands import batch, close, get, gets, numbered, put, puts, register, txn
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
+from tests.rigs.node.stepped import LoneNode
 from tests.shard.calls import whole_range
 
 

@@ -16,8 +16,8 @@ from ostraka_server.gateway.gateway import PARKED_RETRY_S, Gateway
 from ostraka_server.gateway.routing import Shard, ShardDescriptor
 from ostraka_server.gateway.shard_client import REDIRECTS_MAX
 from ostraka_server.wire.replica_pb2 import Request
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
-from tests.gateway.wiring import OtherNodes, connect, hosting
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
+from tests.rigs.node.base import OtherNodes, connect, hosting
 from tests.shard.calls import get, local_get, put
 
 DONE = Reply(put={})

@@ -5,8 +5,8 @@ from __future__ import annotations
 from ostraka_server.cluster.layout_publisher import LayoutPublisher
 from ostraka_server.gateway.routing import LAYOUT_KEY, SYSTEM_GROUP, Layout
 from ostraka_server.levels import Level
-from tests.client.virtual_time import VirtualClock, virtual_time
-from tests.gateway.lone_node import LoneNode
+from tests.rigs.clocks import VirtualClock, virtual_time
+from tests.rigs.node.stepped import LoneNode
 
 
 def publishing(clock: VirtualClock, *, level: int = Level.SHARDS) -> tuple[LoneNode, LayoutPublisher]:

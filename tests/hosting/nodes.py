@@ -21,8 +21,8 @@ from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
 from ostraka_server.paxos.formation import Announcement, Identity, Stage
 from ostraka_server.wire.membership_pb2 import Move
-from tests.gateway.wiring import OtherNodes, connect
-from tests.shard.one_node import CONFIG, Disk, run_all
+from tests.rigs.node.base import OtherNodes, connect
+from tests.rigs.node.hosted import CONFIG, Disk, run_all
 from tests.shard.script import StoppedWall
 
 NOTICE_INTERVAL_S = 0.1

@@ -11,9 +11,9 @@ from ostraka_server.disk.store import DamagedStore
 from ostraka_server.hosting.child_shards import CAMPAIGN_INTERVAL_S, CAMPAIGNS_MAX, COPY_RETRY_S, POLL_S, ChildShards
 from ostraka_server.machine import ChildShard
 from ostraka_server.wire.entry_pb2 import Split
-from tests.client.virtual_time import turns, virtual_time
+from tests.rigs.clocks import turns, virtual_time
+from tests.rigs.node.hosted import NEW, OneNode
 from tests.shard.calls import get, put
-from tests.shard.one_node import NEW, OneNode
 
 
 async def value_of(node, key):

@@ -12,11 +12,11 @@ from ostraka_server.hosting.assignments import LEARNER_KEPT_S
 from ostraka_server.paxos.messages import Heartbeat
 from ostraka_server.shard.snapshots.messages import WantSnapshot
 from ostraka_server.wire.membership_pb2 import Notices
-from tests.client.virtual_time import virtual_time
 from tests.hosting.nodes import started
 from tests.hosting.test_learners import has_caught_up
+from tests.rigs.clocks import virtual_time
+from tests.rigs.node.hosted import CONFIG
 from tests.shard.calls import get, put
-from tests.shard.one_node import CONFIG
 
 
 def follower(nodes):

@@ -8,8 +8,8 @@ from ostraka_server.paxos.messages import Fetch
 from ostraka_server.shard.snapshots.messages import WantSnapshot
 from ostraka_server.shard.snapshots.sink import SnapshotSink
 from ostraka_server.shard.snapshots.source import KEPT_S
-from tests.client.virtual_time import virtual_time
 from tests.hosting.nodes import started
+from tests.rigs.clocks import virtual_time
 from tests.shard.calls import get, local_get, put
 
 

@@ -10,8 +10,8 @@ import pytest
 from ostraka_server.levels import Level
 from ostraka_server.membership.directory import State
 from ostraka_server.paxos.messages import TakeOver
-from tests.client.virtual_time import virtual_time
 from tests.hosting.nodes import started
+from tests.rigs.clocks import virtual_time
 from tests.shard.calls import get, put
 
 CHILD = 5

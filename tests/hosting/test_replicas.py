@@ -27,9 +27,9 @@ from ostraka_server.status.readiness import node_problems
 from ostraka_server.values import NO_BALLOT
 from ostraka_server.wire.entry_pb2 import Entry
 from tests.api.cluster import ManualClock
-from tests.client.virtual_time import turns
 from tests.disk.store.histories import some_delta
-from tests.metered_node import CONFIG, FORMED
+from tests.rigs.clocks import turns
+from tests.rigs.node.metered import CONFIG, FORMED
 from tests.rosters import roster_of
 from tests.shard.script import StoppedWall
 

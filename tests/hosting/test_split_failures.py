@@ -16,14 +16,14 @@ from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
 from ostraka_server.machine import Machine
 from ostraka_server.shard.snapshots.messages import Chunk, OfferSnapshot
 from ostraka_server.values import EMPTY_STATE
-from tests.client.virtual_time import turns, virtual_time
 from tests.disk.store.test_splits import KEYS, delete_all_outside, filled, keys_in
 from tests.driver.test_heartbeats import IdleGroups
 from tests.hosting.test_splits_and_snapshots import lose, received
 from tests.machine.bases import DictBase
 from tests.machine.commands import puts
+from tests.rigs.clocks import turns, virtual_time
+from tests.rigs.node.hosted import CONFIG, FORMED, NEW, Disk, GatedRunner, OneNode
 from tests.shard.calls import get, put
-from tests.shard.one_node import CONFIG, FORMED, NEW, Disk, GatedRunner, OneNode
 
 
 class Threadlike(GatedRunner):

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 
 from ostraka_server.disk.store import DamagedStore, complete, take
-from tests.client.virtual_time import virtual_time
+from tests.rigs.clocks import virtual_time
+from tests.rigs.node.hosted import OneNode
 from tests.shard.calls import get, put
-from tests.shard.one_node import OneNode
 
 
 def received(hosted):

@@ -19,7 +19,7 @@ from ostraka_server.metrics.registry import Metric
 from ostraka_server.node import metric_definitions
 from ostraka_server.shard.divergence import Mismatch
 from tests.e2e.harness import tool
-from tests.metered_node import FREE, NEEDED, SYNC_S, MeteredNode
+from tests.rigs.node.metered import FREE, NEEDED, SYNC_S, MeteredNode
 
 DECLARED = [
     declared

@@ -18,7 +18,7 @@ from ostraka_server.peers import connection
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.frames import FRAME_BYTES_MAX, FrameReader, encode
 from ostraka_server.wire.replica_pb2 import Frame, Hello, Identity
-from tests.client.virtual_time import VirtualClock, virtual_time
+from tests.rigs.clocks import VirtualClock, virtual_time
 
 HERE = Address("127.0.0.1", 0)
 TIMEOUT_S = 10.0

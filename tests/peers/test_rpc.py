@@ -12,7 +12,7 @@ from ostraka_server.peers import rpc
 from ostraka_server.peers.frames import FrameReader
 from ostraka_server.peers.rpc import RpcClient, RpcServer
 from ostraka_server.wire.replica_pb2 import Frame, Request
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.shard.calls import RecordedCall, get, put
 
 DONE = Reply(put={})

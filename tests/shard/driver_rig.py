@@ -14,8 +14,8 @@ from ostraka_server.shard.checkpoint.flusher import Flusher
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.snapshots.messages import SnapshotMessage
 from ostraka_server.values import Ballot, Entry
-from tests.client.virtual_time import VirtualClock, turns
 from tests.machine.bases import DictBase
+from tests.rigs.clocks import VirtualClock, turns
 from tests.shard.calls import RecordedCall
 from tests.shard.script import new_group, peer
 

@@ -15,7 +15,7 @@ from ostraka_server.runner import Runner
 from ostraka_server.shard.snapshots.messages import SnapshotMessage
 from ostraka_server.shard.snapshots.sink import Delivery, SnapshotSink
 from ostraka_server.values import ReplicaId
-from tests.client.virtual_time import VirtualClock, turns
+from tests.rigs.clocks import VirtualClock, turns
 from tests.shard.script import new_group
 
 T = TypeVar("T")

@@ -11,7 +11,7 @@ from ostraka_server.paxos.leadership import Leadership
 from ostraka_server.paxos.messages import Heartbeat, HeartbeatAck, TakeOver
 from ostraka_server.shard.transfer import TransferFailure, hand_over, transfer
 from ostraka_server.values import Ballot
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.shard.script import Script, new_group
 
 

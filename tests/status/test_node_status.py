@@ -14,7 +14,7 @@ from ostraka_server.membership.directory import NodeRecord, State
 from ostraka_server.status import readiness
 from ostraka_server.status.node_status import STARTUP_S
 from ostraka_server.wire.replica_pb2 import Report
-from tests.metered_node import MeteredNode
+from tests.rigs.node.metered import MeteredNode
 
 
 def test_a_shard_that_fails_after_startup_does_not_make_the_node_unhealthy() -> None:

@@ -18,7 +18,7 @@ from ostraka_server.membership.directory import Contact, NodeRecord
 from ostraka_server.membership.roster import Applicant
 from ostraka_server.status.overview import POLL_SHARED_S, Overview, printable
 from tests.api.cluster import Wire
-from tests.metered_node import MeteredNode
+from tests.rigs.node.metered import MeteredNode
 
 HARMFUL = b"<script>alert(1)</script>\x1b[31m\n\xff"
 

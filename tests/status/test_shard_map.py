@@ -5,7 +5,7 @@ from __future__ import annotations
 from ostraka._health.verdict import Survey
 from ostraka.v1.cluster_pb2 import MembersResponse, NodesResponse, ShardMove, ShardPlacement, StatusResponse
 from ostraka_server.status.shard_map import describe_placement
-from tests.metered_node import MeteredNode
+from tests.rigs.node.metered import MeteredNode
 
 
 def placed(shard: int, live: str, leader: str = "a", blocked: str = "") -> ShardPlacement:

@@ -17,8 +17,8 @@ from ostraka_server.commands.results import Rejected
 from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.machine import Machine
 from ostraka_server.wire.entry_pb2 import Entry
-from tests.client.virtual_time import virtual_time
-from tests.gateway.lone_node import LoneNode
+from tests.rigs.clocks import virtual_time
+from tests.rigs.node.stepped import LoneNode
 from tests.upgrade import releases, schema
 from tests.upgrade.generated import Generator, names, names_in, paths
 from tests.upgrade.replay import empty_machine, replay

@@ -15,7 +15,7 @@ from ostraka_server.api.etcd.keyspace import EtcdLimits, Keyspace, Rpc
 from ostraka_server.api.etcd.kv import KvService
 from ostraka_server.api.etcd.leases import LeaseService
 from ostraka_server.wire import etcd_pb2 as etcd
-from tests.gateway.lone_node import LoneNode
+from tests.rigs.node.stepped import LoneNode
 
 ALL = {"key": b"\0", "range_end": b"\0"}
 

@@ -13,7 +13,7 @@ from ostraka_server.calls.call import acting_as
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.access.guarded_node import GuardedNode, virtual_time
 from tests.api.etcd.lone_services import ALL, Services, error_of
-from tests.client.virtual_time import VirtualClock
+from tests.rigs.clocks import VirtualClock
 
 LOST = errors.connection_lost("n2", surely_not_done=False)
 

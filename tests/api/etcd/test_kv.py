@@ -13,7 +13,7 @@ from ostraka_server.api.etcd.errors import Known
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.access.guarded_node import virtual_time
 from tests.api.etcd.lone_services import ALL, Services, error_of
-from tests.client.virtual_time import VirtualClock
+from tests.rigs.clocks import VirtualClock
 
 
 def put(key: bytes = b"k", **fields: Any) -> dict[str, Any]:

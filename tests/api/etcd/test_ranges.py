@@ -20,8 +20,8 @@ from ostraka_server.config import Limits
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.access.guarded_node import GuardedNode, virtual_time
 from tests.api.etcd.lone_services import ALL, Services, error_of
-from tests.client.virtual_time import VirtualClock
-from tests.gateway.lone_node import LoneNode
+from tests.rigs.clocks import VirtualClock
+from tests.rigs.node.stepped import LoneNode
 
 KEYS = 30
 MIB = 1 << 20

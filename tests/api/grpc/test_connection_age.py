@@ -8,7 +8,7 @@ import grpc
 
 from ostraka_server.config import Limits
 from tests.api.v1.test_exchange_service import Stream, exchange_service, leading
-from tests.client.virtual_time import VirtualClock, virtual_time
+from tests.rigs.clocks import VirtualClock, virtual_time
 from tests.shard.calls import local_get, put
 
 AGING = Limits(connection_age_ms=10_000, connection_age_grace_ms=5_000, default_timeout_ms=60_000)

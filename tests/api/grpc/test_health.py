@@ -15,7 +15,7 @@ from ostraka_server.api.grpc.health import NODE, NOT_SERVING, SERVING, UNKNOWN, 
 from ostraka_server.gateway.routing import RoutingTable, Shard, ShardDescriptor
 from tests.api.cluster import Cluster
 from tests.api.serving import serving
-from tests.gateway.wiring import hosting
+from tests.rigs.node.base import hosting
 
 KV = "ostraka.v1.KV"
 

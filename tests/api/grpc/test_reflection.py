@@ -28,7 +28,7 @@ from tests.api.cluster import Cluster
 from tests.api.cluster_node import ClusterNode
 from tests.api.serving import serving
 from tests.e2e.harness import tool
-from tests.gateway.wiring import hosting
+from tests.rigs.node.base import hosting
 
 V1 = "grpc.reflection.v1.ServerReflection"
 V1ALPHA = "grpc.reflection.v1alpha.ServerReflection"

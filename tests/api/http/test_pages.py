@@ -13,8 +13,8 @@ from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.status.readiness import node_problems, replica_problems
 from tests.api.cluster import Cluster
-from tests.client.virtual_time import VirtualClock, virtual_time
-from tests.gateway.lone_node import LoneNode
+from tests.rigs.clocks import VirtualClock, virtual_time
+from tests.rigs.node.stepped import LoneNode
 
 
 def page(gateway: Gateway, path: str) -> Page:

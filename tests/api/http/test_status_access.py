@@ -19,7 +19,7 @@ from ostraka_server.api.http.server import HttpServer
 from ostraka_server.api.http.status_page import status_page
 from ostraka_server.calls.conditions import Condition
 from tests.api.cluster import ManualClock
-from tests.metered_node import MeteredNode
+from tests.rigs.node.metered import MeteredNode
 
 NAME = "<b>Zoë\n"
 WATCHER, SHOP, UNKNOWN = (digit * 64 for digit in "123")

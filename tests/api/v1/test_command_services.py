@@ -12,8 +12,8 @@ from ostraka.transport import DETAIL_KEY
 from ostraka.v1.common_pb2 import SERIALIZABLE, ErrorDetail, Reason
 from ostraka.v1.kv_pb2 import DeleteRequest, GetRequest, PutRequest, RangeRequest
 from ostraka_server.api.v1.command_services import KvService
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.gateway.test_gateway import LIMITS, GatewayRig
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
 
 
 class Aborted(Exception):

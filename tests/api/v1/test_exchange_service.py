@@ -19,8 +19,8 @@ from ostraka_server.api.v1.exchange_service import ExchangeService
 from ostraka_server.config import Limits
 from tests.api.loads import SteadyLoad
 from tests.api.serving import serving
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.gateway.test_gateway import GatewayRig
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.shard.calls import get, local_get, put
 
 

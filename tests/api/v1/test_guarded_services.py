@@ -33,7 +33,7 @@ from tests.access.guarded_node import GuardedNode, put, watch
 from tests.api.loads import SteadyLoad
 from tests.api.v1.test_command_services import Aborted, Context
 from tests.api.v1.test_exchange_service import Stream
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
 
 ACQUIRE = AcquireRequest(name=b"a/lock", owner=1, ttl_ms=60_000)
 

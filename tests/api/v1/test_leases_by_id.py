@@ -19,8 +19,8 @@ from ostraka.v1.lease_pb2 import GrantRequest, LeasesRequest, RenewRequest, Revo
 from ostraka.v1.lock_pb2 import AcquireRequest, FencedRequest, ReleaseRequest
 from ostraka_server.api.v1.command_services import KvService, LeaseService, LockService
 from tests.api.v1.test_command_services import Aborted, Context
-from tests.client.virtual_time import virtual_time
-from tests.gateway.lone_node import LoneNode
+from tests.rigs.clocks import virtual_time
+from tests.rigs.node.stepped import LoneNode
 
 TTL_MS = 3000
 KEYS = [b"a", b"n", b"z"]

@@ -17,7 +17,7 @@ from ostraka.cli.session import Session
 from ostraka.testing import Cluster
 from ostraka.v1.access_pb2 import ChangePolicyResponse, GetPolicyResponse
 from tests.cli.fakes import Outcome
-from tests.client.fake_cluster import FakeCluster
+from tests.rigs.transport.cluster import FakeCluster
 
 
 @pytest.fixture(scope="module")

@@ -11,7 +11,7 @@ from ostraka.aio import Client
 from ostraka.cli.app import run
 from ostraka.cli.exits import Exit
 from ostraka.cli.session import Session
-from tests.client.fake_cluster import FakeCluster
+from tests.rigs.transport.cluster import FakeCluster
 
 
 def balance(cluster: FakeCluster, *options: str) -> int:

@@ -5,9 +5,9 @@ import pytest
 from ostraka.cli.app import run
 from ostraka.cli.session import Failure, Session, exit_code_of
 from ostraka.errors import OstrakaError
-from tests.client.fake_cluster import client_of
-from tests.client.lone_cluster import LoneCluster
-from tests.client.virtual_time import virtual_time
+from tests.rigs.clocks import virtual_time
+from tests.rigs.transport.cluster import client_of
+from tests.rigs.transport.real_node import LoneCluster
 
 NAME = "jobs:nightly:1"
 WRITES = [

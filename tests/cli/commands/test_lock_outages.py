@@ -13,9 +13,9 @@ from ostraka.cli.process import child
 from ostraka.cli.session import Failure, Session, exit_code_of
 from ostraka.errors import OstrakaError, Status
 from ostraka.v1.common_pb2 import OVERLOADED
-from tests.client.fake_cluster import client_of, failing
-from tests.client.lock_cluster import LockCluster
-from tests.client.virtual_time import VirtualClock, virtual_time
+from tests.rigs.clocks import VirtualClock, virtual_time
+from tests.rigs.transport.cluster import client_of, failing
+from tests.rigs.transport.locks import LockCluster
 
 HOLDERS = ["lock door", "elect door me"]
 

@@ -15,8 +15,8 @@ from ostraka.errors import Status, to_wire
 from ostraka.v1.cluster_pb2 import Node
 from ostraka.v1.common_pb2 import CHANGE_REJECTED
 from tests.cli.fakes import Outcome, Runner
-from tests.client.changing_cluster import ChangingCluster
-from tests.client.fake_cluster import FakeCluster
+from tests.rigs.transport.cluster import FakeCluster
+from tests.rigs.transport.membership import ChangingCluster
 
 NodeCommand = Callable[..., Outcome]
 

@@ -12,7 +12,7 @@ from ostraka.cli.output.placement import map_lines
 from ostraka.v1.cluster_pb2 import ConfigurePlacementRequest, ShardMove
 from tests.cli.commands.test_node import session_of
 from tests.cli.fakes import Outcome
-from tests.client.changing_cluster import ChangingCluster
+from tests.rigs.transport.membership import ChangingCluster
 
 Command = Callable[..., Outcome]
 

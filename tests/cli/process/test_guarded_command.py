@@ -13,7 +13,7 @@ from ostraka.cli.process.guarded_command import Guard, GuardedCommand, StopPolic
 from ostraka.cli.process.signals import Received, Signals
 from ostraka.cli.process.tree import Process
 from ostraka.cli.session import Failure
-from tests.client.virtual_time import VirtualClock, virtual_time
+from tests.rigs.clocks import VirtualClock, virtual_time
 
 KILL_AFTER_S = 7.0
 

@@ -16,8 +16,8 @@ from ostraka.transport.connection import HALF_MIN
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Call, Reply
 from ostraka.values import KeyValue, PutResult
-from tests.client.fake_cluster import Behaviour, FakeCluster, FakeNode, client_of, failing, silent
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
+from tests.rigs.transport.cluster import Behaviour, FakeCluster, FakeNode, client_of, failing, silent
 
 
 async def with_one_cancelled(

@@ -9,10 +9,10 @@ import pytest
 import ostraka
 from ostraka._calls.bulk import WINDOW_BYTES, WINDOW_KEYS, item_windows
 from ostraka.errors import InvalidRequest, NoLeader, OutcomeUnknown, TooLarge
-from tests.client.fake_cluster import FakeCluster, client_of
-from tests.client.lone_cluster import LoneCluster
 from tests.client.test_transactions import contents, over_shards
-from tests.client.virtual_time import virtual_time
+from tests.rigs.clocks import virtual_time
+from tests.rigs.transport.cluster import FakeCluster, client_of
+from tests.rigs.transport.real_node import LoneCluster
 
 
 @virtual_time

@@ -13,8 +13,8 @@ from ostraka.errors import Status
 from ostraka.transport.connection import CONNECT_TIMEOUT_S
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Reply
-from tests.client.fake_cluster import FakeCluster, client_of, failing, silent
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
+from tests.rigs.transport.cluster import FakeCluster, client_of, failing, silent
 
 
 async def informed(cluster: FakeCluster, clock: VirtualClock, *endpoints: str) -> Client:

@@ -8,8 +8,8 @@ from ostraka import errors
 from ostraka.errors import Status, to_wire
 from ostraka.transport import TransportError
 from ostraka.v1 import common_pb2 as pb
-from tests.client.fake_cluster import FakeCluster, client_of
-from tests.client.virtual_time import VirtualClock, virtual_time
+from tests.rigs.clocks import VirtualClock, virtual_time
+from tests.rigs.transport.cluster import FakeCluster, client_of
 
 
 @virtual_time

@@ -14,8 +14,8 @@ from ostraka.errors import Status, to_wire
 from ostraka.transport import TransportError
 from ostraka.v1 import cluster_pb2
 from ostraka.v1.exchange_pb2 import Call, Command, Reply
-from tests.client.fake_cluster import FakeCluster, client_of, silent
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
+from tests.rigs.transport.cluster import FakeCluster, client_of, silent
 
 
 class Faulty(FakeCluster):

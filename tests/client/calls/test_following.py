@@ -8,8 +8,8 @@ import weakref
 from ostraka._calls.discovery import REFRESH_INTERVAL_S
 from ostraka.aio import Client
 from ostraka.v1.cluster_pb2 import Member, Shard
-from tests.client.fake_cluster import FakeCluster, FakeNode, client_of
-from tests.client.virtual_time import VirtualClock, virtual_time
+from tests.rigs.clocks import VirtualClock, virtual_time
+from tests.rigs.transport.cluster import FakeCluster, FakeNode, client_of
 
 
 def replace(cluster: FakeCluster, old: str, new: str, address: str) -> None:

@@ -11,9 +11,9 @@ from ostraka import Client, errors
 from ostraka.errors import Status, to_wire
 from ostraka.v1 import cluster_pb2 as pb
 from ostraka.v1.common_pb2 import CHANGE_REJECTED, NO_LEADER
-from tests.client.changing_cluster import GROUPS, ChangingCluster
-from tests.client.fake_cluster import FakeCluster, client_of
-from tests.client.virtual_time import VirtualClock, virtual_time
+from tests.rigs.clocks import VirtualClock, virtual_time
+from tests.rigs.transport.cluster import FakeCluster, client_of
+from tests.rigs.transport.membership import GROUPS, ChangingCluster
 
 IN_DOUBT = to_wire(Status.UNAVAILABLE, "the leader was deposed", reason=NO_LEADER)
 REJECTED = to_wire(Status.FAILED_PRECONDITION, "n4 is not pending", reason=CHANGE_REJECTED)

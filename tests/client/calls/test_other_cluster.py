@@ -12,8 +12,8 @@ from ostraka.aio import Client
 from ostraka.errors import Status, to_wire
 from ostraka.transport import TransportError
 from ostraka.v1.common_pb2 import NOT_READY
-from tests.client.fake_cluster import FakeCluster, FakeStream, silent
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
+from tests.rigs.transport.cluster import FakeCluster, FakeStream, silent
 
 
 class Network:

@@ -16,9 +16,9 @@ from ostraka.v1.cluster_pb2 import Member, Shard
 from ostraka.v1.exchange_pb2 import Call, Reply
 from ostraka.v1.load_pb2 import LoadReport
 from ostraka.v1.watch_pb2 import ChangesRequest
-from tests.client.fake_cluster import FakeCluster, client_of, silent
-from tests.client.virtual_time import VirtualClock, virtual_time
-from tests.client.watches.watched_cluster import WatchedCluster
+from tests.rigs.clocks import VirtualClock, virtual_time
+from tests.rigs.transport.cluster import FakeCluster, client_of, silent
+from tests.rigs.transport.watches import WatchedCluster
 
 MEMBERS = [Member(node=f"n{number}", client_address=f"a{number}:1") for number in range(1, 7)]
 SHARDS = [

@@ -13,8 +13,8 @@ from ostraka.clock import next_turn
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1 import kv_pb2
 from ostraka.v1.exchange_pb2 import Call, Reply
-from tests.client.fake_cluster import FakeCluster, client_of, failing
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
+from tests.rigs.transport.cluster import FakeCluster, client_of, failing
 
 
 async def filled(client: Client, count: int = 40) -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from ostraka._calls.scatter import scatter
 from ostraka.errors import NoLeader, OutcomeUnknown
-from tests.client.virtual_time import virtual_time
+from tests.rigs.clocks import virtual_time
 
 
 async def returning_or_raising(outcome):

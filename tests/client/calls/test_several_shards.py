@@ -10,9 +10,9 @@ from ostraka.aio import Client
 from ostraka.errors import Compacted, InvalidRequest
 from ostraka.position import Position
 from ostraka.txn import Get, Put, value
-from tests.client.fake_cluster import client_of
-from tests.client.lone_cluster import LoneCluster
-from tests.client.virtual_time import VirtualClock, virtual_time
+from tests.rigs.clocks import VirtualClock, virtual_time
+from tests.rigs.transport.cluster import client_of
+from tests.rigs.transport.real_node import LoneCluster
 
 KEYS = [b"a", b"b", b"c", b"m", b"n", b"o", b"x", b"y"]
 

@@ -13,9 +13,9 @@ from ostraka.transport.connection import HALF_MIN
 from ostraka.v1.common_pb2 import NO_LEADER
 from ostraka.v1.exchange_pb2 import ExchangeRequest
 from ostraka.v1.kv_pb2 import RangeResponse
-from tests.client.fake_cluster import client_of, failing
-from tests.client.lone_cluster import LoneCluster
-from tests.client.virtual_time import turns, virtual_time
+from tests.rigs.clocks import turns, virtual_time
+from tests.rigs.transport.cluster import client_of, failing
+from tests.rigs.transport.real_node import LoneCluster
 
 KEYS = "z", "a", "middle", "z", "t", "l"
 

@@ -10,8 +10,8 @@ from ostraka.errors import Status, to_wire
 from ostraka.transport import TransportError, statuses
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Command
-from tests.client.fake_cluster import FakeCluster, client_of, failing, silent
-from tests.client.virtual_time import virtual_time
+from tests.rigs.clocks import virtual_time
+from tests.rigs.transport.cluster import FakeCluster, client_of, failing, silent
 
 BALANCER = "balancer:1"
 

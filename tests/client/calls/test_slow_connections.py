@@ -8,8 +8,8 @@ import pytest
 
 from ostraka import errors
 from ostraka.transport import CONNECT_ATTEMPT_S
-from tests.client.fake_cluster import FakeCluster, FakeStream, client_of
-from tests.client.virtual_time import VirtualClock, virtual_time
+from tests.rigs.clocks import VirtualClock, virtual_time
+from tests.rigs.transport.cluster import FakeCluster, FakeStream, client_of
 
 
 class Distant(FakeCluster):

@@ -16,9 +16,9 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 import ostraka
 from ostraka.errors import NotACounter
-from tests.client.sync.served_cluster import ServedCluster
 from tests.client.test_transactions import over_shards
-from tests.client.virtual_time import virtual_time
+from tests.rigs.clocks import virtual_time
+from tests.rigs.transport.grpc_servers import ServedCluster
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import pytest
 
 from ostraka.errors import NotACounter
 from tests.client.test_transactions import over_shards
-from tests.client.virtual_time import virtual_time
+from tests.rigs.clocks import virtual_time
 
 STEPS = {
     "put": lambda to, key: to.put(key, "10"),

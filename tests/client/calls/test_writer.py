@@ -11,8 +11,8 @@ from ostraka._calls import writer as _writer
 from ostraka.errors import Status, to_wire
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Call, Command, Reply
-from tests.client.fake_cluster import Behaviour, FakeCluster, FakeNode, client_of, failing, silent
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
+from tests.rigs.transport.cluster import Behaviour, FakeCluster, FakeNode, client_of, failing, silent
 
 
 def script(node: FakeNode, *behaviours: Behaviour) -> None:

@@ -10,9 +10,9 @@ import pytest
 
 from ostraka.errors import NoSuchLease
 from ostraka.txn import Put
-from tests.client.fake_cluster import client_of
-from tests.client.lone_cluster import LoneCluster
-from tests.client.virtual_time import virtual_time
+from tests.rigs.clocks import virtual_time
+from tests.rigs.transport.cluster import client_of
+from tests.rigs.transport.real_node import LoneCluster
 
 TTL_S = 3.0
 STEPS = 30

@@ -11,9 +11,9 @@ import pytest
 from ostraka.aio import Client
 from ostraka.clock import next_turn
 from ostraka.errors import NoSuchLease, OstrakaError
-from tests.client.fake_cluster import client_of
-from tests.client.lone_cluster import LoneCluster
-from tests.client.virtual_time import VirtualClock, virtual_time
+from tests.rigs.clocks import VirtualClock, virtual_time
+from tests.rigs.transport.cluster import client_of
+from tests.rigs.transport.real_node import LoneCluster
 
 TTL_S = 3.0
 

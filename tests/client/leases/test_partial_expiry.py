@@ -14,7 +14,7 @@ from tests.api.etcd.test_leases import renewed
 from tests.api.v1.test_command_services import Context
 from tests.api.v1.test_leases_by_id import TTL_MS, Node, failure, on_a_node
 from tests.client.leases.test_copies import TTL_S, holding
-from tests.client.virtual_time import virtual_time
+from tests.rigs.clocks import virtual_time
 
 
 async def outlive(here, lease: int, *keys: bytes) -> None:

@@ -14,7 +14,7 @@ from ostraka._routing.policies import UPDATE_S, policy
 from ostraka.aio import Client
 from ostraka.balancing import BLACKOUT_S, EXPIRY_S, Endpoint
 from ostraka.v1.load_pb2 import LoadReport
-from tests.client.fake_cluster import FakeCluster
+from tests.rigs.transport.cluster import FakeCluster
 
 
 def endpoints(*weights: float) -> list[Endpoint]:

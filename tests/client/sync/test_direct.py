@@ -22,8 +22,8 @@ from ostraka.transport import loan
 from ostraka.transport.http2 import Http2
 from ostraka.txn import Put, mod_revision
 from ostraka.v1.exchange_pb2 import Command
-from tests.client.lock_cluster import LockCluster
-from tests.client.sync.served_cluster import WAIT_S, ServedCluster
+from tests.rigs.transport.grpc_servers import WAIT_S, ServedCluster
+from tests.rigs.transport.locks import LockCluster
 
 NEVER_S = 3600.0
 

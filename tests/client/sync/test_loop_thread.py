@@ -20,8 +20,8 @@ from ostraka._blocking.loop_thread import Call as LoopCall
 from ostraka.errors import Status
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Call, Reply
-from tests.client.fake_cluster import FakeCluster, failing
 from tests.repo.sources import ROOT
+from tests.rigs.transport.cluster import FakeCluster, failing
 
 WAIT_SECONDS_MAX = 10.0
 
@@ -236,7 +236,7 @@ def test_a_client_that_is_garbage_collected_is_closed() -> None:
 SETTING = """
 import os, sys, threading
 from ostraka import Client, errors
-from tests.client.fake_cluster import FakeCluster
+from tests.rigs.transport.cluster import FakeCluster
 def child_of(work):
     sys.stdout.flush()
     child = os.fork()

@@ -16,11 +16,11 @@ import pytest
 from ostraka import Client, errors
 from ostraka._blocking import loop_thread
 from ostraka._blocking.logs import LOGGERS
-from tests.client.fake_cluster import FakeCluster
-from tests.client.lock_cluster import LockCluster
-from tests.client.sync.served_cluster import WAIT_S, ServedCluster
 from tests.client.sync.test_loop_thread import loop_threads, started
-from tests.client.watches.watched_cluster import WatchedCluster
+from tests.rigs.transport.cluster import FakeCluster
+from tests.rigs.transport.grpc_servers import WAIT_S, ServedCluster
+from tests.rigs.transport.locks import LockCluster
+from tests.rigs.transport.watches import WatchedCluster
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from ostraka._routing.nodes import Nodes
 from ostraka._routing.policies import SmoothWeighted, WeightedByLoad
 from ostraka.balancing import Endpoint
 from ostraka.v1.cluster_pb2 import Member
-from tests.client.fake_cluster import FakeCluster
+from tests.rigs.transport.cluster import FakeCluster
 
 
 def contended(container):

@@ -21,8 +21,8 @@ from ostraka.transport.connection import (
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import PutResponse
-from tests.client.fake_cluster import FakeCluster, FakeNode, silent
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
+from tests.rigs.transport.cluster import FakeCluster, FakeNode, silent
 
 
 def put(key: bytes, size: int = 1) -> bytes:

@@ -21,8 +21,8 @@ from ostraka.transport import DETAIL_KEY, STATUS, TransportError, process
 from ostraka.transport.grpc import GrpcTransport
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Error, ExchangeRequest, ExchangeResponse
-from tests.client.fake_cluster import FakeCluster
-from tests.client.virtual_time import turns
+from tests.rigs.clocks import turns
+from tests.rigs.transport.cluster import FakeCluster
 
 Context = grpc.aio.ServicerContext[Any, Any]
 Frames = AsyncIterator[ExchangeRequest]

@@ -11,8 +11,8 @@ import pytest
 
 import ostraka
 from ostraka import aio
-from tests.client.fake_cluster import FakeCluster
 from tests.client.sync.test_loop_thread import printed
+from tests.rigs.transport.cluster import FakeCluster
 
 
 def test_only_the_server_disables_the_fork_handlers_of_grpcio(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,7 +14,7 @@ from ostraka.v1.common_pb2 import KeyValue, ResponseHeader
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import RangeResponse
 from ostraka.v1.watch_pb2 import ChangesResponse, Event, WatchRequest
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
 
 HEADER = ResponseHeader(cluster=7)
 

@@ -20,13 +20,13 @@ from ostraka.v1.common_pb2 import KeyValue
 from ostraka.v1.watch_pb2 import Event
 from ostraka.watches import Delivery
 from tests.client.sync.test_loop_thread import SETTING, needs_fork, printed
-from tests.client.watches.watched_cluster import WatchedCluster
+from tests.rigs.transport.watches import WatchedCluster
 
 HANG_S = 30
 """A wait that takes this long has hung."""
 
 WATCHED_SETTING = f"""{SETTING}
-from tests.client.watches.watched_cluster import WatchedCluster
+from tests.rigs.transport.watches import WatchedCluster
 client = Client("a1:1", _transport=(cluster := WatchedCluster()))
 """
 

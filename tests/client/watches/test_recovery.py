@@ -13,11 +13,11 @@ from ostraka.errors import Status
 from ostraka.v1.common_pb2 import NO_LEADER, PERMISSION_DENIED
 from ostraka.v1.watch_pb2 import Event
 from ostraka.watches import BUSY_S_MAX
-from tests.client.fake_cluster import failing
 from tests.client.leases.test_copies import holding
-from tests.client.virtual_time import turns, virtual_time
 from tests.client.watches.test_in_threads import WATCHED_SETTING, needs_fork, printed
 from tests.client.watches.test_with_asyncio import SETTLED, put_all, set_behavior, with_client
+from tests.rigs.clocks import turns, virtual_time
+from tests.rigs.transport.cluster import failing
 
 OUTAGE = failing(Status.UNAVAILABLE, NO_LEADER)
 DENIAL = failing(Status.PERMISSION_DENIED, PERMISSION_DENIED)

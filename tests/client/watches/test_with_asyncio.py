@@ -19,9 +19,9 @@ from ostraka.position import Position
 from ostraka.transport import connection
 from ostraka.v1.common_pb2 import NO_LEADER, NOT_UPGRADED, OVERLOADED
 from tests.client.calls.test_other_cluster import Network
-from tests.client.fake_cluster import client_of, failing, silent
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
-from tests.client.watches.watched_cluster import WatchedCluster
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
+from tests.rigs.transport.cluster import client_of, failing, silent
+from tests.rigs.transport.watches import WatchedCluster
 
 SETTLED = 50
 """More iterations of the event loop than a few requests and their responses take."""

@@ -21,9 +21,9 @@ from ostraka.v1.kv_pb2 import (
     RangeRequest,
     TxnRequest,
 )
-from tests.client.virtual_time import turns, virtual_time
-from tests.gateway.lone_node import LoneNode
 from tests.machine.commands import scan
+from tests.rigs.clocks import turns, virtual_time
+from tests.rigs.node.stepped import LoneNode
 
 KEYS = (b"a", b"b", b"bb", b"c", b"d", b"dd")
 CUTS = (b"b", b"c", b"d")

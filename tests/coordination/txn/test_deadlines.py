@@ -13,8 +13,8 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import Operation, PutRequest, TxnRequest
 from ostraka_server.config import Limits
 from ostraka_server.gateway.shard_client import ShardClient
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
-from tests.gateway.lone_node import LoneNode
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
+from tests.rigs.node.stepped import LoneNode
 
 
 @pytest.mark.parametrize(("silent", "surely_not_done"), [("stage", True), ("commit", False)])

@@ -13,8 +13,8 @@ from ostraka_server.calls import errors
 from ostraka_server.commands.growth import Growth
 from ostraka_server.disk.directory.disk_reserve import CHECK_INTERVAL_S, DiskReserve, free_bytes
 from ostraka_server.gateway.local import Shortage
-from tests.client.virtual_time import VirtualClock, virtual_time
 from tests.gateway.test_gateway import GatewayRig, reason
+from tests.rigs.clocks import VirtualClock, virtual_time
 from tests.shard.calls import get, put
 
 T = TypeVar("T")

@@ -12,9 +12,9 @@ from ostraka_server.machine import Machine
 from ostraka_server.shard.checkpoint.ages import RevisionAges
 from ostraka_server.shard.checkpoint.compaction import CHECK_INTERVAL_S, Compactor, due
 from ostraka_server.wire.entry_pb2 import Entry as EntryPayload
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.machine.bases import apply, empty
 from tests.machine.commands import compact, entry, put
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.shard.script import Script, StoppedWall
 
 NOW = StoppedWall().unix_ms()

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from ostraka_server.gateway.routing import FIRST_GROUP
-from tests.client.virtual_time import virtual_time
 from tests.hosting.test_split_failures import started_on_files
 from tests.machine.commands import compact, delete
+from tests.rigs.clocks import virtual_time
+from tests.rigs.node.hosted import NEW
 from tests.shard.calls import get, put
-from tests.shard.one_node import NEW
 
 VALUE = bytes(10_000)
 KEYS = [b"%c%03d" % (letter, number) for letter in b"az" for number in range(150)]

@@ -14,9 +14,9 @@ from ostraka_server.disk.store import DamagedStore
 from ostraka_server.shard import budgets
 from ostraka_server.shard.checkpoint.flusher import Flusher
 from ostraka_server.values import Ballot, Delta, Entry
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.machine.bases import DictBase
 from tests.machine.commands import entry, put
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.shard.script import new_group
 
 T = TypeVar("T")

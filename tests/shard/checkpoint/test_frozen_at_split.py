@@ -10,10 +10,10 @@ from ostraka_server.disk.store import DamagedStore
 from ostraka_server.machine import Machine
 from ostraka_server.shard.checkpoint.flusher import Flusher
 from ostraka_server.values import Ballot, Entry
-from tests.client.virtual_time import virtual_time
 from tests.machine.bases import DictBase, apply, flush
 from tests.machine.commands import entry, put
 from tests.machine.splitting import split_entry
+from tests.rigs.clocks import virtual_time
 from tests.shard.script import new_group
 from tests.shard.snapshot_sink import FailingRunner, InlineRunner
 

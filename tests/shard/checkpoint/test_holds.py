@@ -5,7 +5,7 @@ from __future__ import annotations
 from ostraka.v1.backup_pb2 import HoldRequest
 from ostraka.v1.common_pb2 import TOO_LARGE
 from ostraka_server.shard.checkpoint.holds import HOLD_MAX_S, HOLD_TTL_S, HOLDS_MAX, Holds
-from tests.client.virtual_time import VirtualClock, virtual_time
+from tests.rigs.clocks import VirtualClock, virtual_time
 
 CURRENT = 100
 

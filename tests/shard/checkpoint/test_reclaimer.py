@@ -11,9 +11,9 @@ from ostraka_server.disk.store import DamagedStore
 from ostraka_server.machine import Machine
 from ostraka_server.shard.checkpoint.flusher import Flusher
 from ostraka_server.shard.checkpoint.reclaimer import PAUSE_S, TRIM_INTERVAL_S, Reclaimer
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.machine.bases import DictBase
 from tests.machine.commands import entry, put
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.shard.checkpoint.test_flusher import SlowRunner
 from tests.shard.script import new_group
 

@@ -16,10 +16,10 @@ from ostraka_server.machine import Machine
 from ostraka_server.paxos import messages as m
 from ostraka_server.shard.reads.local_reads import PAGES_MAX
 from ostraka_server.values import EMPTY_STATE, Row
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.machine.bases import DictBase, flush
 from tests.machine.commands import compact, delete
 from tests.machine.commands import entry as entry_of
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.shard.calls import RecordedCall, local_get, put
 from tests.shard.driver_rig import LEADER, DriverRig
 from tests.shard.script import Script, new_group

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from ostraka_server.shard.snapshots.copy_queue import COPIES_MAX, TURN_S, CopyQueue
-from tests.client.virtual_time import virtual_time
+from tests.rigs.clocks import virtual_time
 
 
 def full_queue(clock, started):

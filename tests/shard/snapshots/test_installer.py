@@ -9,8 +9,8 @@ from ostraka_server.machine import Machine
 from ostraka_server.shard.checkpoint.flusher import Flusher
 from ostraka_server.shard.snapshots.installer import Installer
 from ostraka_server.values import EMPTY_STATE
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.disk.store.histories import some_delta
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.shard.script import new_group
 from tests.shard.snapshot_sink import InlineRunner
 

@@ -28,7 +28,7 @@ from ostraka_server.shard.snapshots.sink import (
     Sources,
 )
 from ostraka_server.values import NO_BALLOT, ReplicaId
-from tests.client.virtual_time import VirtualClock, virtual_time
+from tests.rigs.clocks import VirtualClock, virtual_time
 from tests.shard.script import new_group
 from tests.shard.snapshot_sink import FailingRunner, InlineRunner, reserve_with_spare, sink_responses
 

@@ -16,8 +16,8 @@ from ostraka_server.shard.snapshots.messages import (
 )
 from ostraka_server.shard.snapshots.source import KEPT_S, Request, SnapshotSource
 from ostraka_server.values import NO_BALLOT, ReplicaId
-from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.disk.store.histories import some_delta
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.shard.driver_rig import HeldRunner
 from tests.shard.script import new_group
 from tests.shard.snapshot_sink import FailingRunner, InlineRunner

@@ -22,7 +22,7 @@ from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
 from tests.access.guarded_node import GuardedNode
 from tests.api.etcd.http.client import Client
-from tests.gateway.wiring import MEMBERS
+from tests.rigs.node.base import MEMBERS
 
 _CONFIG = Config(
     cluster="c",

@@ -20,7 +20,7 @@ from ostraka_server.wire import etcd_pb2 as etcd
 from tests.access.guarded_node import token_of, virtual_time
 from tests.api.etcd.http.client import b64, chunk, request
 from tests.api.etcd.http.json_node import JsonNode
-from tests.client.virtual_time import VirtualClock, turns
+from tests.rigs.clocks import VirtualClock, turns
 
 KEY = {"key": b64(b"a/1")}
 WATCH = {"create_request": KEY}

@@ -12,7 +12,7 @@ from ostraka_server.config import Limits
 from tests.access.guarded_node import virtual_time
 from tests.api.etcd.http.client import Client, b64, chunk, request
 from tests.api.etcd.http.json_node import JsonNode
-from tests.client.virtual_time import VirtualClock, turns
+from tests.rigs.clocks import VirtualClock, turns
 
 KEY = b'{"key":"YQ=="}'
 VERSION = request("/version", method="GET")

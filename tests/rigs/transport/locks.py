@@ -11,7 +11,7 @@ from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import BatchResponse, Call, Reply
 from ostraka.v1.lease_pb2 import GrantResponse, RenewResponse, RevokeResponse
 from ostraka.v1.lock_pb2 import AcquireResponse, LockInfo, LockOwner, LocksResponse, ReleaseResponse
-from tests.client.fake_cluster import FakeCluster, failing
+from tests.rigs.transport.cluster import FakeCluster, failing
 
 WAIT_SECONDS_MAX = 20.0
 

@@ -15,7 +15,7 @@ from ostraka.errors import Status, to_wire
 from ostraka.transport import EXCHANGE, TransportError
 from ostraka.v1 import common_pb2, kv_pb2
 from ostraka.v1.exchange_pb2 import Call, Command, Reply
-from tests.client.fake_cluster import FakeCluster, FakeNode
+from tests.rigs.transport.cluster import FakeCluster, FakeNode
 
 Result = TypeVar("Result")
 

@@ -18,8 +18,8 @@ from ostraka_server.levels import HIGHEST
 from ostraka_server.machine import Machine
 from ostraka_server.paxos import Durable, PaxosConfig, Replica
 from ostraka_server.shard.group import Group
-from tests.gateway.wiring import connect, hosting
 from tests.machine.bases import DictBase
+from tests.rigs.node.base import connect, hosting
 from tests.shard.script import RecordingHost, Script, ScriptClock, StoppedWall
 
 ELECTED_S = 10.0

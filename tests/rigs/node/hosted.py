@@ -16,9 +16,9 @@ from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.levels import Level
 from ostraka_server.membership.notices import NoticeBoard
 from tests.disk.log.memory import MemoryDirectory
-from tests.gateway.wiring import connect
-from tests.metered_node import CONFIG as DEFAULTS
-from tests.metered_node import FORMED, FREE
+from tests.rigs.node.base import connect
+from tests.rigs.node.metered import CONFIG as DEFAULTS
+from tests.rigs.node.metered import FORMED, FREE
 from tests.rosters import roster_of
 from tests.shard.script import StoppedWall
 

@@ -10,8 +10,8 @@ from ostraka.transport import TransportError
 from ostraka.v1 import cluster_pb2
 from ostraka.v1.exchange_pb2 import ExchangeRequest, ExchangeResponse, Reply
 from ostraka_server.levels import HIGHEST
-from tests.client.fake_cluster import FakeStream
-from tests.gateway.lone_node import LoneNode
+from tests.rigs.node.stepped import LoneNode
+from tests.rigs.transport.cluster import FakeStream
 
 ADDRESS = "a1:1"
 

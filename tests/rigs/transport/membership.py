@@ -8,7 +8,7 @@ from ostraka.transport import TransportError
 from ostraka.v1 import cluster_pb2 as pb
 from ostraka.v1.common_pb2 import ResponseHeader
 from ostraka.v1.exchange_pb2 import Error
-from tests.client.fake_cluster import FakeCluster, FakeNode
+from tests.rigs.transport.cluster import FakeCluster, FakeNode
 
 GROUPS = 2
 CHANGES = ("AddNode", "ReplaceNode", "RemoveNodes", "DrainNode", "MoveReplica", "ConfigurePlacement")

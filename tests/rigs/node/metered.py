@@ -45,7 +45,7 @@ from ostraka_server.wire.replica_pb2 import Report
 from tests.api.cluster import ManualClock, Wire
 from tests.api.loads import SteadyLoad
 from tests.disk.log.memory import MemoryDirectory
-from tests.gateway.wiring import connect
+from tests.rigs.node.base import connect
 from tests.rosters import roster_of
 from tests.shard.script import StoppedWall
 

@@ -9,7 +9,7 @@ from ostraka.errors import Status
 from ostraka.v1 import common_pb2
 from ostraka.v1.exchange_pb2 import Call, Command, ExchangeRequest, Reply
 from ostraka.v1.watch_pb2 import ChangesRequest, ChangesResponse, Event
-from tests.client.fake_cluster import FakeCluster, FakeNode, FakeStream, failing
+from tests.rigs.transport.cluster import FakeCluster, FakeNode, FakeStream, failing
 
 
 @dataclass
