@@ -13,7 +13,8 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, TypeAlias
 
 from ostraka._calls.tracing import traced, untraced
-from ostraka._client.admin import AdminClient, _newer_rpc
+from ostraka._client.base import HasCore, core_of
+from ostraka._client.core import newer_rpc
 from ostraka._codec import END_OF_KEYS, Bytes, Duration, as_bytes, next_key, prefix_end, seconds_of
 from ostraka._shared import tokens
 from ostraka.errors import ChangeNotEnforced, ChangeRejected, _AccessChangeRejected
@@ -64,23 +65,21 @@ class Access:
         created = await client.access.create_token("checkout", ttl=timedelta(days=90))
     """
 
-    def __init__(self, client: AdminClient) -> None:
+    def __init__(self, client: HasCore) -> None:
         """Create the view of a client. Applications use `client.access` instead."""
         self._client = client
 
     @traced("whoami")
     async def whoami(self, *, timeout: Duration | None = None) -> pb.WhoAmIResponse:
         """Return the mode, and the user and the grants that this client's credentials identify."""
-        seconds = self._client._seconds(timeout)
-        with _newer_rpc(_FEATURE):
-            return await self._client._caller.call_any(_WHO_AM_I, pb.WhoAmIRequest(), write=False, timeout=seconds)
+        with newer_rpc(_FEATURE):
+            return await core_of(self._client).call(_WHO_AM_I, pb.WhoAmIRequest(), timeout)
 
     @traced("get_policy")
     async def policy(self, *, timeout: Duration | None = None) -> pb.GetPolicyResponse:
         """Return the mode and all users and roles, as the responding node enforces them."""
-        seconds = self._client._seconds(timeout)
-        with _newer_rpc(_FEATURE):
-            return await self._client._caller.call_any(_GET_POLICY, pb.GetPolicyRequest(), write=False, timeout=seconds)
+        with newer_rpc(_FEATURE):
+            return await core_of(self._client).call(_GET_POLICY, pb.GetPolicyRequest(), timeout)
 
     @traced("explain")
     async def explain(
@@ -94,9 +93,9 @@ class Access:
             timeout: The time limit in seconds.
         """
         asked = pb.ExplainRequest(method=request) if isinstance(request, str) else pb.ExplainRequest(command=request)
-        asked.user, seconds = user or "", self._client._seconds(timeout)
-        with _newer_rpc(_FEATURE):
-            return await self._client._caller.call_any(_EXPLAIN, asked, write=False, timeout=seconds)
+        asked.user = user or ""
+        with newer_rpc(_FEATURE):
+            return await core_of(self._client).call(_EXPLAIN, asked, timeout)
 
     @traced("change_policy")
     async def change(
@@ -119,10 +118,9 @@ class Access:
             NotUpgraded: The cluster has not been upgraded to 0.3 or later.
             OutcomeUnknown: The changes may have been applied. Repeat the call.
         """
-        client, request = self._client, pb.ChangePolicyRequest(changes=changes, if_version=if_version)
-        deadline = client._clock.now() + client._seconds(timeout)
+        request = pb.ChangePolicyRequest(changes=changes, if_version=if_version)
         try:
-            response = await client._record(_CHANGE_POLICY, request, deadline, write=True, action=_FEATURE)
+            response = await core_of(self._client).record(_CHANGE_POLICY, request, timeout, action=_FEATURE)
         except ChangeRejected as error:
             raise _AccessChangeRejected(error.why, detail=error.detail) from None
         if not response.enforced:

@@ -12,26 +12,19 @@ from __future__ import annotations
 
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
-from functools import partial
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
 
-from ostraka._calls.batcher import Batcher
-from ostraka._calls.caller import Caller
 from ostraka._calls.scan import Scan
 from ostraka._calls.tracing import span_of
-from ostraka._calls.writer import CLOSE_TIMEOUT_S, Writer
-from ostraka._client.keys import KeyClient
+from ostraka._client.admin import AdminMethods
+from ostraka._client.core import Core, Options
+from ostraka._client.keys import KeyMethods
+from ostraka._client.leases import LeaseMethods
 from ostraka._client.transactional import decorate
-from ostraka._codec import (
-    SMALLEST_KEY,
-    Bytes,
-    Duration,
-    Fence,
-    as_bytes,
-    seconds_of,
-)
-from ostraka._leases.lease import DEFAULT_TTL_S, Lease, Leasing, Lost
+from ostraka._client.watches import WatchMethods
+from ostraka._codec import Duration, Fence, seconds_of
+from ostraka._leases.lease import Lease
 from ostraka._routing.endpoints import (
     DEFAULT_HOST,
     DEFAULT_PORT,
@@ -42,12 +35,9 @@ from ostraka._routing.endpoints import (
     endpoints_of,
     tls_of,
 )
-from ostraka._routing.nodes import Nodes
-from ostraka._routing.policies import Balancer, Name, policy, with_weights
-from ostraka._routing.router import Router
+from ostraka._routing.policies import Balancer, with_weights
 from ostraka._shared.tokens import Secret
 from ostraka.access import Access
-from ostraka.balancing import Policy
 from ostraka.cache import Cache
 from ostraka.clock import BootClock, Clock
 from ostraka.election import Election
@@ -58,9 +48,9 @@ from ostraka.recipes.permit import Permit
 from ostraka.recipes.queue import Job, Queue
 from ostraka.recipes.rwlock import ReadWriteLock
 from ostraka.recipes.semaphore import Semaphore
-from ostraka.transactions import Attempts, RetryQueue, Transaction
-from ostraka.transport import Transport, process
-from ostraka.transport.credentials import WithToken, with_token
+from ostraka.transactions import Attempts, Transaction
+from ostraka.transport import Transport
+from ostraka.transport.credentials import with_token
 from ostraka.transport.grpc import GrpcTransport
 from ostraka.watches import Subscription, Watch
 
@@ -92,7 +82,7 @@ Parameters = ParamSpec("Parameters")
 Owner = TypeVar("Owner")
 
 
-class Client(KeyClient, RecipeFactories, ClientFactories):
+class Client(KeyMethods, WatchMethods, LeaseMethods, AdminMethods, RecipeFactories, ClientFactories):
     """A client of one cluster. One endpoint is enough, because the client discovers the other nodes.
 
     Every call ends within its `timeout`, even if no node responds. Until then it is retried. A retried write is
@@ -156,49 +146,26 @@ class Client(KeyClient, RecipeFactories, ClientFactories):
         """
         endpoints = endpoints if endpoints is None or isinstance(endpoints, str) else tuple(endpoints)
         seeds, (named, by_address) = endpoints_of(endpoints, host, port), with_weights(balancer, weights)
-        self._name, clock = ", ".join(seeds), BootClock() if _clock is None else _clock
         token = Secret(token) if isinstance(token, str) else token
         transport = GrpcTransport(tls=tls_of(endpoints, ca, cert, key)) if _transport is None else _transport
-        transport = with_token(transport, token, token_file)
-        # `_rng` would generate the same ids in every process that is forked before the first call.
-        self._rng, self._ids = (random.Random(), random.SystemRandom()) if _random is None else (_random, _random)
-        new_caller = partial(_new_caller, named, zone, stay_in_zone, self._rng, clock, hedge, bool(cert))
-        self._new_caller = partial(new_caller, seeds=seeds, weights=by_address, transport=transport)
-        self._start(clock, seconds_of(timeout))
-        self._leasing = Leasing(self._caller, self._batcher, clock, self._ids, self._timeout)
-        process.restart_after_fork(self)
+        options = Options(
+            seeds,
+            with_token(transport, token, token_file),
+            seconds_of(timeout),
+            has_certificate=bool(cert),
+            balancer=named,
+            weights=by_address,
+            zone=zone,
+            stay_in_zone=stay_in_zone,
+            hedge=hedge,
+            clock=BootClock() if _clock is None else _clock,
+            rng=_random,
+        )
+        super().__init__(Core(options))
         announce_if_ambient(self, seeds, is_default=(endpoints, host, port) == (None, None, None))
 
-    def _start(self, clock: Clock, timeout: float) -> None:
-        """Create the parts that belong to one process."""
-        caller = self._new_caller()
-        super().__init__(caller, Writer(caller, clock, self._ids), clock, timeout)
-        self._batcher = Batcher(caller, self._writer, clock)
-        self._retry_queue = RetryQueue(caller, clock, self._rng)
-
-    def _restart_in_child(self) -> None:
-        if self._rng is not self._ids:
-            self._rng.seed()  # Otherwise all workers would choose the same nodes and retry at the same times.
-        if self._caller.is_unused:
-            return
-        process.retain(dict(vars(self)))
-        watching, was_closed = self._watching, self._leasing.is_closed
-        self._caller.disown()
-        self._start(self._clock, self._timeout)
-        self._leasing.restart(self._caller, self._batcher)
-        watching.successor = self._watching
-        if was_closed:
-            self._caller.close_unused()
-
-    def _lend(self) -> None:
-        """Let the next blocking call use the idle connections and sessions on its own thread."""
-        direct = self._caller.direct
-        direct.has_loans = direct.connections.lend()
-        if direct.has_loans:
-            self._writer.lend_sessions()
-
     def __repr__(self) -> str:
-        return f"<ostraka.aio.Client of {self._name}>"
+        return f"<ostraka.aio.Client of {self._core.name}>"
 
     @property
     def access(self) -> Access:
@@ -220,15 +187,7 @@ class Client(KeyClient, RecipeFactories, ClientFactories):
         Calls in flight raise `ClientClosed`, or `OutcomeUnknown` if they are writes that have been sent. Watches
         raise `ClientClosed`, and caches and callbacks stop. Closing a closed client has no effect.
         """
-        try:
-            await self._leasing.close(CLOSE_TIMEOUT_S)
-            await self._writer.close()
-        finally:
-            await self._caller.close()
-            await self._batcher.close()
-            await self._watching.background.ended()
-
-    # -- transaction functions
+        await self._core.close()
 
     def transaction(
         self, *, fence: Fence | Iterable[Fence] | None = None, timeout: Duration | None = None
@@ -301,168 +260,6 @@ class Client(KeyClient, RecipeFactories, ClientFactories):
         """
         return decorate(function, Transaction, self.transact)
 
-    # -- leases, locks and queues
-
-    def lease(
-        self,
-        ttl: Duration = DEFAULT_TTL_S,
-        *,
-        id: int | None = None,
-        near: Bytes = SMALLEST_KEY,
-        on_lost: Lost | None = None,
-    ) -> Lease:
-        """Create a lease, which keeps keys alive for as long as this process renews it.
-
-        Args:
-            ttl: The number of seconds for which the lease lives after a renewal, from 0.1 seconds to 366 days.
-            id: The id of a lease that was granted elsewhere. By default a new id is chosen.
-            near: Any key that will use the lease. The lease is first granted in that key's shard.
-            on_lost: A function or coroutine function that is called with the lease if it is lost, or if the client is
-                closed while it renews the lease.
-
-        Returns:
-            The lease. It is not granted until you enter its `with` block or call `grant`.
-
-        Raises:
-            ValueError: `ttl` is out of range.
-
-        Example:
-            async with client.lease(ttl=10) as lease:
-                await client.put("workers/7", "here", lease=lease)
-        """
-        return Lease(self._leasing, id, seconds_of(ttl), on_lost, as_bytes(near))
-
-    def lock(
-        self,
-        name: Bytes,
-        timeout: Duration | None = None,
-        sleep: Duration | None = None,
-        blocking: bool = True,
-        blocking_timeout: Duration | None = None,
-        *,
-        thread_local: bool = True,
-        raise_on_release_error: bool = True,
-        renew: bool = True,
-        label: str = "",
-        on_lost: Lost | None = None,
-    ) -> Lock:
-        """Create a distributed lock. The arguments before `renew` follow those of redis-py.
-
-        Args:
-            name: The lock's name. Lock names are separate from keys.
-            timeout: The number of seconds after the last renewal at which the lock expires. The default is 10.
-            sleep: Has no effect, because waiters do not poll.
-            blocking: If false, do not wait for another holder.
-            blocking_timeout: The maximum number of seconds to wait for the lock. By default there is no limit.
-            thread_local: If true, each thread or task that uses this object is a separate owner. If false, any thread
-                or task can release the lock.
-            raise_on_release_error: If false, a failed release at the end of a block is logged instead of raised.
-            renew: If false, do not renew the lock. It then expires after `timeout` seconds unless it is extended.
-            label: The holder's name in listings. The default is `host:pid`.
-            on_lost: A function or coroutine function that is called with the lock if it is lost, or if the client is
-                closed while it renews the lock.
-
-        Returns:
-            The lock. It is not acquired until you enter its block or call `acquire`.
-
-        Raises:
-            ValueError: `name` is empty, or `timeout` is not between 0.1 seconds and 366 days.
-
-        Example:
-            async with client.lock("orders/17") as lock:
-                await client.put("orders/17/state", "paid", fence=lock)
-        """
-        return Lock(
-            self._leasing,
-            as_bytes(name),
-            seconds_of(timeout),
-            sleep=seconds_of(sleep),
-            blocking=blocking,
-            blocking_timeout=seconds_of(blocking_timeout),
-            thread_local=thread_local,
-            raise_on_release_error=raise_on_release_error,
-            renew=renew,
-            label=label,
-            on_lost=on_lost,
-        )
-
-    def election(
-        self,
-        name: Bytes,
-        value: Bytes = b"",
-        *,
-        timeout: Duration | None = None,
-        blocking_timeout: Duration | None = None,
-        label: str = "",
-        on_lost: Lost | None = None,
-    ) -> Election:
-        """Create an election, which has one leader at a time among the clients that campaign under its name.
-
-        Args:
-            name: The election's name. Elections and locks share one namespace.
-            value: The value that observers see while this candidate is the leader, such as its address.
-            timeout: The number of seconds after the last renewal at which the leadership expires. The default is 10.
-            blocking_timeout: The maximum number of seconds to wait for the leadership. By default there is no limit.
-            label: The candidate's name in listings. The default is `host:pid`.
-            on_lost: A function or coroutine function that is called with one argument if the leadership is lost.
-
-        Returns:
-            The election. It does not campaign until you enter its block or call `campaign`.
-
-        Raises:
-            ValueError: `name` is empty, or `timeout` is not between 0.1 seconds and 366 days.
-
-        Example:
-            async with client.election("scheduler", value="host-1") as election:
-                await client.put("scheduler/last-run", "12:00", fence=election)
-        """
-        lock = self.lock(
-            name, timeout, blocking_timeout=blocking_timeout, thread_local=False, label=label, on_lost=on_lost
-        )
-        return Election(self._leasing, lock, as_bytes(value))
-
-    def queue(self, name: Bytes, *, ttl: Duration = DEFAULT_TTL_S) -> Queue:
-        """Create a handle for a work queue, which delivers each job to one worker at a time.
-
-        Args:
-            name: The queue's name.
-            ttl: The number of seconds after which the job of a dead worker is delivered again.
-
-        Returns:
-            The queue. No request is sent yet.
-
-        Raises:
-            ValueError: `name` is empty, or `ttl` is out of range.
-
-        Example:
-            queue = client.queue("emails")
-            await queue.put("ada@example.com")
-            async with queue.take(timeout=5) as job:
-                print(job.text)
-        """
-        return Queue(self, name, ttl)
-
-    # -- internals
-
     def _attempts(self, fence: Fence | Iterable[Fence] | None, timeout: Duration | None) -> Attempts:
-        return Attempts(self, self._retry_queue, self._clock, fence, self._seconds(timeout))
-
-
-def _new_caller(
-    balancer: Name | Policy,
-    zone: str,
-    stay_in_zone: bool,
-    rng: random.Random,
-    clock: Clock,
-    hedge: bool,
-    has_certificate: bool,
-    *,
-    seeds: list[str],
-    weights: Mapping[str, float],
-    transport: Transport,
-) -> Caller:
-    """Create the object that routes and sends a client's calls in one process."""
-    nodes = Nodes(seeds, policy(balancer, rng, zone), rng, weights=weights, zone=zone, stay_in_zone=stay_in_zone)
-    router, is_builtin = Router(nodes, rng), isinstance(balancer, str)
-    has_credentials = has_certificate or isinstance(transport, WithToken)
-    return Caller(router, transport, clock, hedge=hedge, reads_directly=is_builtin, has_credentials=has_credentials)
+        core = self._core
+        return Attempts(self, core.retry_queue, core.clock, fence, core.seconds(timeout))

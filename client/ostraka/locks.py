@@ -1,4 +1,4 @@
-"""Distributed locks for asyncio. `ostraka._blocking.locks` provides the same locks for threads.
+"""Distributed locks for asyncio. `ostraka.Client` provides the same locks for threads.
 
     async with client.lock("orders/17") as lock:
         await client.put("orders/17/state", "paid", fence=lock)
@@ -15,17 +15,16 @@ import contextvars
 import math
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from types import TracebackType
 from typing import NamedTuple, Self
 
-from ostraka._blocking.loop_thread import caller
-from ostraka._blocking.waiting import is_alive
 from ostraka._codec import Bytes, Duration, as_bytes, ms_of, owner_name, seconds_of, ttl_of
 from ostraka._leases.acquisition import Acquisition, release
 from ostraka._leases.call_site import CallSite
 from ostraka._leases.lease import DEFAULT_TTL_S, Hold, Leasing, Lost, describe, logging_failure
+from ostraka._leases.owners import current_actor, is_alive
 from ostraka._leases.validity import HeldLease
 from ostraka._leases.waits import Waits, limit_of
 from ostraka.errors import (
@@ -96,7 +95,7 @@ class BaseLock(ABC):
         self._value = b""
         self._waits = Waits()
         self._failure: OstrakaError | None = None
-        """The last error after which `acquire` is retrying its request, if any. The command line reports it."""
+        """The last error after which `acquire` is retrying its request, if any."""
         self._holds: dict[object, LockHold] = {}
         """The latest acquisition of this lock by each thread or task, until it is released."""
         self._blocks: list[LockHold] = []
@@ -255,7 +254,7 @@ class BaseLock(ABC):
 
     def _me(self) -> object:
         """Return the caller's identity as an owner of this lock: its thread or task, or None without `thread_local`."""
-        return _actor() if self.thread_local else None
+        return current_actor() if self.thread_local else None
 
     def _find(self) -> LockHold | None:
         """Return the record of the caller's acquisition of this lock, or None if there is none.
@@ -269,6 +268,10 @@ class BaseLock(ABC):
             left = (each for owner, each in self._holds.items() if isinstance(owner, asyncio.Task) and owner.done())
             hold = next(around, None) or next(left, None)
         return hold
+
+    def _all_holds(self) -> list[LockHold]:
+        """Return the records of the acquisitions of all threads and tasks."""
+        return list(self._holds.values())
 
     def _hold(self) -> LockHold:
         """Return the record of the caller's acquisition of this lock. Raises LockError if there is none.
@@ -298,7 +301,7 @@ class BaseLock(ABC):
 
     def _is_stuck_behind(self, hold: Hold, site: CallSite, *, has_limit: bool) -> bool:
         """Return whether it is an error for the call at `site` to wait for `hold`, because the caller itself has it."""
-        if hold.is_released or not self._is_valid(hold) or not hold.is_in_use() or hold.actor is not _actor():
+        if hold.is_released or not self._is_valid(hold) or not hold.is_in_use() or hold.actor is not current_actor():
             return False
         own = self._holds.get(self._me())
         if not hold.site.is_block and hold.owner is not None:
@@ -351,7 +354,7 @@ class BaseLock(ABC):
         """Record that the lock was acquired, and start to renew or watch its lease."""
         process.restart_after_fork(self)
         leasing, me, held = self._leasing, self._me(), grant.held
-        hold = LockHold(me, _actor(), held, grant.token, site, lock_token=grant.lock_token)
+        hold = LockHold(me, current_actor(), held, grant.token, site, lock_token=grant.lock_token)
         held.in_use = site.is_open or _can_release(me, self)
         held.on_lost = leasing.reporter(self._on_lost, self, f"{self._kind} {self.name!r}", is_renewed=self._renew)
         self._holds[me] = hold
@@ -381,7 +384,7 @@ class BaseLock(ABC):
         newest_first, own = self._blocks[::-1], self._find()
         hold = (
             next((each for each in newest_first if each.site.frame == site.frame), None)
-            or next((each for each in newest_first if each.actor is _actor()), None)
+            or next((each for each in newest_first if each.actor is current_actor()), None)
             or own
             or next(iter(self._blocks), None)
         )
@@ -532,12 +535,16 @@ class _LockAcquisition(Acquisition[Grant]):
         self._lock._failure = failure
 
 
-def _actor() -> object:
-    """Return the thread or task that makes the current call."""
-    try:
-        return asyncio.current_task() if (thread := caller.get()) is None else thread
-    except RuntimeError:
-        return None
+def acquisition_failure(lock: BaseLock) -> OstrakaError | None:
+    """Return the last error after which `lock.acquire` is retrying its request, if there is one."""
+    return lock._failure
+
+
+def fences_behind(locks: Sequence[BaseLock]) -> list[tuple[bytes, int]]:
+    """Return the name and token of the caller's acquisitions of these locks, or of all owners' if it has none."""
+    own = [hold for lock in locks if (hold := lock._find()) is not None]
+    holds = own or [hold for lock in locks for hold in lock._all_holds()]
+    return [(hold.held.key, hold.lock_token) for hold in holds]
 
 
 def _can_release(owner: object, lock: BaseLock) -> Callable[[], bool]:

@@ -30,13 +30,13 @@ from ostraka._calls.bulk import Items, item_windows, key_windows, read_window
 from ostraka._calls.scan import Scan
 from ostraka._calls.tracing import span_of
 from ostraka._client.admin import Progress
+from ostraka._client.base import BaseClient, core_of
+from ostraka._client.core import Core
 from ostraka._client.transactional import decorate
 from ostraka._codec import Bytes, Duration, Leased, ReadOptions
 from ostraka._routing.endpoints import ClientFactories
 from ostraka.balancing import Balancing
 from ostraka.position import Position
-from ostraka.transport.credentials import WithToken
-from ostraka.transport.grpc import GrpcTransport
 from ostraka.v1 import cluster_pb2
 from ostraka.values import Event, KeyValue
 
@@ -61,22 +61,6 @@ def _made_like(
         return functools.wraps(aio.Client.__init__)(init)
 
     return decorated
-
-
-def _standby_of(client: aio.Client) -> aio.Client:
-    """Return a client with the same cluster, credentials and timeout, which can run on another event loop."""
-    caller, certificate = client._caller, None
-    with_token = caller._any_cluster if isinstance(caller._any_cluster, WithToken) else None
-    transport: Any = caller._any_cluster if with_token is None else with_token._transport
-    if isinstance(transport, GrpcTransport):
-        tls = transport._connector._tls
-        transport, certificate = GrpcTransport(tls=tls), None if tls is None else tls.cert
-    if with_token is not None:
-        transport = WithToken(transport, with_token._source)
-    standby = aio.Client(caller.router.nodes.seeds, timeout=client._timeout, cert=certificate, _transport=transport)
-    standby._caller.router.update(caller.router._members, ())  # The nodes at the endpoints may have been removed.
-    standby._caller.router.stale = True
-    return standby
 
 
 class Rows(Iterator[KeyValue]):
@@ -198,8 +182,8 @@ class Client(Wrapper[aio.Client], ClientFactories):
             found = client.get("greeting")
     """
 
-    _standby: tuple[Client, object] | None = None
-    """The standby client, and the `Caller` from which it was derived. The test kit and a fork replace that caller."""
+    _standby: tuple[Client, Core] | None = None
+    """The standby client, and the core from which it was derived. The test kit and a fork replace that core."""
 
     @_made_like(aio.Client)
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -210,14 +194,16 @@ class Client(Wrapper[aio.Client], ClientFactories):
         """Return this client, or its standby client if a finalizer is blocking its event loop."""
         if not self._portal.needs_standby():
             return self
-        if self._standby is None or self._standby[1] is not self._inner._caller:
-            standby, inner = Client.__new__(Client), _standby_of(self._inner)
+        core = core_of(self._inner)
+        if self._standby is None or self._standby[1] is not core:
+            standby, inner = Client.__new__(Client), aio.Client.__new__(aio.Client)
+            BaseClient.__init__(inner, core.standby())
             Wrapper.__init__(standby, Portal(inner, is_standby=True), inner)
-            self._standby = standby, self._inner._caller
+            self._standby = standby, core
         return cast(Self, self._standby[0])
 
     def __repr__(self) -> str:
-        return f"<ostraka.Client of {self._inner._name}>"
+        return f"<ostraka.Client of {core_of(self._inner).name}>"
 
     @property
     def balancer(self) -> Balancing:

@@ -93,6 +93,10 @@ class Watching:
         self.subscriptions = weakref.WeakSet[Any]()
         """The subscriptions of a blocking client, which the test kit redirects."""
 
+    def pass_to(self, successor: Watching) -> None:
+        """Let the caches and queues that use this object continue with `successor`."""
+        successor.successor, self.successor = None, successor
+
     def feed(
         self, request: WatchRequest, timeout: float, name: str, on_interrupted: Callable[[], None] = lambda: None
     ) -> Feed:

@@ -12,6 +12,7 @@ import pytest
 from ostraka.aio import Client
 from ostraka.cli.app import run
 from ostraka.cli.session import Session
+from ostraka.clock import BootClock
 from ostraka.errors import ConnectionLost, NotUpgraded, OstrakaError
 from ostraka.position import Position
 from ostraka.txn import Compare, Operation, Txn, TxnResult
@@ -33,10 +34,14 @@ def given(options: dict[str, object]) -> dict[str, object]:
     }
 
 
-class CallerWithoutHolds:
+class CoreWithoutHolds:
     """Rejects the compaction holds that `dump` requests, as a cluster below feature level 10 does."""
 
-    async def call(self, *_: object, **__: object) -> None:
+    clock = BootClock()
+    ids = Random(0)
+    timeout = 1.0
+
+    async def query(self, *_: object) -> None:
         raise NotUpgraded("a backup needs feature level 10")
 
 
@@ -56,9 +61,7 @@ class FakeClient:
     """The state machine for transactions. No other call uses it."""
     statuses: dict[str, cluster_pb2.StatusResponse] = field(default_factory=dict)
     """The status of each node by address. A node that is missing here does not respond."""
-    _caller = CallerWithoutHolds()
-    _ids = Random(0)
-    _timeout = 1.0
+    _core = CoreWithoutHolds()
 
     async def __aenter__(self) -> Self:
         return self

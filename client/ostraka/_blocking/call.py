@@ -3,20 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import contextvars
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from ostraka._blocking.waiting import current_caller, new_lock, new_signal
 from ostraka._calls.direct import DirectCall
+from ostraka._leases.owners import calling_thread
 
 Result = TypeVar("Result")
-
-caller: Final = contextvars.ContextVar[object]("ostraka_caller", default=None)
-"""The application thread or greenlet on whose behalf a task of the background event loop runs.
-
-That thread owns the locks that the task acquires. The value is None for code that uses the asyncio client directly.
-"""
 
 
 class Call(Generic[Result]):
@@ -71,7 +65,7 @@ class Call(Generic[Result]):
         """Start the call's coroutine as a task with its own context. This method runs on the background event loop."""
         if not self._unclaimed.pop(0, False):
             return
-        caller.set(self._caller)
+        calling_thread.set(self._caller)
         if self.direct is not None:
             self.direct.is_on_loop = True
         self._task = loop.create_task(self._coroutine)

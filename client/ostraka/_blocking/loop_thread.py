@@ -35,15 +35,14 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, TypeVar
 
 from ostraka._blocking import logs
 from ostraka._blocking.call import Call as Call
-from ostraka._blocking.call import caller as caller
 from ostraka._blocking.waiting import current_caller, thread_id, uses_gevent
-from ostraka._calls.caller import Caller
 from ostraka._calls.direct import DirectCall
-from ostraka._leases.lease import Leasing
+from ostraka._client.base import BaseClient
+from ostraka._leases.owners import calling_thread
 from ostraka._leases.validity import RENEW_AFTER_SHARE
 from ostraka.clock import BootClock, BootClockLoop, time_limit
 from ostraka.errors import ClientClosed, OutcomeUnknown
@@ -73,30 +72,11 @@ def called_here() -> Iterator[None]:
     If a calling thread is already recorded, it is kept.
     """
     process.check_fork()
-    before = caller.set(current_caller() if caller.get() is None else caller.get())
+    before = calling_thread.set(current_caller() if calling_thread.get() is None else calling_thread.get())
     try:
         yield
     finally:
-        caller.reset(before)
-
-
-class AsyncioClient(Protocol):
-    """The members of `ostraka.aio.Client` that a portal uses."""
-
-    @property
-    def _caller(self) -> Caller: ...
-
-    @property
-    def _leasing(self) -> Leasing: ...
-
-    @property
-    def _timeout(self) -> float: ...
-
-    def _restart_in_child(self) -> None: ...
-
-    def _lend(self) -> None: ...
-
-    async def close(self) -> None: ...
+        calling_thread.reset(before)
 
 
 class Portal:
@@ -107,7 +87,7 @@ class Portal:
     The client shares its portal with its locks, leases, scans, watches and transactions. The client is closed when the
     last of them has been garbage collected."""
 
-    def __init__(self, client: AsyncioClient, *, is_standby: bool = False) -> None:
+    def __init__(self, client: BaseClient, *, is_standby: bool = False) -> None:
         link = self._link = _StandbyLink(client) if is_standby else _Link(client)
         self.run, self.complete, self.start, self.close = link.run, link.complete, link.start, link.close
         self.needs_standby = link.needs_standby
@@ -131,7 +111,7 @@ class _Link(process.Local):
 
     _thread_name = THREAD_NAME
 
-    def __init__(self, client: AsyncioClient) -> None:
+    def __init__(self, client: BaseClient) -> None:
         self._client = client
         self._closed = False
         self._was_closed_by_exit = False
@@ -166,7 +146,7 @@ class _Link(process.Local):
                 if is_short and not uses_gevent():
                     call.is_alone = not self._in_flight
                     self._in_flight.add(call)
-                    if call.is_alone and (calls := self._client._caller.direct).has_loans and self._may_block():
+                    if call.is_alone and (calls := self._client._core.caller.direct).has_loans and self._may_block():
                         call.direct = DirectCall(calls)
                         try:
                             calls.step(call.direct, coroutine)
@@ -240,9 +220,9 @@ class _Link(process.Local):
             call.direct.finish()
         self._in_flight.discard(call)
         if call.is_alone and not self._in_flight and not self._closed:
-            self._client._lend()
+            self._client._core.lend()
         elif self._in_flight:
-            self._client._caller.direct.has_loans = False
+            self._client._core.caller.direct.has_loans = False
 
     def start(self, coroutine: Coroutine[Any, Any, object]) -> None:
         """Submit a coroutine to the background event loop without waiting. Do nothing if the client is closed.
@@ -275,7 +255,7 @@ class _Link(process.Local):
 
     def _reopen_at_exit(self) -> None:
         if self._was_closed_by_exit and thread_id() == _exiting_thread:
-            self._was_closed_by_exit = self._client._leasing.is_closed = False
+            self._was_closed_by_exit = self._client._core.leasing.is_closed = False
             self._client._restart_in_child()  # As after a fork, the client continues without its old state.
             self._reset()
             self._closed = False
@@ -318,10 +298,10 @@ class _Link(process.Local):
     async def _leave(self, registration: _Registration) -> None:
         try:
             with suppress(TimeoutError):
-                async with time_limit(BootClock(), self._client._timeout):
+                async with time_limit(BootClock(), self._client._core.timeout):
                     for call in self._detached.copy():
                         await call.ended()
-            await self._client.close()
+            await self._client._core.close()
         finally:
             registration.thread.leave(registration)
 
@@ -358,7 +338,7 @@ class _StandbyLink(_Link):
         except BaseException:
             call.discard()
             raise
-        if has_ended := call.wait_at_most(blocked.time_to_spare(STALL_SHARE * self._client._timeout)):
+        if has_ended := call.wait_at_most(blocked.time_to_spare(STALL_SHARE * self._client._core.timeout)):
             blocked.record_progress()
         return call, has_ended
 
@@ -442,7 +422,7 @@ class LoopThread:
         if self._blocked_since is None:
             self._blocked_since = now
             self._loop.call_soon_threadsafe(setattr, self, "_blocked_since", None)
-        leases = [held for each in self.registrations.copy() for held in each.link._client._leasing.keeper.held]
+        leases = [held for each in self.registrations.copy() for held in each.link._client._core.leasing.keeper.held]
         limits = [each.valid_until - each.ttl * RENEW_AFTER_SHARE for held in leases for each in held.copies()]
         return min(max(0.0, min([self._blocked_since + seconds_max, *limits]) - now), threading.TIMEOUT_MAX)
 

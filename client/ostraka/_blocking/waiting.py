@@ -40,11 +40,6 @@ def current_caller() -> object:
     return threading.current_thread()
 
 
-def is_alive(caller: object) -> bool:
-    """Return False if a result of `current_caller` has ended."""
-    return caller.is_alive() if hasattr(caller, "is_alive") else not getattr(caller, "dead", False)
-
-
 def spawn(function: Callable[[], object], name: str) -> None:
     """Run a function of the application in a new thread, or in a new greenlet if the application uses greenlets."""
     if _main_hub is not None and _main_hub.loop is not None:

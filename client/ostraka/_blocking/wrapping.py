@@ -31,6 +31,11 @@ class Wrapper(Generic[Inner]):
         return self
 
 
+def unwrapped(wrapper: object) -> Any:
+    """Return the asyncio object inside a blocking one. Any other object is returned unchanged."""
+    return getattr(wrapper, "_inner", wrapper)
+
+
 def documented_like(original: object) -> Callable[[Documented], Documented]:
     """Copy the docstring of an asyncio class or method, with its examples rewritten for threads."""
 

@@ -3,32 +3,27 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable
 from typing import Final, TypeAlias
 
 from google.protobuf.message import Message
 
-from ostraka._calls.caller import Caller
 from ostraka._calls.changes import ChangeWaiter
 from ostraka._calls.scatter import scatter
 from ostraka._calls.tracing import traced
-from ostraka._calls.writer import Writer
+from ostraka._client.base import BaseClient
+from ostraka._client.core import RETRY_PAUSE_S, newer_rpc
 from ostraka._codec import SMALLEST_KEY, Bytes, Duration, as_bytes, check_revision, seconds_of
 from ostraka._feed.cursor import check_same_cluster
 from ostraka._routing.endpoints import checked
 from ostraka._shared.etcd_prefix import DEFAULT_PREFIX
 from ostraka.balancing import Balancing
-from ostraka.clock import Clock
 from ostraka.errors import (
     ChangeRejected,
     Compacted,
     DeadlineExceeded,
-    OstrakaError,
     OutcomeUnknown,
-    Unsupported,
     _EtcdChangeRejected,
-    _RpcNotUpgraded,
 )
 from ostraka.parsing.numbers import TOKEN_FLOOR_LIMIT
 from ostraka.position import Position
@@ -50,33 +45,23 @@ from ostraka.transport import (
     STATUS,
     TRANSFER_LEADER,
     Method,
-    Response,
-    process,
 )
 from ostraka.v1 import cluster_pb2, lease_pb2, lock_pb2
 from ostraka.v1.exchange_pb2 import Command
 
-RETRY_PAUSE_S: Final = 0.1
-"""The pause before a change of the cluster is retried, or before the list of shards is requested again."""
 DRAIN_MAX_S: Final = 366 * 86_400
 REPLICATION_FACTORS: Final = (1, 3, 5, 7)
 
 Progress: TypeAlias = Callable[[cluster_pb2.NodesResponse], object]
 
 
-class AdminClient(process.Local):
-    """A client that has only the administrative methods. `Client` adds those for keys, watches and locks."""
-
-    def __init__(self, caller: Caller, writer: Writer, clock: Clock, timeout: float) -> None:
-        self._caller = caller
-        self._writer = writer
-        self._clock = clock
-        self._timeout = _checked_timeout(timeout)
+class AdminMethods(BaseClient):
+    """The part of the client that inspects and changes the cluster."""
 
     @property
     def balancer(self) -> Balancing:
         """A view of how this client distributes reads over the nodes. `snapshot()` returns statistics for each node."""
-        return Balancing(lambda: self._caller.router.nodes.snapshot(self._clock.now()))
+        return Balancing(lambda: self._core.caller.router.nodes.snapshot(self._core.clock.now()))
 
     @traced("locks")
     async def locks(self, prefix: Bytes = b"", *, timeout: Duration | None = None) -> list[lock_pb2.LockInfo]:
@@ -93,8 +78,7 @@ class AdminClient(process.Local):
         request, found = command.locks, list[lock_pb2.LockInfo]()
         request.name, request.prefix = as_bytes(prefix), True
         while True:
-            data, key = command.SerializeToString(), request.name or SMALLEST_KEY
-            page = (await self._caller.call(data, key, write=False, timeout=self._seconds(timeout))).locks
+            page = (await self._core.query(command, request.name or SMALLEST_KEY, timeout)).locks
             found.extend(page.locks)
             if not page.more:
                 return found
@@ -119,11 +103,13 @@ class AdminClient(process.Local):
             raise TypeError(f"floor must be an int, not {type(floor).__name__}")
         if not 0 <= floor < TOKEN_FLOOR_LIMIT:
             raise ValueError(f"floor must be between 0 and 2**63 - 1; got {floor}")
-        deadline, starts = self._clock.now() + self._seconds(timeout), [SMALLEST_KEY]
+        deadline, starts = self._core.deadline(timeout), [SMALLEST_KEY]
 
         async def raise_in_shard(start: bytes) -> None:
             command = Command(token_floor=lock_pb2.TokenFloorRequest(name=start, floor=floor))
-            if end := (await self._writer.write(command, start, deadline - self._clock.now())).token_floor.end:
+            if end := (
+                await self._core.writer.write(command, start, deadline - self._core.clock.now())
+            ).token_floor.end:
                 starts.append(end)
 
         change = "the token floor was raised in only some shards (it is safe to repeat the call)"
@@ -143,7 +129,7 @@ class AdminClient(process.Local):
             FutureRevision: The revision does not exist yet.
             Retryable, OutcomeUnknown: The cluster was unavailable.
         """
-        deadline = self._clock.now() + self._seconds(timeout)
+        deadline = self._core.deadline(timeout)
         check_revision("revision", revision)
         shards = (
             [(0, SMALLEST_KEY, revision)] if isinstance(revision, int) else await self._shards_of(revision, deadline)
@@ -153,7 +139,7 @@ class AdminClient(process.Local):
             command = Command()
             command.compact.shard, key, command.compact.revision = target
             try:
-                await self._writer.write(command, key, deadline - self._clock.now())
+                await self._core.writer.write(command, key, deadline - self._core.clock.now())
             except Compacted as error:  # The shard has not changed since its last compaction.
                 return error
             return None
@@ -175,8 +161,7 @@ class AdminClient(process.Local):
         request, found = command.leases, list[lease_pb2.LeaseInfo]()
         request.SetInParent()
         while True:
-            data = command.SerializeToString()
-            page = (await self._caller.call(data, SMALLEST_KEY, write=False, timeout=self._seconds(timeout))).leases
+            page = (await self._core.query(command, SMALLEST_KEY, timeout)).leases
             found.extend(page.leases)
             if not page.more:
                 return found
@@ -189,20 +174,18 @@ class AdminClient(process.Local):
         Raises:
             OstrakaError: The node did not respond. This call is not retried, so that it can detect a node that is down.
         """
-        request, seconds = cluster_pb2.StatusRequest(), self._seconds(timeout)
-        return await self._caller.call_node(checked(endpoint), STATUS, request, timeout=seconds)
+        request, seconds = cluster_pb2.StatusRequest(), self._core.seconds(timeout)
+        return await self._core.caller.call_node(checked(endpoint), STATUS, request, timeout=seconds)
 
     @traced("members")
     async def members(self, *, timeout: Duration | None = None) -> cluster_pb2.MembersResponse:
         """Return the cluster's nodes and their replicas, as seen by the node that responds."""
-        request, seconds = cluster_pb2.MembersRequest(), self._seconds(timeout)
-        return await self._caller.call_any(MEMBERS, request, write=False, timeout=seconds)
+        return await self._core.call(MEMBERS, cluster_pb2.MembersRequest(), timeout)
 
     @traced("shards")
     async def shards(self, *, timeout: Duration | None = None) -> cluster_pb2.ShardsResponse:
         """Return the cluster's shards and their leaders, as seen by the node that responds."""
-        request, seconds = cluster_pb2.ShardsRequest(), self._seconds(timeout)
-        return await self._caller.call_any(SHARDS, request, write=False, timeout=seconds)
+        return await self._core.call(SHARDS, cluster_pb2.ShardsRequest(), timeout)
 
     @traced("transfer_leader")
     async def transfer_leader(self, shard: int, node: str, *, timeout: Duration | None = None) -> None:
@@ -214,8 +197,8 @@ class AdminClient(process.Local):
             DeadlineExceeded: The transfer was abandoned, for example because the node is down.
             OutcomeUnknown: The node may still become the leader.
         """
-        request, seconds = cluster_pb2.TransferLeaderRequest(shard=shard, node=node), self._seconds(timeout)
-        await self._caller.call_any(TRANSFER_LEADER, request, write=True, timeout=seconds)
+        request = cluster_pb2.TransferLeaderRequest(shard=shard, node=node)
+        await self._core.call(TRANSFER_LEADER, request, timeout, write=True)
 
     @traced("split")
     async def split(
@@ -240,15 +223,17 @@ class AdminClient(process.Local):
                 "pass either key= (the first key of the new shard) or shard= (the number of the shard to split)"
             )
         request = cluster_pb2.SplitRequest(key=b"" if key is None else as_bytes(key), shard=shard or 0)
-        deadline = self._clock.now() + self._seconds(timeout)
+        deadline = self._core.deadline(timeout)
         while True:
             try:
-                with _newer_rpc("splitting a shard", since="0.2"):
-                    return await self._caller.call_any(SPLIT, request, write=True, timeout=deadline - self._clock.now())
+                with newer_rpc("splitting a shard", since="0.2"):
+                    return await self._core.caller.call_any(
+                        SPLIT, request, write=True, timeout=deadline - self._core.clock.now()
+                    )
             except OutcomeUnknown:  # Only a split at a key is idempotent.
-                if not request.key or self._clock.now() + RETRY_PAUSE_S > deadline:
+                if not request.key or self._core.clock.now() + RETRY_PAUSE_S > deadline:
                     raise
-                await self._caller.pause(self._clock.now() + RETRY_PAUSE_S)
+                await self._core.caller.pause(self._core.clock.now() + RETRY_PAUSE_S)
 
     @traced("enable_etcd")
     async def enable_etcd(
@@ -271,18 +256,16 @@ class AdminClient(process.Local):
             OutcomeUnknown: The call was interrupted. Repeat it.
         """
         request = cluster_pb2.EnableEtcdRequest(prefix=as_bytes(prefix))
-        deadline = self._clock.now() + self._seconds(timeout)
         try:
-            return await self._record(ENABLE_ETCD, request, deadline, write=True, action="etcd's API")
+            return await self._core.record(ENABLE_ETCD, request, timeout, action="etcd's API")
         except ChangeRejected as error:
             raise _EtcdChangeRejected(error.why, detail=error.detail) from None
 
     @traced("etcd_status")
     async def etcd_status(self, *, timeout: Duration | None = None) -> cluster_pb2.EtcdStatusResponse:
         """Return whether etcd's API is enabled, with its prefix and shard, as seen by the node that responds."""
-        request, seconds = cluster_pb2.EtcdStatusRequest(), self._seconds(timeout)
-        with _newer_rpc("etcd's API"):
-            return await self._caller.call_any(ETCD_STATUS, request, write=False, timeout=seconds)
+        with newer_rpc("etcd's API"):
+            return await self._core.call(ETCD_STATUS, cluster_pb2.EtcdStatusRequest(), timeout)
 
     @traced("init_cluster")
     async def init_cluster(self, *, timeout: Duration | None = None) -> cluster_pb2.InitResponse:
@@ -292,8 +275,7 @@ class AdminClient(process.Local):
             ChangeRejected: Some of the nodes belong to a cluster, or have found one.
             Retryable: A node in `members` or `join` does not respond.
         """
-        request, deadline = cluster_pb2.InitRequest(), self._clock.now() + self._seconds(timeout)
-        return await self._record(INIT, request, deadline, write=True, action="`ostraka init`", since="0.4")
+        return await self._core.record(INIT, cluster_pb2.InitRequest(), timeout, action="`ostraka init`", since="0.4")
 
     @traced("finish_upgrade")
     async def finish_upgrade(self, *, without: str | Iterable[str] = (), timeout: Duration | None = None) -> int:
@@ -310,9 +292,9 @@ class AdminClient(process.Local):
         Raises:
             NotUpgraded: A node is down or runs an older release. The message names it.
         """
-        request, seconds = cluster_pb2.FinishUpgradeRequest(without=_names(without)), self._seconds(timeout)
-        with _newer_rpc("finishing an upgrade", since="0.2"):
-            return (await self._caller.call_any(FINISH_UPGRADE, request, write=True, timeout=seconds)).feature_level
+        request = cluster_pb2.FinishUpgradeRequest(without=_names(without))
+        with newer_rpc("finishing an upgrade", since="0.2"):
+            return (await self._core.call(FINISH_UPGRADE, request, timeout, write=True)).feature_level
 
     @traced("nodes")
     async def nodes(self, *, timeout: Duration | None = None) -> cluster_pb2.NodesResponse:
@@ -324,9 +306,8 @@ class AdminClient(process.Local):
         Raises:
             NotUpgraded: The node that responds runs an older release.
         """
-        request, seconds = cluster_pb2.NodesRequest(), self._seconds(timeout)
-        with _newer_rpc("listing the states of nodes"):
-            return await self._caller.call_any(NODES, request, write=False, timeout=seconds)
+        with newer_rpc("listing the states of nodes"):
+            return await self._core.call(NODES, cluster_pb2.NodesRequest(), timeout)
 
     @traced("add_node")
     async def add_node(
@@ -465,7 +446,7 @@ class AdminClient(process.Local):
             node: The name of the node. Nothing changes if it is not drained.
         """
         request = cluster_pb2.DrainNodeRequest(node=_name(node), cancel=True, dry_run=dry_run)
-        return await self._record(DRAIN_NODE, request, self._clock.now() + self._seconds(timeout), write=not dry_run)
+        return await self._core.record(DRAIN_NODE, request, timeout, write=not dry_run)
 
     @traced("move_replica")
     async def move_replica(
@@ -574,7 +555,8 @@ class AdminClient(process.Local):
     def _waiter(
         self, change: cluster_pb2.ChangeResponse, wait_timeout: Duration | None, timeout: Duration | None
     ) -> ChangeWaiter:
-        return ChangeWaiter(self._caller, self._clock, change, self._seconds(timeout), _wait_seconds(wait_timeout))
+        core = self._core
+        return ChangeWaiter(core.caller, core.clock, change, core.seconds(timeout), _wait_seconds(wait_timeout))
 
     async def _change(
         self,
@@ -590,39 +572,10 @@ class AdminClient(process.Local):
         _wait_seconds(wait_timeout)  # Invalid arguments are rejected before anything changes.
         if progress is not None and not callable(progress):
             raise TypeError(f"progress must be a function, not {type(progress).__name__}")
-        change = await self._record(method, request, self._clock.now() + self._seconds(timeout), write=not dry_run)
+        change = await self._core.record(method, request, timeout, write=not dry_run)
         if wait and not dry_run:
             await self.wait_for_change(change, progress=progress, wait_timeout=wait_timeout, timeout=timeout)
         return change
-
-    async def _record(
-        self,
-        method: Method[Response],
-        request: Message,
-        deadline: float,
-        *,
-        write: bool,
-        action: str = "changing nodes and their replicas",
-        since: str = "0.3",
-    ) -> Response:
-        """Send an idempotent request until its outcome is known, or until the deadline."""
-        doubt: OutcomeUnknown | None = None
-        while True:
-            try:
-                with _newer_rpc(action, since):
-                    return await self._caller.call_any(
-                        method, request, write=write, timeout=deadline - self._clock.now()
-                    )
-            except OutcomeUnknown as error:
-                doubt = error
-            except OstrakaError as error:
-                if doubt is None:
-                    raise
-                # The error describes only the last attempt, and an earlier one may have been applied.
-                raise OutcomeUnknown(f"an attempt got no response; then {error.what}: {error.why}") from None
-            await self._caller.pause(min(deadline, self._clock.now() + RETRY_PAUSE_S))
-            if self._clock.now() >= deadline:
-                raise doubt
 
     async def _shards_of(self, position: Position, deadline: float) -> list[tuple[int, bytes, int]]:
         """Return the number, first key and revision of each shard.
@@ -631,36 +584,16 @@ class AdminClient(process.Local):
         """
         wanted = {part.start for part in position.wire.parts[1:]}
         while True:  # The node that responds may not know the newest shards yet.
-            request, left = cluster_pb2.ShardsRequest(), deadline - self._clock.now()
-            response = await self._caller.call_any(SHARDS, request, write=False, timeout=left)
+            request, left = cluster_pb2.ShardsRequest(), deadline - self._core.clock.now()
+            response = await self._core.caller.call_any(SHARDS, request, write=False, timeout=left)
             check_same_cluster([position.cluster], response.header.cluster)
             starts = {shard.shard: shard.start or SMALLEST_KEY for shard in response.shards}
             if not (unknown := wanted.difference(starts.values())):
                 return [(shard, start, position.revision_of(start)) for shard, start in starts.items()]
-            if self._clock.now() + RETRY_PAUSE_S >= deadline:
+            if self._core.clock.now() + RETRY_PAUSE_S >= deadline:
                 why = f"the position refers to a shard that starts at key {min(unknown)!r}, but no node knows it"
                 raise DeadlineExceeded(f"{why}: the position may come from another cluster")
-            await self._caller.pause(self._clock.now() + RETRY_PAUSE_S)
-
-    def _seconds(self, timeout: Duration | None) -> float:
-        return self._timeout if timeout is None else _checked_timeout(timeout)
-
-
-@contextmanager
-def _newer_rpc(action: str, since: str = "0.3") -> Iterator[None]:
-    """Raise NotUpgraded if the `with` block calls an RPC that a node of a release before `since` lacks."""
-    try:
-        yield
-    except Unsupported as error:
-        why = f"a node runs an older release that does not support {action} (available since {since}): {error.why}"
-        raise _RpcNotUpgraded(why, detail=error.detail) from None
-
-
-def _checked_timeout(duration: Duration) -> float:
-    timeout = seconds_of(duration)
-    if not 0 < timeout < math.inf:
-        raise ValueError(f"timeout must be positive and finite; got {timeout}")
-    return timeout
+            await self._core.caller.pause(self._core.clock.now() + RETRY_PAUSE_S)
 
 
 def _wait_seconds(wait_timeout: Duration | None) -> float:

@@ -7,9 +7,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from google.protobuf.message import Message
+
+from ostraka._client.base import core_of
 from ostraka._shared import row_hash
 from ostraka.errors import Compacted, InvalidRequest, NoSuchShard, Retryable
-from ostraka.transport import COMPARE_RANGE, HASH_RANGE
+from ostraka.transport import COMPARE_RANGE, HASH_RANGE, Method, Response
 from ostraka.v1.check_pb2 import ComparedReplica, CompareRangeRequest, CompareRangeResponse, HashRangeRequest
 
 if TYPE_CHECKING:
@@ -57,7 +60,7 @@ async def hash_shard(
     request = HashRangeRequest(shard=shard, node=node, revision=revision, linearizable=True)
     total, keys, start = 0, 0, None
     while True:
-        page = await client._caller.call_any(HASH_RANGE, request, write=False, timeout=max(client._timeout, TIMEOUT_S))
+        page = await _call(client, HASH_RANGE, request)
         total, keys = row_hash.combine(total, row_hash.decode(page.hash)), keys + page.keys
         start = page.start if start is None else start
         if advance is not None:
@@ -93,7 +96,7 @@ async def hash_shards(client: Client, advance: Callable[[int], object] | None = 
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-        await client._clock.sleep(RETRY_PAUSE_S)
+        await core_of(client).clock.sleep(RETRY_PAUSE_S)
     raise Retryable("the shards kept being split while their rows were hashed: try again")
 
 
@@ -164,22 +167,25 @@ async def _check_shard(client: Client, shard: int, progress: Callable[[ShardChec
     attempts_left = ATTEMPTS
     while True:
         try:
-            page = await client._caller.call_any(
-                COMPARE_RANGE, request, write=False, timeout=max(client._timeout, TIMEOUT_S)
-            )
+            page = await _call(client, COMPARE_RANGE, request)
         except InvalidRequest:  # A split has taken the remaining keys.
             return check
         except (Compacted, Retryable) as error:
             check.error = error.why
             return check
         if any(map(_is_unchecked_voter, page.replicas)) and check.is_complete and (attempts_left := attempts_left - 1):
-            await client._clock.sleep(RETRY_PAUSE_S)
+            await core_of(client).clock.sleep(RETRY_PAUSE_S)
             continue
         check.add(page)
         progress(check)
         if not page.more:
             return check
         request.start, attempts_left = page.end, ATTEMPTS
+
+
+async def _call(client: Client, method: Method[Response], request: Message) -> Response:
+    core = core_of(client)
+    return await core.call(method, request, max(core.timeout, TIMEOUT_S))
 
 
 def _is_unchecked_voter(replica: ComparedReplica) -> bool:

@@ -6,16 +6,15 @@ import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from datetime import datetime
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
-from ostraka._calls.batcher import Batcher
 from ostraka._calls.bulk import BulkPut, Items, item_windows, key_windows, read_window
 from ostraka._calls.conditions import conditions_of, current_of
 from ostraka._calls.discovery import probe_of
 from ostraka._calls.scan import PAGE_KEYS, Scan
 from ostraka._calls.snapshots import check_cluster, read_atomically, read_in, read_range
 from ostraka._calls.tracing import traced, untraced
-from ostraka._client.watches import WatchClient
+from ostraka._client.base import BaseClient
 from ostraka._codec import (
     END_OF_KEYS,
     SMALLEST_KEY,
@@ -40,7 +39,6 @@ from ostraka._codec import (
     put_result,
     routing_key,
 )
-from ostraka._leases.lease import Leasing
 from ostraka.errors import AnswerLost, OutcomeUnknown
 from ostraka.position import Position
 from ostraka.txn import Compare, Delete, Expire, Get, Increment, Operation, Put, Txn
@@ -48,14 +46,9 @@ from ostraka.v1 import kv_pb2
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.values import DeleteResult, KeyValue, PutResult, Read, TxnResult
 
-Done = TypeVar("Done")
 
-
-class KeyClient(WatchClient):
-    """A client that reads, writes and watches keys. `Client` adds transaction functions, leases, locks and recipes."""
-
-    _batcher: Batcher
-    _leasing: Leasing
+class KeyMethods(BaseClient):
+    """The part of the client that reads and writes keys."""
 
     @traced("get")
     async def get(
@@ -98,7 +91,7 @@ class KeyClient(WatchClient):
             print(found.value if found else "no such key")
         """
         if revision is None and at is None and max_staleness is None and min_revision is None and not serializable:
-            return await self._batcher.get(as_bytes(key), self._seconds(timeout))
+            return await self._core.batcher.get(as_bytes(key), self._core.seconds(timeout))
         options = ReadOptions(revision, at, serializable, max_staleness, min_revision)
         return get_result((await self._get(key, options, timeout)).get)
 
@@ -184,7 +177,7 @@ class KeyClient(WatchClient):
             put = Put(key, value, prev=prev, lease=lease, ttl=ttl, keep_ttl=keep_ttl)
             return await self._put_if(conditions_of(key, if_absent, if_value, if_revision), put, fence, timeout)
         if not prev and ttl is None and lease is None and fence is None:
-            return await self._batcher.put(key, value, self._seconds(timeout))
+            return await self._core.batcher.put(key, value, self._core.seconds(timeout))
         return await self._put(kv_pb2.PutRequest(key=key, value=value, prev_kv=prev), ttl, lease, fence, timeout)
 
     @traced("delete")
@@ -226,7 +219,7 @@ class KeyClient(WatchClient):
             Retryable: The cluster was unavailable, and the write was not applied.
             OutcomeUnknown: No response arrived in time. The write may have been applied.
         """
-        request, seconds = kv_pb2.DeleteRequest(prev_kv=prev), self._seconds(timeout)
+        request, seconds = kv_pb2.DeleteRequest(prev_kv=prev), self._core.seconds(timeout)
         request.key, request.range_end = key_or_range(key, end, prefix)
         named: bytes = request.key
         if if_value is not None or if_revision is not None:
@@ -236,11 +229,10 @@ class KeyClient(WatchClient):
             done = await self._write_if(conditions, delete, named if prev else None, fence, timeout)
             return done[delete] if done else DeleteResult(done.revision, 0, current_of(done), applied=False)
         command = fenced(fence, delete=request)
-        key = lowest(named, command)
-        is_small = not (prev or request.range_end) and self._caller.router.shard_of(
-            key
-        ) == self._caller.router.shard_of(named)
-        return delete_result((await (self._batcher if is_small else self._writer).write(command, key, seconds)).delete)
+        key, core = lowest(named, command), self._core
+        shard_of = core.caller.router.shard_of
+        is_small = not (prev or request.range_end) and shard_of(key) == shard_of(named)
+        return delete_result((await (core.batcher if is_small else core.writer).write(command, key, seconds)).delete)
 
     @traced("get_many")
     async def get_many(
@@ -345,10 +337,10 @@ class KeyClient(WatchClient):
         """
         if fence is not None:
             increment = Increment(key, by, ttl=ttl)
-            return (await untraced(KeyClient.txn)(self, then=[increment], fence=fence, timeout=timeout))[increment]
+            return (await untraced(KeyMethods.txn)(self, then=[increment], fence=fence, timeout=timeout))[increment]
         command, key = Command(), as_bytes(key)
         put_increment(command.update, key, by, ttl)
-        return (await self._batcher.update(command, key, self._seconds(timeout))).update.number
+        return (await self._core.batcher.update(command, key, self._core.seconds(timeout))).update.number
 
     @traced("expire")
     async def expire(
@@ -382,9 +374,11 @@ class KeyClient(WatchClient):
         """
         expire = Expire(key, ttl)
         if fence is not None:
-            return (await untraced(KeyClient.txn)(self, then=[expire], fence=fence, timeout=timeout))[expire]
+            return (await untraced(KeyMethods.txn)(self, then=[expire], fence=fence, timeout=timeout))[expire]
         expire.put_into(command := Command())
-        return (await self._batcher.update(command, command.update.key, self._seconds(timeout))).update.existed
+        return (
+            await self._core.batcher.update(command, command.update.key, self._core.seconds(timeout))
+        ).update.existed
 
     @traced("ttl")
     async def ttl(self, key: Bytes, *, timeout: Duration | None = None) -> float | None:
@@ -402,8 +396,7 @@ class KeyClient(WatchClient):
             Retryable: The cluster did not respond in time.
         """
         raw = as_bytes(key)
-        command = Command(ttl=kv_pb2.TtlRequest(key=raw)).SerializeToString()
-        found = (await self._caller.call(command, raw or SMALLEST_KEY, write=False, timeout=self._seconds(timeout))).ttl
+        found = (await self._core.query(Command(ttl=kv_pb2.TtlRequest(key=raw)), raw or SMALLEST_KEY, timeout)).ttl
         if not found.exists:
             return None
         return found.remaining_ms / 1000 if found.lease else math.inf
@@ -466,7 +459,7 @@ class KeyClient(WatchClient):
         request.key, request.range_end = key_range(start, end, prefix)
         put_order_and_filters(request, sort_by, descending, mod_revisions, create_revisions)
         ReadOptions(revision, at, serializable, max_staleness, min_revision).put_into(request)
-        seconds = self._seconds(timeout)
+        seconds = self._core.seconds(timeout)
         return Scan(lambda page: self._page(page, seconds), request, limit, page_size)
 
     @traced("count")
@@ -491,7 +484,7 @@ class KeyClient(WatchClient):
         request = kv_pb2.RangeRequest(count_only=True)
         request.key, request.range_end = key_range(start, end, prefix)
         ReadOptions(revision, at, serializable, max_staleness, min_revision).put_into(request)
-        return (await self._range(request, self._seconds(timeout))).count
+        return (await read_range(self._core.caller, request, self._core.seconds(timeout))).count
 
     @traced("txn")
     async def txn(
@@ -531,20 +524,20 @@ class KeyClient(WatchClient):
         transaction = Txn(compares, then=then, otherwise=otherwise)
         command = Command()
         transaction.put_into(command)
-        seconds = self._seconds(timeout)
+        seconds = self._core.seconds(timeout)
         if transaction.writes and fence is None and (keys := transaction.single_keys()):
-            return transaction.read(await self._batcher.txn(command, keys, seconds))
+            return transaction.read(await self._core.batcher.txn(command, keys, seconds))
         key = routing_key(command.txn) or SMALLEST_KEY
         if clusters := set(transaction._clusters()):
-            began = self._clock.now()
-            await check_cluster(clusters, self._caller, key, seconds)
-            seconds -= self._clock.now() - began
+            began = self._core.clock.now()
+            await check_cluster(clusters, self._core.caller, key, seconds)
+            seconds -= self._core.clock.now() - began
         if transaction.writes or fence is not None:
             write = fenced(fence, txn=command.txn)
-            send = partial(self._writer.write, write, lowest(key, write))
-            reply = await self._leasing.put(transaction.leased(), send, seconds)
+            send = partial(self._core.writer.write, write, lowest(key, write))
+            reply = await self._core.leasing.put(transaction.leased(), send, seconds)
         else:
-            reply = await self._caller.call(command.SerializeToString(), key, write=False, timeout=seconds)
+            reply = await self._core.caller.call(command.SerializeToString(), key, write=False, timeout=seconds)
         return transaction.read(reply.txn)
 
     @traced("position")
@@ -562,13 +555,13 @@ class KeyClient(WatchClient):
         """
         request = kv_pb2.RangeRequest(key=SMALLEST_KEY, range_end=END_OF_KEYS, count_only=True, without_count=True)
         ReadOptions(at=at).put_into(request)
-        seconds, began = self._seconds(timeout), self._clock.now()
-        caller = self._caller
+        seconds, began = self._core.seconds(timeout), self._core.clock.now()
+        caller = self._core.caller
         answer = await read_atomically(caller, request, seconds) if at is None and caller.router.is_sharded else None
         if answer is None:
-            answer = await self._range(request, seconds)
+            answer = await read_range(caller, request, seconds)
             if answer.HasField("position") and at is None:
-                answer = await read_atomically(caller, request, began + seconds - self._clock.now()) or answer
+                answer = await read_atomically(caller, request, began + seconds - self._core.clock.now()) or answer
         return position_of(answer, request)
 
     @traced("ping")
@@ -584,10 +577,10 @@ class KeyClient(WatchClient):
         Raises:
             Retryable: No node could be reached, or the shard has no leader.
         """
-        began = self._clock.now()
-        probe = probe_of(SMALLEST_KEY, has_credentials=self._caller.has_credentials)
-        await self._caller.read(probe, SMALLEST_KEY, timeout=self._seconds(timeout))
-        return self._clock.now() - began
+        began = self._core.clock.now()
+        probe = probe_of(SMALLEST_KEY, has_credentials=self._core.caller.has_credentials)
+        await self._core.caller.read(probe, SMALLEST_KEY, timeout=self._core.seconds(timeout))
+        return self._core.clock.now() - began
 
     # -- internals
 
@@ -597,8 +590,8 @@ class KeyClient(WatchClient):
         async def get(key: bytes) -> KeyValue | None:
             return get_result((await self._get(key, options, seconds)).get)
 
-        seconds = self._seconds(timeout)
-        return partial(self._batcher.get, timeout=seconds) if options == ReadOptions() else get
+        seconds = self._core.seconds(timeout)
+        return partial(self._core.batcher.get, timeout=seconds) if options == ReadOptions() else get
 
     def _bulk_put(
         self,
@@ -609,12 +602,12 @@ class KeyClient(WatchClient):
     ) -> BulkPut:
         check_expiry(ttl, False, lease)
         fence = list(fence) if isinstance(fence, Iterator) else fence  # Every put iterates over it.
-        put = untraced(KeyClient.put)
-        return BulkPut(partial(put, self, ttl=ttl, lease=lease, fence=fence, timeout=self._seconds(timeout)))
+        put = untraced(KeyMethods.put)
+        return BulkPut(partial(put, self, ttl=ttl, lease=lease, fence=fence, timeout=self._core.seconds(timeout)))
 
     @traced("range")
     async def _page(self, request: kv_pb2.RangeRequest, timeout: float) -> kv_pb2.RangeResponse:
-        return await self._range(request, timeout)
+        return await read_range(self._core.caller, request, timeout)
 
     async def _put(
         self,
@@ -628,14 +621,14 @@ class KeyClient(WatchClient):
             command, attached = fenced(fence, put=request), 0
         else:
             check_expiry(ttl, False, lease)
-            expiring = leased_put(request, lease, ttl, self._leasing.draw)
+            expiring = leased_put(request, lease, ttl, self._core.leasing.draw)
             command, attached = fenced(fence, leased_put=expiring), expiring.lease
-        key, seconds = request.key, self._seconds(timeout)
-        anchor = lowest(key, command)
-        alone = request.prev_kv or self._caller.router.shard_of(anchor) != self._caller.router.shard_of(key)
-        write = self._writer.write if alone else self._batcher.write
+        key, core = request.key, self._core
+        anchor, seconds = lowest(key, command), core.seconds(timeout)
+        alone = request.prev_kv or core.caller.router.shard_of(anchor) != core.caller.router.shard_of(key)
+        write = core.writer.write if alone else core.batcher.write
         leased = [] if lease is None else [(key, lease)]
-        return put_result((await self._leasing.put(leased, partial(write, command, anchor), seconds)).put, attached)
+        return put_result((await core.leasing.put(leased, partial(write, command, anchor), seconds)).put, attached)
 
     async def _put_if(
         self, conditions: list[Compare], put: Put, fence: Fence | Iterable[Fence] | None, timeout: Duration | None
@@ -653,7 +646,7 @@ class KeyClient(WatchClient):
     ) -> TxnResult:
         otherwise = [Get(read_otherwise)] if conditions and read_otherwise is not None else []
         try:
-            return await untraced(KeyClient.txn)(
+            return await untraced(KeyMethods.txn)(
                 self, conditions, then=[write], otherwise=otherwise, fence=fence, timeout=timeout
             )
         except AnswerLost as lost:
@@ -668,8 +661,5 @@ class KeyClient(WatchClient):
         request = command.get
         request.key = raw
         options.put_into(request)
-        read = self._caller.read(command.SerializeToString(), raw, timeout=self._seconds(timeout))
-        return read_in(clusters, self._caller, read) if (clusters := options.clusters) else read
-
-    def _range(self, request: kv_pb2.RangeRequest, timeout: float) -> Awaitable[kv_pb2.RangeResponse]:
-        return read_range(self._caller, request, timeout)
+        read = self._core.caller.read(command.SerializeToString(), raw, timeout=self._core.seconds(timeout))
+        return read_in(clusters, self._core.caller, read) if (clusters := options.clusters) else read

@@ -6,23 +6,16 @@ from collections.abc import Callable
 from functools import partial
 from typing import Literal
 
-from ostraka._calls.caller import Caller
-from ostraka._calls.writer import Writer
-from ostraka._client.admin import AdminClient
+from ostraka._client.base import BaseClient
 from ostraka._codec import Bytes, Duration
 from ostraka.cache import Cache
-from ostraka.clock import Clock
 from ostraka.position import Position
 from ostraka.values import Event
-from ostraka.watches import Subscription, Watch, Watching, watch_request
+from ostraka.watches import Subscription, Watch, watch_request
 
 
-class WatchClient(AdminClient):
-    """A client that can also follow the changes to keys. `KeyClient` extends it with the methods for keys."""
-
-    def __init__(self, caller: Caller, writer: Writer, clock: Clock, timeout: float) -> None:
-        super().__init__(caller, writer, clock, timeout)
-        self._watching = Watching(caller, clock)
+class WatchMethods(BaseClient):
+    """The part of the client that follows the changes to keys."""
 
     def watch(
         self,
@@ -72,7 +65,7 @@ class WatchClient(AdminClient):
                     print(event.kind, event.key, event.value)
         """
         request = watch_request(key, end, prefix, after, until, only, initial=initial, prev_kv=prev_kv)
-        return Watch(self._watching, request, self._seconds(timeout))
+        return Watch(self._core.watching, request, self._core.seconds(timeout))
 
     def on_change(
         self,
@@ -131,4 +124,4 @@ class WatchClient(AdminClient):
                 print("dark mode is on")
         """
         request = watch_request(key, end, prefix, None, None, None, initial=True, prev_kv=False)
-        return Cache(self._watching, request, self._seconds(timeout))
+        return Cache(self._core.watching, request, self._core.seconds(timeout))

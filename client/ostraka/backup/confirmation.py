@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
+from ostraka._client.base import core_of
 from ostraka._client.check import hash_shard
 from ostraka._codec import SMALLEST_KEY
 from ostraka._shared import row_hash
@@ -90,12 +91,12 @@ async def ask_replicas(client: Client, position: Position) -> Witnesses:
         if node in silent:  # The node would otherwise cost a timeout for each shard.
             votes.problem = f"node {node} does not respond"
             return
-        began = client._clock.now()
+        began = core_of(client).clock.now()
         try:
             found = await hash_shard(client, shard.shard, node=node, revision=revision)
         except OstrakaError as error:
             votes.problem = f"node {node} could not hash it ({error.why})"
-            if isinstance(error, Retryable) and client._clock.now() - began >= client._timeout:
+            if isinstance(error, Retryable) and core_of(client).clock.now() - began >= core_of(client).timeout:
                 silent.add(node)
             return
         if (found.start, found.end) != (shard.start, shard.end):

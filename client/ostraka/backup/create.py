@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from ostraka._client.base import core_of
 from ostraka.backup.cuts import Cuts, confirmer, copy_lease_pages, copy_leases, describe, meta_of, name_of
 from ostraka.backup.errors import BackupDamaged
 from ostraka.backup.job import BackupRejected, Job, Observer, Result, RunBlocking, in_thread, record
@@ -115,7 +116,7 @@ async def create_stale_backup(
     job = Job(client, observer or Observer(), run_blocking)
     with BackupWriter(path, overwrite=overwrite) as writer:
         endpoint, source = await _first_responding(client, endpoints)
-        taken_at = client._clock.now()
+        taken_at = core_of(client).clock.now()
         if not source.shards:
             raise BackupRejected(f"node {source.node} has no replica of any shard; pass the endpoint of another node")
         check = partial(_check_replaceable, path, source, overwrite=overwrite, is_stale=True)

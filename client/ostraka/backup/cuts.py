@@ -8,6 +8,7 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Self
 
+from ostraka._client.base import core_of
 from ostraka.backup import source as sources
 from ostraka.backup.confirmation import ask_replicas
 from ostraka.backup.hold import RELEASE_TIMEOUT_S
@@ -93,7 +94,7 @@ class Cuts:
 
     async def _hand_over(self, key: bytes, revision: int) -> None:
         command = Command(hold=HoldRequest(key=key, hold=HANDOVER_HOLD, revision=revision))
-        await self._job.client._caller.call(command.SerializeToString(), key, write=False, timeout=RELEASE_TIMEOUT_S)
+        await self._job.core.query(command, key, RELEASE_TIMEOUT_S)
 
     async def _take(self) -> TakenCut:
         """Make one attempt. A retry takes a new cut, because the description provides the time of the cut."""
@@ -103,7 +104,7 @@ class Cuts:
             position = self._hold.cut
         else:
             position = await self._hold.next_cut()
-        taken_at = client._clock.now()
+        taken_at = core_of(client).clock.now()
         return TakenCut(position, await describe(client), taken_at)
 
 
@@ -152,7 +153,7 @@ async def copy_lease_pages(
 ) -> None:
     """Pass pages of leases to `add`, with the remaining times that they had at the time `taken_at`."""
     async for page in pages:
-        elapsed_ms = int(1000 * (client._clock.now() - taken_at))
+        elapsed_ms = int(1000 * (core_of(client).clock.now() - taken_at))
         add(
             [
                 Lease(id_, ttl_ms, _earlier(left_ms, ttl_ms, elapsed_ms), of_key, owner)

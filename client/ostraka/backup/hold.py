@@ -15,6 +15,7 @@ from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
 from ostraka._calls.scatter import scatter
+from ostraka._client.base import core_of
 from ostraka._codec import SMALLEST_KEY
 from ostraka._shared.background import Background
 from ostraka.errors import OstrakaError, Permanent
@@ -114,7 +115,7 @@ class _Renewer:
         self.client = client
         self.position = position
         """The revisions to hold. While it is None, a request holds its shard's current revision."""
-        self._id = client._ids.getrandbits(64)
+        self._id = core_of(client).ids.getrandbits(64)
         self._starts: dict[bytes, None] = {}
         """The first keys of the shards that may have the hold."""
         self._background = Background()
@@ -124,7 +125,7 @@ class _Renewer:
         revisions = dict[bytes, int]()
 
         async def hold(start: bytes) -> bytes:
-            response = await self._send(start, self.client._timeout)
+            response = await self._send(start, core_of(self.client).timeout)
             revisions[start], self._starts[start] = response.header.revision, None
             return response.end
 
@@ -143,7 +144,7 @@ class _Renewer:
         await asyncio.gather(*releases, return_exceptions=True)
 
     async def _renew(self, start: bytes, delay: float = 0.0) -> None:
-        caller, clock = self.client._caller, self.client._clock
+        caller, clock = core_of(self.client).caller, core_of(self.client).clock
         due = clock.now() + delay
         while not caller.is_closed:
             await caller.pause(due)
@@ -162,4 +163,4 @@ class _Renewer:
     async def _send(self, key: bytes, timeout: float, *, release: bool = False) -> HoldResponse:
         revision = 0 if self.position is None else self.position.revision_of(key)
         command = Command(hold=HoldRequest(key=key, hold=self._id, revision=revision, release=release))
-        return (await self.client._caller.call(command.SerializeToString(), key, write=False, timeout=timeout)).hold
+        return (await core_of(self.client).query(command, key, timeout)).hold

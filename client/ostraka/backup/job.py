@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from math import inf
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
+from ostraka._client.base import core_of
+from ostraka._client.core import Core
 from ostraka._shared.background import shielded
 from ostraka.backup.errors import BackupBusy
 from ostraka.backup.model import Cut
@@ -93,9 +95,14 @@ class Job:
     run_blocking: RunBlocking
     retry_limit_s: float = RETRY_LIMIT_S
 
+    @property
+    def core(self) -> Core:
+        """The core of the client."""
+        return core_of(self.client)
+
     async def retry(self, step: Callable[[], Awaitable[T]]) -> T:
         """Repeat `step` while the cluster is unavailable or the file is busy, for at most `retry_limit_s` seconds."""
-        clock, first_failure = self.client._clock, inf
+        clock, first_failure = self.core.clock, inf
         while True:
             try:
                 result = await step()

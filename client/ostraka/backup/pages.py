@@ -13,6 +13,7 @@ from operator import attrgetter
 from typing import Final
 
 from ostraka._calls.scan import TURNS_TO_SEND
+from ostraka._calls.snapshots import read_range
 from ostraka._codec import END_OF_KEYS, SMALLEST_KEY, next_key
 from ostraka._feed.cursor import Cursor
 from ostraka._shared.background import Background, ignore_outcome
@@ -103,15 +104,15 @@ def _split_off(request: ChangesRequest, key: bytes) -> ChangesRequest:
 async def _read_rows(job: Job, start: bytes, end: bytes, revision: int) -> RangeResponse:
     request = RangeRequest(key=start, range_end=end or END_OF_KEYS, position=Position.at(revision, start, end).wire)
     request.limit, request.strength, request.without_count = PAGE_KEYS, SERIALIZABLE, True
-    page = await job.client._range(request, job.client._timeout)
+    page = await read_range(job.core.caller, request, job.core.timeout)
     if page.more and not page.kvs:
         raise ServerFault("the node returned an empty page of a range scan but reported that more keys follow")
     return page
 
 
 async def _read_changes(job: Job, request: ChangesRequest) -> ChangesResponse:
-    command, timeout = Command(changes=request).SerializeToString(), max(job.client._timeout, CHANGES_TIMEOUT_S)
-    reply, _ = await job.client._caller.find_replica(command, request.key, timeout=timeout)
+    command, timeout = Command(changes=request).SerializeToString(), max(job.core.timeout, CHANGES_TIMEOUT_S)
+    reply, _ = await job.core.caller.find_replica(command, request.key, timeout=timeout)
     return reply.changes
 
 

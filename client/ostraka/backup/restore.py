@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+from ostraka._client.base import core_of
 from ostraka._client.check import hash_shards
 from ostraka._shared import etcd_prefix, row_hash
 from ostraka.backup.model import Cut, timestamp
@@ -138,7 +139,7 @@ class _Restore:
                 f"the cluster is being restored from {other}, and not from {self._name}: resume that restore with its "
                 "file and --cut, or restore into a new cluster"
             )
-        run = closed[0].run if closed else self._client._ids.getrandbits(64) or 1
+        run = closed[0].run if closed else core_of(self._client).ids.getrandbits(64) or 1
         # The first shard is opened only after the whole cluster has been verified.
         is_verified = any(shard.run == run and not shard.closed for shard in shards)
         if not is_verified:

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from ostraka._client.base import core_of
 from ostraka._leases.protocol import FIRST_KEY
 from ostraka.errors import TooLarge
 from ostraka.transport import WRITE_SETTINGS
@@ -28,8 +29,8 @@ class Steps:
     """Executes steps in one shard or in all. Each method raises `OstrakaError` if a step fails."""
 
     def __init__(self, client: Client) -> None:
-        self.timeout_s = max(STEP_TIMEOUT_S, client._seconds(None))
-        self._client = client
+        self._core = core_of(client)
+        self.timeout_s = max(STEP_TIMEOUT_S, self._core.timeout)
 
     async def survey(self, key_bytes: int, value_bytes: int) -> list[RestoreResponse]:
         """Return the state of every shard. Raises TooLarge if keys or values of these sizes exceed the limits."""
@@ -49,7 +50,7 @@ class Steps:
 
     async def write(self, command: Command, key: bytes) -> RestoreResponse:
         """Execute a step in the shard of `key`."""
-        return (await self._client._writer.write(command, key, self.timeout_s)).restore
+        return (await self._core.writer.write(command, key, self.timeout_s)).restore
 
     async def write_everywhere(self, step: str, **fields: Any) -> list[RestoreResponse]:
         """Execute a step in every shard, in key order. `step` is its field in `Command`."""
@@ -66,12 +67,11 @@ class Steps:
             pairs = [KeyValue(key=key, value=value) for key, value in settings.items()]
             request = RestoreSettingsRequest(run=run, settings=pairs)
             # Like a read, the request can be repeated after any failure.
-            await self._client._caller.call_any(WRITE_SETTINGS, request, write=False, timeout=self.timeout_s)
+            await self._core.call(WRITE_SETTINGS, request, self.timeout_s)
 
     async def _state(self, key: bytes, key_bytes: int = 0, value_bytes: int = 0) -> RestoreResponse:
         request = RestoreStateRequest(key=key, key_bytes=key_bytes, value_bytes=value_bytes)
-        data, timeout_s = Command(restore_state=request).SerializeToString(), self._client._seconds(None)
-        return (await self._client._caller.call(data, key, write=False, timeout=timeout_s)).restore
+        return (await self._core.query(Command(restore_state=request), key)).restore
 
 
 async def _in_each_shard(step: Callable[[bytes], Awaitable[RestoreResponse]]) -> list[RestoreResponse]:

@@ -26,7 +26,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 from google.protobuf.message import Message
 
 from ostraka._calls.scatter import scatter
-from ostraka._client.admin import _newer_rpc
+from ostraka._client.base import core_of
+from ostraka._client.core import newer_rpc
 from ostraka._codec import SMALLEST_KEY, next_key
 from ostraka._routing.endpoints import checked
 from ostraka._shared.row_hash import RowFields
@@ -34,7 +35,7 @@ from ostraka.backup.hold import Hold, held_cut, shard_starts, visit_shards
 from ostraka.errors import InvalidRequest
 from ostraka.transport import DESCRIBE_CLUSTER, RECORD_BACKUP, Method
 from ostraka.v1 import backup_pb2 as pb
-from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.v1.exchange_pb2 import Command
 
 if TYPE_CHECKING:
     from ostraka.aio import Client
@@ -117,7 +118,7 @@ async def describe(client: Client) -> Source:
     """
 
     async def describe_shard(start: bytes) -> bytes:
-        reply = await _call_shard(client, Command(describe_shard=pb.DescribeShardRequest(key=start)), start)
+        reply = await core_of(client).query(Command(describe_shard=pb.DescribeShardRequest(key=start)), start)
         shards.append(shard := _shard(reply.describe_shard.description))
         return shard.end
 
@@ -147,7 +148,7 @@ async def leases(client: Client) -> AsyncIterator[list[LeaseFields]]:
 
     async def read(start: bytes) -> pb.ExportLeasesResponse:
         request = pb.ExportLeasesRequest(key=start, after=after[start])
-        return (await _call_shard(client, Command(export_leases=request), start)).export_leases
+        return (await core_of(client).query(Command(export_leases=request), start)).export_leases
 
     while after:
         for start, page in zip(list(after), await scatter(read, after.keys), strict=True):
@@ -173,8 +174,8 @@ async def record_backup(client: Client, time_ms: int = 0) -> None:
         Retryable, OutcomeUnknown: The system group did not respond in time.
     """
     request = pb.RecordBackupRequest(unix_ms=time_ms)
-    with _newer_rpc("backups"):
-        await client._caller.call_any(RECORD_BACKUP, request, write=True, timeout=client._timeout)
+    with newer_rpc("backups"):
+        await core_of(client).call(RECORD_BACKUP, request, write=True)
 
 
 async def describe_node(client: Client, endpoint: str) -> Source:
@@ -228,17 +229,14 @@ async def node_leases(client: Client, endpoint: str, source: Source) -> AsyncIte
 
 
 async def _describe_cluster(client: Client, request: pb.DescribeClusterRequest) -> pb.DescribeClusterResponse:
-    with _newer_rpc("backups"):
-        return await client._caller.call_any(DESCRIBE_CLUSTER, request, write=False, timeout=client._timeout)
-
-
-async def _call_shard(client: Client, command: Command, key: bytes) -> Reply:
-    return await client._caller.call(command.SerializeToString(), key, write=False, timeout=client._timeout)
+    with newer_rpc("backups"):
+        return await core_of(client).call(DESCRIBE_CLUSTER, request)
 
 
 async def _call_node(client: Client, endpoint: str, method: Method[Response], request: Message) -> Response:
-    with _newer_rpc("backups"):
-        return await client._caller.call_node(checked(endpoint), method, request, timeout=client._timeout)
+    core = core_of(client)
+    with newer_rpc("backups"):
+        return await core.caller.call_node(checked(endpoint), method, request, timeout=core.timeout)
 
 
 def _check_node(cluster: int, node: str, endpoint: str, source: Source) -> None:

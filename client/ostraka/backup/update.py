@@ -14,6 +14,7 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Final, NoReturn
 
+from ostraka._client.base import core_of
 from ostraka._shared.wall_times import SKEW_MS_MAX
 from ostraka.backup.cuts import Cuts, NewBackupNeeded, check_identity, confirmer, copy_leases, describe
 from ostraka.backup.errors import BackupChanged
@@ -104,7 +105,7 @@ async def follow_backup(
     """
     if not 0 < interval <= INTERVAL_S_MAX:
         raise ValueError(f"interval must be positive and at most 5 hours; got {interval:g} seconds")
-    job, clock = Job(client, observer or Observer(), run_blocking, retry_limit_s=inf), client._clock
+    job, clock = Job(client, observer or Observer(), run_blocking, retry_limit_s=inf), core_of(client).clock
     meta, first, latest = await job.access_file(lambda: _inspect(path))
     check_identity(meta, await job.retry(lambda: describe(client)))
     async with Cuts(job, since=latest.position) as cuts:

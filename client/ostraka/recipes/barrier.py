@@ -12,7 +12,8 @@ from ostraka._leases.lease import RETRY_PAUSE_S
 from ostraka._leases.validity import HeldLease
 from ostraka._leases.waits import Waits, limit_of
 from ostraka.errors import AnswerLost, OstrakaError, OutcomeUnknown, Retryable, WaitCancelled
-from ostraka.recipes.line import Contention, Line, Place, Store, count_of
+from ostraka.recipes.line import Contention, Line, Place, count_of
+from ostraka.recipes.store import Store
 from ostraka.txn import Delete, Get, Operation, Put, Range, exists
 
 PARTIES_MAX: Final = 64
@@ -76,7 +77,7 @@ class Barrier:
         """
         limit = limit_of(timeout, "timeout")
         arrival = _Arrival(self._line, self._parties, self._ttl, self._label, limit)
-        arrivals = self._line.store._leasing.arrivals
+        arrivals = self._line.leasing.arrivals
         arrivals.add(arrival._stem)
         try:
             try:
@@ -102,7 +103,7 @@ class _Arrival(Contention[int]):
     """One call of `Barrier.wait`. Its result is the round's token."""
 
     def __init__(self, line: Line, parties: int, ttl: float, label: str, limit: float) -> None:
-        leasing = line.store._leasing
+        leasing = line.leasing
         leasing.name = leasing.name or leasing.draw()
         super().__init__(line, b"%016x-%016x-" % (leasing.name, leasing.draw()), ttl, label, limit)
         self._own_prefix = b"%b%016x-" % (line.contenders, leasing.name)

@@ -1,17 +1,18 @@
-"""The methods of the asyncio client that create semaphores, read-write locks and barriers."""
+"""The methods of the asyncio client that create semaphores, read-write locks, barriers and queues."""
 
 from __future__ import annotations
 
 from ostraka._codec import Bytes, Duration
 from ostraka._leases.lease import DEFAULT_TTL_S, Lost
 from ostraka.recipes.barrier import Barrier
-from ostraka.recipes.line import Store
+from ostraka.recipes.queue import Queue
 from ostraka.recipes.rwlock import ReadWriteLock
 from ostraka.recipes.semaphore import Semaphore
+from ostraka.recipes.store import Store
 
 
 class RecipeFactories:
-    """A base class of `ostraka.aio.Client` that creates recipes. They are available since 0.3."""
+    """The part of the client that creates recipes. They are available since 0.3."""
 
     def semaphore(
         self: Store,
@@ -117,3 +118,24 @@ class RecipeFactories:
             await client.barrier("shards-loaded", 3).wait(timeout=60)
         """
         return Barrier(self, name, parties, ttl, label)
+
+    def queue(self: Store, name: Bytes, *, ttl: Duration = DEFAULT_TTL_S) -> Queue:
+        """Create a handle for a work queue, which delivers each job to one worker at a time.
+
+        Args:
+            name: The queue's name.
+            ttl: The number of seconds after which the job of a dead worker is delivered again.
+
+        Returns:
+            The queue. No request is sent yet.
+
+        Raises:
+            ValueError: `name` is empty, or `ttl` is out of range.
+
+        Example:
+            queue = client.queue("emails")
+            await queue.put("ada@example.com")
+            async with queue.take(timeout=5) as job:
+                print(job.text)
+        """
+        return Queue(self, name, ttl)

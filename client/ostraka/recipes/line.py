@@ -4,45 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Collection, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
-from typing import Any, Literal, Protocol, TypeVar
+from typing import Any, TypeVar
 
-from ostraka._codec import Bytes, Fence, as_bytes, owner_name
+from ostraka._client.base import core_of
+from ostraka._codec import Bytes, as_bytes, owner_name
 from ostraka._leases.acquisition import Acquisition
 from ostraka._leases.lease import RETRY_PAUSE_S, Leasing, describe
 from ostraka._leases.validity import HeldLease
 from ostraka._shared.waiting import interruptible
 from ostraka.errors import AnswerLost, Compacted, Fenced, LockError, NoSuchLease, Retryable
 from ostraka.recipes.keys import recipe_prefix
-from ostraka.txn import Compare, Increment, Operation, Put, Range, value
+from ostraka.recipes.store import Store
+from ostraka.txn import Increment, Operation, Put, Range, value
 from ostraka.v1.lock_pb2 import LockInfo
-from ostraka.values import KeyValue, TxnResult
-from ostraka.watches import Watch
+from ostraka.values import KeyValue
 
 Won = TypeVar("Won")
-
-
-class Store(Protocol):
-    """The members of `ostraka.aio.Client` that a line uses."""
-
-    @property
-    def _leasing(self) -> Leasing: ...
-
-    def range(self, *, prefix: bytes, keys_only: bool) -> AsyncIterable[KeyValue]: ...
-
-    def watch(self, *, prefix: bytes, only: Literal["delete"]) -> Watch: ...
-
-    async def txn(
-        self,
-        compares: Iterable[Compare] = (),
-        *,
-        then: Iterable[Operation[Any]] = (),
-        otherwise: Iterable[Operation[Any]] = (),
-        fence: Fence | None = None,
-        timeout: float | None = None,
-    ) -> TxnResult: ...
 
 
 def count_of(number: int, name: str) -> int:
@@ -71,6 +51,11 @@ class Line:
         return cls(store, kind, as_bytes(name).decode(errors="backslashreplace"), recipe_prefix(kind, name), terms)
 
     @property
+    def leasing(self) -> Leasing:
+        """The object that manages the client's leases."""
+        return core_of(self.store).leasing
+
+    @property
     def contenders(self) -> bytes:
         """The prefix of the contenders' keys."""
         return self.prefix + b"line/"
@@ -86,7 +71,7 @@ class Line:
 
         Revisions order the contenders of one shard. Those of different shards are merged by the ages of their locks.
         """
-        leasing, rows = self.store._leasing, sorted(await self.read(), key=lambda row: row.create_revision)
+        leasing, rows = self.leasing, sorted(await self.read(), key=lambda row: row.create_revision)
         shards: dict[int, list[LockInfo]] = {}
         for info in await asyncio.gather(*(describe(leasing, row.key) for row in rows)):
             if info.HasField("holder"):  # Otherwise the contender has left since the read.
@@ -121,7 +106,7 @@ class Contention(Acquisition[Won]):
 
     def __init__(self, line: Line, role: bytes, ttl: float, label: str, limit: float) -> None:
         """Prepare the call. `role` becomes a part of the contender's key."""
-        super().__init__(line.store._leasing, b"", ttl, label, limit, queues=False)
+        super().__init__(line.leasing, b"", ttl, label, limit, queues=False)
         self._line = line
         self._store = line.store
         self._stem = line.contenders + role

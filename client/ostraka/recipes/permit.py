@@ -28,7 +28,7 @@ class Permit(BaseLock):
 
     def __init__(self, line: Line, name: Bytes, **options: Any) -> None:
         """Create a handle without acquiring it. Applications use `Client.semaphore` or `Client.rwlock` instead."""
-        super().__init__(line.store._leasing, name, **options)
+        super().__init__(line.leasing, name, **options)
         self._line = line
         self._covered: list[LockHold] = []
         """The holds whose owners have acquired this object again, oldest first."""
@@ -68,11 +68,11 @@ class Permit(BaseLock):
         """Return whether a contender may hold this object while the contenders with these keys are ahead of it."""
 
     def _acquisition(self, label: str, limit: float, *, queues: bool) -> Acquisition[Grant]:
-        return _Admission(self, label, limit)
+        return _Admission(self, label, limit, renew=self._renew)
 
     def _check_not_own(self, site: CallSite, *, has_limit: bool) -> None:
         renewed = [hold for key, hold in self._leasing.holds.items() if key.startswith(self._line.contenders)]
-        holds = {*renewed, *self._holds.values(), *self._covered}
+        holds = {*renewed, *self._all_holds()}
         if sum(self._is_stuck_behind(hold, site, has_limit=has_limit) for hold in holds) >= self._own_max:
             raise self._error("is already held by this thread or task, which would wait for itself: release it first")
 
@@ -89,6 +89,9 @@ class Permit(BaseLock):
             self._covered.remove(earlier)
             self._holds[hold.owner] = earlier
 
+    def _all_holds(self) -> list[LockHold]:
+        return [*super()._all_holds(), *self._covered]
+
     def _restart_in_child(self) -> None:
         super()._restart_in_child()
         self._covered = []
@@ -97,9 +100,10 @@ class Permit(BaseLock):
 class _Admission(Contention[Grant]):
     """One call of `Permit.acquire`."""
 
-    def __init__(self, permit: Permit, label: str, limit: float) -> None:
+    def __init__(self, permit: Permit, label: str, limit: float, *, renew: bool) -> None:
         super().__init__(permit._line, permit._role, permit.timeout, label, limit)
         self._permit = permit
+        self._renew = renew
         self._is_single_attempt = limit <= 0
 
     async def _attempt(self) -> Grant | None:
@@ -108,7 +112,7 @@ class _Admission(Contention[Grant]):
         async with self._in_line() as place:
             if place is None or not await self._wait_until(place, self._is_decided) or self._name not in place.keys:
                 return None
-            if not self._permit._renew and place.held.is_valid(self._clock.now()):
+            if not self._renew and place.held.is_valid(self._clock.now()):
                 await self._renew_once(place.held)  # Its TTL counts from the admission.
         is_valid = place.held.is_valid(self._clock.now())
         return Grant(place.held, place.lock_token, place.ticket) if is_valid else None

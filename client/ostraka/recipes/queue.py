@@ -18,13 +18,15 @@ from types import TracebackType
 from typing import Any, Self
 
 from ostraka._calls.scan import PAGE_KEYS
+from ostraka._client.base import core_of
 from ostraka._codec import Bytes, Duration, Fence, as_bytes, prefix_end, seconds_of, ttl_of
 from ostraka._leases.lease import logging_failure
 from ostraka._leases.waits import Waits
 from ostraka._shared.background import shielded
 from ostraka.errors import AnswerLost, OutcomeUnknown, Retryable
-from ostraka.recipes.queue_claims import CLAIM, Claim, Keys, QueueClient
+from ostraka.recipes.queue_claims import CLAIM, Claim, Keys
 from ostraka.recipes.queue_dispatcher import Dispatcher
+from ostraka.recipes.store import Store
 from ostraka.transport import process
 from ostraka.txn import Operation
 from ostraka.values import TxnResult
@@ -43,7 +45,7 @@ class Queue:
             print(job.text)
     """
 
-    def __init__(self, client: QueueClient, name: Bytes, ttl: Duration) -> None:
+    def __init__(self, client: Store, name: Bytes, ttl: Duration) -> None:
         """Create a handle for a queue. Applications use `Client.queue` instead."""
         self._client = client
         self._keys = Keys(name)
@@ -78,15 +80,14 @@ class Queue:
             Retryable: The cluster was unavailable, and the job was not added.
             OutcomeUnknown: No response arrived in time. The job may have been added, at most once.
         """
-        raw, client, clock = as_bytes(value), self._client, self._client._leasing.clock
-        seconds = client._seconds(timeout)
-        deadline = clock.now() + seconds
+        raw, client, core = as_bytes(value), self._client, core_of(self._client)
+        seconds, deadline = core.seconds(timeout), core.deadline(timeout)
         try:
             job_id = await client.increment(self._keys.counter, timeout=seconds)
         except (OutcomeUnknown, AnswerLost) as error:  # An unused id is harmless.
             raise Retryable(f"{self._keys} did not assign an id to the job: {error.why}") from error
-        if (remaining := deadline - clock.now()) <= 0:
-            raise client._watching.caller.timed_out(f"{self._keys} did not assign an id to the job in time")
+        if (remaining := deadline - core.clock.now()) <= 0:
+            raise core.caller.timed_out(f"{self._keys} did not assign an id to the job in time")
         await client.put(self._keys.job(job_id), raw, fence=fence, timeout=remaining)
         return job_id
 
@@ -127,7 +128,7 @@ class Queue:
         Raises:
             Retryable: The cluster did not respond in time.
         """
-        seconds, jobs, count = self._client._seconds(timeout), self._keys.jobs, 0
+        seconds, jobs, count = core_of(self._client).seconds(timeout), self._keys.jobs, 0
         scan = self._client.range(jobs, prefix_end(jobs), page_size=PAGE_KEYS, keys_only=True, timeout=seconds)
         while rows := await scan.page():
             count += sum(not row.key.endswith(CLAIM) for row in rows)
@@ -286,3 +287,8 @@ def _wait_of(timeout: Duration | None) -> float:
     if not seconds >= 0:
         raise ValueError(f"timeout must be 0 or more seconds, or None to wait indefinitely; got {timeout}")
     return seconds
+
+
+def claim_lease(job: Job) -> int:
+    """Return the id of the lease of a job's claim."""
+    return job._claim.held.id

@@ -12,46 +12,23 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any, Final, Protocol
+from typing import Any, Final, cast
 
-from ostraka._calls.scan import Scan
+from ostraka._client.base import core_of
 from ostraka._codec import Bytes, Duration, as_bytes, ms_of
 from ostraka._leases.acquisition import CONFIRMED_BELOW
-from ostraka._leases.lease import Leasing
 from ostraka._leases.validity import HeldLease
 from ostraka.errors import AnswerLost, JobLost, OstrakaError, OutcomeUnknown, Permanent, Retryable
-from ostraka.position import Position
 from ostraka.recipes.keys import recipe_prefix
+from ostraka.recipes.store import Store
 from ostraka.txn import Delete, Get, Operation, Txn, absent, exists, value
 from ostraka.v1 import common_pb2, kv_pb2
 from ostraka.v1.kv_pb2 import UpdateRequest, UpdateResponse
-from ostraka.values import KeyValue, PutResult, TxnResult
-from ostraka.watches import Watch, Watching
+from ostraka.values import TxnResult
 
 CLAIM: Final = b"/claim"
 ID_DIGITS: Final = 19
 """The width to which job ids are padded, so that the order of the keys is the order of the jobs."""
-
-
-class QueueClient(Protocol):
-    """The members of `ostraka.aio.Client` that a queue uses."""
-
-    _leasing: Leasing
-    _watching: Watching
-
-    def _seconds(self, timeout: Any) -> float: ...
-
-    def range(self, start: bytes, end: bytes, *, page_size: int, keys_only: bool, timeout: Any = None) -> Scan: ...
-
-    def watch(self, *, prefix: bytes, after: Position | None) -> Watch: ...
-
-    async def get(self, key: bytes) -> KeyValue | None: ...
-
-    async def put(self, key: bytes, value: bytes, *, fence: Any, timeout: float) -> PutResult: ...
-
-    async def increment(self, key: bytes, *, timeout: float) -> int: ...
-
-    async def txn(self, compares: Any = (), *, then: Any, otherwise: Any = (), timeout: Any = None) -> TxnResult: ...
 
 
 class Keys:
@@ -78,9 +55,7 @@ class Claim:
     The lease is not renewed once nothing references the claim, because no code could finish the job any more.
     """
 
-    def __init__(
-        self, client: QueueClient, keys: Keys, job: common_pb2.KeyValue, owner: bytes, held: HeldLease
-    ) -> None:
+    def __init__(self, client: Store, keys: Keys, job: common_pb2.KeyValue, owner: bytes, held: HeldLease) -> None:
         self.id = int(job.key[-ID_DIGITS:])
         self.value = job.value
         self.deliveries = job.version
@@ -90,8 +65,8 @@ class Claim:
         """Whether the job was acknowledged or released through this claim."""
         self.ack_was_tried = False
         self._client = client
-        self._leasing = client._leasing
-        self._keeper = client._leasing.keeper
+        self._leasing = core_of(client).leasing
+        self._keeper = self._leasing.keeper
         self._key = job.key
         self._owner = owner
         self._ack_is_in_doubt = False
@@ -153,12 +128,12 @@ class Claim:
         return self._leasing.begin(_execute(self._client, _releasing(self._key, self._owner)))
 
 
-async def claim_first(client: QueueClient, keys: Keys, jobs: Sequence[bytes], ttl: float) -> Claim | None:
+async def claim_first(client: Store, keys: Keys, jobs: Sequence[bytes], ttl: float) -> Claim | None:
     """Claim the first of the jobs with these keys that is still unclaimed. Return None if there is none.
 
     The claim is not renewed yet. If the outcome is unknown, the claim is deleted, or else it expires.
     """
-    leasing = client._leasing
+    leasing = core_of(client).leasing
     owner, sent_at = b"%d" % leasing.draw(), leasing.clock.now()
     try:
         done = await _execute(client, _claiming(jobs, owner, ttl))
@@ -171,7 +146,7 @@ async def claim_first(client: QueueClient, keys: Keys, jobs: Sequence[bytes], tt
         done = done.results[0]  # type: ignore[assignment]
     if not done:
         return None
-    delivered, claimed = (done[operation] for operation in done._done)
+    delivered, claimed = cast("tuple[UpdateResponse, ...]", done.results)
     held = HeldLease(claimed.lease, delivered.prev_kv.key + CLAIM, ttl)
     held.renewed(sent_at, ttl)
     if not held.is_valid(leasing.clock.now() + ttl * CONFIRMED_BELOW):
@@ -200,12 +175,12 @@ def _releasing(job: bytes, owner: bytes) -> Txn:
     return Txn([exists(job), value(job + CLAIM) == owner], then=[Delete(job + CLAIM)])
 
 
-async def _withdraw(client: QueueClient, jobs: Sequence[bytes], owner: bytes) -> None:
+async def _withdraw(client: Store, jobs: Sequence[bytes], owner: bytes) -> None:
     with suppress(OstrakaError):
         await client.txn(then=[_releasing(job, owner) for job in jobs])
 
 
-async def _execute(client: QueueClient, txn: Txn) -> TxnResult:
+async def _execute(client: Store, txn: Txn) -> TxnResult:
     return await client.txn(txn.compares, then=txn.then, otherwise=txn.otherwise)
 
 

@@ -12,11 +12,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from ostraka._client.base import core_of
 from ostraka._leases.lease import RETRY_PAUSE_S
 from ostraka.errors import Compacted, OstrakaError, QueueEmpty, Retryable
 from ostraka.position import Position
-from ostraka.recipes.queue_claims import CLAIM, Claim, Keys, QueueClient, claim_first
+from ostraka.recipes.queue_claims import CLAIM, Claim, Keys, claim_first
 from ostraka.recipes.queue_head import Head
+from ostraka.recipes.store import Store
 from ostraka.values import Event
 from ostraka.watches import Watch
 
@@ -42,10 +44,10 @@ class _Taker:
 class Dispatcher:
     """Serves the waiting callers in the order of their calls. Its task runs only while a caller is waiting."""
 
-    def __init__(self, client: QueueClient, keys: Keys, ttl: float) -> None:
+    def __init__(self, client: Store, keys: Keys, ttl: float) -> None:
         self._client = client
-        self._leasing = client._leasing
-        self._watching = client._watching
+        self._leasing = core_of(client).leasing
+        self._watching = core_of(client).watching
         self._keys = keys
         self._ttl = ttl
         self._takers: deque[_Taker] = deque()

@@ -13,7 +13,8 @@ from typing import Final
 from ostraka._calls.scan import Scan
 from ostraka._codec import prefix_end
 from ostraka.position import Position
-from ostraka.recipes.queue_claims import CLAIM, Keys, QueueClient
+from ostraka.recipes.queue_claims import CLAIM, Keys
+from ostraka.recipes.store import Store
 
 SPARE_KEYS: Final = 16
 """The keys that a page has in addition to the expected ones, for the claims that other workers have added."""
@@ -22,7 +23,7 @@ SPARE_KEYS: Final = 16
 class Head:
     """Reads the head of one queue. Job ids are represented by their keys, which have the same order."""
 
-    def __init__(self, client: QueueClient, keys: Keys) -> None:
+    def __init__(self, client: Store, keys: Keys) -> None:
         self._client = client
         self._keys = keys
         self._floor = self._horizon = b""

@@ -7,8 +7,9 @@ from typing import Any
 
 from ostraka._codec import Bytes
 from ostraka._leases.lease import Lost
-from ostraka.recipes.line import Line, Store
+from ostraka.recipes.line import Line
 from ostraka.recipes.permit import Permit
+from ostraka.recipes.store import Store
 
 
 class _WriteLock(Permit):

@@ -6,8 +6,9 @@ from collections.abc import Collection
 from typing import Any
 
 from ostraka._codec import Bytes
-from ostraka.recipes.line import Line, Store, count_of
+from ostraka.recipes.line import Line, count_of
 from ostraka.recipes.permit import Permit
+from ostraka.recipes.store import Store
 
 
 class Semaphore(Permit):

@@ -6,6 +6,7 @@ import ast
 import signal
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 from ostraka.cli.app import run
 from ostraka.cli.session import Session
@@ -23,7 +24,7 @@ class ScriptedWatch:
 
     def __init__(self, events) -> None:
         self.events, self.position, self.closed = events, position(1), False
-        self._clock = BootClock()
+        self._core = SimpleNamespace(clock=BootClock())
 
     def watch(self, *_, **options):
         return self
@@ -36,7 +37,7 @@ class ScriptedWatch:
 
     async def poll_revision(self, seconds):
         if not self.events:
-            await self._clock.sleep(seconds)
+            await self._core.clock.sleep(seconds)
             return []
         self.position = position(self.events[0].revision)
         return [self.events.pop(0)]

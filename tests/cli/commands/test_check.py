@@ -9,7 +9,6 @@ import pytest
 from ostraka._client.check import ShardCheck
 from ostraka._health.verdict import Survey
 from ostraka.cli.commands.operations import check
-from ostraka.clock import BootClock
 from ostraka.v1.check_pb2 import ComparedReplica as Replica
 from ostraka.v1.check_pb2 import CompareRangeResponse
 
@@ -33,7 +32,6 @@ DIVERGED, UNDECIDED = {"finding": Replica.DIVERGED}, {"finding": Replica.NO_MAJO
     ],
 )
 def test_findings_determine_the_output_and_exit_code(ostraka, client, monkeypatch, replicas, code, repair, text):
-    client._clock = BootClock()
     page = CompareRangeResponse(start=b"a", end=b"m", keys=1200)
     for number, fields in enumerate(replicas, 1):
         page.replicas.add(node=f"n{number}", **{"voter": True} | fields)
@@ -54,8 +52,6 @@ def test_findings_determine_the_output_and_exit_code(ostraka, client, monkeypatc
 
 
 def test_an_unfinished_restore_is_reported(ostraka, client, monkeypatch):
-    client._clock = BootClock()
-
     async def check_shards(client, shard, progress):
         return [ShardCheck(shard)]
 

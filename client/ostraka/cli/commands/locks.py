@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ostraka._client.base import core_of
 from ostraka._codec import owner_name
 from ostraka.cli.exits import Exit
 from ostraka.cli.output.console import printable, write_json, write_table
@@ -279,16 +280,17 @@ def _reporting_outages(client: Client, wanted: BaseLock, name: str) -> AbstractA
     An outage means that the shard serves no reads, or rejects the request to acquire the lock.
     """
     from ostraka._calls.discovery import probe_of
+    from ostraka.locks import acquisition_failure
 
     key = os.fsencode(name)
     probe = probe_of(key, has_credentials=True)  # This form needs no permission, and returns no value.
 
     async def check(timeout: float) -> None:
-        await client._caller.read(probe, key, timeout=timeout)
-        if wanted._failure is not None:  # For example, a full disk stops only writes.
-            raise wanted._failure.again()
+        await core_of(client).caller.read(probe, key, timeout=timeout)
+        if (failure := acquisition_failure(wanted)) is not None:  # For example, a full disk stops only writes.
+            raise failure.again()
 
-    return reporting_outages(client._clock, check)
+    return reporting_outages(core_of(client).clock, check)
 
 
 async def _run_command(

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
+from ostraka._client.base import core_of
 from ostraka.cli.exits import Exit
 from ostraka.cli.output.console import printable
 from ostraka.cli.output.events import json_line, text_line
@@ -132,7 +133,7 @@ class Follower:
         self._session = session
         self._options = options
         self._signals = signals
-        self._clock = client._clock
+        self._clock = core_of(client).clock
         key, end, prefix = (
             None if text is None else os.fsencode(text) for text in (options.key, options.range_end, options.prefix)
         )

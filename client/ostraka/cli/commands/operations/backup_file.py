@@ -106,16 +106,19 @@ def info(session: Session, file: Path, at: datetime | None, cut: int | None, lis
 
 
 def _info_document(backup: BackupReader, selected: Cut, listed: Iterable[Cut]) -> dict[str, object]:
+    from ostraka.position import Position
+    from ostraka.v1.common_pb2 import Position as Wire
+
     shards = [
         dict([text_field("start", shard.start)])
         | {"revision": shard.revision, "generation": shard.generation, "token_base": str(shard.token_base)}
         for shard in selected.shards
     ]
     missing = [dict([text_field("start", start), text_field("end", end)]) for start, end in selected.missing]
-    position = selected.position
+    wire = Wire(parts=selected.position.wire.parts, end=selected.position.wire.end)
     with suppress(ValueError):  # A file that another program has written may have any id.
-        position = position._in_cluster(int(backup.meta.get("cluster_id", ""), 16))
-    details = {"position": str(position), "shards": shards, "missing": missing}
+        wire.cluster = int(backup.meta.get("cluster_id", ""), 16)
+    details = {"position": str(Position(wire)), "shards": shards, "missing": missing}
     return {
         "format": backup.format,
         "file_bytes": backup.size_bytes,

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from ostraka._client.base import core_of
 from ostraka._client.check import ShardCheck, check_shards
 from ostraka.cli.exits import Exit
 from ostraka.cli.formats.records import text_field
@@ -78,7 +79,7 @@ async def _run(client: Client, shard: int | None) -> tuple[list[ShardCheck], str
     """Return the comparisons, and the name of the backup that is being restored, if any."""
     groups = 1 if shard is not None else 1 + len((await client.shards()).shards)
     fractions: dict[int, float] = {}
-    with status_display(client._clock) as show:
+    with status_display(core_of(client).clock) as show:
 
         def progress(each: ShardCheck) -> None:
             fractions[each.shard] = each.keys / each.estimated_keys if each.estimated_keys else 1.0

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from ostraka._client.base import core_of
 from ostraka.cli.formats.records import text_field
 from ostraka.cli.output.console import printable, write_json, write_table, write_text
 from ostraka.cli.parameters import valid_name
@@ -65,14 +66,14 @@ def recover(
 
 async def _run(client: Client, request: RecoverRequest, timeout_s: float) -> RecoverResponse:
     """Send the request. If it confirms a plan, repeat it until the plan is finished, and report the progress."""
-    response = await client._caller.call_any(RECOVER, request, write=bool(request.confirm), timeout=timeout_s)
+    response = await core_of(client).call(RECOVER, request, timeout_s, write=bool(request.confirm))
     reported = ""
     while request.confirm and response.state != RecoverResponse.FINISHED:
         if (progress := _progress(response)) != reported:
             click.echo(reported := progress, err=True)
-        await client._clock.sleep(POLL_S)
+        await core_of(client).clock.sleep(POLL_S)
         try:
-            response = await client._caller.call_any(RECOVER, request, write=False, timeout=timeout_s)
+            response = await core_of(client).call(RECOVER, request, timeout_s)
         except Retryable as error:
             raise OutcomeUnknown(f"the plan has started, so run the command again to follow it: {error.why}") from None
     return response

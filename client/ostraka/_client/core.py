@@ -1,0 +1,197 @@
+"""The state of a client, which all its methods share, and the calls that they are built from."""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from google.protobuf.message import Message
+
+from ostraka._calls.batcher import Batcher
+from ostraka._calls.caller import Caller
+from ostraka._calls.writer import CLOSE_TIMEOUT_S, Writer
+from ostraka._codec import Duration, seconds_of
+from ostraka._leases.lease import Leasing
+from ostraka._routing.nodes import Nodes
+from ostraka._routing.policies import Name, policy
+from ostraka._routing.router import Router
+from ostraka.balancing import Policy
+from ostraka.clock import BootClock, Clock
+from ostraka.errors import OstrakaError, OutcomeUnknown, Unsupported, _RpcNotUpgraded
+from ostraka.transactions import RetryQueue
+from ostraka.transport import Method, Response, Transport, process
+from ostraka.transport.credentials import WithToken
+from ostraka.transport.grpc import GrpcTransport
+from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.watches import Watching
+
+RETRY_PAUSE_S: Final = 0.1
+"""The pause before a change of the cluster is retried, or before the list of shards is requested again."""
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    """The arguments of a client, from which each of its cores is built."""
+
+    seeds: list[str]
+    transport: Transport
+    timeout: float
+    has_certificate: bool = False
+    balancer: Name | Policy = "round_robin"
+    weights: Mapping[str, float] = field(default_factory=dict)
+    zone: str = ""
+    stay_in_zone: bool = False
+    hedge: bool = False
+    clock: Clock = field(default_factory=BootClock)
+    rng: random.Random | None = None
+    """Replaces all sources of randomness, for simulations."""
+
+
+class Core:
+    """The connections, sessions, leases and watches that a client has with one cluster in one process.
+
+    A core is never reset. A fork and the test kit give the client a new one instead (`base.replace_core`).
+    """
+
+    def __init__(self, options: Options) -> None:
+        """Create a core, which connects when the first call is made. Raises ValueError if an option is invalid."""
+        self.options = options
+        self.name = ", ".join(options.seeds)
+        self.clock = clock = options.clock
+        self.timeout = _checked_timeout(options.timeout)
+        self._rng = options.rng or random.Random()
+        self.ids = options.rng or random.SystemRandom()
+        """The source of ids. `_rng` would repeat them in every process that is forked before the first call."""
+        self.caller = caller = _new_caller(options, self._rng)
+        self.writer = Writer(caller, clock, self.ids)
+        self.batcher = Batcher(caller, self.writer, clock)
+        self.leasing = Leasing(caller, self.batcher, clock, self.ids, self.timeout)
+        self.watching = Watching(caller, clock)
+        self.retry_queue = RetryQueue(caller, clock, self._rng)
+
+    def seconds(self, timeout: Duration | None) -> float:
+        """Convert the `timeout` argument of a call. None means the client's timeout. Raises ValueError."""
+        return self.timeout if timeout is None else _checked_timeout(timeout)
+
+    def deadline(self, timeout: Duration | None) -> float:
+        """Return the time at which a call with this `timeout` argument ends, if it begins now."""
+        return self.clock.now() + self.seconds(timeout)
+
+    async def query(self, command: Command, key: bytes, timeout: Duration | None = None) -> Reply:
+        """Send a command that is safe to repeat to the leader of the key's shard, and return its successful reply."""
+        return await self.caller.call(command.SerializeToString(), key, write=False, timeout=self.seconds(timeout))
+
+    async def call(
+        self, method: Method[Response], request: Message, timeout: Duration | None = None, *, write: bool = False
+    ) -> Response:
+        """Call an RPC at any node. With `write`, an attempt that gets no response raises OutcomeUnknown."""
+        return await self.caller.call_any(method, request, write=write, timeout=self.seconds(timeout))
+
+    async def record(
+        self,
+        method: Method[Response],
+        request: Message,
+        timeout: Duration | None,
+        *,
+        write: bool = True,
+        action: str = "changing nodes and their replicas",
+        since: str = "0.3",
+    ) -> Response:
+        """Call an idempotent RPC until its outcome is known. `action` and `since` are passed to `newer_rpc`."""
+        deadline = self.deadline(timeout)
+        doubt: OutcomeUnknown | None = None
+        while True:
+            try:
+                with newer_rpc(action, since):
+                    return await self.caller.call_any(method, request, write=write, timeout=deadline - self.clock.now())
+            except OutcomeUnknown as error:
+                doubt = error
+            except OstrakaError as error:
+                if doubt is None:
+                    raise
+                # The error describes only the last attempt, and an earlier one may have been applied.
+                raise OutcomeUnknown(f"an attempt got no response; then {error.what}: {error.why}") from None
+            await self.caller.pause(min(deadline, self.clock.now() + RETRY_PAUSE_S))
+            if self.clock.now() >= deadline:
+                raise doubt
+
+    def lend(self) -> None:
+        """Let the next blocking call use the idle connections and sessions on its own thread."""
+        direct = self.caller.direct
+        direct.has_loans = direct.connections.lend()
+        if direct.has_loans:
+            self.writer.lend_sessions()
+
+    def after_fork(self) -> Core:
+        """Return the core with which a forked process continues. It is this one only if no call has been made."""
+        if self.caller.is_unused:
+            if self.options.rng is None:
+                self._rng.seed()  # Otherwise all workers would choose the same nodes and retry at the same times.
+            return self
+        process.retain(self)
+        self.caller.disown()
+        core = Core(self.options)
+        if self.leasing.is_closed:
+            core.leasing.is_closed = True
+            core.caller.close_unused()
+        return core
+
+    def standby(self) -> Core:
+        """Return a core with the same cluster, credentials and timeout, which can run on another event loop."""
+        options = self.options
+        core = Core(Options(options.seeds, _twin(options.transport), options.timeout, options.has_certificate))
+        router = core.caller.router
+        router.update(self.caller.router._members, ())  # The nodes at the endpoints may have been removed.
+        router.stale = True
+        return core
+
+    async def close(self) -> None:
+        """Release the renewed locks and leases, and close the sessions, connections and watches."""
+        try:
+            await self.leasing.close(CLOSE_TIMEOUT_S)
+            await self.writer.close()
+        finally:
+            await self.caller.close()
+            await self.batcher.close()
+            await self.watching.background.ended()
+
+
+@contextmanager
+def newer_rpc(action: str, since: str = "0.3") -> Iterator[None]:
+    """Raise NotUpgraded if the `with` block calls an RPC that a node of a release before `since` lacks."""
+    try:
+        yield
+    except Unsupported as error:
+        why = f"a node runs an older release that does not support {action} (available since {since}): {error.why}"
+        raise _RpcNotUpgraded(why, detail=error.detail) from None
+
+
+def _checked_timeout(duration: Duration) -> float:
+    timeout = seconds_of(duration)
+    if not 0 < timeout < math.inf:
+        raise ValueError(f"timeout must be positive and finite; got {timeout}")
+    return timeout
+
+
+def _new_caller(options: Options, rng: random.Random) -> Caller:
+    balancer, zone = policy(options.balancer, rng, options.zone), options.zone
+    nodes = Nodes(options.seeds, balancer, rng, weights=options.weights, zone=zone, stay_in_zone=options.stay_in_zone)
+    return Caller(
+        Router(nodes, rng),
+        options.transport,
+        options.clock,
+        hedge=options.hedge,
+        reads_directly=isinstance(options.balancer, str),
+        has_credentials=options.has_certificate or isinstance(options.transport, WithToken),
+    )
+
+
+def _twin(transport: Any) -> Any:
+    """Return a transport that has the same credentials, but connections of its own."""
+    if isinstance(transport, WithToken):
+        return WithToken(_twin(transport._transport), transport._source)
+    return GrpcTransport(tls=transport._connector._tls) if isinstance(transport, GrpcTransport) else transport

@@ -1,0 +1,26 @@
+"""Identifies the owners of locks: asyncio tasks, and the threads or greenlets on whose behalf tasks run."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from typing import Final
+
+calling_thread: Final = contextvars.ContextVar[object]("ostraka_caller", default=None)
+"""The application thread or greenlet on whose behalf a task of the background event loop runs.
+
+That thread owns the locks that the task acquires. The value is None for code that uses the asyncio client directly.
+"""
+
+
+def current_actor() -> object:
+    """Return the thread, greenlet or task that makes the current call."""
+    try:
+        return asyncio.current_task() if (thread := calling_thread.get()) is None else thread
+    except RuntimeError:
+        return None
+
+
+def is_alive(thread: object) -> bool:
+    """Return False if a thread or greenlet has ended."""
+    return thread.is_alive() if hasattr(thread, "is_alive") else not getattr(thread, "dead", False)
