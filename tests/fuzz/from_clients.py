@@ -13,7 +13,7 @@ from google.protobuf.message_factory import GetMessageClass
 from grpc_health.v1.health_pb2 import HealthCheckRequest
 from grpc_reflection.v1alpha import reflection_pb2
 
-from ostraka.clock import next_turn
+from ostraka.clock import BootClock, next_turn
 from ostraka.transport import frames_pb2 as frames
 from ostraka.v1 import cluster_pb2, kv_pb2, session_pb2
 from ostraka.v1.common_pb2 import Reason
@@ -22,11 +22,13 @@ from ostraka.v1.load_pb2 import LoadReportRequest
 from ostraka_server.api.grpc.interceptor import Malformed, lenient
 from ostraka_server.api.grpc.orca import INTERVAL_MAX_S, LoadService
 from ostraka_server.api.grpc.reflection import parse_request
-from ostraka_server.api.http.server import HttpServer, Page
+from ostraka_server.api.http.page_server import PageServer
+from ostraka_server.api.http.server import Page
 from ostraka_server.api.v1.exchange_service import ExchangeService
 from ostraka_server.config import Limits
 from ostraka_server.gateway.gateway import PARKED_RETRY_S, Gateway
 from tests.api.cluster import ManualClock
+from tests.api.http.client import respond
 from tests.api.loads import SteadyLoad
 from tests.fuzz.decoder import Decoder
 from tests.fuzz.traffic import Traffic
@@ -199,8 +201,8 @@ def _frame(data: bytes) -> None:
 
 
 def _http(head: bytes) -> None:
-    server = HttpServer({"/metrics": _page}, ManualClock())
-    assert server.respond(head).startswith(b"HTTP/1.1 ")
+    server = PageServer({"/metrics": _page}, BootClock())
+    assert respond(server, head).startswith(b"HTTP/1.1 ")
 
 
 def _page() -> Page:

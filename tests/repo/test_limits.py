@@ -12,7 +12,8 @@ from ostraka.parsing.durations import duration
 from ostraka.parsing.numbers import size
 from ostraka.transport import connection
 from ostraka_server.access import changes, pages
-from ostraka_server.api.etcd.http import decoding, requests, server
+from ostraka_server.api.etcd.http import decoding, requests
+from ostraka_server.api.http import server
 from ostraka_server.commands import txn_validation, validation
 from ostraka_server.config import Config
 from ostraka_server.gateway import routing

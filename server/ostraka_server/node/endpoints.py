@@ -14,8 +14,8 @@ from ostraka_server.api.grpc.interceptor import RpcStats
 from ostraka_server.api.grpc.orca import LoadService
 from ostraka_server.api.grpc.server import Server, listen, new_server
 from ostraka_server.api.grpc.services import FrontEnd, add_services, service_names
+from ostraka_server.api.http.page_server import Handler, PageServer, Restricted
 from ostraka_server.api.http.pages import pages
-from ostraka_server.api.http.server import Handler, HttpServer, Restricted
 from ostraka_server.api.http.status_page import status_page
 from ostraka_server.config import Address
 from ostraka_server.logging_setup import fields
@@ -72,7 +72,7 @@ class MachinePorts:
         handlers: dict[str, Handler | Restricted] = {**pages(self._metrics.exposition, problems)}
         if config.status_page:
             handlers |= status_page(self._overview.document, node.guard, lambda: node.status.header.cluster != 0)
-        self._http = HttpServer(handlers, clock, certificates.http if certificates else None)
+        self._http = PageServer(handlers, clock)
         self._etcd: EtcdPorts | None = None
         if config.listen_etcd is not None or config.listen_etcd_http is not None:
             from ostraka_server.node import etcd_ports  # A node without these ports does not load etcd's API.
@@ -99,7 +99,9 @@ class MachinePorts:
                 f"cannot listen for replicas on {config.listen_replica} ({error.strerror}): stop what uses it, or set "
                 f"listen_replica"
             ) from error
-        bound["http"] = await self._http.listen(config.listen_http)
+        bound["http"] = await self._http.listen(
+            config.listen_http, self._certificates.http if self._certificates else None
+        )
         if config.listen_channelz is not None:
             self._servers["channelz"], bound["channelz"] = channelz_server(
                 config.limits, config.listen_channelz, reflection=config.reflection
@@ -122,5 +124,5 @@ class MachinePorts:
             await self._etcd.close()
         for server in self._servers.values():
             await server.stop(grace=1.0)
-        self._http.close()
+        await self._http.close(grace_s=0)
         await self._overview.close()

@@ -5,12 +5,12 @@ from __future__ import annotations
 from ostraka_server.api.etcd.front_end import EtcdApi
 from ostraka_server.api.etcd.grpc_port import etcd_server
 from ostraka_server.api.etcd.http.gateway import JsonGateway
-from ostraka_server.api.etcd.http.server import HttpServer
 from ostraka_server.api.etcd.keyspace import EtcdLimits, Keyspace
 from ostraka_server.api.etcd.members import EtcdAddresses
 from ostraka_server.api.grpc.health import Health
 from ostraka_server.api.grpc.interceptor import RpcStats
 from ostraka_server.api.grpc.server import Server, listen
+from ostraka_server.api.http.server import HttpServer
 from ostraka_server.config import Address
 from ostraka_server.node.node import Node
 from ostraka_server.tls.certificates import Certificates

@@ -13,29 +13,40 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ostraka_server.api import PortTaken
-from ostraka_server.api.http.server import CONNECTION_S, CONNECTIONS_MAX, REQUEST_BYTES_MAX, HttpServer, Page
+from ostraka_server.api.http.page_server import CONNECTION_S, CONNECTIONS_MAX, REQUEST_BYTES_MAX, PageServer, Restricted
+from ostraka_server.api.http.server import Page
 from ostraka_server.config import Address
 from ostraka_server.peers.frames import encode, other_protocol
 from ostraka_server.wire.replica_pb2 import Frame, Hello
 from tests.api.cluster import ManualClock
+from tests.api.http.client import respond
 
 PAGE = Page(HTTPStatus.SERVICE_UNAVAILABLE, "application/json", b'{"ready": false}\n')
 ANY_PORT = Address("127.0.0.1", 0)
 
 
-def server(clock: ManualClock | None = None) -> HttpServer:
-    return HttpServer({"/readyz": lambda: PAGE}, clock or ManualClock())
+class LingeringClock(ManualClock):
+    """A manual clock on which a closing connection can sleep."""
+
+    async def sleep(self, seconds: float) -> None:
+        woken = asyncio.Event()
+        self.call_at(self.now() + seconds, woken.set)
+        await woken.wait()
+
+
+def server(clock: ManualClock | None = None) -> PageServer:
+    return PageServer({"/readyz": lambda: PAGE}, clock or LingeringClock())
 
 
 def head(request: str) -> bytes:
     """Return the status line of the response, without the HTTP version."""
-    line, _, _ = server().respond(request.encode()).partition(b"\r\n")
+    line, _, _ = respond(server(), request.encode()).partition(b"\r\n")
     assert line.startswith(b"HTTP/1.1 ")
     return line.removeprefix(b"HTTP/1.1 ")
 
 
 def test_page_is_served_with_its_headers_and_body() -> None:
-    response = server().respond(b"GET /readyz HTTP/1.1\r\nHost: n1")
+    response = respond(server(), b"GET /readyz HTTP/1.1\r\nHost: n1")
     headers, _, body = response.partition(b"\r\n\r\n")
     assert headers.split(b"\r\n") == [
         b"HTTP/1.1 503 Service Unavailable",
@@ -50,7 +61,7 @@ def test_page_is_served_with_its_headers_and_body() -> None:
 
 
 def test_head_is_the_page_without_its_body() -> None:
-    response = server().respond(b"HEAD /readyz HTTP/1.1")
+    response = respond(server(), b"HEAD /readyz HTTP/1.1")
     assert b"Content-Length: 17\r\n" in response
     assert response.endswith(b"\r\n\r\n")
 
@@ -73,19 +84,19 @@ def test_status_code_matches_the_request_line(request_line: str, status: bytes) 
 
 
 def test_not_found_response_lists_the_available_paths() -> None:
-    assert server().respond(b"GET / HTTP/1.1").endswith(b"Not Found: the available paths are /readyz\n")
+    assert respond(server(), b"GET / HTTP/1.1").endswith(b"Not Found: the available paths are /readyz\n")
 
 
 @given(st.binary())
 def test_arbitrary_bytes_get_a_response(request: bytes) -> None:
-    assert server().respond(request).startswith(b"HTTP/1.1 ")
+    assert respond(server(), request).startswith(b"HTTP/1.1 ")
 
 
 Connect = Callable[[], Awaitable[tuple[asyncio.StreamReader, asyncio.StreamWriter]]]
 
 
 @asynccontextmanager
-async def listening(server: HttpServer) -> AsyncIterator[Connect]:
+async def listening(server: PageServer) -> AsyncIterator[Connect]:
     address = await server.listen(ANY_PORT)
     writers: list[asyncio.StreamWriter] = []
 
@@ -99,7 +110,7 @@ async def listening(server: HttpServer) -> AsyncIterator[Connect]:
     finally:
         for writer in writers:
             writer.close()
-        server.close()
+        await server.close(0)
 
 
 async def read_all(reader: asyncio.StreamReader) -> bytes:
@@ -138,13 +149,13 @@ def test_fragmented_request_gets_one_response_and_the_connection_is_closed() -> 
 @pytest.mark.parametrize("ending", ["result", "exception", "deadline"])
 def test_an_asynchronous_handler_delays_or_breaks_only_its_own_connection(ending: str) -> None:
     async def main() -> None:
-        clock, started, result = ManualClock(), asyncio.Event(), asyncio.Future[Page]()
+        clock, started, result = LingeringClock(), asyncio.Event(), asyncio.Future[Page]()
 
-        async def slow() -> Page:
+        async def slow(credentials: object) -> Page:
             started.set()
             return await result
 
-        async with listening(HttpServer({"/slow": slow, "/readyz": lambda: PAGE}, clock)) as connect:
+        async with listening(PageServer({"/slow": Restricted(slow), "/readyz": lambda: PAGE}, clock)) as connect:
             reader, writer = await connect()
             writer.write(b"GET /slow HTTP/1.1\r\n\r\n")
             writer.write_eof()
@@ -161,6 +172,25 @@ def test_an_asynchronous_handler_delays_or_breaks_only_its_own_connection(ending
                 clock.advance(CONNECTION_S)
             assert await read_all(reader) == (expected if ending == "result" else b"")
             assert result.cancelled() == (ending == "deadline")
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(("size", "status"), [(REQUEST_BYTES_MAX, b"503"), (REQUEST_BYTES_MAX + 1, b"431")])
+def test_the_size_limit_of_a_complete_head_is_exact(size: int, status: bytes) -> None:
+    assert head("GET /readyz HTTP/1.1\r\nPadding: x".ljust(size)).startswith(status)
+
+
+@pytest.mark.parametrize(
+    ("sent", "status"), [(b"", b""), (b"GET /rea", b""), (b"GET /readyz HTTP/1.1\r\n\r\n", b"503")]
+)
+def test_a_half_closed_connection_gets_a_response_only_to_a_whole_request(sent: bytes, status: bytes) -> None:
+    async def main() -> None:
+        async with listening(server()) as connect:
+            reader, writer = await connect()
+            writer.write(sent)
+            writer.write_eof()
+            assert (await read_all(reader))[9:12] == status
 
     asyncio.run(main())
 
@@ -194,7 +224,7 @@ def test_rejection_of_a_long_head_arrives_while_the_client_still_writes() -> Non
 
 def test_silent_client_is_disconnected_after_the_timeout() -> None:
     async def main() -> None:
-        clock = ManualClock()
+        clock = LingeringClock()
         http = server(clock)
         async with listening(http) as connect:
             (silent, _), (slow, writer) = await connect(), await connect()
@@ -204,7 +234,7 @@ def test_silent_client_is_disconnected_after_the_timeout() -> None:
             assert await read_all(reader)  # This proves that the two earlier connections were accepted too.
             clock.advance(CONNECTION_S)
             assert await read_all(silent) == await read_all(slow) == b""
-            assert not http.open
+            assert not http.connections
 
     asyncio.run(main())
 

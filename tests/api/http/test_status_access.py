@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from types import SimpleNamespace
 from typing import Any
@@ -10,15 +9,15 @@ from typing import Any
 import pytest
 
 from ostraka._shared import tokens
-from ostraka.clock import SystemWallClock
+from ostraka.clock import BootClock, SystemWallClock
 from ostraka.v1.access_pb2 import ACCESS_AUDIT, ACCESS_OFF, ACCESS_ON, MONITOR, AccessGrant, Role, Token, User
 from ostraka_server.access.audit import AuditLog
 from ostraka_server.access.guard import Guard
 from ostraka_server.access.policy import Policy
-from ostraka_server.api.http.server import HttpServer
+from ostraka_server.api.http.page_server import PageServer
 from ostraka_server.api.http.status_page import status_page
 from ostraka_server.calls.conditions import Condition
-from tests.api.cluster import ManualClock
+from tests.api.http.client import respond
 from tests.rigs.node.metered import MeteredNode
 
 NAME = "<b>Zoë\n"
@@ -39,16 +38,10 @@ def get(
     async def document() -> dict[str, object]:
         return {"locks": "secret"}
 
-    async def request() -> bytes:
-        clock = ManualClock()
-        source: Any = SimpleNamespace(policy=policy, rejection=rejection, listeners=[])
-        pages = status_page(document, Guard(source, AuditLog(clock), clock, SystemWallClock()), lambda: formed)
-        transport: Any = SimpleNamespace(get_extra_info={"peername": ("127.0.0.1", 5000), **extra}.get)
-        head = "\r\n".join((f"GET {path} HTTP/1.1", *headers)).encode()
-        response = HttpServer(pages, clock).respond(head, transport)
-        return response if isinstance(response, bytes) else await response
-
-    response = asyncio.run(request())
+    clock = BootClock()
+    source: Any = SimpleNamespace(policy=policy, rejection=rejection, listeners=[])
+    pages = status_page(document, Guard(source, AuditLog(clock), clock, SystemWallClock()), lambda: formed)
+    response = respond(PageServer(pages, clock), "\r\n".join((f"GET {path} HTTP/1.1", *headers)).encode(), **extra)
     status = int(response.split()[1])
     assert (b"secret" in response) == (status == 200 and path.startswith("/status.json"))
     assert not any(token.encode() in response for token in (WATCHER, SHOP, UNKNOWN))
@@ -73,6 +66,8 @@ CERTIFIED = REMOTE | {"ssl_object": object(), "peercert": {"subjectAltName": (("
         ((f"Cookie: token={WATCHER}",), {"path": f"/status.json?token={WATCHER}"}, 401),
         ((BEARER,), REMOTE, 401),
         ((BEARER,), REMOTE | {"ssl_object": object()}, 200),
+        ((BEARER,), {"peername": ("::ffff:127.0.0.1", 5000, 0, 0)}, 200),
+        ((BEARER,), {"peername": ("::ffff:192.0.2.1", 5000, 0, 0)}, 401),
         ((), CERTIFIED, 200),
         ((f"Authorization: Bearer {UNKNOWN}",), CERTIFIED, 401),
         ((), {"path": "/"}, 200),

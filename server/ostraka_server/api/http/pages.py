@@ -6,7 +6,8 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from http import HTTPStatus
 
-from ostraka_server.api.http.server import Handler, Page
+from ostraka_server.api.http.page_server import Handler
+from ostraka_server.api.http.server import JSON, Page
 
 PROMETHEUS_TEXT = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -28,14 +29,15 @@ def healthy() -> Page:
 
     It shows only that the node's event loop is running.
     """
-    return _json(HTTPStatus.OK, {"alive": True})
+    return json_page(HTTPStatus.OK, {"alive": True})
 
 
 def readiness(missing: Sequence[str]) -> Page:
     """Return the response for /readyz: HTTP 200 if the node is ready, or 503 with the reasons in `missing`."""
     status = HTTPStatus.SERVICE_UNAVAILABLE if missing else HTTPStatus.OK
-    return _json(status, {"ready": not missing, "missing": missing})
+    return json_page(status, {"ready": not missing, "missing": missing})
 
 
-def _json(status: HTTPStatus, document: Mapping[str, object]) -> Page:
-    return Page(status, "application/json", json.dumps(document).encode() + b"\n")
+def json_page(status: HTTPStatus, document: Mapping[str, object]) -> Page:
+    """Return a response with one line of JSON."""
+    return Page(status, JSON, json.dumps(document).encode() + b"\n")

@@ -1,41 +1,78 @@
-"""A small HTTP/1.1 server for metrics, probes and the status page. Each connection serves one request.
+"""An HTTP/1.1 server with persistent connections and streaming in both directions. h11 parses and frames the messages.
 
-It runs on the node's event loop. Handlers therefore read consistent state, and a node whose loop is blocked fails its
-health check. A handler may be asynchronous; it is cancelled if the connection's deadline passes.
+Each connection has one task, which serves its requests in order and is cancelled when the connection closes.
+`page_server.py` and etcd's JSON gateway are its applications.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
+import socket
 import ssl
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field
-from functools import partial
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 from http import HTTPStatus
-from typing import NamedTuple, cast
+from typing import Final, NamedTuple, Protocol, cast
 
-from ostraka.clock import Clock, Timer
+import h11
+
+from ostraka._shared.waiting import within
+from ostraka.clock import Clock, next_turn, time_limit
 from ostraka.tls import MadeOfFiles
+from ostraka_server.access.guard import Credentials
 from ostraka_server.api import PortTaken
-from ostraka_server.config import Address
+from ostraka_server.calls.call import Caller, acting_as
+from ostraka_server.config import Address, Limits
 from ostraka_server.config.parsers import is_loopback
+from ostraka_server.logging_setup import fields
 from ostraka_server.tls import listening
 from ostraka_server.tls.certificates import names_in
 
-REQUEST_BYTES_MAX = 8 << 10
+HEADER_BYTES_MAX: Final = 16 << 10
 """The maximum size of the request line and the headers together."""
 
-CONNECTION_S = 5.0
-"""The deadline for a whole connection, from accepting it to sending the last byte."""
+HEADER_TIMEOUT_MS: Final = 10_000
+"""The time for the request line and the headers, from their first byte. A new connection may be silent as long."""
 
-CONNECTIONS_MAX = 64
+WRITE_TIMEOUT_MS: Final = 30_000
+"""The time within which a client must read each `PIECE_BYTES` of a response."""
 
-_END_OF_HEAD = b"\r\n\r\n"
-_METHODS = ("GET", "HEAD")
+PIECE_BYTES: Final = 64 << 10
+"""The amount of data that a connection reads or writes in one iteration of the event loop."""
+
+LINGER_S: Final = 2.0
+"""How long input is discarded before closing. Closing with unread input would reset the connection, and the client
+could lose the response."""
+
+JSON: Final = "application/json"
+
+_KEEPALIVE: Final = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 5}
+"""These options detect within 15 s that the host of an idle watch has disappeared."""
+
+Headers = Sequence[tuple[str, str]]
+
+log = logging.getLogger("ostraka.http")
+
+
+class HttpError(Exception):
+    """A request cannot be read. The connection is closed after the response."""
+
+    def __init__(self, status: HTTPStatus, message: str) -> None:
+        super().__init__(message)
+        self.status, self.message = status, message
+
+
+class InvalidHttp(HttpError):
+    """A request violates HTTP/1.1. h11's own message is not used, because it could quote a token."""
+
+    def __init__(self, status: HTTPStatus = HTTPStatus.BAD_REQUEST) -> None:
+        super().__init__(status, "the request is not valid HTTP/1.1")
 
 
 class Page(NamedTuple):
-    """An HTTP response."""
+    """A whole response."""
 
     status: HTTPStatus
     content_type: str
@@ -43,185 +80,361 @@ class Page(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Visitor:
-    """The credentials and the origin of a request."""
+class Peer:
+    """The client's end of a connection."""
 
-    authorization: Sequence[str] = field(default=(), repr=False)
-    """The values of its Authorization headers."""
-    certificate_names: Collection[str] = ()
-    is_private: bool = False
+    address: str
+    certificate_names: Sequence[str]
+    is_private: bool
     """Whether the connection uses TLS or comes from a loopback address."""
-    peer: str = ""
+
+    def credentials(self, authorization: Sequence[str]) -> Credentials:
+        """Return the credentials of a request from this client that has these Authorization values."""
+        return Credentials(authorization, self.certificate_names, is_private=self.is_private, peer=self.address)
 
 
-class Restricted(NamedTuple):
-    """A handler whose response depends on who sends the request."""
+class Application(Protocol):
+    """Responds to the requests of an `HttpServer`."""
 
-    respond: Callable[[Visitor], Page | Awaitable[Page]]
+    setting: str
+    """The name of the setting with the port's address."""
+    headers: Headers
+    """The headers that every response has."""
 
+    def identify(self, exchange: Exchange) -> Caller:
+        """Return the client of a request. The server runs `serve` as this caller."""
 
-Handler = Callable[[], Page | Awaitable[Page]]
+    async def serve(self, exchange: Exchange) -> None:
+        """Send the whole response to a request. An HttpError may be raised before the response has started."""
+
+    def describe(self, error: HttpError) -> Page:
+        """Return the response to a request that cannot be read."""
 
 
 class HttpServer:
-    """Serves GET and HEAD requests with the handler that `pages` has for their path."""
+    """Accepts up to `limits.connections_max` connections, and passes their requests to an application."""
 
-    def __init__(
-        self,
-        pages: Mapping[str, Handler | Restricted],
-        clock: Clock,
-        contexts: MadeOfFiles[ssl.SSLContext] | None = None,
-    ) -> None:
-        """Create a server for GET and HEAD requests. It uses HTTPS if the TLS `contexts` are given."""
-        self.open: set[_Connection] = set()
-        self.clock = clock
-        self._pages = pages
-        self._contexts = contexts
-        self._server: listening.Server | None = None
+    def __init__(self, application: Application, limits: Limits, clock: Clock) -> None:
+        self.application, self.limits, self.clock = application, limits, clock
+        self.connections: set[Connection] = set()
+        self.connections_rejected = 0
+        self._listener: listening.Server | None = None
 
-    async def listen(self, address: Address) -> Address:
-        """Start accepting connections, and return the bound address. Raises PortTaken."""
+    def new_connection(self) -> Connection:
+        """Return the protocol for a connection that has just been accepted."""
+        return Connection(self)
+
+    async def listen(self, address: Address, contexts: MadeOfFiles[ssl.SSLContext] | None = None) -> Address:
+        """Start accepting connections, with TLS if `contexts` is given. Return the bound address. Raises PortTaken."""
         try:
-            self._server = await listening.listen(partial(_Connection, self), address, self._contexts)
+            self._listener = await listening.listen(self.new_connection, address, contexts)
         except OSError as error:
             raise PortTaken(
-                f"cannot listen for HTTP on {address} ({error.strerror}): stop what uses it, or set listen_http"
+                f"cannot listen on {address} ({error.strerror}): stop what uses it, or set {self.application.setting}"
             ) from error
-        return Address(address.host, self._server.sockets[0].getsockname()[1])
+        return Address(address.host, self._listener.sockets[0].getsockname()[1])
 
-    def close(self) -> None:
-        """Stop listening, and abort all connections."""
-        if self._server is not None:
-            self._server.close()
-        for connection in tuple(self.open):
+    async def close(self, grace_s: float) -> None:
+        """Stop listening, give the requests in flight `grace_s` to finish, and abort all connections."""
+        if self._listener is not None:
+            self._listener.close()
+        tasks = [connection.retire() for connection in self.connections]
+        if not tasks:
+            return
+        if grace_s:
+            await within(self.clock, self.clock.now() + grace_s, asyncio.wait(tasks))
+        for connection in tuple(self.connections):
             connection.abort()
-
-    def respond(self, head: bytes, transport: asyncio.BaseTransport | None = None) -> bytes | asyncio.Task[bytes]:
-        """Return the response to a request line and headers. For an asynchronous handler, return a task instead."""
-        request_line, _, headers = head.partition(b"\r\n")
-        words = request_line.decode("latin-1").split(" ")
-        if len(words) != 3 or not words[2].startswith("HTTP/1."):
-            return _response(_plain(HTTPStatus.BAD_REQUEST))
-        method, target, _ = words
-        if method not in _METHODS:
-            return _response(_plain(HTTPStatus.METHOD_NOT_ALLOWED), allow=", ".join(_METHODS))
-        make = self._pages.get(target.partition("?")[0])
-        page: Page | Awaitable[Page]
-        if make is None:
-            page = _plain(HTTPStatus.NOT_FOUND, f"the available paths are {', '.join(self._pages)}")
-        else:
-            page = make.respond(_visitor(headers, transport)) if isinstance(make, Restricted) else make()
-        encode = partial(_response, with_body=method == "GET")
-        if isinstance(page, Page):
-            return encode(page)
-
-        async def respond_later() -> bytes:
-            return encode(await page)
-
-        return asyncio.create_task(respond_later())
+        await asyncio.wait(tasks)
 
 
-class _Connection(asyncio.Protocol):
-    """Reads one request and writes its response."""
+class Connection(asyncio.Protocol):
+    """One client connection. A client that closes its sending side has closed the connection, as in etcd."""
+
+    _transport: asyncio.Transport
 
     def __init__(self, server: HttpServer) -> None:
+        self.http = h11.Connection(h11.SERVER, max_incomplete_event_size=HEADER_BYTES_MAX)
+        self.is_reusable = True
+        """Whether another request may follow the current one."""
         self._server = server
-        self._received = b""
-        self._has_responded = False
-        self._transport: asyncio.Transport | None = None
-        self._timer: Timer | None = None
-        self._pending: asyncio.Task[bytes] | None = None
+        self._clock = server.clock
+        self._unread = bytearray()
+        self._is_discarding = self._is_busy = False
+        self._readable, self._writable = asyncio.Event(), asyncio.Event()
+        self._writable.set()
+        self._task: asyncio.Task[None] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's transports do not inherit from it.
-        if len(self._server.open) >= CONNECTIONS_MAX:
+        if len(self._server.connections) >= self._server.limits.connections_max:
+            self._server.connections_rejected += 1
+            self._is_discarding = True
             return self._transport.abort()
-        self._server.open.add(self)
-        clock = self._server.clock
-        self._timer = clock.call_at(clock.now() + CONNECTION_S, self.abort)
+        self._server.connections.add(self)
+        _enable_keepalive(transport)
+        self._task = asyncio.create_task(self._run(_peer_of(transport)))
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._server.open.discard(self)
-        if self._timer is not None:
-            self._timer.cancel()
-        if self._pending is not None:
-            self._pending.cancel()
+        self._server.connections.discard(self)
+        if self._task is not None:
+            self._task.cancel()
 
     def data_received(self, data: bytes) -> None:
-        if self._has_responded or self._pending is not None:
-            return
-        self._received += data
-        head, end, _ = self._received.partition(_END_OF_HEAD)
-        if end and len(head) <= REQUEST_BYTES_MAX:
-            response = self._server.respond(head, self._transport)
-            if isinstance(response, bytes):
-                self._send(response).close()  # Closing flushes the response first.
-            else:
-                self._pending = response
-                response.add_done_callback(self._send_when_done)
-        elif (is_long := len(self._received) > REQUEST_BYTES_MAX) or b"\0" in head:
-            # A node that has this port in `join` never sends the end of a head. The response shows it the mistake.
-            status = HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE if is_long else HTTPStatus.BAD_REQUEST
-            transport = self._send(_response(_plain(status)))
-            if transport.can_write_eof():  # Closing with unread bytes would reset the connection and lose the response.
-                transport.write_eof()
+        if not self._is_discarding:
+            self._unread += data
+            self._readable.set()
+            self._limit_input()
 
     def eof_received(self) -> bool:
-        """Return whether to keep an HTTP connection open after its client has half-closed it.
+        self.abort()
+        return False
 
-        It stays open if a response is pending, except with TLS, which does not support half-closing.
-        """
-        assert self._transport is not None
-        return self._pending is not None and self._transport.can_write_eof()
+    def pause_writing(self) -> None:
+        self._writable.clear()
 
-    def _send_when_done(self, task: asyncio.Task[bytes]) -> None:
-        assert self._transport is not None
-        try:
-            if not task.cancelled() and not self._transport.is_closing():
-                self._send(task.result())  # The event loop logs a handler's exception.
-        finally:
-            self._transport.close()
+    def resume_writing(self) -> None:
+        self._writable.set()
 
     def abort(self) -> None:
-        """Close the connection immediately."""
-        if self._transport is not None:
-            self._transport.abort()
+        """Close the connection immediately, which cancels its request."""
+        self._transport.abort()
 
-    def _send(self, response: bytes) -> asyncio.Transport:
-        assert self._transport is not None
-        self._has_responded = True
-        self._received = b""
-        self._transport.write(response)
-        return self._transport
+    @property
+    def has_whole_request(self) -> bool:
+        """Whether the current request has been read to its end. An offer to switch protocols is ignored."""
+        return self.http.their_state not in (h11.IDLE, h11.SEND_BODY, h11.ERROR)
+
+    def retire(self) -> asyncio.Task[None]:
+        """Close the connection as soon as it has no request in flight. Return its task."""
+        assert self._task is not None
+        self.is_reusable = False
+        if not self._is_busy:
+            self._transport.close()
+        return self._task
+
+    async def receive(self) -> h11.Event:
+        """Return the next part of the current request. Raises HttpError."""
+        while True:
+            try:
+                event = self.http.next_event()
+            except h11.RemoteProtocolError as error:
+                status = HTTPStatus(error.error_status_hint)
+                is_too_large = status is HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE
+                raise _headers_too_large() if is_too_large else InvalidHttp(status) from error
+            if isinstance(event, h11.Event):
+                self._limit_input()
+                return event
+            await self._wait_for_input()
+            size = HEADER_BYTES_MAX if self.http.their_state is h11.IDLE else PIECE_BYTES
+            self.http.receive_data(bytes(self._unread[:size]))
+            del self._unread[:size]
+
+    def head(self, status: HTTPStatus, headers: Headers = ()) -> h11.Response:
+        """Return the head of a response, with the application's headers added."""
+        headers = [*headers, *self._server.application.headers]
+        return h11.Response(status_code=status.value, reason=status.phrase, headers=headers)
+
+    async def respond(self, page: Page, headers: Headers = (), *, with_body: bool = True) -> None:
+        """Send a whole response. If the request has not been read to its end, the connection is then closed."""
+        headers = [("Content-Type", page.content_type), ("Content-Length", str(len(page.body))), *headers]
+        if not self.is_reusable or not self.has_whole_request:
+            headers.append(("Connection", "close"))
+        content = [h11.Data(data=page.body)] if with_body else []
+        await self.send(self.head(page.status, headers), *content, h11.EndOfMessage())
+
+    async def send(self, *events: h11.Event) -> None:
+        """Write parts of a response. If the client does not read them, abort the connection."""
+        data = memoryview(b"".join(self.http.send(event) or b"" for event in events))
+        try:
+            for start in range(0, len(data), PIECE_BYTES):
+                if start:
+                    await next_turn()
+                if not self._writable.is_set():
+                    async with time_limit(self._clock, WRITE_TIMEOUT_MS / 1000):
+                        await self._writable.wait()
+                if self._transport.is_closing():
+                    raise asyncio.CancelledError  # The task is about to be cancelled by `connection_lost`.
+                self._transport.write(data[start : start + PIECE_BYTES])
+        except (TimeoutError, asyncio.CancelledError):
+            self.abort()  # Nothing can follow a part that was written incompletely.
+            raise asyncio.CancelledError from None
+
+    async def _run(self, peer: Peer) -> None:
+        try:
+            timeout_ms = HEADER_TIMEOUT_MS
+            while await self._next_request_begins(timeout_ms):
+                await self._serve_one(peer)
+                if not self.is_reusable or self.http.states != {h11.CLIENT: h11.DONE, h11.SERVER: h11.DONE}:
+                    break
+                self.http.start_next_cycle()
+                timeout_ms = self._server.limits.connection_idle_ms
+            await self._close()
+        except Exception:
+            log.exception("an HTTP request failed unexpectedly", extra=fields(port=self._server.application.setting))
+        finally:
+            self.abort()
+
+    async def _serve_one(self, peer: Peer) -> None:
+        application, exchange = self._server.application, None
+        self._is_busy = True
+        try:
+            exchange = Exchange(self, await self._receive_head(), peer)
+            exchange.check()
+            with acting_as(application.identify(exchange)):
+                await application.serve(exchange)
+        except HttpError as error:
+            self.is_reusable = False
+            await (exchange or self).respond(application.describe(error))
+        finally:
+            self._is_busy = False
+
+    async def _receive_head(self) -> h11.Request:
+        try:
+            async with time_limit(self._clock, HEADER_TIMEOUT_MS / 1000):
+                request = await self.receive()
+        except TimeoutError:
+            problem = f"the headers did not arrive within HEADER_TIMEOUT_MS ({HEADER_TIMEOUT_MS})"
+            raise HttpError(HTTPStatus.REQUEST_TIMEOUT, problem) from None
+        assert isinstance(request, h11.Request)
+        return request
+
+    async def _wait_for_input(self) -> None:
+        while not self._unread:
+            self._readable.clear()
+            self._transport.resume_reading()
+            await self._readable.wait()
+
+    async def _next_request_begins(self, timeout_ms: int) -> bool:
+        """Wait for input. A silent client gets no error, because it could take it for the response to a request."""
+        if self._unread or self.http.trailing_data[0]:
+            await next_turn()  # Pipelined requests must not block the event loop.
+            return True
+        with suppress(TimeoutError):
+            async with time_limit(self._clock, timeout_ms / 1000):
+                await self._wait_for_input()
+        return bool(self._unread)
+
+    def _limit_input(self) -> None:
+        """Stop reading while too much input is buffered.
+
+        A paused connection would not notice that its client has left. After the end of a request, whose response may
+        take forever, excess input is therefore discarded, and the connection is closed after that response.
+        """
+        if self._transport.is_closing():
+            return
+        if len(self._unread) <= PIECE_BYTES:
+            self._transport.resume_reading()
+        elif self.has_whole_request:
+            self._discard_input()
+        else:
+            self._transport.pause_reading()
+
+    def _discard_input(self) -> None:
+        self._is_discarding, self.is_reusable = True, False
+        self._unread.clear()
+        self._transport.resume_reading()
+
+    async def _close(self) -> None:
+        """Flush the last response and close. The task is cancelled as soon as the connection has closed."""
+        if self._is_discarding or self._unread or self.http.their_state in (h11.SEND_BODY, h11.ERROR):
+            self._discard_input()
+            if self._transport.can_write_eof():
+                with suppress(OSError):
+                    self._transport.write_eof()
+            await self._clock.sleep(LINGER_S)
+        self._transport.close()
+        await self._clock.sleep(WRITE_TIMEOUT_MS / 1000)
 
 
-def _visitor(headers: bytes, transport: asyncio.BaseTransport | None) -> Visitor:
-    lines = (line.partition(":") for line in headers.decode("latin-1").split("\r\n"))
-    authorization = [value.strip(" \t") for name, _, value in lines if name.lower() == "authorization"]
-    if transport is None:
-        return Visitor(authorization)
+class Exchange:
+    """One request and its response. The body may be read by another task while the response is being written."""
+
+    def __init__(self, connection: Connection, request: h11.Request, peer: Peer) -> None:
+        self.peer = peer
+        self.method = request.method.decode("latin-1")
+        self.path = request.target.decode("latin-1").partition("?")[0]
+        self._connection = connection
+        self.headers: dict[str, list[str]] = {}
+        for name, value in request.headers:
+            self.headers.setdefault(name.decode("latin-1"), []).append(value.decode("latin-1"))
+        self._request = request
+        self._has_read = False
+
+    def check(self) -> None:
+        """Raise HttpError if the request line or the headers are unacceptable, although h11 has parsed them."""
+        request = self._request
+        size = len(request.method) + len(request.target) + sum(len(name + value) + 4 for name, value in request.headers)
+        if size > HEADER_BYTES_MAX:
+            raise _headers_too_large()
+        if not request.http_version.startswith(b"1."):
+            raise InvalidHttp(HTTPStatus.HTTP_VERSION_NOT_SUPPORTED)
+        if self.header("content-length") and self.header("transfer-encoding"):
+            raise InvalidHttp  # A proxy might disagree about where the request ends.
+
+    @property
+    def has_responded(self) -> bool:
+        """Whether the status has been sent."""
+        return self._connection.http.our_state is not h11.SEND_RESPONSE
+
+    def header(self, name: str) -> Sequence[str]:
+        """Return the values of all headers with this lowercase name."""
+        return self.headers.get(name, ())
+
+    async def read(self) -> bytes:
+        """Return the next piece of the body, or no bytes at its end. Raises HttpError."""
+        connection = self._connection
+        if connection.http.they_are_waiting_for_100_continue:
+            await connection.send(h11.InformationalResponse(status_code=100, headers=[], reason="Continue"))
+        if connection.http.their_state is not h11.SEND_BODY:
+            return b""
+        if not isinstance(event := await connection.receive(), h11.Data):
+            return b""
+        if self._has_read:
+            await next_turn()  # The buffer may hold thousands of tiny chunks.
+        self._has_read = True
+        return bytes(event.data)
+
+    async def respond(self, page: Page, headers: Headers = ()) -> None:
+        """Send a whole response. If the body of the request has not been read, the connection is then closed."""
+        connection = self._connection
+        has_body = self.header("transfer-encoding") or self.header("content-length") not in ((), ["0"])
+        if not has_body and connection.http.their_state is h11.SEND_BODY:
+            await connection.receive()
+        await connection.respond(page, headers, with_body=self.method != "HEAD")
+
+    async def send_chunk(self, data: bytes) -> None:
+        """Send `data` as exactly one chunk of a JSON response with status 200. The first call sends the headers."""
+        await self._stream(h11.Data(data=data))
+
+    async def end_chunks(self) -> None:
+        """End a response that consists of any number of chunks."""
+        await self._stream(h11.EndOfMessage())
+
+    async def _stream(self, event: h11.Event) -> None:
+        head = [] if self.has_responded else [self._connection.head(HTTPStatus.OK, [("Content-Type", JSON)])]
+        await self._connection.send(*head, event)
+
+
+def _headers_too_large() -> HttpError:
+    problem = f"the headers are larger than HEADER_BYTES_MAX ({HEADER_BYTES_MAX} bytes)"
+    return HttpError(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, problem)
+
+
+def _peer_of(transport: asyncio.BaseTransport) -> Peer:
     host, port, *_ = transport.get_extra_info("peername") or ("", 0)
-    names = names_in(transport.get_extra_info("peercert") or {})
+    host = host.removeprefix("::ffff:")  # This is how an IPv4 client of a wildcard address appears.
+    names = sorted(names_in(transport.get_extra_info("peercert") or {}))
     is_private = transport.get_extra_info("ssl_object") is not None or is_loopback(host)
-    return Visitor(authorization, names, is_private, str(Address(host, port)))
+    return Peer(str(Address(host, port)), names, is_private)
 
 
-def _plain(status: HTTPStatus, hint: str = "") -> Page:
-    return Page(status, "text/plain; charset=utf-8", f"{status.phrase}{': ' if hint else ''}{hint}\n".encode())
-
-
-def _response(page: Page, *, with_body: bool = True, allow: str = "") -> bytes:
-    lines = [
-        f"HTTP/1.1 {page.status.value} {page.status.phrase}",
-        f"Content-Type: {page.content_type}",
-        f"Content-Length: {len(page.body)}",
-        "Cache-Control: no-store",
-        "Content-Security-Policy: default-src 'self'; img-src data:; form-action 'none'; frame-ancestors 'none'",
-        "X-Content-Type-Options: nosniff",
-        "Connection: close",
-    ]
-    if page.status is HTTPStatus.UNAUTHORIZED:
-        lines.append('WWW-Authenticate: Bearer realm="ostraka"')
-    if allow:
-        lines.append(f"Allow: {allow}")
-    return "\r\n".join((*lines, "", "")).encode() + (page.body if with_body else b"")
+def _enable_keepalive(transport: asyncio.BaseTransport) -> None:
+    if (connected := transport.get_extra_info("socket")) is None:
+        return
+    with suppress(OSError):  # The client may have closed the connection already.
+        connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        for name, value in _KEEPALIVE.items():
+            if hasattr(socket, name):
+                connected.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

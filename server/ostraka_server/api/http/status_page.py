@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from http import HTTPStatus
@@ -11,9 +10,10 @@ from typing import Final
 
 from ostraka.errors import Status
 from ostraka.transport import STATUS
-from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.access.guard import Credentials, Guard
-from ostraka_server.api.http.server import Handler, Page, Restricted, Visitor
+from ostraka_server.api.http.page_server import Handler, Restricted
+from ostraka_server.api.http.pages import json_page
+from ostraka_server.api.http.server import Page
 from ostraka_server.status.overview import mode_name, printable
 
 _FILES: Final = {
@@ -39,22 +39,17 @@ def status_page(
     whether the node belongs to a cluster yet.
     """
 
-    async def show(access: Mapping[str, object]) -> Page:
-        return Page(HTTPStatus.OK, "application/json", json.dumps(await document() | {"access": access}).encode())
-
-    def status_json(visitor: Visitor) -> Page | Awaitable[Page]:
-        names = sorted(visitor.certificate_names)
-        caller = guard.caller(
-            Credentials(visitor.authorization, names, is_private=visitor.is_private, peer=visitor.peer)
-        )
+    async def status_json(credentials: Credentials) -> Page:
+        caller = guard.caller(credentials)
         rejection = caller.check_rpc(STATUS.path)
         if rejection is None and is_formed() and guard.source.rejection is not None and not caller.is_local_admin:
             rejection = guard.source.rejection  # A node without a policy must not pass on the data of other nodes.
         if rejection is not None:
-            return _rejected(rejection)
+            status = _STATUSES.get(rejection.error.code, HTTPStatus.SERVICE_UNAVAILABLE)
+            return json_page(status, {"error": rejection.error.message})
         mode = guard.source.policy.mode
         user = printable(caller.name.encode()) if mode else ""
-        return show({"mode": mode_name(mode), "user": user or None})
+        return json_page(HTTPStatus.OK, await document() | {"access": {"mode": mode_name(mode), "user": user or None}})
 
     static = files(__package__) / "static"
     pages: dict[str, Handler | Restricted] = {
@@ -62,8 +57,3 @@ def status_page(
     }
     pages["/status.json"] = Restricted(status_json)
     return pages
-
-
-def _rejected(rejection: Reply) -> Page:
-    status = _STATUSES.get(rejection.error.code, HTTPStatus.SERVICE_UNAVAILABLE)
-    return Page(status, "application/json", json.dumps({"error": rejection.error.message}).encode() + b"\n")

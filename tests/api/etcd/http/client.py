@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from ostraka_server.api.etcd.http.server import Connection, HttpServer
+from ostraka_server.api.http.server import HttpServer
 
 HIGH_WATER_BYTES = 64 << 10
 
@@ -53,7 +53,7 @@ class Client(asyncio.Transport):
         self.is_paused = False
         """Whether the server has stopped reading."""
         self._unread: bytearray | None = None
-        self._connection = Connection(server)
+        self._connection = server.new_connection()
         self._connection.connection_made(self)
 
     # The client

@@ -13,9 +13,9 @@ from ostraka.clock import Clock
 from ostraka.v1.access_pb2 import ACCESS_OFF
 from ostraka_server.api.etcd.front_end import EtcdApi
 from ostraka_server.api.etcd.http.gateway import JsonGateway
-from ostraka_server.api.etcd.http.server import HttpServer
 from ostraka_server.api.etcd.keyspace import EtcdLimits, Keyspace, Rpc
 from ostraka_server.api.grpc.interceptor import RpcStats
+from ostraka_server.api.http.server import HttpServer
 from ostraka_server.config import Address, Config, Limits
 from ostraka_server.membership.directory import Directory, NodeRecord
 from ostraka_server.membership.notices import NoticeBoard

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from ostraka_server.api.etcd.http.requests import BODY_TIMEOUT_MS
-from ostraka_server.api.etcd.http.server import HEADER_BYTES_MAX, HEADER_TIMEOUT_MS, PIECE_BYTES, WRITE_TIMEOUT_MS
+from ostraka_server.api.http.server import HEADER_BYTES_MAX, HEADER_TIMEOUT_MS, PIECE_BYTES, WRITE_TIMEOUT_MS
 from ostraka_server.config import Limits
 from tests.access.guarded_node import virtual_time
 from tests.api.etcd.http.client import Client, b64, chunk, request

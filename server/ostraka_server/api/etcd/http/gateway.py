@@ -16,17 +16,17 @@ from google.protobuf.message import Message
 
 from ostraka.clock import Clock, next_turn, time_limit
 from ostraka.errors import Status
-from ostraka_server.access.guard import ClientCaller, Credentials, Guard, client_caller
+from ostraka_server.access.guard import ClientCaller, Guard, client_caller
 from ostraka_server.api.etcd.auth import authorization_of
 from ostraka_server.api.etcd.errors import EtcdError, Known, deadline_exceeded, from_reply
 from ostraka_server.api.etcd.front_end import EtcdApi, admission_error
 from ostraka_server.api.etcd.http.encoding import encode
 from ostraka_server.api.etcd.http.requests import Requests
-from ostraka_server.api.etcd.http.server import Exchange, Headers, HttpError
 from ostraka_server.api.etcd.keyspace import Rpc
 from ostraka_server.api.etcd.maintenance import VERSION
 from ostraka_server.api.etcd.methods import Method
 from ostraka_server.api.grpc.interceptor import MethodStats, RpcStats
+from ostraka_server.api.http.server import JSON, Exchange, Headers, HttpError, InvalidHttp, Page
 from ostraka_server.config import Limits
 
 PREFIXES: Final = ("/v3/", "/v3beta/", "/v3alpha/")
@@ -59,6 +59,9 @@ log = logging.getLogger("ostraka.etcd")
 class JsonGateway:
     """Serves every method in etcd's table as JSON, and /version and /health. Implements `server.Application`."""
 
+    setting = "listen_etcd_http"
+    headers: Headers = (("X-Content-Type-Options", "nosniff"),)
+
     def __init__(self, api: EtcdApi, guard: Guard, limits: Limits, clock: Clock, stats: RpcStats) -> None:
         """Create the gateway. Its calls are counted in `stats`, under the names of their gRPC methods."""
         self._api, self._guard, self._limits, self._clock, self._stats = api, guard, limits, clock, stats
@@ -72,14 +75,10 @@ class JsonGateway:
         self._running = 0
 
     def identify(self, exchange: Exchange) -> ClientCaller:
-        peer = exchange.peer
-        authorization = authorization_of(_metadata(exchange))
-        return self._guard.caller(
-            Credentials(authorization, peer.certificate_names, is_private=peer.is_private, peer=peer.address)
-        )
+        return self._guard.caller(exchange.peer.credentials(authorization_of(_metadata(exchange))))
 
-    def describe(self, error: HttpError) -> bytes:
-        return _error_body(_translate(error))
+    def describe(self, error: HttpError) -> Page:
+        return _error_page(error.status, _translate(error))
 
     async def serve(self, exchange: Exchange) -> None:
         method, page = self._routes.get(exchange.path), self._pages.get(exchange.path)
@@ -94,7 +93,7 @@ class JsonGateway:
             await self._call(method, exchange)
         elif page is not None:
             status, document = page()
-            await exchange.respond(status, _dumps(document))
+            await exchange.respond(Page(status, JSON, _dumps(document)))
 
     def _health(self) -> tuple[HTTPStatus, object]:
         """Report whether this node can serve requests. This reads only local state, because anyone may ask."""
@@ -212,7 +211,7 @@ async def _send_response(exchange: Exchange, response: Message) -> None:
     pieces = encode(response)
     first = next(pieces)
     if (second := next(pieces, None)) is None:
-        return await exchange.respond(HTTPStatus.OK, first)
+        return await exchange.respond(Page(HTTPStatus.OK, JSON, first))
     for piece in chain((first, second), pieces):
         await exchange.send_chunk(piece)
         await next_turn()
@@ -234,7 +233,7 @@ async def _send_error(
     """Send an error as the whole response, or as the last chunk of a stream that has started."""
     status = status or _HTTP_STATUSES.get(error.code, HTTPStatus.INTERNAL_SERVER_ERROR)
     if not exchange.has_responded:
-        return await exchange.respond(status, _error_body(error), headers)
+        return await exchange.respond(_error_page(status, error), headers)
     details = {"grpc_code": error.code, "http_code": status, "message": error.message, "http_status": status.phrase}
     await exchange.send_chunk(_dumps({"error": details}) + b"\n")
     await exchange.end_chunks()
@@ -244,13 +243,16 @@ def _translate(error: Exception) -> EtcdError:
     if isinstance(error, EtcdError):
         return error
     if isinstance(error, HttpError):
-        return EtcdError(Status.INVALID_ARGUMENT, error.message)
+        hint = (
+            ": this port serves JSON, and gRPC clients must use listen_etcd" if isinstance(error, InvalidHttp) else ""
+        )
+        return EtcdError(Status.INVALID_ARGUMENT, error.message + hint)
     log.error("a call of etcd's API failed unexpectedly", exc_info=error)
     return EtcdError(Status.UNKNOWN, "internal error, so the outcome is unknown: see the node's log")
 
 
-def _error_body(error: EtcdError) -> bytes:
-    return _dumps({"error": error.message, "message": error.message, "code": error.code})
+def _error_page(status: HTTPStatus, error: EtcdError) -> Page:
+    return Page(status, JSON, _dumps({"error": error.message, "message": error.message, "code": error.code}))
 
 
 def _dumps(document: object) -> bytes:

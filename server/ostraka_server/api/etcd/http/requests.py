@@ -14,7 +14,7 @@ from ostraka.clock import Clock, next_turn, time_limit
 from ostraka.errors import Status
 from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply
 from ostraka_server.api.etcd.http.decoding import InvalidJson, Splitter, TooLarge, decode
-from ostraka_server.api.etcd.http.server import Exchange, HttpError
+from ostraka_server.api.http.server import Exchange, HttpError
 from ostraka_server.calls.call import current_caller
 
 BODY_TIMEOUT_MS: Final = 30_000

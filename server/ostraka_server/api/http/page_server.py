@@ -1,0 +1,106 @@
+"""The port for metrics, probes and the status page. Each connection serves one GET or HEAD request."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from http import HTTPStatus
+from typing import Final, NamedTuple
+
+import h11
+
+from ostraka._shared.waiting import interruptible
+from ostraka.clock import Clock
+from ostraka_server.access.guard import Credentials
+from ostraka_server.api.http.server import Connection, Exchange, Headers, HttpError, HttpServer, InvalidHttp, Page, Peer
+from ostraka_server.calls.call import NODE, Caller
+from ostraka_server.config import Limits
+
+REQUEST_BYTES_MAX: Final = 8 << 10
+"""The maximum size of the request line and the headers together."""
+
+CONNECTION_S: Final = 5.0
+"""The deadline for a whole connection, from accepting it to sending the last byte. It also cancels the handler."""
+
+CONNECTIONS_MAX: Final = 64
+
+_END_OF_HEAD: Final = b"\r\n\r\n"
+
+Handler = Callable[[], Page]
+
+
+class Restricted(NamedTuple):
+    """A handler whose response depends on who sends the request. It may wait."""
+
+    respond: Callable[[Credentials], Awaitable[Page]]
+
+
+class PageServer(HttpServer):
+    """Serves GET and HEAD requests with the handler that `pages` has for their path."""
+
+    def __init__(self, pages: Mapping[str, Handler | Restricted], clock: Clock) -> None:
+        super().__init__(_Pages(pages), Limits(connections_max=CONNECTIONS_MAX), clock)
+
+    def new_connection(self) -> Connection:
+        return _SingleRequest(self)
+
+
+class _Pages:
+    """Routes requests to their handlers. Implements `server.Application`."""
+
+    setting = "listen_http"
+    headers: Headers = (
+        ("Cache-Control", "no-store"),
+        ("Content-Security-Policy", "default-src 'self'; img-src data:; form-action 'none'; frame-ancestors 'none'"),
+        ("X-Content-Type-Options", "nosniff"),
+    )
+
+    def __init__(self, pages: Mapping[str, Handler | Restricted]) -> None:
+        self._pages = pages
+
+    def identify(self, exchange: Exchange) -> Caller:
+        return NODE  # A restricted handler checks the credentials itself.
+
+    def describe(self, error: HttpError) -> Page:
+        return _plain(HTTPStatus.BAD_REQUEST if isinstance(error, InvalidHttp) else error.status)
+
+    async def serve(self, exchange: Exchange) -> None:
+        if exchange.method not in ("GET", "HEAD"):
+            return await exchange.respond(_plain(HTTPStatus.METHOD_NOT_ALLOWED), [("Allow", "GET, HEAD")])
+        if (handler := self._pages.get(exchange.path)) is None:
+            page = _plain(HTTPStatus.NOT_FOUND, f": the available paths are {', '.join(self._pages)}")
+        elif isinstance(handler, Restricted):
+            page = await handler.respond(exchange.peer.credentials(exchange.header("authorization")))
+        else:
+            page = handler()
+        is_unauthorized = page.status is HTTPStatus.UNAUTHORIZED
+        await exchange.respond(page, [("WWW-Authenticate", 'Bearer realm="ostraka"')] if is_unauthorized else ())
+
+
+class _SingleRequest(Connection):
+    """A connection for one request. Like the probes of scripts, it may omit the Host header and be half-closed."""
+
+    def eof_received(self) -> bool:
+        """Return whether to stay open for the response. TLS does not support half-closing."""
+        is_pending = self._is_busy if self.http.their_state is not h11.IDLE else _END_OF_HEAD in self._unread
+        return is_pending and self._transport.can_write_eof()
+
+    async def _run(self, peer: Peer) -> None:
+        self.is_reusable = False
+        async with interruptible(self._clock, self._clock.now() + CONNECTION_S):
+            await super()._run(peer)
+
+    async def _receive_head(self) -> h11.Request:
+        while self._unread.find(_END_OF_HEAD, 0, REQUEST_BYTES_MAX + len(_END_OF_HEAD)) < 0:
+            if len(self._unread) > REQUEST_BYTES_MAX:
+                raise HttpError(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, "the headers are too large")
+            if b"\0" in self._unread:  # A node that has this port in `join` never sends the end of a head.
+                raise InvalidHttp
+            self._readable.clear()
+            await self._readable.wait()
+        # h11 requires a Host header only for HTTP/1.1, of which a single request without a body needs nothing.
+        self._unread = self._unread.replace(b" HTTP/1.1\r\n", b" HTTP/1.0\r\n", 1)
+        return await super()._receive_head()
+
+
+def _plain(status: HTTPStatus, hint: str = "") -> Page:
+    return Page(status, "text/plain; charset=utf-8", f"{status.phrase}{hint}\n".encode())
