@@ -17,7 +17,7 @@ from google.protobuf.message import Message
 
 from ostraka._calls.direct import DirectCall, DirectCalls, Sent
 from ostraka._calls.discovery import REFRESH_TIMEOUT_S, Discovery
-from ostraka._calls.failover import LONG_OVERDUE_S, OVERDUE_S, RECHECK_S, Failover
+from ostraka._calls.failover import LONG_OVERDUE_S, OVERDUE_S, RECHECK_S, Checks, Failover
 from ostraka._calls.hedging import HedgedReads
 from ostraka._calls.reconnection import Reconnection
 from ostraka._routing.failures import Failures, TimeoutWithoutLeader, no_node
@@ -37,10 +37,10 @@ from ostraka.errors import (
     to_wire,
 )
 from ostraka.transport import INIT, MEMBERS, NODES, SHARDS, Method, Reconnectable, Transport, TransportError, process
-from ostraka.transport.connection import Connection, ConnectionPool, Pending
+from ostraka.transport.connection import ConnectionPool
 from ostraka.transport.identity import OneCluster, OtherCluster
 from ostraka.v1.cluster_pb2 import MembersRequest, MembersResponse, SplitRequest, TransferLeaderRequest
-from ostraka.v1.common_pb2 import DEADLINE, NO_LEADER, NOT_READY, OVERLOADED, SHUTTING_DOWN, ErrorDetail
+from ostraka.v1.common_pb2 import DEADLINE, NO_LEADER, NOT_READY, OVERLOADED, SHUTTING_DOWN, ErrorDetail, ResponseHeader
 from ostraka.v1.exchange_pb2 import Error, Reply
 
 REFRESH_POLL_S: Final = 0.01
@@ -53,6 +53,7 @@ LIMITED_REPLY_S: Final = 0.25
 LIMITED_RECENTLY_S: Final = 1.0
 """A timeout is attributed to a user's limit if that limit still delayed a request this long before."""
 
+_LEADER_CHECKS: Final = OVERDUE_S, None
 _HEDGED_CHECKS: Final = LONG_OVERDUE_S, RECHECK_S
 """A read is checked for a failed node only late, because hedging usually completes it first."""
 
@@ -124,23 +125,16 @@ class Caller:
             if leader and (reply := direct.exchange(leader, command, key, began, timeout, to_leader=True)) is not None:
                 return reply
             sent = await direct.hand_over()
-        address = self._pick(key, began) if sent is None else sent.connection.address
-        try:
-            return await self._call(command, key, address, timeout, sent)
-        except TransportError as failed:
-            failures = Failures(address, failed)
+        address = self._pick(key, began) if sent is None else sent[0].address
         send = functools.partial(self._call, command, key)
-        return await self._retry(send, key, failures, write=write, timeout=timeout, began=began)
+        first = send(address, timeout, sent)
+        return await self._retry(first, address, send, began, timeout, write=write, key=key)
 
     async def read(self, command: bytes, key: bytes, *, timeout: float, is_small: bool = True) -> Reply:
         """Send a serialized read that starts at `key` to any replica, and return its successful reply.
 
         `is_small` means that the read needs almost no work, so a slow response suggests that the node is frozen.
         """
-
-        async def send(address: str, remaining: float) -> Reply:
-            return await self._read(self._nodes.at(address), command, key, remaining, is_small=is_small)
-
         began, node, sent = self._clock.now(), None, None
         if (direct := self.direct.current()) is not None:
             node = self.router.pick_to_read(key, began) if self._reads_directly else None
@@ -149,12 +143,10 @@ class Caller:
             sent = await direct.hand_over()
         if sent is None:
             self._check_usable()
-        node = node or self.router.pick_to_read(key, began)
-        try:
-            return await self._read(node, command, key, timeout, sent, is_small=is_small)
-        except TransportError as failed:
-            failures = Failures(node.address, failed)
-        return await self._retry(send, None, failures, write=False, timeout=timeout, began=began, reads=key)
+        address = (node or self.router.pick_to_read(key, began)).address
+        send = functools.partial(self._read, command, key, is_small)
+        first = send(address, timeout, sent)
+        return await self._retry(first, address, send, began, timeout, write=False, reads=key)
 
     async def find_replica(self, command: bytes, key: bytes, *, timeout: float) -> tuple[Reply, str]:
         """Send a serialized read to any replica without hedging. Return its reply, and the address that served it."""
@@ -165,11 +157,7 @@ class Caller:
         self._check_usable()
         began = self._clock.now()
         address = self.router.pick_to_read(key, began).address
-        try:
-            return await send(address, timeout)
-        except TransportError as failed:
-            failures = Failures(address, failed)
-        return await self._retry(send, None, failures, write=False, timeout=timeout, began=began, reads=key)
+        return await self._retry(send(address, timeout), address, send, began, timeout, write=False, reads=key)
 
     async def long_poll(self, address: str, command: bytes, key: bytes, timeout: float, attempt: int) -> Reply | None:
         """Make one attempt of a read that waits at a replica. Return None, after a backoff, if it may be retried.
@@ -214,11 +202,7 @@ class Caller:
         began = self._clock.now()
         address = self._pick(None, began)
         try:
-            return await send(address, timeout)
-        except TransportError as failed:
-            failures = Failures(address, failed)
-        try:
-            return await self._retry(send, None, failures, write=write, timeout=timeout, began=began)
+            return await self._retry(send(address, timeout), address, send, began, timeout, write=write)
         except OstrakaError as error:
             if is_in_doubt and not isinstance(error, OutcomeUnknown):
                 raise OutcomeUnknown(f"an attempt got no response; then {error.what}: {error.why}") from None
@@ -345,31 +329,22 @@ class Caller:
             raise RuntimeError("this client was first used on another event loop: create one client per loop")
         return running
 
-    # -- attempts
+    # -- attempts, which raise TransportError if they fail
 
-    def _send(
-        self, address: str, command: bytes, timeout: float, *, elsewhere: bool
-    ) -> tuple[Connection, Pending, float]:
+    def _send(self, address: str, command: bytes, timeout: float, *, elsewhere: bool) -> Sent:
         connection, began = self._connections.to(address), self._clock.now()
         return connection, connection.send(command, began + timeout, elsewhere=elsewhere), began
 
-    def _read_directly(
-        self, direct: DirectCall, node: Endpoint, command: bytes, key: bytes, began: float, timeout: float
-    ) -> Reply | None:
-        if (reply := direct.exchange(node.address, command, key, began, timeout, to_leader=False)) is not None:
-            now = self._clock.now()
-            node.served(now, now - began)
-            self._hedged_reads.earn()
-        return reply
+    async def _attempt(
+        self, sent: Sent, key: bytes | None, checks: Checks, command: bytes = b""
+    ) -> tuple[Reply, ResponseHeader]:
+        """Wait for the successful reply to a request, and return it with its header. Raises TransportError.
 
-    async def _call(self, command: bytes, key: bytes, address: str, timeout: float, sent: Sent | None = None) -> Reply:
-        """Make one attempt of a call that needs the leader, or complete the one that was `sent`.
-
-        Raises TransportError.
+        Failover monitors the request meanwhile. The other arguments are those of `Failover.watch`.
         """
-        elsewhere = self._nodes.has_alternative(address)
-        connection, pending, began = sent or self._send(address, command, timeout, elsewhere=elsewhere)
-        attempt = self._failover.watch(address, key, began, functools.partial(connection.abandon, pending), command)
+        connection, pending, began = sent
+        abandon = functools.partial(connection.abandon, pending)
+        attempt = self._failover.watch(connection.address, key, began, abandon, checks, command)
         try:
             reply = await pending.answer
         except asyncio.CancelledError:
@@ -381,7 +356,21 @@ class Caller:
         if result is None or result == "error":
             is_leaderless = attempt.node_lacks_leader and reply.error.detail.reason == DEADLINE
             raise (TimeoutWithoutLeader if is_leaderless else TransportError)(reply.error)
-        header = getattr(reply, result).header
+        return reply, getattr(reply, result).header
+
+    def _read_directly(
+        self, direct: DirectCall, node: Endpoint, command: bytes, key: bytes, began: float, timeout: float
+    ) -> Reply | None:
+        if (reply := direct.exchange(node.address, command, key, began, timeout, to_leader=False)) is not None:
+            now = self._clock.now()
+            node.served(now, now - began)
+            self._hedged_reads.earn()
+        return reply
+
+    async def _call(self, command: bytes, key: bytes, address: str, timeout: float, sent: Sent | None = None) -> Reply:
+        """Make one attempt of a call that needs the leader, or complete the one that was `sent`."""
+        sent = sent or self._send(address, command, timeout, elsewhere=self._nodes.has_alternative(address))
+        reply, header = await self._attempt(sent, key, _LEADER_CHECKS, command)
         self.router.record_leader_response(key, header.shard, header.node)
         self._reached(address)
         return reply
@@ -389,8 +378,7 @@ class Caller:
     async def _call_unary(
         self, method: Method[Response], request: Message, address: str, timeout: float
     ) -> Response | Error:
-        """Make one attempt of a unary call. Return its response, or the reason for abandoning it. Raises
-        TransportError."""
+        """Make one attempt of a unary call. Return its response, or the reason for abandoning it."""
         task, reasons = asyncio.current_task(), list[Error]()
         assert task is not None
 
@@ -399,7 +387,7 @@ class Caller:
             task.cancel()
 
         cancellations = task.cancelling()
-        attempt = self._failover.watch(address, self._key_of(request), self._clock.now(), abandon)
+        attempt = self._failover.watch(address, self._key_of(request), self._clock.now(), abandon, _LEADER_CHECKS)
         attempt.is_query = method in (MEMBERS, SHARDS, NODES)
         try:
             response = await method.call(self._transport, address, request, timeout)
@@ -428,93 +416,92 @@ class Caller:
         return request.key if isinstance(request, SplitRequest) else None
 
     async def _read(
-        self, node: Endpoint, command: bytes, key: bytes, timeout: float, sent: Sent | None = None, *, is_small: bool
+        self, command: bytes, key: bytes, is_small: bool, address: str, timeout: float, sent: Sent | None = None
     ) -> Reply:
-        """Make one attempt of a read, or complete the one that was `sent`. Raises TransportError."""
-        connection, pending, began = sent or self._send(node.address, command, timeout, elsewhere=True)
+        """Make one attempt of a read, or complete the one that was `sent`."""
+        connection, pending, began = sent = sent or self._send(address, command, timeout, elsewhere=True)
+        node, error = self._nodes.at(address), None
         node.asked(began)
         self._hedged_reads.begin(pending, node, connection, key, began, is_small=is_small)
-        abandon = functools.partial(connection.abandon, pending)
-        attempt = self._failover.watch(node.address, key, began, abandon, checks=_HEDGED_CHECKS)
         try:
-            reply = await pending.answer
+            reply, header = await self._attempt(sent, key, _HEDGED_CHECKS)
         except asyncio.CancelledError:
-            connection.withdraw(pending)
             node.withdrawn()
             raise
+        except TransportError as failed:
+            error = failed.error
         finally:
-            self._failover.forget(attempt)
             now = self._clock.now()
             other = self._hedged_reads.end(pending, now - began)
-        result = reply.WhichOneof("result")
-        if result is None or result == "error":
-            if other is not None:  # The router must not conclude from this rejection that `node` has responded.
-                node.outrun(now, now - began)
-                raise from_wire(reply.error, write=False, origin=other.address)
-            if reply.error.detail.reason == DEADLINE:
+        if other is not None:  # The router must not conclude from this reply that `node` has responded.
+            node.outrun(now, now - began)
+            if error is not None:
+                raise from_wire(error, write=False, origin=other.address)
+            self.router.record_read(key, header, other.address, now)
+            return reply
+        if error is not None:
+            if error.detail.reason == DEADLINE:
                 self._nodes.eject_if_silent(node, now)
-            if reply.error.detail.reason == NO_LEADER:  # The node has responded, although slowly.
+            if error.detail.reason == NO_LEADER:  # The node has responded, although slowly.
                 node.answered(now, now - began)
                 self.router.record_no_leader(node, key, now)
             else:
                 node.failed()
-            raise TransportError(reply.error)
-        (node.answered if other is None else node.outrun)(now, now - began)
-        self.router.record_read(key, getattr(reply, result).header, (other or node).address, now)
-        if other is None:
-            self._reached(node.address)
+            raise TransportError(error)
+        node.answered(now, now - began)
+        self.router.record_read(key, header, address, now)
+        self._reached(address)
         return reply
 
     async def _poll(self, address: str, command: bytes, key: bytes, timeout: float, check_s: float) -> Reply:
-        """Make one attempt of a watch's request, whose latency says nothing about the node. Raises TransportError."""
-        connection, pending, began = self._send(address, command, timeout, elsewhere=True)
-        abandon = functools.partial(connection.abandon, pending)
-        attempt = self._failover.watch(address, None, began, abandon, checks=(check_s, check_s))
+        """Make one attempt of a watch's request, whose latency says nothing about the node."""
+        connection, _, _ = sent = self._send(address, command, timeout, elsewhere=True)
         connection.long_polls += 1
         try:
-            reply = await pending.answer
-        except asyncio.CancelledError:
-            connection.withdraw(pending)
+            reply, header = await self._attempt(sent, None, (check_s, check_s))
+        except TransportError as failed:
+            if failed.error.detail.reason == NO_LEADER:
+                self.router.record_no_leader(self._nodes.at(address), key, self._clock.now())
             raise
         finally:
             connection.long_polls -= 1
-            self._failover.forget(attempt)
-        if not reply.HasField("changes"):
-            if reply.error.detail.reason == NO_LEADER:
-                self.router.record_no_leader(self._nodes.at(address), key, self._clock.now())
+        if not reply.HasField("changes"):  # The node has violated the protocol.
             raise TransportError(reply.error)
-        self.router.record_read(key, reply.changes.header, address, self._clock.now())
+        self.router.record_read(key, header, address, self._clock.now())
         self._reached(address)
         return reply
 
     async def _retry(
         self,
+        attempt: Awaitable[Result],
+        address: str,
         send: Callable[[str, float], Awaitable[Result]],
-        key: bytes | None,
-        failures: Failures,
+        began: float,
+        timeout: float,
         *,
         write: bool,
-        timeout: float,
-        began: float,
+        key: bytes | None = None,
         reads: bytes | None = None,
     ) -> Result:
-        """Retry a call whose first attempt has failed.
+        """Return the result of a call's first `attempt`, which goes to `address`, or of a later one that `send` makes.
 
         For a call that needs a leader, `key` selects the shard. For a read that any replica can serve, `reads` does.
         """
-        deadline = began + timeout
+        failures = None
         while True:
-            now = self._clock.now()
+            try:
+                return await attempt
+            except TransportError as failed:
+                failures = failures or Failures()
+                failures.add(address, failed)
+            now, deadline = self._clock.now(), began + timeout
             pause = self._pause_after(failures, key, now, write=write, timeout=timeout, deadline=deadline)
             if pause > 0:
                 await self.pause(now + pause)
                 now = self._clock.now()
             self._check_usable()
             address = self.router.pick(key, now) if reads is None else self.router.pick_to_read(reads, now).address
-            try:
-                return await send(address, deadline - now)
-            except TransportError as failed:
-                failures.add(address, failed)
+            attempt = send(address, deadline - now)
 
     def _pause_after(
         self, failures: Failures, key: bytes | None, now: float, *, write: bool, timeout: float, deadline: float

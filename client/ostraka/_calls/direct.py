@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, TypeAlias
 
 from google.protobuf.message import DecodeError
 
@@ -27,13 +27,8 @@ from ostraka.v1.exchange_pb2 import ExchangeResponse, Reply
 PATIENCE_S: Final = 0.1
 """The time after which the loop takes over a call that has no reply. It is shorter than the timers of failover."""
 
-
-class Sent(NamedTuple):
-    """An attempt that a thread has sent, and that the event loop has adopted."""
-
-    connection: Connection
-    pending: Pending
-    began: float
+Sent: TypeAlias = tuple[Connection, Pending, float]
+"""A request for whose reply the event loop waits, with its connection and the time at which it was sent."""
 
 
 class DirectCalls:
@@ -122,7 +117,7 @@ class DirectCall:
         sent = None
         if self._attempt is not None:
             connection, call_id, command, began, deadline = self._attempt
-            sent = Sent(connection, connection.adopt(call_id, command, deadline), began)
+            sent = connection, connection.adopt(call_id, command, deadline), began
         self._settle(was_interrupted=False)
         return sent
 

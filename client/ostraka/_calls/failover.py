@@ -24,7 +24,7 @@ from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, TypeAlias
 
 from ostraka._routing.nodes import SILENT_S
 from ostraka._routing.router import SYSTEM_SHARD, Router
@@ -51,6 +51,9 @@ SLOW_LINK_BYTES_PER_S: Final = 100_000
 A health query may be queued behind large requests, so a node may stay silent for as long as those requests take at this
 speed.
 """
+
+Checks: TypeAlias = tuple[float, float | None]
+"""The seconds until an attempt's first check and between later ones. None derives the latter from its command."""
 
 
 @dataclass(slots=True, eq=False)
@@ -109,13 +112,12 @@ class Failover:
         key: bytes | None,
         now: float,
         abandon: Callable[[Error], object],
+        checks: Checks,
         command: bytes = b"",
-        *,
-        checks: tuple[float, float | None] = (OVERDUE_S, None),
     ) -> Attempt:
         """Start monitoring an attempt of a call. `abandon` must end the attempt with the error that it is given.
 
-        `checks` has the seconds until the first check and between later ones. None derives the latter from `command`.
+        `key` selects the shard whose leader the attempt depends on. Pass `command` if only that leader can execute it.
         """
         leader = None if key is None else self._router.last_leader(key)
         attempt = Attempt(address, key, leader, now, now + checks[0], command, abandon, checks[1])

@@ -43,15 +43,14 @@ class Failures:
         has_cause: Whether more is known than that the time ran out.
     """
 
-    def __init__(self, address: str, failed: TransportError) -> None:
+    def __init__(self) -> None:
         self.count = 0
         self._causes: dict[str, Error] = {}
         """The latest error of each node, except timeouts and redirects. The most recent one comes last."""
         self._last_was_connection_lost = False
-        self.add(address, failed)
 
     def add(self, address: str, failed: TransportError) -> None:
-        """Record another failed attempt of the call."""
+        """Record a failed attempt of the call."""
         self.count += 1
         self.address, self.error = address, failed.error
         cause = failed.error
