@@ -20,13 +20,14 @@ from ostraka._calls.discovery import PROBE_TIMEOUT_S, PROBED_SHARDS_MAX, probe
 from ostraka._calls.failover import SLOW_LINK_BYTES_PER_S
 from ostraka._routing.router import Router
 from ostraka._shared.background import Background
+from ostraka._shared.waiting import Backoff
 from ostraka.clock import Clock
 from ostraka.transport import Reconnectable
 from ostraka.transport.connection import Connection, ConnectionPool
 
-PAUSE_MIN_S: Final = 0.25
 PAUSE_MAX_S: Final = 4.0
-"""The bounds of the pause between two probes of one address. It doubles with each replacement that has not helped."""
+PAUSES: Final = Backoff(0.25, PAUSE_MAX_S, jitter=0.25)
+"""The pause between two probes of one address. It doubles with each replacement that has not helped."""
 
 _ABANDONED: Final = "the node behind this address could not serve calls"
 
@@ -66,7 +67,7 @@ class Reconnection:
 
     async def _check(self, address: str) -> None:
         replaced: list[Connection] = []
-        pause_s = PAUSE_MIN_S
+        useless = 0  # The number of earlier replacements that have not helped.
         try:
             while self._is_due[address] or replaced:
                 self._is_due[address] = False
@@ -74,13 +75,12 @@ class Reconnection:
                 if await self._can_serve(connection):
                     await asyncio.gather(*(each.close(_ABANDONED) for each in replaced))
                     self._router.nodes.reached(address)
-                    pause_s = PAUSE_MIN_S
+                    useless = 0
                 elif not connection.is_connecting and self._partial_bytes(address) in (0, arrived):
                     self._replace(connection)
                     replaced.append(connection)
-                await self._clock.sleep(pause_s * self._router.jitter())
-                if connection in replaced:
-                    pause_s = min(2 * pause_s, PAUSE_MAX_S)
+                await self._clock.sleep(PAUSES.pause_s(useless + 1, self._router.rng))
+                useless += connection in replaced
                 replaced = [each for each in replaced if not each.ended]
         finally:
             del self._is_due[address]

@@ -37,7 +37,8 @@ from typing import Final, NamedTuple
 from ostraka._calls.abandoned import AbandonedWrite, AbandonedWrites
 from ostraka._calls.caller import Caller
 from ostraka._calls.direct import DirectCall
-from ostraka._routing.retries import backoff
+from ostraka._routing.retries import BACKOFF
+from ostraka._shared.waiting import until
 from ostraka.clock import Clock
 from ostraka.errors import (
     AnswerLost,
@@ -197,10 +198,12 @@ class Writer:
 
     async def _fence_off(self, writes: Sequence[AbandonedWrite[Session]], current: Session, deadline: float) -> None:
         """Wait until the abandoned `writes` can no longer be applied after the next write of the session `current`."""
-        while not all(session.take(_LOOP) and session.has_passed(sequence) for _, session, sequence in writes):
-            if self._clock.now() + ABANDONED_POLL_S >= deadline:
-                raise self._caller.timed_out(_BLOCKED)
-            await self._clock.sleep(ABANDONED_POLL_S)
+
+        def have_ended() -> bool:
+            return all(session.take(_LOOP) and session.has_passed(sequence) for _, session, sequence in writes)
+
+        if not await until(self._clock, have_ended, deadline - ABANDONED_POLL_S, poll_s=ABANDONED_POLL_S):
+            raise self._caller.timed_out(_BLOCKED)
         for session, key in {session: key for key, session, _ in writes if session is not current}.items():
             command = self._no_op(key, session)
             sequence = session.number(command)
@@ -238,10 +241,10 @@ class Writer:
         attempt, why, detail = 1, doubt.why, doubt.detail  # These describe the latest attempt.
         while True:
             now = self._clock.now()
-            until = now + (detail.retry_after_ms / 1000 or backoff(self._rng, attempt))
-            if until >= deadline:
+            again_at = now + (detail.retry_after_ms / 1000 or BACKOFF.pause_s(attempt, self._rng))
+            if again_at >= deadline:
                 raise OutcomeUnknown(f"{why}; sent {_times(attempt)}", detail=detail) from None
-            await self._caller.pause(until)
+            await self._caller.pause(again_at)
             attempt += 1
             try:
                 return await self._caller.call(data, key, write=True, timeout=deadline - self._clock.now())

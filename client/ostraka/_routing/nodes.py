@@ -27,17 +27,15 @@ from dataclasses import dataclass
 from typing import Final
 
 from ostraka._routing.policies import DEFAULT_WEIGHT, SmoothWeighted
+from ostraka._shared.waiting import Backoff
 from ostraka.balancing import Endpoint, EndpointState, Policy
 from ostraka.v1.cluster_pb2 import Member
 from ostraka.v1.load_pb2 import LoadReport
 
-EJECTION_MIN_S: Final = 0.5
-EJECTION_MAX_S: Final = 10.0
+EJECTION: Final = Backoff(0.5, 10.0, jitter=0.25)
+"""The time for which an unhealthy node is avoided. The jitter keeps clients from returning to it together."""
 SILENT_S: Final = 1.0
 CONTACTS: Final = 3
-JITTER: Final = 0.75, 1.25
-"""The range of the random factor on the time for which an unhealthy node is avoided, so that clients do not all return
-to it together."""
 
 
 @dataclass(slots=True)
@@ -244,9 +242,8 @@ class Nodes:
             ejection.why, ejection.is_reachable = why, reachable
             self._update_candidates()
         if ejection.until <= now:  # Many calls that fail together count as one failure.
-            length = min(EJECTION_MAX_S, EJECTION_MIN_S * 2.0 ** min(ejection.failures, 100))
-            ejection.until = now + length * self._rng.uniform(*JITTER)
             ejection.failures += 1
+            ejection.until = now + EJECTION.pause_s(ejection.failures, self._rng)
             ejection.is_probed = False
 
     def eject_if_silent(self, endpoint: Endpoint, now: float) -> None:

@@ -6,13 +6,16 @@ problem worse, so the backoff gets longer. No call is abandoned early.
 
 from __future__ import annotations
 
-import random
 from typing import Final
 
-BACKOFF_MIN_S: Final = 0.025
+from ostraka._shared.waiting import Backoff
+
 BACKOFF_MAX_S: Final = 0.2
 BACKOFF_THROTTLED_S: Final = 1.0
 """The maximum backoff while the retry budget is exhausted."""
+BACKOFF: Final = Backoff(0.025, BACKOFF_MAX_S / 2, jitter=1.0)
+"""Full jitter: each pause is between zero and twice its mean."""
+THROTTLED_BACKOFF: Final = BACKOFF._replace(max_s=BACKOFF_THROTTLED_S / 2)
 RETRIES_SHARE: Final = 0.1
 """The number of retries that each successful call adds to the client's retry budget (a token bucket)."""
 BURST_MAX: Final = 100.0
@@ -37,11 +40,3 @@ class RetryBudget:
             return False
         self._tokens -= 1.0
         return True
-
-
-def backoff(rng: random.Random, attempt: int, *, limit: float = BACKOFF_MAX_S) -> float:
-    """Return a random number of seconds to wait before a retry. `attempt` counts the failed tries from 1.
-
-    The upper bound doubles with each attempt, up to `limit`. The jitter separates callers that failed together.
-    """
-    return rng.uniform(0.0, min(limit, BACKOFF_MIN_S * 2.0 ** min(attempt, 100)))  # 2.0 ** 1024 would overflow.

@@ -25,8 +25,8 @@ from itertools import takewhile
 from typing import Final
 
 from ostraka._routing.failures import root_cause
-from ostraka._routing.nodes import JITTER, Nodes
-from ostraka._routing.retries import BACKOFF_MAX_S, BACKOFF_THROTTLED_S, RetryBudget, backoff
+from ostraka._routing.nodes import Nodes
+from ostraka._routing.retries import BACKOFF, THROTTLED_BACKOFF, RetryBudget
 from ostraka.balancing import Endpoint
 from ostraka.errors import DeadlineExceeded, OstrakaError, Overloaded, Retryable, SessionExpired, Status, from_wire
 from ostraka.v1 import common_pb2 as pb
@@ -61,7 +61,7 @@ class Router:
         """Whether the client's list of nodes and shards may be out of date and needs a refresh."""
         self.layout_changes = 0
         """The number of times that the list of shards has changed."""
-        self._rng = rng
+        self.rng = rng
         self._members: list[Member] = []
         self._addresses: dict[str, str] = {}  # The client address of each node, by name.
         self.feature_level = 0
@@ -252,7 +252,7 @@ class Router:
             return fault
         detail = error.detail
         if detail.retry_after_ms:
-            wait_s = detail.retry_after_ms / 1000 * self._rng.uniform(1.0, 1.5)
+            wait_s = detail.retry_after_ms / 1000 * self.rng.uniform(1.0, 1.5)
             if isinstance(fault, Overloaded) and (self.overload is None or self.overload[0] < now + wait_s):
                 self.overload = now + wait_s, fault
             return wait_s
@@ -263,11 +263,7 @@ class Router:
 
     def backoff(self, attempt: int) -> float:
         """Return the number of seconds to wait after this many tries, and charge the retry to the client's budget."""
-        return backoff(self._rng, attempt, limit=BACKOFF_MAX_S if self.budget.spend() else BACKOFF_THROTTLED_S)
-
-    def jitter(self) -> float:
-        """Return a random factor for a pause, so that clients do not all act together."""
-        return self._rng.uniform(*JITTER)
+        return (BACKOFF if self.budget.spend() else THROTTLED_BACKOFF).pause_s(attempt, self.rng)
 
     def _learn(self, error: Error, address: str, key: bytes | None, now: float) -> None:
         detail = error.detail

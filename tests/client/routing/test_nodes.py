@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 
-from ostraka._routing.nodes import EJECTION_MAX_S, EJECTION_MIN_S, JITTER, SILENT_S, Nodes
+from ostraka._routing.nodes import EJECTION, SILENT_S, Nodes
 from ostraka._routing.policies import policy
 from ostraka.v1.cluster_pb2 import Member
 
@@ -71,18 +71,18 @@ def test_probes_come_ever_later_and_calls_that_fail_together_count_once() -> Non
         refuse(nodes, *["a2:1"] * 100, now=now)
         began, now = now, until_probed(nodes, now)
         waits.append(now - began)
-    for waited, length in zip(waits, [EJECTION_MIN_S, 1, 2, 4, 8, *[EJECTION_MAX_S] * 3], strict=True):
-        assert JITTER[0] * length <= waited <= JITTER[1] * length + 0.02
+    for waited, length in zip(waits, [EJECTION.first_s, 1, 2, 4, 8, *[EJECTION.max_s] * 3], strict=True):
+        assert (1 - EJECTION.jitter) * length <= waited <= (1 + EJECTION.jitter) * length + 0.02
     nodes.reached("a2:1")
     refuse(nodes, "a2:1", now=now)
-    assert until_probed(nodes, now) - now <= JITTER[1] * EJECTION_MIN_S + 0.02
+    assert until_probed(nodes, now) - now <= (1 + EJECTION.jitter) * EJECTION.first_s + 0.02
 
 
 def test_a_node_that_is_down_for_years_is_probed_all_the_time() -> None:
     nodes, now = nodes_of(), 0.0
     for _ in range(2000):
         refuse(nodes, "a2:1", now=now)
-        now += 2 * EJECTION_MAX_S
+        now += 2 * EJECTION.max_s
         assert nodes.next_probe(now) == "a2:1"
 
 
