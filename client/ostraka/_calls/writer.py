@@ -38,6 +38,7 @@ from ostraka._calls.abandoned import AbandonedWrite, AbandonedWrites
 from ostraka._calls.caller import Caller
 from ostraka._calls.direct import DirectCall
 from ostraka._routing.retries import BACKOFF
+from ostraka._shared.exclusive import Exclusive
 from ostraka._shared.waiting import until
 from ostraka.clock import Clock
 from ostraka.errors import (
@@ -80,7 +81,6 @@ CLOSE_TIMEOUT_S: Final = 0.5
 ACCESS_LEVEL: Final = 10
 """The feature level from which a cluster can enforce permissions."""
 
-_HOLDER: Final = "holder"
 _LOOP: Final = "the event loop"
 _BLOCKED: Final = "this write had to wait for an earlier write that was cancelled or timed out and is still in flight"
 
@@ -260,19 +260,20 @@ class Writer:
                     raise OutcomeUnknown(why, detail=detail) from None
 
 
-class Session:
+class Session(Exclusive):
     """A client id that is registered in one shard, which uses it and sequence numbers to detect duplicate writes.
 
-    `key` is any key in that shard.
+    `key` is any key in that shard. The session's holder is the event loop or a direct call (rule 8).
     """
 
-    __slots__ = ("_ended", "_lowest", "_next", "_slot", "client", "key", "shard")
+    __slots__ = ("_ended", "_lowest", "_next", "client", "key", "shard")
 
     def __init__(self, client: int, shard: int, key: bytes) -> None:
+        super().__init__()
+        self.take(_LOOP)
         self.client = client
         self.shard = shard
         self.key = key
-        self._slot: dict[str, object] = {_HOLDER: _LOOP}  # Each operation on a dict is atomic.
         self._next = self._lowest = 1
         self._ended: set[int] = set()  # The ended numbers above `_lowest`, which is still in use.
 
@@ -285,19 +286,6 @@ class Session:
     def is_idle(self) -> bool:
         """Whether the session has no write in flight."""
         return self._next == self._lowest
-
-    @property
-    def holder(self) -> object:
-        """The event loop or the direct call that may use the session, or None if it is free."""
-        return self._slot.get(_HOLDER)
-
-    def take(self, taker: object) -> bool:
-        """Take the session if it is free, and return whether `taker` holds it. This is thread-safe."""
-        return self._slot.setdefault(_HOLDER, taker) is taker
-
-    def release(self) -> None:
-        """Let the next write take the session. Only its holder may call this."""
-        del self._slot[_HOLDER]
 
     def has_passed(self, sequence: int) -> bool:
         """Return whether all writes of the session up to `sequence` have completed or been abandoned.

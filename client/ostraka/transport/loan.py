@@ -1,8 +1,7 @@
 """Lends an idle connection to threads, so that a blocking call can do its own I/O.
 
 1. While a loan lasts, the event loop does not touch the connection's socket or protocol state.
-2. One thread at a time borrows it. Borrowing and returning are single operations on a dict, so an exception from a
-   signal handler cannot leave them half done.
+2. One thread at a time borrows it. An exception from a signal handler cannot leave borrowing or returning half done.
 3. The loop recalls the loan when it needs the connection, or when no thread has used it for `IDLE_S`. A thread that is
    waiting for a response notices that within `SLICE_S`, and lets the loop finish its call.
 4. The state of the connection is unknown if its borrower was interrupted, or has not responded to a recall within
@@ -20,6 +19,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, Protocol, runtime_checkable
 
+from ostraka._shared.exclusive import Exclusive
 from ostraka.clock import Clock
 from ostraka.transport.http2 import READ_BYTES, Http2, Rpc
 
@@ -28,8 +28,6 @@ IDLE_S: Final = 0.25
 SLICE_S: Final = 0.005
 RECALL_S: Final = 0.25
 """A borrower that takes longer is probably running a signal handler, which may itself be calling the client."""
-
-_HOLDER: Final = "holder"
 
 
 class Lender(Protocol):
@@ -53,10 +51,14 @@ class Lendable(Protocol):
         """Lend the stream, or return None if it is busy."""
 
 
-class Loan:
-    """The right to use one streaming call and its connection outside the event loop."""
+class Loan(Exclusive):
+    """The right to use one streaming call and its connection outside the event loop.
+
+    Its holder is the borrower, or the loan itself once the event loop has taken the connection back.
+    """
 
     def __init__(self, lender: Lender, sock: socket.socket, http2: Http2, rpc: Rpc, clock: Clock) -> None:
+        super().__init__()
         self.is_recalled = False
         self._lender = lender
         self._socket = sock
@@ -64,7 +66,6 @@ class Loan:
         self._rpc = rpc
         self._clock = clock
         self._loop = asyncio.get_running_loop()
-        self._slot: dict[str, object] = {}
         self._has_ended = False
         self._is_broken = False
         self._was_used = True
@@ -77,7 +78,7 @@ class Loan:
     def borrow(self, borrower: object) -> bool:
         """Take the connection, and return whether it was free. Call `give_back` or, on the loop, `settle` later."""
         self._was_used = True
-        return not self.is_recalled and self._slot.setdefault(_HOLDER, borrower) is borrower
+        return not self.is_recalled and self.take(borrower)
 
     def is_quiet(self) -> bool:
         """Process what has arrived since the last call, and return whether a call can be sent now."""
@@ -103,7 +104,7 @@ class Loan:
     def give_back(self) -> None:
         """Discard the message that `exchange` has returned, and return the connection."""
         self._http2.take(self._rpc)
-        del self._slot[_HOLDER]
+        self.release()
         if self.is_recalled:
             with suppress(RuntimeError):  # The loop has been closed.
                 self._loop.call_soon_threadsafe(self.recall)
@@ -136,7 +137,7 @@ class Loan:
     def recall(self) -> None:
         """End the loan now if nothing has borrowed the connection, and otherwise as soon as it is returned."""
         was_recalled, self.is_recalled = self.is_recalled, True
-        if self._slot.setdefault(_HOLDER, self) is self:
+        if self.take(self):
             if self._is_broken:
                 self._break_off()
             elif self._end():
@@ -149,15 +150,15 @@ class Loan:
 
     def settle(self, borrower: object, *, was_interrupted: bool) -> None:
         """End the loan on behalf of a borrower that has stopped using the connection, and may not have returned it."""
-        if self._slot.get(_HOLDER) is borrower:
+        if self.holder is borrower:
             self._is_broken |= was_interrupted
-            self._slot[_HOLDER] = self  # No other thread may borrow a connection on which a response is due.
+            self.pass_to(self)  # No other thread may borrow a connection on which a response is due.
         self.recall()
 
     def revoke(self) -> None:
         """End the loan immediately. If the connection is borrowed, it is dropped."""
         self.is_recalled = True
-        if self._slot.setdefault(_HOLDER, self) is self:
+        if self.take(self):
             self.recall()
         else:
             self._break_off()
@@ -165,7 +166,7 @@ class Loan:
     @property
     def is_borrowed(self) -> bool:
         """Whether a thread may be using the socket."""
-        return self._slot.get(_HOLDER, self) is not self
+        return self.holder not in (None, self)
 
     def _break_off(self) -> None:
         self._is_broken = True
