@@ -82,14 +82,18 @@ def counts(calls: int) -> dict[str, int]:
 
 async def _measure(endpoint: str, own: Meter, node: Meter, calls: int) -> dict[str, int]:
     async def per_call(call: Callable[[], object], meter: Meter) -> int:
-        """Return the lower quartile, because timers and background tasks add instructions to some of the calls."""
+        """Return the count of an undisturbed call. Timers, background tasks and slow replies add to some calls.
+
+        A node may finish a call during the next one, so its lowest count is too low.
+        """
         samples = []
         for _ in range(WARM_UP_CALLS + calls):
             before = meter.total
             if isinstance(result := call(), Awaitable):
                 await result
             samples.append(meter.total - before)
-        return round(statistics.quantiles(samples[WARM_UP_CALLS:], n=4)[0])
+        del samples[:WARM_UP_CALLS]
+        return min(samples) if meter is own else statistics.mode(samples)
 
     async def measure(name: str, client: ostraka.Client | ostraka.aio.Client, meter: Meter) -> None:
         found[f"{name} put"] = await per_call(partial(client.put, "key", "value"), meter)
