@@ -24,8 +24,6 @@ class Call(Generic[Result]):
         self.is_alone = False
         """Whether the call is short, and began while no other short call was in flight."""
         self.direct: DirectCall | None = None
-        self.attended = new_lock()
-        """Held while the caller is in `run`. Unlike cleanup code, a `with` block releases it despite any interrupt."""
         self._on_end = on_end
         self._coroutine = coroutine
         self._caller = current_caller()

@@ -120,7 +120,7 @@ class _Link(process.Local):
         _links.add(self)
 
     def _restart_in_child(self) -> None:
-        process.retain(self._in_flight)
+        process.retain(self._in_flight, self._unattended)
         self._reset()
 
     def _reset(self) -> None:
@@ -131,6 +131,8 @@ class _Link(process.Local):
         """The calls that continue although their callers could not wait for them."""
         self._in_flight: set[Call[Any]] = set()
         """The short calls that have not ended, and the interrupted calls that have not been cancelled yet."""
+        self._unattended: dict[Call[Any], None] = {}
+        """The interrupted calls whose withdrawal was interrupted as well. The next call withdraws them."""
 
     def run(self, coroutine: Coroutine[Any, Any, Result], *, is_short: bool = False) -> Result:
         """Run a coroutine, wait for it, and return its result or raise its exception.
@@ -138,29 +140,32 @@ class _Link(process.Local):
         Raises LoopBlocked, and does not run the coroutine, on the client's own loop thread.
         """
         call, thread = Call(coroutine, self._finish), None
-        with call.attended:
+        try:
+            process.check_fork()
+            if self._unattended:
+                self._withdraw_unattended()
+            if is_short and not uses_gevent():
+                call.is_alone = not self._in_flight
+                self._in_flight.add(call)
+                if call.is_alone and (calls := self._client._core.caller.direct).has_loans and self._may_block():
+                    call.direct = DirectCall(calls)
+                    try:
+                        calls.step(call.direct, coroutine)
+                    except StopIteration as done:
+                        self._in_flight.discard(call)
+                        return done.value  # type: ignore[no-any-return]  # `cast` would cost a call.
+            thread = self._entered(call)
+            thread.submit(call)
+            if self._closed and call.take_back():  # The loop may have ended before the call was submitted.
+                raise _closed_error(call)
+            call.wait()
+        except BaseException:
             try:
-                process.check_fork()
-                if self._in_flight:
-                    self._withdraw_unattended()
-                if is_short and not uses_gevent():
-                    call.is_alone = not self._in_flight
-                    self._in_flight.add(call)
-                    if call.is_alone and (calls := self._client._core.caller.direct).has_loans and self._may_block():
-                        call.direct = DirectCall(calls)
-                        try:
-                            calls.step(call.direct, coroutine)
-                        except StopIteration as done:
-                            self._in_flight.discard(call)
-                            return done.value  # type: ignore[no-any-return]  # `cast` would cost a call.
-                thread = self._entered(call)
-                thread.submit(call)
-                if self._closed and call.take_back():  # The loop may have ended before the call was submitted.
-                    raise _closed_error(call)
-                call.wait()
-            except BaseException:
                 self._withdraw(call, is_submitted=thread is not None)
+            except BaseException:
+                self._unattended[call] = None  # This must not be a call, at which another signal handler could run.
                 raise
+            raise
         return call.result()
 
     def complete(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
@@ -206,13 +211,12 @@ class _Link(process.Local):
             self._in_flight.discard(call)
 
     def _withdraw_unattended(self) -> None:
-        """Withdraw the calls whose cleanup was itself interrupted."""
-        for call in self._in_flight.copy():
-            if not call.attended.locked() and call in self._in_flight:
-                if self._thread is None:
-                    self._in_flight.discard(call)
-                else:
-                    self._thread.withdraw(call)
+        for call in self._unattended.copy():
+            if self._thread is None:
+                self._in_flight.discard(call)
+            else:
+                self._thread.withdraw(call)
+            self._unattended.pop(call, None)
 
     def _finish(self, call: Call[Any]) -> None:
         """Record that a call has ended. This runs on the background event loop, possibly more than once."""

@@ -30,8 +30,9 @@ def contended(container):
 
 
 def test_a_call_begins_while_other_threads_begin_and_end_theirs():
-    with Client("a1:1", _transport=FakeCluster(1)) as client, (other := Call(None)).attended:
-        client._portal._link._in_flight = contended({other})
+    with Client("a1:1", _transport=FakeCluster(1)) as client:
+        client._portal._link._in_flight = in_flight = contended({Call(None)})
+        in_flight.copy = None  # The cost of a call must not depend on the number of other calls.
         assert client.put("key", "").revision == 2
 
 
