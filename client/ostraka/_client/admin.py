@@ -12,17 +12,17 @@ from ostraka._calls.changes import ChangeWaiter
 from ostraka._calls.scatter import scatter
 from ostraka._calls.tracing import traced
 from ostraka._client.base import BaseClient
-from ostraka._client.core import RETRY_PAUSE_S, newer_rpc
+from ostraka._client.core import BACKOFF, newer_rpc
 from ostraka._codec import SMALLEST_KEY, Bytes, Duration, as_bytes, check_revision, seconds_of
 from ostraka._feed.cursor import check_same_cluster
 from ostraka._routing.endpoints import checked
 from ostraka._shared.etcd_prefix import DEFAULT_PREFIX
+from ostraka._shared.waiting import Retry
 from ostraka.balancing import Balancing
 from ostraka.errors import (
     ChangeRejected,
     Compacted,
     DeadlineExceeded,
-    OutcomeUnknown,
     _EtcdChangeRejected,
 )
 from ostraka.parsing.numbers import TOKEN_FLOOR_LIMIT
@@ -223,17 +223,11 @@ class AdminMethods(BaseClient):
                 "pass either key= (the first key of the new shard) or shard= (the number of the shard to split)"
             )
         request = cluster_pb2.SplitRequest(key=b"" if key is None else as_bytes(key), shard=shard or 0)
-        deadline = self._core.deadline(timeout)
-        while True:
-            try:
-                with newer_rpc("splitting a shard", since="0.2"):
-                    return await self._core.caller.call_any(
-                        SPLIT, request, write=True, timeout=deadline - self._core.clock.now()
-                    )
-            except OutcomeUnknown:  # Only a split at a key is idempotent.
-                if not request.key or self._core.clock.now() + RETRY_PAUSE_S > deadline:
-                    raise
-                await self._core.caller.pause(self._core.clock.now() + RETRY_PAUSE_S)
+        action, since = "splitting a shard", "0.2"
+        if request.key:  # Only a split at a key is idempotent.
+            return await self._core.record(SPLIT, request, timeout, action=action, since=since)
+        with newer_rpc(action, since):
+            return await self._core.call(SPLIT, request, timeout, write=True)
 
     @traced("enable_etcd")
     async def enable_etcd(
@@ -583,6 +577,7 @@ class AdminMethods(BaseClient):
         Raises ValueError if the position (one revision per shard) omits a shard.
         """
         wanted = {part.start for part in position.wire.parts[1:]}
+        retry = Retry(self._core.clock, BACKOFF, deadline)
         while True:  # The node that responds may not know the newest shards yet.
             request, left = cluster_pb2.ShardsRequest(), deadline - self._core.clock.now()
             response = await self._core.caller.call_any(SHARDS, request, write=False, timeout=left)
@@ -590,10 +585,9 @@ class AdminMethods(BaseClient):
             starts = {shard.shard: shard.start or SMALLEST_KEY for shard in response.shards}
             if not (unknown := wanted.difference(starts.values())):
                 return [(shard, start, position.revision_of(start)) for shard, start in starts.items()]
-            if self._core.clock.now() + RETRY_PAUSE_S >= deadline:
+            if not await retry.pause():
                 why = f"the position refers to a shard that starts at key {min(unknown)!r}, but no node knows it"
                 raise DeadlineExceeded(f"{why}: the position may come from another cluster")
-            await self._core.caller.pause(self._core.clock.now() + RETRY_PAUSE_S)
 
 
 def _wait_seconds(wait_timeout: Duration | None) -> float:

@@ -11,6 +11,7 @@ from google.protobuf.message import Message
 
 from ostraka._client.base import core_of
 from ostraka._shared import row_hash
+from ostraka._shared.waiting import Backoff, Retry
 from ostraka.errors import Compacted, InvalidRequest, NoSuchShard, Retryable
 from ostraka.transport import COMPARE_RANGE, HASH_RANGE, Method, Response
 from ostraka.v1.check_pb2 import ComparedReplica, CompareRangeRequest, CompareRangeResponse, HashRangeRequest
@@ -24,7 +25,7 @@ TIMEOUT_S: Final = 15.0
 ATTEMPTS: Final = 4
 """How often a range is tried while a split, a move or a leader change gets in the way."""
 
-RETRY_PAUSE_S: Final = 0.5
+BACKOFF: Final = Backoff(0.5)
 
 
 class ShardHash(NamedTuple):
@@ -67,12 +68,8 @@ async def hash_shard(
             advance(page.keys)
         if not page.more:
             return ShardHash(shard, start, page.end, page.revision, total, keys, page.unconfirmed_copy)
-        request.start, request.revision, request.min_slot, request.linearizable = (
-            page.end,
-            page.revision,
-            page.slot,
-            False,
-        )
+        request.start, request.revision = page.end, page.revision
+        request.min_slot, request.linearizable = page.slot, False
 
 
 async def hash_shards(client: Client, advance: Callable[[int], object] | None = None) -> list[ShardHash]:
@@ -81,13 +78,14 @@ async def hash_shards(client: Client, advance: Callable[[int], object] | None = 
     Each shard is read at its own current revision, so the result describes one state only if nothing is written
     meanwhile. `row_hash.combine` adds the hashes. See `hash_shard` for `advance` and the exceptions.
     """
-    for attempts_left in reversed(range(ATTEMPTS)):
+    retry = Retry(core_of(client).clock, BACKOFF)
+    while retry.failures < ATTEMPTS:
         shards = sorted((await client.shards()).shards, key=lambda each: each.start)
         tasks = [asyncio.ensure_future(hash_shard(client, each.shard, advance=advance)) for each in shards]
         try:
             hashes = await asyncio.gather(*tasks)
         except (Compacted, InvalidRequest, NoSuchShard):  # The last two are caused by a split.
-            if not attempts_left:
+            if retry.failures + 1 == ATTEMPTS:
                 raise
         else:
             if [b"", *(each.end for each in hashes)] == [*(each.start for each in hashes), b""]:
@@ -96,7 +94,7 @@ async def hash_shards(client: Client, advance: Callable[[int], object] | None = 
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-        await core_of(client).clock.sleep(RETRY_PAUSE_S)
+        await retry.pause()
     raise Retryable("the shards kept being split while their rows were hashed: try again")
 
 
@@ -164,7 +162,7 @@ async def check_shards(
 
 async def _check_shard(client: Client, shard: int, progress: Callable[[ShardCheck], object]) -> ShardCheck:
     check, request = ShardCheck(shard), CompareRangeRequest(shard=shard)
-    attempts_left = ATTEMPTS
+    retry = Retry(core_of(client).clock, BACKOFF)
     while True:
         try:
             page = await _call(client, COMPARE_RANGE, request)
@@ -173,14 +171,15 @@ async def _check_shard(client: Client, shard: int, progress: Callable[[ShardChec
         except (Compacted, Retryable) as error:
             check.error = error.why
             return check
-        if any(map(_is_unchecked_voter, page.replicas)) and check.is_complete and (attempts_left := attempts_left - 1):
-            await core_of(client).clock.sleep(RETRY_PAUSE_S)
+        if any(map(_is_unchecked_voter, page.replicas)) and check.is_complete and retry.failures + 1 < ATTEMPTS:
+            await retry.pause()
             continue
         check.add(page)
         progress(check)
         if not page.more:
             return check
-        request.start, attempts_left = page.end, ATTEMPTS
+        request.start = page.end
+        retry.reset()
 
 
 async def _call(client: Client, method: Method[Response], request: Message) -> Response:

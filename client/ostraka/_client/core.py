@@ -19,6 +19,7 @@ from ostraka._leases.lease import Leasing
 from ostraka._routing.nodes import Nodes
 from ostraka._routing.policies import Name, policy
 from ostraka._routing.router import Router
+from ostraka._shared.waiting import Backoff, Retry
 from ostraka.balancing import Policy
 from ostraka.clock import BootClock, Clock
 from ostraka.errors import OstrakaError, OutcomeUnknown, Unsupported, _RpcNotUpgraded
@@ -29,7 +30,7 @@ from ostraka.transport.grpc import GrpcTransport
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.watches import Watching
 
-RETRY_PAUSE_S: Final = 0.1
+BACKOFF: Final = Backoff(0.1)
 """The pause before a change of the cluster is retried, or before the list of shards is requested again."""
 
 
@@ -103,21 +104,19 @@ class Core:
     ) -> Response:
         """Call an idempotent RPC until its outcome is known. `action` and `since` are passed to `newer_rpc`."""
         deadline = self.deadline(timeout)
-        doubt: OutcomeUnknown | None = None
+        retry = Retry(self.clock, BACKOFF, deadline)
         while True:
             try:
                 with newer_rpc(action, since):
                     return await self.caller.call_any(method, request, write=write, timeout=deadline - self.clock.now())
-            except OutcomeUnknown as error:
-                doubt = error
+            except OutcomeUnknown:
+                if not await retry.pause():
+                    raise
             except OstrakaError as error:
-                if doubt is None:
+                if not retry.failures:
                     raise
                 # The error describes only the last attempt, and an earlier one may have been applied.
                 raise OutcomeUnknown(f"an attempt got no response; then {error.what}: {error.why}") from None
-            await self.caller.pause(min(deadline, self.clock.now() + RETRY_PAUSE_S))
-            if self.clock.now() >= deadline:
-                raise doubt
 
     def lend(self) -> None:
         """Let the next blocking call use the idle connections and sessions on its own thread."""

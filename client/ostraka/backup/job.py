@@ -7,12 +7,12 @@ import os
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
-from math import inf
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 from ostraka._client.base import core_of
 from ostraka._client.core import Core
 from ostraka._shared.background import shielded
+from ostraka._shared.waiting import Backoff, Retry
 from ostraka.backup.errors import BackupBusy
 from ostraka.backup.model import Cut
 from ostraka.backup.reader import BackupReader
@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 RETRY_LIMIT_S: Final = 60.0
 """The time for which a backup that has started retries a step, while the cluster is unavailable or the file is busy."""
-RETRY_PAUSE_S: Final = 0.5
+BACKOFF: Final = Backoff(0.5)
 
 
 class BackupRejected(Exception):
@@ -102,18 +102,16 @@ class Job:
 
     async def retry(self, step: Callable[[], Awaitable[T]]) -> T:
         """Repeat `step` while the cluster is unavailable or the file is busy, for at most `retry_limit_s` seconds."""
-        clock, first_failure = self.core.clock, inf
+        retry = Retry(self.core.clock, BACKOFF, limit_s=self.retry_limit_s)
         while True:
             try:
                 result = await step()
             except (Retryable, BackupBusy) as error:
-                first_failure = min(first_failure, clock.now())
-                if clock.now() - first_failure >= self.retry_limit_s:
+                if not await retry.pause():
                     raise
                 self.observer.retrying(error)
-                await clock.sleep(RETRY_PAUSE_S)
             else:
-                if first_failure < inf:
+                if retry.failures:
                     self.observer.resumed()
                 return result
 
