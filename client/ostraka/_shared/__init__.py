@@ -1,1 +1,4 @@
-"""Small modules that the SDK, the command line and the server share. They import no other part of the SDK's logic."""
+"""Small utilities for waiting, background tasks, files and formats, which several packages or the server use.
+
+They depend only on the SDK's lowest layer, and know nothing about clients, connections or nodes.
+"""
