@@ -37,6 +37,8 @@ from ostraka.v1.watch_pb2 import Event, WatchRequest
 from ostraka.values import KeyValue
 from ostraka.watches import Startup, Watching, close_when_dropped, describe_keys
 
+__all__ = ["Cache"]
+
 RELOAD_PAUSE_S: Final = 1.0
 """The time between two attempts to reload a cache."""
 DENIED_PAUSE_S: Final = 5.0

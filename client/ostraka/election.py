@@ -15,6 +15,8 @@ from ostraka.errors import Retryable, WaitCancelled
 from ostraka.locks import Lock
 from ostraka.v1.exchange_pb2 import Command
 
+__all__ = ["Election", "Observation"]
+
 
 class Election:
     """Elects one leader at a time among the clients that campaign under a name. Get one from `Client.election`.

@@ -16,6 +16,52 @@ from typing import ClassVar, Final, Self, TypeVar
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Error
 
+__all__ = [
+    "DENIALS",
+    "TABLE",
+    "Aborted",
+    "AnswerLost",
+    "ChangeIncomplete",
+    "ChangeNotEnforced",
+    "ChangeRejected",
+    "ClientClosed",
+    "Compacted",
+    "ConnectionLost",
+    "DeadlineExceeded",
+    "Fenced",
+    "FutureRevision",
+    "InvalidRequest",
+    "JobLost",
+    "LockError",
+    "LockNotOwnedError",
+    "NoLeader",
+    "NoSuchLease",
+    "NoSuchNode",
+    "NoSuchShard",
+    "NodeNotReady",
+    "NotACounter",
+    "NotUpgraded",
+    "OstrakaError",
+    "OutcomeUnknown",
+    "Overloaded",
+    "Permanent",
+    "PermissionDenied",
+    "QueueEmpty",
+    "RestoreIncomplete",
+    "RestoreRejected",
+    "Retryable",
+    "ServerFault",
+    "SessionExpired",
+    "Status",
+    "TooLarge",
+    "Unauthenticated",
+    "Unsupported",
+    "WaitCancelled",
+    "WrongShard",
+    "from_wire",
+    "to_wire",
+]
+
 
 class Status(enum.IntEnum):
     """The gRPC status codes that Ostraka uses."""

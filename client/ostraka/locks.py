@@ -35,6 +35,8 @@ from ostraka.errors import (
 from ostraka.transport import process
 from ostraka.v1.lock_pb2 import LockInfo
 
+__all__ = ["Lock"]
+
 _inherited: contextvars.ContextVar[tuple[LockHold, ...]] = contextvars.ContextVar("ostraka_holds", default=())
 """The lock acquisitions made by the current asyncio task and by the tasks that started it."""
 

@@ -12,6 +12,8 @@ from google.protobuf.message import DecodeError
 
 from ostraka.v1.common_pb2 import Position as Wire
 
+__all__ = ["Position"]
+
 CHECK_BYTES = 4
 """The length of the checksum in the text form of a `Position`. The checksum detects truncated or altered text."""
 

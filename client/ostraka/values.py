@@ -6,6 +6,8 @@ import json
 from dataclasses import dataclass, field, fields
 from typing import Any, Literal, NamedTuple, Protocol, TypeVar, cast
 
+__all__ = ["DeleteResult", "Done", "Event", "KeyValue", "PutResult", "RangeResult", "Read", "Result", "TxnResult"]
+
 Done = TypeVar("Done")
 _Done_co = TypeVar("_Done_co", covariant=True)
 

@@ -29,6 +29,8 @@ from ostraka.v1 import watch_pb2
 from ostraka.v1.watch_pb2 import WatchRequest
 from ostraka.values import Event
 
+__all__ = ["Subscription", "Watch"]
+
 BUSY_S_MAX: Final = 0.005
 """The time for which a loop over a watch gets events that have already arrived, before other tasks get to run."""
 

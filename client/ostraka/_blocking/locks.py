@@ -28,6 +28,8 @@ from ostraka._leases import lease
 from ostraka._leases.call_site import CallSite
 from ostraka._leases.lease import await_callback, logging_failure
 
+__all__ = ["Election", "Lease", "Lock"]
+
 Result = TypeVar("Result")
 Inner = TypeVar("Inner")
 Documented = TypeVar("Documented")

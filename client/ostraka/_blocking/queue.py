@@ -15,6 +15,8 @@ from ostraka._codec import Duration
 from ostraka.errors import ClientClosed
 from ostraka.recipes import queue
 
+__all__ = ["Job", "Queue"]
+
 
 @documented_like(queue.Job)
 class Job(_Resource[queue.Job]):

@@ -7,6 +7,8 @@ from ostraka._blocking.loop_thread import Portal, called_here
 from ostraka._blocking.wrapping import Wrapper, blocking_method, documented_like
 from ostraka.recipes import barrier, permit, rwlock, semaphore
 
+__all__ = ["Barrier", "Permit", "ReadWriteLock", "Semaphore"]
+
 
 @documented_like(permit.Permit)
 class Permit(BaseLock[permit.Permit]):

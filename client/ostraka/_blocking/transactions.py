@@ -14,6 +14,8 @@ from ostraka._client.transactional import check_not_generator
 from ostraka._codec import Bytes, Duration, Leased
 from ostraka.txn import Compare
 
+__all__ = ["Transaction"]
+
 Result = TypeVar("Result")
 
 

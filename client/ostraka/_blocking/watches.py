@@ -22,6 +22,8 @@ from ostraka.errors import ClientClosed
 from ostraka.position import Position
 from ostraka.values import Event
 
+__all__ = ["Cache", "Subscription", "Watch"]
+
 
 class Watch(Wrapper[watches.Watch], Iterator[Event]):
     """An iterator over the changes to a key or a key range. Get one from `Client.watch`.

@@ -27,6 +27,8 @@ from ostraka.errors import Compacted, OstrakaError
 if TYPE_CHECKING:
     from ostraka.aio import Client
 
+__all__ = ["create_backup", "create_stale_backup"]
+
 _UNVERIFIED: Final = "the new backup"
 """The name of a backup in the messages of its verification, before it has its final name."""
 

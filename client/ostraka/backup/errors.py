@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+__all__ = ["BackupBusy", "BackupChanged", "BackupDamaged", "BackupFileError", "NewerFormat", "NoSuchCut", "NotABackup"]
+
 
 class BackupFileError(OSError):
     """A backup file cannot be read or written. The message names the file, the problem and the remedy."""

@@ -23,6 +23,8 @@ from ostraka.errors import OstrakaError, Retryable
 if TYPE_CHECKING:
     from ostraka.aio import Client
 
+__all__ = ["BackupRejected", "Observer", "Result"]
+
 T = TypeVar("T")
 
 RETRY_LIMIT_S: Final = 60.0

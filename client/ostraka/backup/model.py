@@ -9,6 +9,8 @@ from typing import NamedTuple
 from ostraka.position import Position
 from ostraka.v1.common_pb2 import Position as WirePosition
 
+__all__ = ["Confirmation", "Cut", "Lease", "Shard"]
+
 TTL_MS_MIN, TTL_MS_MAX = 100, 366 * 86_400_000  # The range of TTLs that a node accepts.
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)

@@ -11,6 +11,8 @@ from ostraka.backup.database import code_of
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.verification import interruptible
 
+__all__ = ["InvalidQuery", "Page", "Value", "query"]
+
 PAGE_ROWS, PAGE_BYTES = 10_000, 16 << 20
 
 Value = bytes | int | float | None

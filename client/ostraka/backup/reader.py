@@ -33,6 +33,8 @@ from ostraka.backup.errors import BackupDamaged, NoSuchCut
 from ostraka.backup.model import Confirmation, Cut, Lease, Shard, timestamp
 from ostraka.clock import SystemWallClock
 
+__all__ = ["BackupReader"]
+
 PAGE_ROWS, PAGE_BYTES = 2000, 1 << 20  # The limits on what one transaction reads.
 LOCK_ATTEMPTS = 300
 """Limits the wait for a writer. Each attempt takes 1 s, and appending a large cut takes several seconds."""

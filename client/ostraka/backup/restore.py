@@ -33,6 +33,8 @@ from ostraka.v1.restore_pb2 import RestoreResponse
 if TYPE_CHECKING:
     from ostraka.aio import Client
 
+__all__ = ["Progress", "Restored", "restore"]
+
 MIN_REVISION_LIMIT: Final = 1 << 61
 """The exclusive limit on `min_revision`."""
 

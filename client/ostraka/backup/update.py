@@ -29,6 +29,8 @@ from ostraka.errors import Compacted
 if TYPE_CHECKING:
     from ostraka.aio import Client
 
+__all__ = ["NewBackupNeeded", "follow_backup", "update_backup"]
+
 DEFAULT_INTERVAL_S: Final = 60.0
 INTERVAL_S_MAX: Final = 5 * 3600.0
 """The longest interval between two cuts. A hold that stays at one cut ends after 6 hours."""

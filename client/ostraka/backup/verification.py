@@ -18,6 +18,8 @@ from ostraka.backup.database import code_of, decoding
 from ostraka.backup.errors import BackupDamaged
 from ostraka.backup.reader import BackupReader, latest_number, page_of
 
+__all__ = ["verify"]
+
 _FIRST: Final = float("-inf")
 """Sorts before a value of any type, so that a scan also finds a key that was changed to text or to a number."""
 

@@ -16,6 +16,8 @@ from ostraka.recipes.line import Contention, Line, Place, count_of
 from ostraka.recipes.store import Store
 from ostraka.txn import Delete, Get, Operation, Put, Range, exists
 
+__all__ = ["Barrier"]
+
 PARTIES_MAX: Final = 64
 """Opening a barrier takes two operations for each party, and a transaction has at most 128 by default."""
 PASS_TTL_S: Final = 24 * 3600.0

@@ -13,6 +13,8 @@ from ostraka._leases.lease import Hold
 from ostraka.locks import BaseLock, Grant, LockHold
 from ostraka.recipes.line import Contention, Line
 
+__all__ = ["Permit"]
+
 
 class Permit(BaseLock):
     """A semaphore, or the read or write side of a read-write lock.

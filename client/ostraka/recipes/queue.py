@@ -1,4 +1,4 @@
-"""A work queue for asyncio. `ostraka._blocking.queue` provides the same queue for threads.
+"""A work queue for asyncio. `ostraka.Client` provides the same queue for threads.
 
     queue = client.queue("emails")
     await queue.put("ada@example.com")
@@ -30,6 +30,8 @@ from ostraka.recipes.store import Store
 from ostraka.transport import process
 from ostraka.txn import Operation
 from ostraka.values import TxnResult
+
+__all__ = ["Job", "PendingJob", "Queue"]
 
 
 class Queue:

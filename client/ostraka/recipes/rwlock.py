@@ -11,6 +11,8 @@ from ostraka.recipes.line import Line
 from ostraka.recipes.permit import Permit
 from ostraka.recipes.store import Store
 
+__all__ = ["ReadWriteLock"]
+
 
 class _WriteLock(Permit):
     _kind = "write lock"

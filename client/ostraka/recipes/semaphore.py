@@ -10,6 +10,8 @@ from ostraka.recipes.line import Line, count_of
 from ostraka.recipes.permit import Permit
 from ostraka.recipes.store import Store
 
+__all__ = ["Semaphore"]
+
 
 class Semaphore(Permit):
     """A named semaphore that has at most `limit` holders in the whole cluster. Get one from `Client.semaphore`.
