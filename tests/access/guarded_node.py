@@ -15,6 +15,7 @@ from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.access.audit import AuditLog
 from ostraka_server.access.guard import Caller, ClientCaller, Credentials, Guard
 from ostraka_server.access.policy import Policy
+from ostraka_server.admin.methods import AUDIENCES
 from ostraka_server.commands.bounds import after_prefix
 from tests.rigs.clocks import virtual_runner
 from tests.rigs.node.stepped import LoneNode
@@ -62,7 +63,7 @@ class GuardedNode(LoneNode):
         super().__init__(clock)
         self.source: Any = _Source()
         self.audit = AuditLog(clock)
-        self.guard = Guard(self.source, self.audit, clock, self, admin_token_file)
+        self.guard = Guard(self.source, self.audit, clock, self, admin_token_file, AUDIENCES)
         self._mode = ACCESS_ON
         self._users: dict[str, User] = {}
         self._roles: dict[str, Any] = {}

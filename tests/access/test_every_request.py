@@ -25,6 +25,7 @@ from ostraka.v1 import access_pb2 as access
 from ostraka.v1.common_pb2 import INVALID, PERMISSION_DENIED, UNAUTHENTICATED
 from ostraka.v1.exchange_pb2 import Command, Error, ExchangeResponse
 from ostraka_server.access import permissions
+from ostraka_server.admin.methods import AUDIENCES
 from ostraka_server.api.grpc.interceptor import Interceptor
 from ostraka_server.api.grpc.server import listen as grpc_listen
 from ostraka_server.config import Address, Member
@@ -107,8 +108,8 @@ def fields_in(messages: Iterable[Descriptor]) -> set[str]:
 
 
 def test_the_permission_table_lists_exactly_the_registered_rpcs(registered: list[str]) -> None:
-    assert set(permissions.METHODS) == set(registered)
-    assert {path for path, audience in permissions.METHODS.items() if audience is permissions.Audience.ANYONE} == PUBLIC
+    assert set(AUDIENCES) == set(registered)
+    assert {path for path, audience in AUDIENCES.items() if audience is permissions.Audience.ANYONE} == PUBLIC
 
 
 def test_the_permission_table_lists_exactly_the_kinds_of_command() -> None:

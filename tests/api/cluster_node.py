@@ -6,14 +6,15 @@ from collections.abc import Collection
 from dataclasses import replace
 from types import SimpleNamespace as Fake
 from typing import Any
-from unittest.mock import create_autospec
 
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.api.v1.cluster_service import ClusterService
+from ostraka_server.admin.dispatcher import Dispatcher
+from ostraka_server.admin.rpc import Parts
+from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.cluster.admin import Admin
+from ostraka_server.cluster.forwarder import Forwarder
 from ostraka_server.config import Address, Member
 from ostraka_server.paxos.formation import Announcement, Identity, Stage
-from ostraka_server.peers.founding import Founding
 from ostraka_server.shard.divergence import DigestCheck
 from ostraka_server.shard.group import Group
 from ostraka_server.status.node_status import NodeStatus
@@ -43,14 +44,16 @@ class FakeUpgrade:
 
 
 class FakeSplitter:
-    """A `Splitter` that records its requests and returns `result`."""
+    """A `Splitter` that records its requests and returns `result`, or raises it if it is an error."""
 
     def __init__(self) -> None:
         self.requests: list[tuple[int, bytes | None, float]] = []
         self.result: Reply | bytes = b"m"
 
-    async def split(self, group: int, at: bytes | None, deadline: float) -> Reply | bytes:
+    async def split(self, group: int, at: bytes | None, deadline: float) -> bytes:
         self.requests.append((group, at, deadline))
+        if isinstance(self.result, Reply):
+            raise RequestFailed(self.result)
         return self.result
 
 
@@ -92,7 +95,10 @@ class ClusterNode:
             roster=self.roster,
             access=self.access,
         )
-        self.service = ClusterService(self.status, self.gateway, create_autospec(Founding, instance=True))
+        unused: Any = None
+        self.admin = Dispatcher(
+            Parts(self.status, self.gateway, unused, self.access, unused, {}, self.clock, lambda: None)
+        )
 
     def _serving(self) -> Any:
         assert self.gateway.backend is not None
@@ -107,7 +113,6 @@ class ClusterNode:
             unused,
             roster=self.roster,
             view=unused,
-            clients=self.wire,
             clock=self.clock,
         )
         hosted = Fake(flusher=Fake(store=Fake(rows=0)), store_bytes=0, load=Fake(writes_per_s=0, reads_per_s=0))
@@ -121,5 +126,10 @@ class ClusterNode:
                 digest_checks=checks,
             ),
             transactions=Fake(unfinished=list),
-            control=Fake(admin=admin, balancer=balancer, upgrade=self.upgrade),
+            control=Fake(
+                admin=admin,
+                forwarder=Forwarder(local, self.roster, self.wire, self.clock),
+                balancer=balancer,
+                upgrade=self.upgrade,
+            ),
         )

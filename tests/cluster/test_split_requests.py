@@ -3,43 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
-from typing import Any, NoReturn
+from typing import Any
 
-import grpc
 import pytest
 
-from ostraka.transport import DETAIL_KEY, SPLIT
+from ostraka.transport import SPLIT
 from ostraka.v1.cluster_pb2 import SplitRequest, SplitResponse
-from ostraka.v1.common_pb2 import ErrorDetail, Reason
-from ostraka_server.api.v1.cluster_service import SPLIT_TIMEOUT_S
+from ostraka.v1.common_pb2 import Reason
+from ostraka_server.admin.methods import METHODS
 from ostraka_server.calls import errors
+from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.cluster.admin import TIMEOUT_FRACTION
 from tests.api.cluster import Cluster
 from tests.api.cluster_node import ClusterNode
 from tests.machine.splitting import split_shard
 from tests.shard.script import new_group
 
-
-class Aborted(Exception):
-    """The call has ended with an error."""
-
-    def __init__(self, code: grpc.StatusCode, message: str, metadata: Sequence[tuple[str, bytes]]) -> None:
-        super().__init__(message)
-        self.reason = ErrorDetail.FromString(dict(metadata)[DETAIL_KEY]).reason
-
-
-class Context:
-    """The part of a gRPC context that the service uses."""
-
-    def __init__(self, timeout_s: float | None) -> None:
-        self._timeout_s = timeout_s
-
-    def time_remaining(self) -> float | None:
-        return self._timeout_s
-
-    async def abort(self, *error: Any) -> NoReturn:
-        raise Aborted(*error)
+SPLIT_TIMEOUT_S = METHODS[SPLIT.path].timeout_s
 
 
 class SplitNode(ClusterNode):
@@ -51,13 +31,14 @@ class SplitNode(ClusterNode):
         super().__init__(cluster, name)
         self.now = cluster.clock.now()
 
-    def __call__(self, timeout_s: float | None = None, **request: Any) -> SplitResponse:
-        return asyncio.run(self.service.Split(SplitRequest(**request), Context(timeout_s)))
+    def __call__(self, timeout_s: float = SPLIT_TIMEOUT_S, **request: Any) -> SplitResponse:
+        response: SplitResponse = asyncio.run(self.admin.call(SPLIT.path, SplitRequest(**request), timeout_s))
+        return response
 
     def rejected(self, **request: Any) -> tuple[Reason.ValueType, str]:
-        with pytest.raises(Aborted) as aborted:
+        with pytest.raises(RequestFailed) as failed:
             self(**request)
-        return aborted.value.reason, str(aborted.value)
+        return failed.value.reply.error.detail.reason, str(failed.value)
 
     def has_split(self, at: bytes) -> None:
         """Record that shard 2 starts at `at`, without creating its replica on this node."""

@@ -12,6 +12,7 @@ import pytest
 
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka_server.calls.errors import as_reply
 from ostraka_server.cluster.splitter import CHECK_INTERVAL_S, Splitter
 from ostraka_server.config import Split
 from ostraka_server.gateway.routing import SHARDS_MAX, Shard, ShardDescriptor
@@ -81,7 +82,7 @@ class Splitting:
 
     async def split(self, group: int, at: bytes | None = None, within_s: float = 1.0) -> Reply | bytes:
         await turns()
-        return await self.splitter.split(group, at, self.clock.now() + within_s)
+        return await as_reply(self.splitter.split(group, at, self.clock.now() + within_s))
 
     async def rejected(self, group: int, at: bytes | None = None) -> tuple[Reason.ValueType, str]:
         reply = await self.split(group, at)

@@ -9,7 +9,7 @@ from google.protobuf.message import DecodeError
 from ostraka._shared import tokens
 from ostraka.v1.access_pb2 import ACCESS_ON, ADMIN, LOCK, READ, ChangePolicyRequest, ExplainRequest, ExplainResponse
 from ostraka.v1.common_pb2 import INVALID, TOO_LARGE
-from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.access import editor
 from ostraka_server.access.changes import ChangeError, Draft
 from ostraka_server.access.explain import explain
@@ -17,8 +17,10 @@ from ostraka_server.access.freshness import Stamp
 from ostraka_server.access.pages import HEAD_KEY, PAGES, StoredPolicy, page_key
 from ostraka_server.access.policy import Policy
 from ostraka_server.access.rate_limits import may_be_upkeep
+from ostraka_server.admin.access import _summary
+from ostraka_server.admin.methods import AUDIENCES
 from ostraka_server.api.grpc.credentials import credentials_of
-from ostraka_server.api.v1.access_service import _summary
+from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.wire.policy_pb2 import PolicyHead, PolicyPage
 from tests.fuzz.decoder import Decoder
 
@@ -124,7 +126,12 @@ def _change(base: StoredPolicy, data: bytes) -> None:
 
 def _explain(policy: Policy, data: bytes) -> None:
     user = policy.users["ann"]
-    result = explain(policy, user, policy.rights(user), ExplainRequest.FromString(data))
+    try:
+        result: ExplainResponse | Reply = explain(
+            policy, user, policy.rights(user), ExplainRequest.FromString(data), AUDIENCES
+        )
+    except RequestFailed as failed:
+        result = failed.reply
     if isinstance(result, ExplainResponse):
         assert result.summary.isprintable()
         assert not result.allowed or all(each.granted for each in result.requirements)

@@ -19,6 +19,7 @@ from google.protobuf.message import Message
 
 from ostraka.clock import time_limit
 from ostraka.transport import TransportError
+from ostraka_server.admin.dispatcher import Dispatcher
 from ostraka_server.api.etcd.errors import EtcdError
 from ostraka_server.api.etcd.grpc_port import services_of
 from ostraka_server.api.etcd.http.decoding import InvalidJson, Splitter, decode
@@ -26,9 +27,9 @@ from ostraka_server.api.etcd.http.encoding import encode
 from ostraka_server.api.etcd.keyspace import Rpc
 from ostraka_server.api.etcd.methods import Method
 from ostraka_server.api.grpc.interceptor import Malformed, lenient
-from ostraka_server.api.v1.peer_calls import PeerCalls
 from ostraka_server.calls.call import acting_as
-from ostraka_server.cluster.etcd_alarms import SET_ALARM
+from ostraka_server.cluster.etcd import SET_ALARM, EtcdAlarms
+from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.wire import etcd_pb2 as etcd
 from ostraka_server.wire.membership_pb2 import SetAlarmRequest, SetAlarmResponse
 from tests.api.etcd.http.client import chunk, request
@@ -86,7 +87,7 @@ def decoders() -> list[Decoder]:
         Decoder("etcd JSON values", (), _values, [bytes(8)], (InvalidJson,), share=5),
         Decoder("etcd HTTP connection", (), partial(_on_node, _connection), connections, share=4),
         Decoder(
-            "forwarded etcd alarm", ("api.v1.peer_calls:PeerCalls.__init__",), _alarm,
+            "forwarded etcd alarm", ("admin.dispatcher:Dispatcher.serve_peer",), _alarm,
             [SetAlarmRequest(member=1, active=True).SerializeToString()], (TransportError,), SetAlarmRequest, share=1,
         ),
     ]  # fmt: skip
@@ -192,8 +193,9 @@ def _alarm(data: bytes) -> None:
     runner, clock = virtual_runner()
 
     async def store() -> None:
-        serving: Any = Mock(replicas=LoneNode(clock))
-        response = await PeerCalls(Mock(), clock, lambda: serving).execute(SET_ALARM.path, data, WAIT_S)
+        parts = Mock()
+        parts.status.serving().control.alarms = EtcdAlarms(LoneNode(clock).groups[SYSTEM_GROUP], clock)
+        response = await Dispatcher(parts).serve_peer(SET_ALARM.path, data, WAIT_S)
         assert SetAlarmResponse.FromString(response).slot
 
     with runner:

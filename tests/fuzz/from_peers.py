@@ -5,14 +5,13 @@ from __future__ import annotations
 from contextlib import suppress
 from hashlib import sha256
 from random import Random
-from typing import NoReturn, cast
 from unittest.mock import Mock
 
-import grpc
-
+from ostraka.transport import TRANSFER_LEADER
 from ostraka.v1 import cluster_pb2
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server import values
+from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.config import Limits
 from ostraka_server.disk.store import MemoryFactory, Owner, Store, StoreError, complete
 from ostraka_server.driver import codec
@@ -47,7 +46,7 @@ def decoders(traffic: Traffic) -> list[Decoder]:
     frames = traffic.samples("frame")
     entries = [*traffic.samples("entry"), entry(put(b"a", b"v", prev_kv=True), delete(b"a", b"c", prev_kv=True))]
     transfers = [cluster_pb2.TransferLeaderResponse().SerializeToString(), *traffic.samples("response")]
-    pass_on = ("cluster.admin:Admin.forward",)
+    pass_on = ("cluster.forwarder:Forwarder.forward",)
     return [
         Decoder(
             "frames", ("peers.frames:FrameReader.feed", "peers.frames:_described"), _frames,
@@ -86,7 +85,7 @@ def decoders(traffic: Traffic) -> list[Decoder]:
         ),
         Decoder(
             "answer to a transfer passed on", pass_on, _Transfer(),
-            transfers, (_Aborted,), cluster_pb2.TransferLeaderResponse, share=3,
+            transfers, (RequestFailed,), cluster_pb2.TransferLeaderResponse, share=3,
         ),
         Decoder("snapshot", (), _snapshot, [_image()], (StoreError,), share=1),
         Decoder("snapshot in pieces", (), _pieces, _deliveries(), (MalformedFrame,), replica_pb2.Frame, share=2),
@@ -171,20 +170,6 @@ def _layout(stored: bytes) -> None:
         assert shard.start <= key and (not shard.end or key < shard.end), f"no shard holds {key!r}"
 
 
-class _Aborted(Exception):
-    """Raised when a unary call is aborted."""
-
-
-class _Context:
-    """The part of `grpc.aio.ServicerContext` that a unary method uses."""
-
-    def time_remaining(self) -> float:
-        return 1.0
-
-    async def abort(self, code: grpc.StatusCode, message: str, metadata: object) -> NoReturn:
-        raise _Aborted(message)
-
-
 class _Transfer:
     """Makes n2 forward a leadership transfer to the leader n1, which responds with the case's bytes."""
 
@@ -192,13 +177,13 @@ class _Transfer:
         cluster = Cluster()
         cluster.elect("n1")
         node = ClusterNode(cluster, "n2")
-        self._wire, self._service = node.wire, node.service
+        self._wire, self._admin = node.wire, node.admin
 
     def __call__(self, answer: bytes) -> None:
         self._wire.response = answer
         self._wire.calls.clear()
         request = cluster_pb2.TransferLeaderRequest(shard=1, node="n3")
-        call = self._service.TransferLeader(request, cast(grpc.aio.ServicerContext, _Context()))  # type: ignore[type-arg]
+        call = self._admin.call(TRANSFER_LEADER.path, request, 5.0)
         with suppress(StopIteration):  # The call must complete without suspending.
             call.send(None)
             raise AssertionError("it waits")

@@ -30,7 +30,6 @@ OWN_BYTES = {
     "access.source:PolicySource.load",
     "api.etcd.ranges:LargeResponse._read_sorted",
     "api.v1.exchange_service:_Stream._withhold_denied_polls",
-    "api.v1.peer_calls:PeerContext.abort",
     "disk.log.format:unpack_name",
     "disk.store.blocks:Block.__init__",
     "calls.lease_responses:_fill_owner",

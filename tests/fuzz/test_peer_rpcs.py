@@ -1,4 +1,7 @@
-"""Every unary RPC that a node accepts on its replica connections responds to any request, or returns an error."""
+"""Every unary RPC responds to any request, or returns an error.
+
+Administrative RPCs are sent over the replica connections, and the others to the client port.
+"""
 
 from __future__ import annotations
 
@@ -10,13 +13,17 @@ from google.protobuf.message_factory import GetMessageClass
 
 from ostraka.errors import Status
 from ostraka.v1.exchange_pb2 import Error
+from ostraka_server.access.credentials import Credentials
+from ostraka_server.admin.methods import METHODS
 from ostraka_server.api.v1.services import Services
-from ostraka_server.cluster.etcd_alarms import SET_ALARM
+from ostraka_server.cluster.etcd import SET_ALARM
 from ostraka_server.wire.membership_pb2 import SetAlarmRequest, SetAlarmResponse
 from tests.fuzz.mutation import mutate
 from tests.fuzz.shapes import fill
 from tests.peers.test_unary import responder, send
+from tests.simulation.stack.helpers.rpcs import Rpc
 from tests.simulation.stack.simulator.cluster import Cluster, run
+from tests.simulation.stack.simulator.host import Host
 
 pytestmark = [pytest.mark.fuzz, pytest.mark.long]
 
@@ -40,6 +47,14 @@ def test_any_request_gets_a_response_or_an_error_and_stops_no_node(service: str)
     fuzz(service, seed=0)
 
 
+async def _send(source: Host, target: Host, path: str, request: bytes) -> bytes | Error:
+    if path in METHODS:
+        return await send(source, target, path, request)
+    rpc = Rpc(target, path, Credentials(), timeout_s=2.0).send(request)
+    result: Message = await rpc.receive()
+    return result if isinstance(result, Error) else result.SerializeToString()
+
+
 def fuzz(service: str, seed: int) -> None:
     """Send random requests for the RPCs of one service between three nodes. An unhandled exception fails the run."""
     random = Random(f"{seed} {service}")
@@ -54,7 +69,7 @@ def fuzz(service: str, seed: int) -> None:
             request = fill(request_type(), random).SerializeToString()
             if random.random() < MUTATED_SHARE:
                 request = mutate(request, [request], random)
-            if isinstance(result := await send(source, target, path, request), Error):
+            if isinstance(result := await _send(source, target, path, request), Error):
                 is_fault = result.code in (Status.INTERNAL, Status.UNIMPLEMENTED)
                 assert result.message and not is_fault, (path, request.hex(), result)
             else:

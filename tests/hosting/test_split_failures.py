@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from ostraka.clock import next_turn
+from ostraka_server.calls.errors import as_reply
 from ostraka_server.cluster.splitter import Splitter
 from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.disk.directory.storage import open_log
@@ -152,7 +153,7 @@ def test_split_without_disk_space_for_the_copy_is_rejected_and_writes_continue(m
     async def check(clock):
         node = await OneNode.started(clock)
         splitter = Splitter(CONFIG, node.replicas.hosted, node.replicas.local.table, lambda group: NEW, clock)
-        rejection = await splitter.split(FIRST_GROUP, b"m", clock.now() + 5)
+        rejection = await as_reply(splitter.split(FIRST_GROUP, b"m", clock.now() + 5))
         assert "free some space" in rejection.error.message
         assert not (await node.call(put(b"z", b""))).HasField("error")
         assert list(node.replicas.hosted) == [SYSTEM_GROUP, FIRST_GROUP]
@@ -206,7 +207,7 @@ def test_damage_found_while_searching_for_the_middle_loses_only_the_store(tmp_pa
             file.write(b"\xee" * PAGE_BYTES)
         node.parent.store._reader.execute("PRAGMA shrink_memory")
         splitter = Splitter(CONFIG, node.replicas.hosted, node.replicas.local.table, lambda group: NEW, clock)
-        rejection = await splitter.split(FIRST_GROUP, None, clock.now() + 5)
+        rejection = await as_reply(splitter.split(FIRST_GROUP, None, clock.now() + 5))
         assert rejection.error.detail.surely_not_done
         assert node.parent.group.lost
         await node.kill()

@@ -57,7 +57,7 @@ def block(host: Host) -> list[str]:
     """Make the node's ConfigurePlacement wait forever. Return a live list of what happens to those RPCs."""
     events: list[str] = []
 
-    async def wait(method: object, request: object, timeout_s: float) -> None:
+    async def wait(request: object, timeout_s: float) -> None:
         events.append("started" if 1.5 < timeout_s < 2.0 else f"started with {timeout_s} s")
         try:
             await asyncio.Event().wait()
@@ -65,7 +65,7 @@ def block(host: Host) -> list[str]:
             events.append("cancelled")
 
     admin: Any = host.up.serving.control.admin
-    admin.change_nodes = wait
+    admin.group_to_change_nodes, admin.change_nodes = lambda: None, wait
     return events
 
 

@@ -15,6 +15,7 @@ from ostraka_server.access.policy import LOCAL_ADMIN, Policy
 from ostraka_server.access.rights import Grant
 from ostraka_server.access.text import show
 from ostraka_server.calls.conditions import Condition
+from ostraka_server.calls.errors import RequestFailed
 
 NAME_BYTES_MAX: Final = 128
 """The length of the name of a user or a role, in UTF-8."""
@@ -40,12 +41,11 @@ HASH_BYTES: Final = 32
 _LIMITS: Final = tuple(pb.UserLimits.DESCRIPTOR.fields_by_name)
 
 
-class ChangeError(Exception):
-    """A change cannot be made. `reply` is the error for the client."""
+class ChangeError(RequestFailed):
+    """A change of the policy cannot be made."""
 
     def __init__(self, message: str, condition: Condition = Condition.INVALID) -> None:
-        super().__init__(message)
-        self.reply = condition.reply(message)
+        super().__init__(condition.reply(message))
 
 
 def rejected(message: str) -> ChangeError:

@@ -13,32 +13,23 @@ from google.protobuf.message import DecodeError
 
 from ostraka._shared.tokens import ID_BYTES
 from ostraka.clock import Clock, WallClock
-from ostraka.transport import WRITE_SETTINGS, Method
 from ostraka.v1 import access_pb2 as pb
 from ostraka.v1.access_pb2 import ACCESS_OFF, ACCESS_ON
-from ostraka.v1.common_pb2 import ChangeAuthor
-from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka.v1.kv_pb2 import Compare, GetRequest
-from ostraka.v1.restore_pb2 import RestoreSettingsRequest, RestoreSettingsResponse
+from ostraka.v1.common_pb2 import ChangeAuthor, KeyValue
 from ostraka_server.access.changes import ChangeError, Draft, check_lockout, is_admin, rejected
 from ostraka_server.access.lifetimes import Lifetimes
 from ostraka_server.access.pages import HEAD_KEY, PAGES, POLICY_BYTES_MAX, PREFIX, StoredPolicy, page_key
 from ostraka_server.access.policy import Policy
 from ostraka_server.access.source import CHECK_INTERVAL_S, PolicySource
-from ostraka_server.calls import errors
 from ostraka_server.calls.conditions import Condition
-from ostraka_server.cluster import system_group
-from ostraka_server.cluster.admin import Admin
-from ostraka_server.cluster.backups import SETTINGS_PREFIX
+from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.cluster.upgrade import Upgrade
 from ostraka_server.config import Config
-from ostraka_server.gateway.routing import SYSTEM_GROUP
+from ostraka_server.gateway.system_store import SystemStore
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
 from ostraka_server.wire.policy_pb2 import PolicyHead, PolicyPage
-
-CHANGE_POLICY: Final = Method("/ostraka.v1.Access/ChangePolicy", pb.ChangePolicyResponse)
 
 RUN_PREFIX: Final = b"restored settings/"
 """Together with its id, the key in the system group that says that a restore has written its settings."""
@@ -57,27 +48,20 @@ Edit = Callable[[Draft], None]
 log = logging.getLogger("ostraka.access")
 
 
-class _Failed(Exception):
-    """A command in the system group has failed with `reply`."""
-
-    def __init__(self, reply: Reply) -> None:
-        self.reply = reply
-
-
 class PolicyEditor:
-    """Each public method returns the response to its RPC, or a `Reply` that holds the error."""
+    """Edits the policy. Its methods raise RequestFailed with the error for the client."""
 
     def __init__(
         self,
         config: Config,
         source: PolicySource,
         system: HostedGroup,
-        admin: Admin,
         upgrade: Upgrade,
         clock: Clock,
         wall: WallClock,
     ) -> None:
-        self._source, self._system, self._admin, self._upgrade = source, system, admin, upgrade
+        self._source, self._system, self._upgrade = source, system, upgrade
+        self._store = SystemStore(system.group)
         self._clock, self._wall = clock, wall
         self._has_client_ca = config.tls.client_ca is not None
         self._writing = asyncio.Lock()  # Concurrent changes would otherwise fail each other's comparison.
@@ -92,7 +76,7 @@ class PolicyEditor:
                 overdue = lifetimes.overdue(self._clock.now(), self._wall.unix_ms())
                 if overdue or not self._source.replica_has_newest:
                     async with self._writing:
-                        with suppress(ChangeError, _Failed):
+                        with suppress(RequestFailed):
                             await self._repair(overdue, self._clock.now() + REPAIR_TIMEOUT_S)
 
     async def _repair(self, overdue: Sequence[bytes], deadline: float) -> None:
@@ -106,12 +90,8 @@ class PolicyEditor:
                 extra=fields(ids=", ".join(each.hex() for each in ids)),
             )
 
-    async def change(self, request: pb.ChangePolicyRequest, timeout_s: float) -> pb.ChangePolicyResponse | Reply:
+    async def change(self, request: pb.ChangePolicyRequest, timeout_s: float) -> pb.ChangePolicyResponse:
         """Apply changes atomically, and wait until the connected nodes have confirmed the result."""
-        if (error := self._check_level("access control")) is not None:
-            return error
-        if not self._system.group.leads:
-            return await self._admin.forward(CHANGE_POLICY, SYSTEM_GROUP, request, timeout_s)
         deadline = self._clock.now() + TIMEOUT_FRACTION * timeout_s
 
         def edit(draft: Draft) -> None:
@@ -124,72 +104,61 @@ class PolicyEditor:
         def check(before: Policy, after: Policy, now_ms: int) -> None:
             check_lockout(before, after, request.author, now_ms, certificates=self._has_client_ca)
 
-        try:
-            async with self._writing:
-                revision = await self._refresh(deadline)
-                before = self._source.policy.version
-                version = await self._commit(edit, check, revision, deadline)
-        except (ChangeError, _Failed) as failure:
-            return failure.reply
+        async with self._writing:
+            revision = await self._refresh(deadline)
+            before = self._source.policy.version
+            version = await self._commit(edit, check, revision, deadline)
         missing, enforced = await self._confirmations(version, deadline)
         return pb.ChangePolicyResponse(
             version=version, changed=version != before, unconfirmed_nodes=missing, enforced=enforced
         )
 
-    async def restore(self, request: RestoreSettingsRequest, timeout_s: float) -> RestoreSettingsResponse | Reply:
+    async def restore(self, run: int, settings: Mapping[bytes, bytes], author: ChangeAuthor, timeout_s: float) -> None:
         """Store the settings of a backup atomically, and wait until the connected nodes enforce its policy.
 
         Each restore stores them only once, so that a repeated request does not undo later changes.
         """
-        settings = {each.key: each.value for each in request.settings}
-        if not (request.run and all(key.startswith(SETTINGS_PREFIX) for key in settings)):
-            return errors.invalid(f"run must not be 0, and every key must start with {SETTINGS_PREFIX.decode()}")
-        if (error := self._check_level("a restore")) is not None:
-            return error
-        if not self._system.group.leads:
-            return await self._admin.forward(WRITE_SETTINGS, SYSTEM_GROUP, request, timeout_s)
-        deadline, marker = self._clock.now() + TIMEOUT_FRACTION * timeout_s, RUN_PREFIX + request.run.to_bytes(8)
-        access = {key: settings.pop(key) for key in tuple(settings) if key.startswith(PREFIX)}
-        try:
-            async with self._writing:
-                revision, version = await self._refresh(deadline), self._source.policy.version
-                if not await self._revision_of(marker, deadline):
-                    edit, check = partial(_restore, access), partial(_check_restorer, request.author)
-                    version = await self._commit(edit, check, revision, deadline, {marker: b"", **settings}, marker)
-        except (ChangeError, _Failed) as failure:
-            return failure.reply
+        deadline, marker = self._clock.now() + TIMEOUT_FRACTION * timeout_s, RUN_PREFIX + run.to_bytes(8)
+        access = {key: value for key, value in settings.items() if key.startswith(PREFIX)}
+        others = {marker: b""} | {key: value for key, value in settings.items() if key not in access}
+        async with self._writing:
+            revision, version = await self._refresh(deadline), self._source.policy.version
+            if not (await self._read(marker, deadline)).mod_revision:
+                edit, check = partial(_restore, access), partial(_check_restorer, author)
+                version = await self._commit(edit, check, revision, deadline, others, marker)
         missing, enforced = await self._confirmations(version, deadline)
         if access and (not enforced or self._source.is_awaited(version)):
-            return Condition.CHANGE_NOT_RECORDED.reply(
-                f"the restored access policy is not enforced on {', '.join(missing)} yet: try again",
-                surely_not_done=False,
+            raise RequestFailed(
+                Condition.CHANGE_NOT_RECORDED.reply(
+                    f"the restored access policy is not enforced on {', '.join(missing)} yet: try again",
+                    surely_not_done=False,
+                )
             )
-        return RestoreSettingsResponse()
 
-    def _check_level(self, what: str) -> Reply | None:
+    def check_level(self, what: str) -> None:
         """Reject a request before it could be forwarded to a leader whose release does not have its RPC."""
         system = self._system.group
-        is_too_low = not system.lost and system.machine.level < Level.ACCESS
-        return self._admin.too_low(what, Level.ACCESS) if is_too_low else None
+        if not system.lost and system.machine.level < Level.ACCESS:
+            raise RequestFailed(self._upgrade.rejection(what, Level.ACCESS))
 
     async def _confirmations(self, version: int, deadline: float) -> tuple[list[str], bool]:
         return await self._source.await_confirmations(version, min(deadline, self._clock.now() + CONFIRM_S_MAX))
 
     async def _refresh(self, deadline: float) -> int:
-        """Make the source's policy the stored one, and return the revision of its head. Raises _Failed.
+        """Make the source's policy the stored one, and return the revision of its head.
 
         A version that was known before a linearizable read, and that the read does not find, was lost in a recovery.
         The newest policy that this node has is then stored under a higher version, and at least in the lost mode.
         """
         while True:
             known = self._source.newest
-            row = (await self._execute(Command(get=GetRequest(key=HEAD_KEY)), deadline, is_read=True)).get.kv
+            row = await self._read(HEAD_KEY, deadline)
             version = PolicyHead.FromString(row.value).version
             await self._source.load()
             stored = self._source.stored
             if version >= known.version:
                 if stored.policy.version != version:
-                    raise _Failed(_interrupted())
+                    raise _interrupted()
                 return row.mod_revision
             head = PolicyHead(
                 version=known.version + 1,
@@ -208,7 +177,7 @@ class PolicyEditor:
         others: Mapping[bytes, bytes] | None = None,
         absent: bytes = b"",
     ) -> int:
-        """Store the edited policy and the rows `others`, and return its version. Raises ChangeError and _Failed.
+        """Store the edited policy and the rows `others`, and return its version.
 
         `revision` comes from `_refresh`. `check` gets the old policy, the new one and the time. The key `absent`, if
         given, must not exist.
@@ -241,7 +210,7 @@ class PolicyEditor:
 
     def _check_mode(self, before: pb.AccessMode.ValueType, after: pb.AccessMode.ValueType) -> None:
         if before == ACCESS_OFF != after and not self._upgrade.is_complete(Level.ACCESS):
-            raise _Failed(self._admin.too_low("access control", Level.ACCESS))
+            raise RequestFailed(self._upgrade.rejection("access control", Level.ACCESS))
         if before != ACCESS_ON == after and (exposures := self._source.exposures()):
             raise rejected(f"access control cannot be turned on, because {exposures[0]}, and restart that node")
 
@@ -254,36 +223,31 @@ class PolicyEditor:
         others: Mapping[bytes, bytes] | None = None,
         absent: bytes = b"",
     ) -> None:
-        """Write the rows if the stored head still has this revision, and enforce the result. Raises _Failed."""
-        command = Command()
-        command.txn.compares.add(key=HEAD_KEY, operator=Compare.EQUAL, mod_revision=revision)
-        if absent:
-            command.txn.compares.add(key=absent, operator=Compare.EQUAL, version=0)
+        """Write the rows if the stored head still has this revision, and enforce the result."""
+        revisions = {HEAD_KEY: revision} | ({absent: 0} if absent else {})
         rows = {} if head is None else {HEAD_KEY: head.SerializeToString()}
-        for key, value in {**rows, **{page_key(n): data for n, data in pages.items()}, **(others or {})}.items():
-            command.txn.then.add(put={"key": key, "value": value})
-        if not (await self._execute(command, deadline, is_read=False)).txn.succeeded:
-            raise _Failed(_interrupted())
+        rows |= {**{page_key(n): data for n, data in pages.items()}, **(others or {})}
+        if not (self._may_continue(deadline) and await self._store.compare_and_set(revisions, rows, deadline)):
+            raise _interrupted()
         self._system.group.replica.announce_decided(self._clock.now())  # The followers need not wait for a heartbeat.
         self._system.wake()
         await self._source.load()
 
-    async def _revision_of(self, key: bytes, deadline: float) -> int:
-        return (await self._execute(Command(get=GetRequest(key=key)), deadline, is_read=True)).get.kv.mod_revision
+    async def _read(self, key: bytes, deadline: float) -> KeyValue:
+        if self._may_continue(deadline):
+            with suppress(RequestFailed):
+                return await self._store.read(key, deadline)
+        raise _interrupted()
 
-    async def _execute(self, command: Command, deadline: float, *, is_read: bool) -> Reply:
-        if self._clock.now() >= deadline or not self._system.group.leads:
-            raise _Failed(_interrupted())
-        reply = await system_group.execute(self._system.group, command, deadline)
-        if reply.HasField("error"):
-            raise _Failed(_interrupted() if is_read else reply)
-        return reply
+    def _may_continue(self, deadline: float) -> bool:
+        return self._clock.now() < deadline and self._system.group.leads
 
 
-def _interrupted() -> Reply:
-    return Condition.CHANGE_NOT_RECORDED.reply(
+def _interrupted() -> ChangeError:
+    return ChangeError(
         "the access policy was not changed, because the system group's leader is busy, has changed or has no quorum: "
-        "try again, and check `ostraka health` if that fails too"
+        "try again, and check `ostraka health` if that fails too",
+        Condition.CHANGE_NOT_RECORDED,
     )
 
 

@@ -2,27 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from ostraka.v1.access_pb2 import ExplainRequest, ExplainResponse, User
-from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.access.permissions import METHODS, NEEDS, Audience, needs_of
+from ostraka_server.access.permissions import NEEDS, Audience, needs_of
 from ostraka_server.access.policy import Policy
 from ostraka_server.access.rights import Grant, Need, Rights
 from ostraka_server.access.text import show
 from ostraka_server.calls import errors
+from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.commands.table import request_in
 
 REQUIREMENTS_MAX = 100
 """The number of requirements in a response. Those that are not granted come first."""
 
 
-def explain(policy: Policy, user: User, rights: Rights, request: ExplainRequest) -> ExplainResponse | Reply:
-    """Explain a request of `user`, who has `rights`. Return the error if the request cannot be explained."""
-    needs = _needs(request)
-    if isinstance(needs, Reply):
-        return needs
-    unique = dict.fromkeys(needs)
+def explain(
+    policy: Policy, user: User, rights: Rights, request: ExplainRequest, audiences: Mapping[str, Audience]
+) -> ExplainResponse:
+    """Explain a request of `user`, who has `rights`. Raises RequestFailed if the request cannot be explained."""
+    unique = dict.fromkeys(_needs(request, audiences))
     response = ExplainResponse(mode=policy.mode, user=user.name)
     if None in unique:
         response.summary = "No client may make this request."
@@ -42,15 +41,19 @@ def explain(policy: Policy, user: User, rights: Rights, request: ExplainRequest)
     return response
 
 
-def _needs(request: ExplainRequest) -> Iterable[Need | None] | Reply:
+def _needs(request: ExplainRequest, audiences: Mapping[str, Audience]) -> Iterable[Need | None]:
     if request.HasField("method"):
-        audience = METHODS.get(request.method)
+        audience = audiences.get(request.method)
         if audience is None:
-            return errors.invalid(f"there is no RPC {show(request.method)}: use a path like /ostraka.v1.Cluster/Split")
+            raise RequestFailed(
+                errors.invalid(f"there is no RPC {show(request.method)}: use a path like /ostraka.v1.Cluster/Split")
+            )
         if audience is Audience.PER_COMMAND:
-            return errors.invalid(f"the permissions for {request.method} depend on the request: explain its command")
+            raise RequestFailed(
+                errors.invalid(f"the permissions for {request.method} depend on the request: explain its command")
+            )
         return [NEEDS[audience]] if audience in NEEDS else []
     spec, inner = request_in(request.command)
     if (problem := spec.check(inner)) is not None:
-        return errors.rejected(problem)
+        raise RequestFailed(errors.rejected(problem))
     return needs_of(spec, inner)

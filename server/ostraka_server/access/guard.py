@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from math import inf
@@ -69,8 +69,16 @@ class Guard:
     """The access control of one node. It creates the callers, and holds the state that they share."""
 
     def __init__(
-        self, source: PolicySource, audit: AuditLog, clock: Clock, wall: WallClock, admin_token_file: Path | None = None
+        self,
+        source: PolicySource,
+        audit: AuditLog,
+        clock: Clock,
+        wall: WallClock,
+        admin_token_file: Path | None = None,
+        audiences: Mapping[str, Audience] = METHODS,
     ) -> None:
+        """Create the guard. It denies every RPC whose path is not in `audiences`."""
+        self.audiences = audiences
         self.source, self.audit, self.clock, self.wall = source, audit, clock, wall
         self.admin_token = AdminToken(admin_token_file, clock)
         self._policy = source.policy
@@ -299,7 +307,8 @@ class ClientCaller(Caller):
         if not source.policy.mode and source.rejection is None and source.doubt is None:
             self._streams = is_stream
             return None
-        if (rejection := self.check_rpc(method)) is not None or not is_stream or METHODS.get(method) is Audience.ANYONE:
+        rejection = self.check_rpc(method)
+        if rejection is not None or not is_stream or self._guard.audiences.get(method) is Audience.ANYONE:
             return rejection
         if (identity := self._identify()) is not None:
             if (rejection := self._limited(identity.usage.stream_rejection())) is not None:
@@ -318,7 +327,7 @@ class ClientCaller(Caller):
 
     def check_rpc(self, method: str) -> Reply | None:
         """Return the error that rejects the RPC with this path, or None if the caller may start it."""
-        source, audience = self._source, METHODS.get(method)
+        source, audience = self._source, self._guard.audiences.get(method)
         mode, staleness = source.policy.mode, source.rejection
         if audience is Audience.ADMINS and method not in _RECOVERY and (doubt := self._in_doubt([Need(ADMIN)])):
             return doubt

@@ -1,4 +1,7 @@
-"""The permission table: what each RPC and each kind of command requires. Whatever it does not list is denied."""
+"""The permission table: what each RPC and each kind of command requires. Whatever it does not list is denied.
+
+The administrative RPCs have their audiences in their rows of `admin/methods.py`.
+"""
 
 from __future__ import annotations
 
@@ -45,17 +48,6 @@ _SERVICES: Mapping[str, Mapping[Audience, str]] = {
         Audience.PER_COMMAND: "Acquire Release Verify Describe List Observe Proclaim Write RaiseTokenFloor"
     },
     "ostraka.v1.Session": {Audience.PER_COMMAND: "Register Close"},
-    "ostraka.v1.Cluster": {
-        Audience.USERS: "Members Shards EtcdStatus",
-        Audience.MONITORS: "Status Nodes",
-        Audience.ADMINS: "TransferLeader Split FinishUpgrade AddNode ReplaceNode RemoveNodes DrainNode MoveReplica "
-        "ConfigurePlacement EnableEtcd Init",
-    },
-    "ostraka.v1.Recovery": {Audience.ADMINS: "Recover Inspect ReadLog"},
-    "ostraka.v1.Backup": {Audience.ADMINS: "Describe Record DescribeNode ReadReplica ReadReplicaLeases"},
-    "ostraka.v1.Restore": {Audience.ADMINS: "WriteSettings"},
-    "ostraka.v1.Check": {Audience.ADMINS: "HashRange CompareRange"},
-    "ostraka.v1.Access": {Audience.USERS: "WhoAmI Explain", Audience.ADMINS: "GetPolicy ChangePolicy"},
     # etcd's API. Its methods that only return UNIMPLEMENTED are open to all users.
     "etcdserverpb.KV": {Audience.PER_COMMAND: "Range Put DeleteRange Txn Compact", Audience.USERS: "RangeStream"},
     "etcdserverpb.Watch": {Audience.PER_COMMAND: "Watch"},
@@ -80,7 +72,7 @@ METHODS: Mapping[str, Audience] = {
     for audience, methods in audiences.items()
     for method in methods.split()
 }
-"""The audience of every RPC, by its path."""
+"""The audience of every RPC that is not administrative, by its path."""
 
 Rule = Callable[[CommandSpec[Any], Any], Iterable[Need | None]]
 """Yields what a request needs. None stands for something that no client may do."""

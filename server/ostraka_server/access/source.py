@@ -19,8 +19,8 @@ from ostraka_server.access.pages import HEAD_KEY, StoredPolicy, page_key
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.config import Config
 from ostraka_server.disk.directory.storage import Storage
-from ostraka_server.disk.store import DamagedStore
 from ostraka_server.gateway.routing import SYSTEM_GROUP
+from ostraka_server.gateway.system_store import SystemStore
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
@@ -133,20 +133,17 @@ class PolicySource:
         assert self._system is not None
         group = self._system.group
         async with self._loading:
-            try:
-                if group.lost:
-                    return
-                row, slot = group.applier.get(HEAD_KEY), group.machine.applied_slot
-                configuration = group.replica.configuration
-                head = PolicyHead.FromString(b"" if row is None else row.value)
-                numbers = self.stored.outdated(head) if head.version > self.policy.version else ()
-                rows = {number: group.applier.get(page_key(number)) for number in numbers}
-            except DamagedStore:  # The group has noticed the damage, and requests a snapshot.
+            store, slot = SystemStore(group), group.machine.applied_slot
+            if (row := store.get(HEAD_KEY)) is None:
+                return
+            head, configuration = PolicyHead.FromString(row.value), group.replica.configuration
+            numbers = tuple(self.stored.outdated(head)) if head.version > self.policy.version else ()
+            values = {number: page.value for number in numbers if (page := store.get(page_key(number))) is not None}
+            if len(values) < len(numbers):
                 return
             self._replica_version = head.version
             is_complete = slot >= group.replica.decided_through
             if head.version > self.policy.version:
-                values = {number: b"" if page is None else page.value for number, page in rows.items()}
                 self._enforce(await self.in_thread(partial(self.stored.updated, head, values)), slot)
             self._freshness.contact.configuration = configuration  # The versions of earlier epochs are now known.
             self._hear_own_replica()

@@ -6,7 +6,8 @@ An error says that the request was definitely not applied, unless its function s
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
+from typing import TypeVar
 
 from ostraka._shared.releases import RELEASES, release_of_level
 from ostraka.v1.common_pb2 import Reason
@@ -32,6 +33,25 @@ _REJECTIONS = {
     Reason.NOT_READY: Condition.RESTORING,
 }
 """Maps the state machine's error reasons, which are stored in sessions and state digests, to each `Condition`."""
+
+
+Result = TypeVar("Result")
+
+
+class RequestFailed(Exception):
+    """An expected failure of an administrative request, or of one of its steps. `reply` is the error for the client."""
+
+    def __init__(self, reply: Reply) -> None:
+        super().__init__(reply.error.message)
+        self.reply = reply
+
+
+async def as_reply(work: Awaitable[Result]) -> Result | Reply:
+    """Return the result of `work`, or its error if it raises RequestFailed. This is for callers that keep errors."""
+    try:
+        return await work
+    except RequestFailed as failed:
+        return failed.reply
 
 
 def rejected(result: Rejected) -> Reply:

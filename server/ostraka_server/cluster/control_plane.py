@@ -10,6 +10,8 @@ from ostraka.transport import Transport
 from ostraka.transport.identity import OneCluster
 from ostraka_server.cluster.admin import Admin
 from ostraka_server.cluster.directory_store import DirectoryStore
+from ostraka_server.cluster.etcd import EtcdAlarms
+from ostraka_server.cluster.forwarder import Forwarder
 from ostraka_server.cluster.layout_publisher import LayoutPublisher
 from ostraka_server.cluster.leader_balancer import LeaderBalancer
 from ostraka_server.cluster.leader_tasks import Task, run_while_leading
@@ -76,9 +78,10 @@ class ControlPlane:
             changes,
             roster=roster,
             view=self.view,
-            clients=clients,
             clock=clock,
         )
+        self.forwarder = Forwarder(replicas.local, roster, clients, clock)
+        self.alarms = EtcdAlarms(system, clock)
 
         leader_tasks: list[Task] = [publisher.run, Placer(config.placement, store, roster, board, survey, clock).run]
         if config.placement.admit == "auto":

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from ostraka.clock import Clock
-from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka.v1.kv_pb2 import Compare
-from ostraka_server.cluster import system_group
-from ostraka_server.disk.store import DamagedStore
+from ostraka_server.calls import errors
+from ostraka_server.calls.errors import RequestFailed, as_reply
+from ostraka_server.gateway.system_store import SystemStore
 from ostraka_server.membership.directory import DIRECTORY_KEY, LINEAGE_SHIFT, Directory
 from ostraka_server.membership.roster import Roster
 from ostraka_server.shard.group import Group
@@ -14,16 +13,19 @@ from ostraka_server.shard.group import Group
 CHECK_INTERVAL_S = 1.0
 """How often a node looks for a newer directory in its own replica. A Hello usually delivers it sooner."""
 
+_NO_REVISION = 1 << 62
+"""A revision that no key has, so that a comparison with it fails."""
+
 
 class DirectoryStore:
     """The stored node directory. `refresh` and `write` work only on the leader of the system group."""
 
     def __init__(self, system: Group, roster: Roster, clock: Clock) -> None:
-        self._system = system
+        self._store = SystemStore(system)
         self._roster = roster
         self._clock = clock
-        self._key_version = self._stored_version = self._revision = 0
-        """The version of the key, the version of the directory and the revision, as last read from the replica."""
+        self._stored_version = self._revision = 0
+        """The version of the directory and the revision of its key, as last read from the replica."""
 
     async def run(self) -> None:
         """Adopt the versions that the local replica applies, until cancelled. Every node runs this task."""
@@ -31,39 +33,39 @@ class DirectoryStore:
             self._adopt_applied()
             await self._clock.sleep(CHECK_INTERVAL_S)
 
-    async def refresh(self, deadline: float) -> Reply:
-        """Update the roster with a linearizable read, and return the reply to that read, which may hold an error."""
-        command = Command()
-        command.get.key = DIRECTORY_KEY
-        reply = await system_group.execute(self._system, command, deadline)
+    async def refresh(self, deadline: float) -> None:
+        """Update the roster with a linearizable read. Raises RequestFailed."""
+        try:
+            await self._store.read(DIRECTORY_KEY, deadline)
+        except RequestFailed:
+            raise RequestFailed(errors.change_not_recorded(surely_not_done=True)) from None
         self._adopt_applied()
-        return reply
 
-    async def write(self, directory: Directory, deadline: float) -> Reply:
+    async def write(self, directory: Directory, deadline: float) -> bool:
         """Store a directory if its preceding version is still the stored one, or if a recovery has superseded that one.
 
-        `txn.succeeded` in the reply says whether it was stored. An error says whether that is still possible.
+        Return whether it was stored. Raises RequestFailed with an error that says whether that is still possible.
         """
-        command = Command()
         self._adopt_applied()
         stored = self._stored_version
-        if directory.version == stored + 1 or directory.version >> LINEAGE_SHIFT > stored >> LINEAGE_SHIFT:
-            command.txn.compares.add(key=DIRECTORY_KEY, operator=Compare.EQUAL, version=self._key_version)
-        else:
-            command.txn.compares.add(key=DIRECTORY_KEY, operator=Compare.LESS, version=0)  # This never holds.
-        put = command.txn.then.add().put
-        put.key, put.value = DIRECTORY_KEY, directory.encode()
-        reply = await system_group.execute(self._system, command, deadline)
+        follows = directory.version == stored + 1 or directory.version >> LINEAGE_SHIFT > stored >> LINEAGE_SHIFT
+        expected = {DIRECTORY_KEY: self._revision if follows else _NO_REVISION}
+        try:
+            is_stored = await self._store.compare_and_set(expected, {DIRECTORY_KEY: directory.encode()}, deadline)
+        except RequestFailed as failed:
+            is_definite = failed.reply.error.detail.surely_not_done
+            raise RequestFailed(errors.change_not_recorded(surely_not_done=is_definite)) from None
         self._adopt_applied()
-        return reply
+        return is_stored
+
+    async def try_write(self, directory: Directory, deadline: float) -> bool:
+        """Like `write`, but return False if the write fails. This is for tasks that retry periodically."""
+        return await as_reply(self.write(directory, deadline)) is True
 
     def _adopt_applied(self) -> None:
-        try:
-            row = None if self._system.lost else self._system.applier.get(DIRECTORY_KEY)
-        except DamagedStore:  # The group has noticed the damage, and requests a snapshot.
-            return
-        if row is not None and row.mod_revision != self._revision:
+        row = self._store.get(DIRECTORY_KEY)
+        if row is not None and row.version and row.mod_revision != self._revision:
             directory = Directory.decode(row.value)
-            self._key_version, self._stored_version, self._revision = row.version, directory.version, row.mod_revision
+            self._stored_version, self._revision = directory.version, row.mod_revision
             if directory.node(self._roster.own.id) is not None:  # A copied store may predate this node's admission.
                 self._roster.adopt(directory)

@@ -11,11 +11,10 @@ import asyncio
 from ostraka._shared.waiting import within
 from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka.v1.kv_pb2 import Compare
-from ostraka_server.calls.call import Call
-from ostraka_server.disk.store import DamagedStore
+from ostraka.v1.kv_pb2 import PutRequest
 from ostraka_server.gateway.local import published_shards
 from ostraka_server.gateway.routing import FIRST_LAYOUT, LAYOUT_KEY, Layout, RoutingTable, allot
+from ostraka_server.gateway.system_store import SystemStore, conditional_write
 from ostraka_server.levels import Level
 from ostraka_server.shard.group import Group
 from ostraka_server.values import Row
@@ -29,6 +28,7 @@ class LayoutPublisher:
 
     def __init__(self, system: Group, table: RoutingTable, clock: Clock) -> None:
         self._system = system
+        self._store = SystemStore(system)
         self._table = table
         self._clock = clock
         self._is_writing = False
@@ -44,16 +44,12 @@ class LayoutPublisher:
 
     def publish(self) -> None:
         """Submit a write if the stored shard layout is out of date and no earlier write is in flight."""
-        if self._is_writing or self._system.lost:
+        if self._is_writing or (row := self._store.get(LAYOUT_KEY)) is None:
             return
-        try:
-            row = self._system.applier.get(LAYOUT_KEY)
-        except DamagedStore:  # The group has noticed the damage, and another replica will take over.
-            return
-        layout = FIRST_LAYOUT if row is None else Layout.decode(row.value)
+        layout = Layout.decode(row.value) if row.version else FIRST_LAYOUT
         if self._system.machine.level >= Level.SHARDS:
             layout = allot(self._table.layout, layout, self._table.retired)
-        if row is None or row.value != layout.encode():
+        if not row.version or row.value != layout.encode():
             self._write(layout, row)
 
     def next_number(self, group: int) -> int:
@@ -63,23 +59,17 @@ class LayoutPublisher:
         number = next((each.next for each in shards if each.group == group), 0)
         return number if number > self._table.retired and number not in taken else 0
 
-    def _write(self, layout: Layout, previous: Row | None) -> None:
+    def _write(self, layout: Layout, previous: Row) -> None:
         """Store the shard layout if the stored one is still `previous`.
 
         Another leader may have reserved shard numbers in the meantime.
         """
-        command = Command()
         if self._system.machine.level < Level.SHARDS:  # Every release supports a plain put.
-            command.put.key, command.put.value = LAYOUT_KEY, layout.encode()
+            command = Command(put=PutRequest(key=LAYOUT_KEY, value=layout.encode()))
         else:
-            revision = 0 if previous is None else previous.mod_revision
-            command.txn.compares.add(key=LAYOUT_KEY, operator=Compare.EQUAL, mod_revision=revision)
-            put = command.txn.then.add().put
-            put.key, put.value = LAYOUT_KEY, layout.encode()
-        # The call is marked as forwarded so that it never leaves this node. Another node would route it to a shard.
-        deadline = self._clock.now() + CHECK_INTERVAL_S
+            command = conditional_write({LAYOUT_KEY: previous.mod_revision}, {LAYOUT_KEY: layout.encode()})
         self._is_writing = True
-        self._system.submit(Call(command.SerializeToString(), command, deadline, self._written, forwarded=True))
+        self._store.submit(command, self._clock.now() + CHECK_INTERVAL_S, self._written)
 
     def _written(self, reply: Reply) -> None:
         self._is_writing = False

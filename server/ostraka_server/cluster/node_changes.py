@@ -20,6 +20,7 @@ from ostraka.v1.cluster_pb2 import (
 )
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
+from ostraka_server.calls.errors import RequestFailed, as_reply
 from ostraka_server.cluster.directory_store import DirectoryStore
 from ostraka_server.cluster.survey import describe_moves
 from ostraka_server.cluster.upgrade import Upgrade
@@ -84,8 +85,8 @@ class NodeChanges:
         self._clients = clients
         self._clock = clock
 
-    async def execute(self, request: ChangeRequest, deadline: float) -> ChangeResponse | Reply:
-        """Record a request, and return the response or a `Reply` that holds the error.
+    async def execute(self, request: ChangeRequest, deadline: float) -> ChangeResponse:
+        """Record a request, and return the response. Raises RequestFailed.
 
         If another request is recorded first, this one is validated again, as if it had arrived later.
         """
@@ -93,20 +94,17 @@ class NodeChanges:
         grace_ends = min(now + GRACE_S, (now + deadline) / 2)
         while True:
             # A deposed leader must not reject a request, or report it as recorded, because of an outdated directory.
-            if (await self._store.refresh(deadline)).HasField("error"):
-                return errors.change_not_recorded(surely_not_done=True)
+            await self._store.refresh(deadline)
             view = self._view()
             decision, may_pass = self._decide(request, view)
             if isinstance(decision, Reply):
                 if not may_pass or self._clock.now() >= grace_ends:
-                    return decision
+                    raise RequestFailed(decision)
                 await self._clock.sleep(POLL_S)
             elif decision.directory.version == view.directory.version or request.dry_run:
                 warnings = await self._check_client_addresses(decision, view, deadline)
                 return _response(request, decision, view.directory.version, warnings, changed=False)
-            elif (written := await self._store.write(decision.directory, deadline)).HasField("error"):
-                return errors.change_not_recorded(surely_not_done=written.error.detail.surely_not_done)
-            elif written.txn.succeeded:
+            elif await self._store.write(decision.directory, deadline):
                 _log_change(view.directory, decision.directory)
                 warnings = await self._check_client_addresses(decision, view, deadline)
                 for warning in warnings:
@@ -124,7 +122,7 @@ class NodeChanges:
                     continue
                 is_new = self._roster.directory.named(name) is None
                 request = AddNodeRequest(node=name) if is_new else ReplaceNodeRequest(old_node=name)
-                result = await self.execute(request, self._clock.now() + ADMIT_TIMEOUT_S)
+                result = await as_reply(self.execute(request, self._clock.now() + ADMIT_TIMEOUT_S))
                 if isinstance(result, Reply) and logged.get(name) != (why := result.error.message):
                     logged[name] = why
                     log.warning("cannot admit a pending node", extra=fields(node=name, why=why))

@@ -80,7 +80,7 @@ class Placer:
         view = self._survey.view()
         if not view.directory.version:
             if view.can_store_directory:
-                await self._store.write(view.directory.with_nodes(), self._clock.now() + WRITE_TIMEOUT_S)
+                await self._store.try_write(view.directory.with_nodes(), self._clock.now() + WRITE_TIMEOUT_S)
             return False
         planned = plan(view, HORIZON)
         moves, abandoned = history.supervise(view, due_moves(view, planned), self._clock.now())
@@ -111,7 +111,7 @@ class Placer:
             *(replace(node, drain_ms=0) for node in undrained),
             *(replace(node, state=State.REMOVED, drain_ms=0) for node in released),
         )
-        if (await self._store.write(updated, self._clock.now() + WRITE_TIMEOUT_S)).txn.succeeded:
+        if await self._store.try_write(updated, self._clock.now() + WRITE_TIMEOUT_S):
             for number, why in cancelled.items():
                 target = view.nodes[view.requests[number].target].name
                 log.warning("cancelled a requested move", extra=fields(group=number, to=target, why=why))

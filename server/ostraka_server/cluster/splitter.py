@@ -11,10 +11,11 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 
 from ostraka._shared.etcd_prefix import is_inside
-from ostraka._shared.waiting import within
+from ostraka._shared.waiting import interruptible, until
 from ostraka.clock import Clock, next_turn
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
+from ostraka_server.calls.errors import RequestFailed, as_reply
 from ostraka_server.commands.bounds import after_prefix
 from ostraka_server.config import Config
 from ostraka_server.disk.store import DamagedStore
@@ -67,41 +68,31 @@ class Splitter:
         """The reason why each group's last automatic split failed, so that it is logged only once."""
         self._splitting: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
 
-    async def split(self, group: int, at: bytes | None, deadline: float) -> Reply | bytes:
+    async def split(self, group: int, at: bytes | None, deadline: float) -> bytes:
         """Split a group that this node leads at the key `at`, or at its median key if `at` is None.
 
-        Return the first key of the new shard once that shard has a leader, or a reply that holds the error.
+        Return the first key of the new shard once that shard has a leader. Raises RequestFailed.
         """
         hosted, was_proposed = self._hosted.get(group), False
         if hosted is None:  # The shard has just moved to other nodes.
-            return errors.no_leader(group)
+            raise RequestFailed(errors.no_leader(group))
         if at is not None and _begins_with(hosted.group.machine.key_range, at):
             return at
         if hosted.group.machine.key_range.is_pinned:
-            return errors.pinned(group)
-        result: Reply | bytes = errors.deadline(surely_not_done=True)
-
-        async def attempt() -> None:
-            nonlocal was_proposed, result
-            async with self._splitting[group]:
-                key = await self._median(hosted) if at is None else at
-                rejection = self._check(hosted, key)
-                if rejection is not None or key is None:
-                    result = rejection or errors.invalid(f"shard {group} has too few keys to be split in the middle")
-                    return
-                number_deadline = self._clock.now() + NUMBER_WAIT_S
-                while not (number := self._next_number(group)):
-                    if self._clock.now() > number_deadline:
-                        result = errors.no_shard_number(group)
-                        return
-                    await self._clock.sleep(POLL_S)
-                await self._flush(hosted)  # Unflushed changes would delay the start of the new shard.
-                was_proposed = True
-                result = await self._propose(hosted, number, key)
-
-        if not await within(self._clock, deadline, attempt()) and was_proposed:
-            return errors.deadline(surely_not_done=False)
-        return result
+            raise RequestFailed(errors.pinned(group))
+        async with interruptible(self._clock, deadline), self._splitting[group]:
+            key = await self._median(hosted) if at is None else at
+            self._check(hosted, key)
+            if key is None:
+                raise RequestFailed(errors.invalid(f"shard {group} has too few keys to be split in the middle"))
+            number_deadline = self._clock.now() + NUMBER_WAIT_S
+            if not await until(self._clock, lambda: self._next_number(group) > 0, number_deadline, poll_s=POLL_S):
+                raise RequestFailed(errors.no_shard_number(group))
+            number = self._next_number(group)
+            await self._flush(hosted)  # Unflushed changes would delay the start of the new shard.
+            was_proposed = True
+            return await self._propose(hosted, number, key)
+        raise RequestFailed(errors.deadline(surely_not_done=not was_proposed))
 
     async def run(self) -> None:
         """Split shards automatically until cancelled. This also updates the request rate of every replica."""
@@ -122,7 +113,7 @@ class Splitter:
         is_busy = 0 < limits.above_operations < load.writes_per_s + load.reads_per_s
         if (wanted or is_large or is_busy) and hosted.group.machine.level >= Level.SHARDS:
             at = wanted[len(wanted) // 2] if wanted else None
-            result = await self.split(number, at, self._clock.now() + CHECK_INTERVAL_S)
+            result = await as_reply(self.split(number, at, self._clock.now() + CHECK_INTERVAL_S))
             if not isinstance(result, Reply):
                 return True
             if self._logged.get(number) != (why := result.error.message):
@@ -137,45 +128,51 @@ class Splitter:
         keys = {*self._config.split_at, prefix, after_prefix(prefix) or b""}
         return sorted(key for key in keys if key and not is_inside(key, prefix))
 
-    def _check(self, hosted: HostedGroup, at: bytes | None) -> Reply | None:
-        """Return the error that prevents the split, or None."""
+    def _check(self, hosted: HostedGroup, at: bytes | None) -> None:
+        """Raise RequestFailed if something prevents the split."""
         group = hosted.group
         if group.lost:
-            return errors.no_leader(group.shard)
+            raise RequestFailed(errors.no_leader(group.shard))
         if group.machine.level < Level.SHARDS:
-            return errors.needs_upgrade("a split", Level.SHARDS)
+            raise RequestFailed(errors.needs_upgrade("a split", Level.SHARDS))
         if at is not None and not group.machine.key_range.has(at):
-            return errors.wrong_shard(f"shard {group.shard} no longer contains the key {at!r}: try again")
+            raise RequestFailed(errors.wrong_shard(f"shard {group.shard} no longer contains the key {at!r}: try again"))
         prefix = self._etcd_prefix()
         if group.machine.key_range.is_pinned or (at is not None and prefix is not None and is_inside(at, prefix)):
-            return errors.pinned(group.shard)
+            raise RequestFailed(errors.pinned(group.shard))
         if at is not None and len(at) > (most := self._config.limits.key_bytes_max):
-            return errors.too_large(f"the split key has {len(at)} bytes, but limits.key_bytes_max is {most}")
+            raise RequestFailed(
+                errors.too_large(f"the split key has {len(at)} bytes, but limits.key_bytes_max is {most}")
+            )
         if len(self._table.layout.shards) >= SHARDS_MAX:
-            return errors.too_large(
-                f"the cluster already has {SHARDS_MAX} shards, which is the fixed maximum (SHARDS_MAX)"
+            raise RequestFailed(
+                errors.too_large(
+                    f"the cluster already has {SHARDS_MAX} shards, which is the fixed maximum (SHARDS_MAX)"
+                )
             )
         if not hosted.has_room_to_split:
-            return errors.too_large(
-                f"a split copies the store of shard {group.shard} ({hosted.store_bytes} bytes), and the disk does not "
-                "have enough space: free some space or enlarge the volume"
+            raise RequestFailed(
+                errors.too_large(
+                    f"a split copies the store of shard {group.shard} ({hosted.store_bytes} bytes), and the disk does "
+                    "not have enough space: free some space or enlarge the volume"
+                )
             )
-        return None
 
-    async def _propose(self, hosted: HostedGroup, number: int, at: bytes) -> Reply | bytes:
+    async def _propose(self, hosted: HostedGroup, number: int, at: bytes) -> bytes:
         group, key_range = hosted.group, hosted.group.machine.key_range
         if not group.proposer.split(number, at):
-            return errors.no_leader(group.shard)
+            raise RequestFailed(errors.no_leader(group.shard))
         log.info("splitting shard", extra=fields(group=group.id, new=number))
         while group.leads and not (key_range.is_pinned or any(child.group == number for child in key_range.children)):
             await self._clock.sleep(POLL_S)
         child = next((child for child in key_range.children if child.group == number), None)
         if child is None:
-            return errors.pinned(group.shard) if key_range.is_pinned else errors.split_interrupted(group.shard)
+            raise RequestFailed((errors.pinned if key_range.is_pinned else errors.split_interrupted)(group.shard))
         if child.start != at:  # An earlier request had timed out with its entry in flight, and has used the number.
-            return errors.wrong_shard(f"shard {group.shard} was split at another key in the meantime: try again")
-        while self._table.leader_of(number) is None:
-            await self._clock.sleep(POLL_S)
+            raise RequestFailed(
+                errors.wrong_shard(f"shard {group.shard} was split at another key in the meantime: try again")
+            )
+        await until(self._clock, lambda: self._table.leader_of(number) is not None, poll_s=POLL_S)
         return at
 
     async def _flush(self, hosted: HostedGroup) -> None:

@@ -16,6 +16,7 @@ from functools import partial
 from math import inf
 
 from ostraka._shared.releases import RELEASES, release_of_level
+from ostraka._shared.waiting import until
 from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
@@ -81,11 +82,7 @@ class Upgrade:
         goal = self.goal
         self._levels.ask(goal, without)
         self._peers.say_hello()  # The Hello carries the request to the leaders.
-        while not self.is_complete(goal):
-            if self._clock.now() >= deadline:
-                return False
-            await self._clock.sleep(POLL_S)
-        return True
+        return await until(self._clock, lambda: self.is_complete(goal), deadline, poll_s=POLL_S)
 
     def is_complete(self, level: int) -> bool:
         """Return whether this node's replicas, and all groups that it knows only from notices, have this level.

@@ -12,6 +12,7 @@ from ostraka.transport.identity import OneCluster
 from ostraka.v1.check_pb2 import CompareRangeRequest, CompareRangeResponse
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
+from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.config import Config
 from ostraka_server.consistency import saved
 from ostraka_server.consistency.comparison import Comparer
@@ -85,19 +86,19 @@ class Checker:
             if message.group in self._hosted:
                 saved.restore(self._hosted[message.group].check, message)
 
-    async def compare(self, request: CompareRangeRequest, timeout_s: float) -> CompareRangeResponse | Reply:
-        """Serve `CompareRange`. A response of this node has no header."""
+    async def compare(self, request: CompareRangeRequest, timeout_s: float) -> CompareRangeResponse:
+        """Serve `CompareRange`. A response of this node has no header. Raises RequestFailed."""
         node = self._roster.own.name if request.forwarded else self.nodes.voter_of(request.shard)
-        if isinstance(node, Reply):
-            return node
         if node != self._roster.own.name:
             return await self.nodes.compare(node, request, timeout_s)
         if (hosted := self._hosted.get(request.shard)) is None:
-            return unavailable(f"the node has no replica of {shard_name(request.shard)}")
+            raise unavailable(f"the node has no replica of {shard_name(request.shard)}")
         if not hosted.group.lost and hosted.group.machine.level < Level.ROW_HASHES:
-            return errors.needs_upgrade("comparing the rows of replicas", Level.ROW_HASHES)
+            raise RequestFailed(errors.needs_upgrade("comparing the rows of replicas", Level.ROW_HASHES))
         result = await self._comparer.compare(hosted, request.start)
-        return result if isinstance(result, Reply) else describe_comparison(result, hosted, self._roster, self._board)
+        if isinstance(result, Reply):
+            raise RequestFailed(result)
+        return describe_comparison(result, hosted, self._roster, self._board)
 
     def add_to(self, report: Report) -> None:
         """Add this node's mismatches to a report, and the progress of the groups that it leads."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -11,6 +11,7 @@ from ostraka._shared import row_hash
 from ostraka.v1.check_pb2 import HashRangeRequest, HashRangeResponse
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Reply
+from ostraka_server.calls.errors import as_reply
 from ostraka_server.consistency.hashing import unavailable
 from ostraka_server.consistency.remote import Nodes
 from ostraka_server.hosting.hosted_group import HostedGroup
@@ -26,7 +27,7 @@ SHRINK = 8
 HASH_TIMEOUT_S = 3.0
 """The time in which a replica must catch up and return a hash."""
 
-_SKIPPED = unavailable("the replica has returned no hash for an earlier range")
+_SKIPPED = unavailable("the replica has returned no hash for an earlier range").reply
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +79,10 @@ class Comparer:
     def __init__(self, nodes: Nodes) -> None:
         self._nodes = nodes
 
+    def walk(self, hosted: HostedGroup, is_needed: Callable[[], object]) -> Walk:
+        """Compare all rows of a group, range by range, for as long as `is_needed` returns true."""
+        return Walk(self, hosted, is_needed)
+
     async def compare(
         self, hosted: HostedGroup, start: bytes, end: bytes = b"", skipped: Collection[str] = ()
     ) -> Comparison | Reply:
@@ -101,7 +106,7 @@ class Comparer:
         failures = dict.fromkeys(skipped, _SKIPPED)
         # The first voter that responds chooses the revision and the end of the range. The leader is the most recent.
         for node in sorted(voters.values(), key=lambda node: (node in check.outvoted, node != group.leader_node, node)):
-            first = _SKIPPED if node in skipped else await self._hash(node, replicas[node], epoch, request)
+            first = _SKIPPED if node in skipped else await as_reply(self._hash(node, replicas[node], epoch, request))
             if not isinstance(first, Reply):
                 break
             failures[node] = first
@@ -109,14 +114,15 @@ class Comparer:
             return next(iter(failures.values()))
         hashes = {node: _Hash((row_hash.decode(first.hash), first.keys), first.unconfirmed_copy)}
         others = sorted(replicas.keys() - failures.keys() - {node})
-        results = await asyncio.gather(*(self._repeat(request.shard, each, replicas[each], first) for each in others))
+        repeated = (self._repeat(request.shard, each, replicas[each], first) for each in others)
+        results = await asyncio.gather(*(as_reply(each) for each in repeated))
         for node, result in zip(others, results, strict=True):
             if isinstance(result, Reply):
                 failures[node] = result
             else:
                 hashes[node] = result
         if group.machine is not machine and hashes.pop(check.node, None) is not None:
-            failures[check.node] = unavailable("the replica was rebuilt during the comparison")
+            failures[check.node] = unavailable("the replica was rebuilt during the comparison").reply
         copies = [node for node, each in hashes.items() if each.is_unconfirmed]
         verdicts = judge({node: each.rows for node, each in hashes.items()}, voters.values(), check.outvoted, copies)
         check.rows.record(first.start, first.end, first.slot, verdicts)
@@ -124,29 +130,55 @@ class Comparer:
         cost = request.limit if first.more else first.keys
         return Comparison(first.start, first.end, first.more, first.keys, cost, {*voters.values()}, verdicts, failures)
 
-    async def _repeat(self, shard: int, node: str, replica: ReplicaId, first: HashRangeResponse) -> _Hash | Reply:
+    async def _repeat(self, shard: int, node: str, replica: ReplicaId, first: HashRangeResponse) -> _Hash:
         """Return another replica's hash and number of keys for exactly the range and the revision of `first`."""
         request = HashRangeRequest(shard=shard, start=first.start, end=first.end)
         request.revision, request.min_slot = first.revision, first.slot
         total = keys = 0
         while True:
             page = await self._hash(node, replica, first.epoch, request)
-            if isinstance(page, Reply):
-                return page
             if page.start != request.start or not (page.more or page.end == first.end):
-                return unavailable("the shard was split during the comparison")
+                raise unavailable("the shard was split during the comparison")
             total, keys = row_hash.combine(total, row_hash.decode(page.hash)), keys + page.keys
             if not page.more:
                 return _Hash((total, keys), page.unconfirmed_copy)
             request.start = page.end
 
-    async def _hash(
-        self, node: str, replica: ReplicaId, epoch: int, request: HashRangeRequest
-    ) -> HashRangeResponse | Reply:
+    async def _hash(self, node: str, replica: ReplicaId, epoch: int, request: HashRangeRequest) -> HashRangeResponse:
         request.node = node
         page = await self._nodes.hash(request, HASH_TIMEOUT_S)
-        if isinstance(page, Reply):
-            return page
         if page.replica != replica:
-            return unavailable(f"another node is running under the name {node}")
-        return page if page.epoch == epoch else unavailable("the voters changed during the comparison")
+            raise unavailable(f"another node is running under the name {node}")
+        if page.epoch != epoch:
+            raise unavailable("the voters changed during the comparison")
+        return page
+
+
+class Walk:
+    """An async iterator over the comparisons of a group's ranges. It repeats a range until `advance` is called."""
+
+    def __init__(self, comparer: Comparer, hosted: HostedGroup, is_needed: Callable[[], object]) -> None:
+        self._comparer, self._hosted, self._is_needed = comparer, hosted, is_needed
+        self._start = b""
+        self._skipped: Collection[str] = ()
+        self.is_complete = False
+        """Whether the walk has passed the group's last key."""
+        hosted.check.rows.compared_keys = 0
+
+    def __aiter__(self) -> Walk:
+        return self
+
+    async def __anext__(self) -> Comparison | Reply:
+        if self.is_complete or not self._is_needed():
+            raise StopAsyncIteration
+        if (end := self._hosted.group.machine.key_range.end) and self._start >= end:
+            self.is_complete = True  # A split has taken the remaining keys.
+            raise StopAsyncIteration
+        skipped, self._skipped = self._skipped, ()
+        return await self._comparer.compare(self._hosted, self._start, b"", skipped)
+
+    def advance(self, result: Comparison) -> None:
+        """Continue after a range. The replicas that failed in it are skipped, as each would delay every range."""
+        self._start, self._skipped, self.is_complete = result.end, result.failures, not result.more
+        if result.more:
+            self._hosted.check.rows.compared_keys += result.keys

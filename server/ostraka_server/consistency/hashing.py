@@ -8,9 +8,9 @@ from collections.abc import Mapping
 from ostraka._shared import row_hash
 from ostraka.clock import Clock
 from ostraka.v1.check_pb2 import HashRangeRequest, HashRangeResponse
-from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
 from ostraka_server.calls.conditions import Condition
+from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.commands.results import Rejected
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.epochs import FIRST_EPOCH
@@ -40,23 +40,22 @@ class RangeHasher:
         self._clock = clock
         self._turn = asyncio.Lock()
 
-    async def hash(self, request: HashRangeRequest, timeout_s: float) -> HashRangeResponse | Reply:
-        """Hash a prefix of the requested range, or return an error. The response has no header."""
+    async def hash(self, request: HashRangeRequest, timeout_s: float) -> HashRangeResponse:
+        """Hash a prefix of the requested range. The response has no header. Raises RequestFailed."""
         deadline = self._clock.now() + timeout_s
         hosted = self._hosted.get(request.shard)
         if hosted is None:
-            return unavailable(f"the node has no replica of {shard_name(request.shard)}")
-        if (error := await self._catch_up(hosted, request, deadline)) is not None:
-            return error
+            raise unavailable(f"the node has no replica of {shard_name(request.shard)}")
+        await self._catch_up(hosted, request, deadline)
         if hosted.group.machine.level < Level.ROW_HASHES:
-            return errors.needs_upgrade("hashing the rows of a replica", Level.ROW_HASHES)
+            raise RequestFailed(errors.needs_upgrade("hashing the rows of a replica", Level.ROW_HASHES))
         try:
             return await self._hash(hosted, request, deadline)
         except DamagedStore as damage:
             hosted.group.applier.report_damage(damage)
-            return unavailable(_NO_STATE)
+            raise unavailable(_NO_STATE) from None
 
-    async def _catch_up(self, hosted: HostedGroup, request: HashRangeRequest, deadline: float) -> Reply | None:
+    async def _catch_up(self, hosted: HostedGroup, request: HashRangeRequest, deadline: float) -> None:
         """Wait until the replica's state is as recent as the request demands."""
         group, began = hosted.group, self._clock.now()
         reads = group.read_index.pending
@@ -64,23 +63,25 @@ class RangeHasher:
             slot = group.machine.applied_slot
             needs_read_index = request.linearizable and reads.as_of(slot) < began
             if slot >= request.min_slot and not needs_read_index:
-                return None
+                return
             if needs_read_index and not group.serves_reads:
-                return unavailable("the replica is a learner, which serves no linearizable reads")
+                raise unavailable("the replica is a learner, which serves no linearizable reads")
             if self._clock.now() + POLL_S >= deadline:
-                return unavailable("the replica has not caught up with a leader")
+                raise unavailable("the replica has not caught up with a leader")
             if needs_read_index:
                 reads.add_watches()
                 hosted.wake()
             await self._clock.sleep(POLL_S)
-        return unavailable(_NO_STATE)
+        raise unavailable(_NO_STATE)
 
-    async def _hash(self, hosted: HostedGroup, request: HashRangeRequest, deadline: float) -> HashRangeResponse | Reply:
+    async def _hash(self, hosted: HostedGroup, request: HashRangeRequest, deadline: float) -> HashRangeResponse:
         group, machine = hosted.group, hosted.group.machine
         first, last = key_range = machine.key_range.range
         start, end = max(request.start, first), min(filter(None, (request.end, last)), default=b"")
         if end and start >= end:
-            return Condition.INVALID.reply(f"the range has no keys of {shard_name(group.shard)}: see `ostraka shards`")
+            raise RequestFailed(
+                Condition.INVALID.reply(f"the range has no keys of {shard_name(group.shard)}: see `ostraka shards`")
+            )
         response = HashRangeResponse(
             start=start,
             end=start,
@@ -95,9 +96,9 @@ class RangeHasher:
         while response.more and keys_left > 0:
             async with self._turn:
                 if group.lost or group.machine is not machine or machine.key_range.range != key_range:
-                    return unavailable("the replica was split, moved or rebuilt during the request")
+                    raise unavailable("the replica was split, moved or rebuilt during the request")
                 if isinstance(view := machine.rows_at(response.revision), Rejected):
-                    return errors.rejected(view)
+                    raise RequestFailed(errors.rejected(view))
                 rows, rest = _read_step(view, response.end, end or None, step_rows := min(self._step_rows, keys_left))
                 total, keys_left = row_hash.combine(total, row_hash.hash_rows(rows)), keys_left - step_rows
                 response.keys += len(rows)
@@ -129,9 +130,9 @@ def shard_name(shard: int) -> str:
     return f"shard {shard}" if shard else "the system group"
 
 
-def unavailable(why: str) -> Reply:
+def unavailable(why: str) -> RequestFailed:
     """Build the error for a replica that cannot be hashed or compared now. A later attempt may succeed."""
-    return Condition.NOT_COMPARABLE.reply(why)
+    return RequestFailed(Condition.NOT_COMPARABLE.reply(why))
 
 
 _NO_STATE = "the replica is waiting for a snapshot"

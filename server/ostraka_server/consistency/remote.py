@@ -11,6 +11,7 @@ from ostraka.transport import COMPARE_RANGE, HASH_RANGE, Method, Response, Trans
 from ostraka.v1.check_pb2 import CompareRangeRequest, CompareRangeResponse, HashRangeRequest, HashRangeResponse
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
+from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.consistency.hashing import RangeHasher, shard_name, unavailable
 from ostraka_server.gateway.routing import RoutingTable
 from ostraka_server.levels import Level
@@ -23,7 +24,7 @@ TIMEOUT_SHARE = 0.8
 
 
 class Nodes:
-    """Reaches the replicas of all nodes."""
+    """Reaches the replicas of all nodes. Each method raises RequestFailed if that fails."""
 
     def __init__(
         self,
@@ -41,41 +42,43 @@ class Nodes:
         self._board = board
         self._clients = clients
 
-    async def hash(self, request: HashRangeRequest, timeout_s: float) -> HashRangeResponse | Reply:
+    async def hash(self, request: HashRangeRequest, timeout_s: float) -> HashRangeResponse:
         """Execute a request on the node that it names, or else on a voter. A response of this node has no header."""
         node = self._roster.own.name if request.forwarded else request.node or self.voter_of(request.shard)
-        if isinstance(node, Reply):
-            return node
         if node == self._roster.own.name:
             return await self._own.hash(request, timeout_s * TIMEOUT_SHARE)
         forwarded = HashRangeRequest(forwarded=True)
         forwarded.MergeFrom(request)
         return await self._call(node, HASH_RANGE, forwarded, timeout_s)
 
-    async def compare(self, node: str, request: CompareRangeRequest, timeout_s: float) -> CompareRangeResponse | Reply:
+    async def compare(self, node: str, request: CompareRangeRequest, timeout_s: float) -> CompareRangeResponse:
         """Forward a request to another node."""
         forwarded = CompareRangeRequest(shard=request.shard, start=request.start, forwarded=True)
         return await self._call(node, COMPARE_RANGE, forwarded, timeout_s)
 
-    def voter_of(self, shard: int) -> str | Reply:
-        """Return this node if it serves the shard's reads, or else the shard's leader, or an error."""
+    def voter_of(self, shard: int) -> str:
+        """Return this node if it serves the shard's reads, or else the shard's leader."""
         if (group := self._groups.get(shard)) is not None and group.serves_reads:
             return self._roster.own.name
         if (descriptor := self._table.descriptor(shard)) is None:
-            return errors.no_such_shard(shard)
-        return descriptor.leader or unavailable(f"no leader of {shard_name(shard)} is known")
+            raise RequestFailed(errors.no_such_shard(shard))
+        if not descriptor.leader:
+            raise unavailable(f"no leader of {shard_name(shard)} is known")
+        return descriptor.leader
 
-    async def _call(self, node: str, method: Method[Response], request: Message, timeout_s: float) -> Response | Reply:
+    async def _call(self, node: str, method: Method[Response], request: Message, timeout_s: float) -> Response:
         record, address = self._roster.directory.named(node), self._roster.client_addresses.get(node)
         if record is None or not address:
-            return errors.no_such_node(node)
+            raise RequestFailed(errors.no_such_node(node))
         if self._board.of_node(record.id) is None:  # Otherwise every range would wait for the timeout.
-            return unavailable(f"node {node} is down or unreachable")
+            raise unavailable(f"node {node} is down or unreachable")
         try:
             return await method.call(self._clients, address, request, timeout_s * TIMEOUT_SHARE)
         except TransportError as failed:
             if failed.error.code == Status.UNIMPLEMENTED:
-                return errors.needs_upgrade(f"checking the replicas of node {node}", Level.ROW_HASHES)
+                raise RequestFailed(
+                    errors.needs_upgrade(f"checking the replicas of node {node}", Level.ROW_HASHES)
+                ) from None
             if failed.error.detail.reason and failed.error.code != Status.DEADLINE_EXCEEDED:
-                return Reply(error=failed.error)
-            return unavailable(f"node {node} did not respond at {address}: {failed}")
+                raise RequestFailed(Reply(error=failed.error)) from None
+            raise unavailable(f"node {node} did not respond at {address}: {failed}") from None

@@ -72,23 +72,16 @@ class Removals:
 
     async def _compare(self, hosted: HostedGroup, departing: set[str]) -> None:
         """Compare all rows of a group. The findings are recorded like those of any other comparison."""
-        rows, start, advanced_at = hosted.check.rows, b"", self._clock.now()
-        skipped: Collection[str] = ()
-        rows.compared_keys = 0
-        while departing:
-            if (end := hosted.group.machine.key_range.end) and start >= end:  # A split has taken the remaining keys.
-                return
-            result = await self._comparer.compare(hosted, start, b"", skipped)
+        walk, advanced_at = self._comparer.walk(hosted, lambda: departing), self._clock.now()
+        async for result in walk:
             failures = dict.fromkeys(departing, result) if isinstance(result, Reply) else result.failures
             if failed := sorted(departing.intersection(failures)):
                 if self._clock.now() >= advanced_at + HASH_WAIT_S:
-                    details = fields(group=rows.group, node=failed[0], why=failures[failed[0]].error.message)
+                    details = fields(group=hosted.group.id, node=failed[0], why=failures[failed[0]].error.message)
                     log.warning("removing a voter whose rows cannot be compared", extra=details)
                     departing.remove(failed[0])
                 await self._clock.sleep(RETRY_S)
                 continue
             assert not isinstance(result, Reply)
-            if not result.more:
-                return
-            start, skipped, advanced_at = result.end, failures, self._clock.now()
-            rows.compared_keys += result.keys
+            walk.advance(result)
+            advanced_at = self._clock.now()

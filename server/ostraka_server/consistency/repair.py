@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 
+from ostraka._shared.waiting import until
 from ostraka.clock import Clock, WallClock
 from ostraka.v1.check_pb2 import ComparedReplica
 from ostraka.v1.exchange_pb2 import Reply
@@ -67,8 +68,7 @@ class Repairer:
         why = f"a majority contradicts it, and {', '.join(sorted(witnesses))} agree on all rows"
         log.warning("rebuilding a replica that has diverged", extra=fields(group=group.id, why=why))
         hosted.rebuild()
-        while group.lost and not group.is_closed:
-            await self._clock.sleep(POLL_S)
+        await until(self._clock, lambda: group.is_closed or not group.lost, poll_s=POLL_S)
         if group.is_closed:
             return False
         check.repairs, check.repaired_at_ms = check.repairs + 1, self._wall.unix_ms()

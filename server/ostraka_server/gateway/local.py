@@ -14,8 +14,8 @@ from ostraka_server.calls.call import Call
 from ostraka_server.calls.request_levels import missing_feature
 from ostraka_server.commands.growth import Growth
 from ostraka_server.commands.table import COMMIT, STAGE
-from ostraka_server.disk.store import DamagedStore
 from ostraka_server.gateway.routing import LAYOUT_KEY, Layout, RoutingTable, Shard, ShardDescriptor
+from ostraka_server.gateway.system_store import SystemStore
 from ostraka_server.levels import HIGHEST
 from ostraka_server.machine import KeyRange
 from ostraka_server.shard.group import Group
@@ -164,11 +164,8 @@ def shards_of(ranges: Mapping[int, KeyRange]) -> list[Shard]:
 
 def published_shards(system: Group) -> Sequence[Shard]:
     """Return the shards that the local replica of the system group lists, or none if it has no usable store."""
-    try:
-        row = None if system.lost else system.applier.get(LAYOUT_KEY)
-    except DamagedStore:
-        return ()
-    return () if row is None else _decode_layout(row.value).shards
+    row = SystemStore(system).get(LAYOUT_KEY)
+    return _decode_layout(row.value).shards if row and row.version else ()
 
 
 _decode_layout = lru_cache(maxsize=1)(Layout.decode)

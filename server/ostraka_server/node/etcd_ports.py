@@ -32,14 +32,7 @@ def etcd_api(node: Node) -> EtcdApi:
         clock=node.surroundings.clock,
         random=node.surroundings.random,
     )
-    api = EtcdApi(
-        config,
-        keyspace,
-        status=node.status,
-        board=node.board,
-        guard=node.guard,
-        checker=lambda: node.services.check.checker,
-    )
+    api = EtcdApi(config, keyspace, status=node.status, board=node.board, guard=node.guard, admin=node.admin)
     api.members.own = EtcdAddresses(config.advertise_etcd, config.advertise_etcd_http)
     node.handshake.contributors.append(api.members.add_to)
     node.handshake.hello_listeners.append(api.members.receive)

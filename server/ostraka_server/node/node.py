@@ -20,13 +20,14 @@ from ostraka_server.access.editor import PolicyEditor
 from ostraka_server.access.guard import Guard
 from ostraka_server.access.leases import LeaseScreen
 from ostraka_server.access.source import PolicySource
-from ostraka_server.api.v1.peer_calls import PeerCalls
+from ostraka_server.admin.dispatcher import Dispatcher
+from ostraka_server.admin.methods import AUDIENCES
+from ostraka_server.admin.rpc import Parts, Running
 from ostraka_server.api.v1.services import Services
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.cluster.backups import Backups
 from ostraka_server.cluster.control_plane import ControlPlane
-from ostraka_server.cluster.etcd_pin import EtcdPin
-from ostraka_server.cluster.etcd_prefix import EtcdPrefix
+from ostraka_server.cluster.etcd import EtcdPin, EtcdPrefix
 from ostraka_server.cluster.restore_finisher import RestoreFinisher
 from ostraka_server.config import Config
 from ostraka_server.consistency.checker import Checker
@@ -52,6 +53,7 @@ from ostraka_server.peers.legacy import LegacyAdapter
 from ostraka_server.peers.links import Links
 from ostraka_server.peers.unary import PeerTransport
 from ostraka_server.recovery.recovery import Recovery
+from ostraka_server.shard.group import Group
 from ostraka_server.status.call_samples import CallSamples
 from ostraka_server.status.node_load import NodeLoad
 from ostraka_server.status.node_status import NodeStatus
@@ -102,7 +104,10 @@ class Node:
         self._removed = asyncio.Event()
         self._log_limiter = LogLimiter(clock)
         self._failure: BaseException | None = None
-        self.etcd_setting = EtcdPrefix()
+        self._system: Group | None = None
+        """The replica of the system group, while it is open."""
+        self._running: Running | None = None
+        self.etcd_setting = EtcdPrefix(lambda: self._system)
         self.gateway = Gateway(node=config.node, limits=config.limits, clock=clock, etcd_prefix=self.etcd_setting.get)
         self.handshake = Handshake(
             config,
@@ -143,8 +148,9 @@ class Node:
         )
         self.load = NodeLoad(self.gateway, clock, surroundings.cpu_seconds, lambda: self.serving)
         self.audit = AuditLog(clock)
-        self.guard = Guard(self.access, self.audit, clock, self.clocks, config.access.admin_token_file)
-        self.services = self._services()
+        self.guard = Guard(self.access, self.audit, clock, self.clocks, config.access.admin_token_file, AUDIENCES)
+        self.admin = self._dispatcher()
+        self.services = Services(self.gateway, self.admin, self.load, config.limits, clock, surroundings.random)
         self.rpcs: PeerTransport = self._peer_transport()
         """Carries the unary RPCs between this node and the others."""
 
@@ -161,21 +167,21 @@ class Node:
         self.peers.report_listeners.append(source.receive)
         return source
 
-    def _services(self) -> Services:
-        clock, random = self.surroundings.clock, self.surroundings.random
+    def _dispatcher(self) -> Dispatcher:
+        clock = self.surroundings.clock
 
         def has_level(level: int) -> bool:
             return self.serving is not None and self.serving.control.upgrade.is_complete(level)
 
         founding = Founding(self.config, self.handshake, self.peers, self.surroundings.sockets, clock, has_level)
-        return Services(
-            self.gateway, self.status, self.load, self.config.limits, clock, random, self.access, self.audit, founding
+        return Dispatcher(
+            Parts(self.status, self.gateway, founding, self.access, self.audit, AUDIENCES, clock, lambda: self._running)
         )
 
     def _peer_transport(self) -> PeerTransport:
         return PeerTransport(
             self.peers,
-            PeerCalls(self.services, self.surroundings.clock, lambda: self.serving).execute,
+            self.admin.serve_peer,
             self.surroundings.clients,
             addresses=self.roster.client_addresses,
             levels=self.handshake.levels,
@@ -262,7 +268,7 @@ class Node:
         serving.reporter.contributors.append(self.access.add_to)
         system, control = serving.replicas.hosted[SYSTEM_GROUP], serving.control
         clock = self.surroundings.clock
-        return PolicyEditor(self.config, self.access, system, control.admin, control.upgrade, clock, self.clocks)
+        return PolicyEditor(self.config, self.access, system, control.upgrade, clock, self.clocks)
 
     def _etcd_pin_for(self, serving: Serving) -> EtcdPin:
         return EtcdPin(
@@ -270,7 +276,7 @@ class Node:
             self.etcd_setting,
             serving.replicas,
             self.gateway,
-            serving.control.admin,
+            self.admin.call,
             serving.control.upgrade,
             roster=self.roster,
             is_reachable=self.peers.is_reachable,
@@ -301,7 +307,7 @@ class Node:
                 replicas = await self._open_replicas()
                 if self._failure is None:
                     await self._serve(replicas, ports)
-                self.etcd_setting.system = None
+                self._system = None
                 await replicas.close()
         finally:
             await background.cancel()
@@ -331,7 +337,7 @@ class Node:
             random=self.surroundings.random,
         )
         await replicas.open()
-        self.etcd_setting.system = replicas.groups[SYSTEM_GROUP]
+        self._system = replicas.groups[SYSTEM_GROUP]
         await self.access.open(replicas.hosted[SYSTEM_GROUP])
         deliver = partial(self.remote.receive, replicas.receive)
         self.handshake.serve(replicas.log, replicas.groups.values(), deliver)
@@ -342,30 +348,26 @@ class Node:
         serving = self.serving = self._assemble(replicas)
         log.info("serving", extra=fields(cluster=f"{replicas.cluster:016x}", groups=len(replicas.groups)))
         ports.serve(serving)
-        recovery = self.services.recovery.recovery = self._recovery_for(serving)
-        self.services.backup.backups = Backups(
-            self.config,
-            replicas.groups,
-            serving.control.admin,
-            self.roster,
-            self.surroundings.clock,
-            self.clocks,
+        upgrade, clock = serving.control.upgrade, self.surroundings.clock
+        running = self._running = Running(
+            recovery=self._recovery_for(serving),
+            backups=Backups(self.config, replicas.groups, upgrade, self.roster, clock, self.clocks),
+            checker=self._checker_for(serving),
+            editor=self._editor_for(serving),
+            etcd=self._etcd_pin_for(serving),
         )
-        checker = self.services.check.checker = self._checker_for(serving)
-        editor = self.services.access.editor = self._editor_for(serving)
-        etcd_pin = self.services.cluster.etcd = self._etcd_pin_for(serving)
         runs = (
             replicas.run,
             serving.transactions.run,
             self.handshake.run,
             serving.reporter.run,
-            recovery.run,
-            checker.run,
+            running.recovery.run,
+            running.checker.run,
             self._monitor_for(serving).run,
             self.access.run,
-            editor.run,
-            etcd_pin.run,
-            RestoreFinisher(replicas.groups, self.gateway, self.surroundings.clock).run,
+            running.editor.run,
+            running.etcd.run,
+            RestoreFinisher(replicas.groups, self.gateway, clock).run,
         )
         tasks: list[asyncio.Task[object]] = [asyncio.create_task(run()) for run in (*runs, *serving.control.tasks)]
         try:
@@ -375,8 +377,7 @@ class Node:
                 tasks += asyncio.create_task(self._retire(replicas)), asyncio.create_task(self._failed.wait())
                 await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            self.services.recovery.recovery = self.services.check.checker = None
-            self.services.backup.backups = self.services.access.editor = self.services.cluster.etcd = None
+            self._running = None
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)

@@ -12,11 +12,11 @@ import asyncio
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final, TypeAlias
 
-from ostraka._shared.waiting import within
+from ostraka._shared.waiting import until, within
 from ostraka.clock import Clock
 from ostraka.v1.cluster_pb2 import InitResponse
-from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls.conditions import Condition
+from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.config import Address, Config
 from ostraka_server.levels import Level
 from ostraka_server.paxos.formation import PeerRejected, Stage
@@ -63,66 +63,68 @@ class Founding:
         self._clock = clock
         self._others = {each.node: each.replica_address for each in config.members if each.node != config.node}
 
-    async def init(self, timeout_s: float) -> InitResponse | Reply:
-        """Form the cluster unless it exists. Return the response to the RPC, or a `Reply` that holds the error."""
+    async def init(self, timeout_s: float) -> InitResponse:
+        """Form the cluster unless it exists. Raises RequestFailed."""
         standing, node, began = self._standing, self._config.node, self._clock.now()
         if standing.cluster:
             if pending := sorted(self._others.keys() & standing.roster.applicants.keys()):
-                return _rejected(f"{_belongs(node, standing.cluster)}, which lacks {', '.join(pending)}. {_REMEDY}")
+                raise _rejected(f"{_belongs(node, standing.cluster)}, which lacks {', '.join(pending)}. {_REMEDY}")
             return self._response(changed=False)
         if not self._config.is_in_members:
-            return _rejected(
+            raise _rejected(
                 f"the setting members of node {node} does not list that node: send the request to one of the nodes "
                 "that are to form the cluster, and list all of them in its members"
             )
         responses = await self._probe_all(began + PROBE_SHARE * timeout_s)
-        if not self._handshake.formed.is_set() and (error := self._begin(responses)) is not None:
-            return error
+        if not self._handshake.formed.is_set():
+            self._begin(responses)
         deadline = began + WAIT_SHARE * timeout_s
         if not await within(self._clock, deadline, self._handshake.formed.wait()):
-            return Condition.FORMING.reply(
-                f"the cluster is being formed, and waits for {', '.join(standing.missing)}: check that all nodes are "
-                "running and can reach each other",
-                surely_not_done=False,
+            raise RequestFailed(
+                Condition.FORMING.reply(
+                    f"the cluster is being formed, and waits for {', '.join(standing.missing)}: check that all nodes "
+                    "are running and can reach each other",
+                    surely_not_done=False,
+                )
             )
         if self._handshake.announcement.identity not in self._handshake.announcement.members:
-            return _rejected(f"node {node} has just been admitted to an existing cluster, so it needs no new one")
+            raise _rejected(f"node {node} has just been admitted to an existing cluster, so it needs no new one")
         # Requests such as a restore fail until the first leaders have raised the feature level.
-        while not self._has_level(self._handshake.levels.formed_with) and self._clock.now() < deadline:
-            await self._clock.sleep(POLL_S)
+        await until(self._clock, lambda: self._has_level(self._handshake.levels.formed_with), deadline, poll_s=POLL_S)
         return self._response(changed=True)
 
     def _response(self, *, changed: bool) -> InitResponse:
         return InitResponse(changed=changed, founders=[each.node for each in self._handshake.announcement.members])
 
-    def _begin(self, responses: _Responses) -> Reply | None:
-        """Record the founders unless that has been done, or return the error that prevents it."""
+    def _begin(self, responses: _Responses) -> None:
+        """Record the founders unless that has been done, or raise RequestFailed with what prevents it."""
         for obstacle in self._obstacles(responses):
-            return _rejected(obstacle)
+            raise _rejected(obstacle)
         greetings = {at: [each for each in found if isinstance(each, Greeting)] for at, found in responses.items()}
         for address, found in responses.items():
             if not greetings[address]:
                 why = next((cause(each) for each in found if isinstance(each, Exception)), "timed out")
-                return Condition.FORMING.reply(
-                    f"the node at {address} does not respond ({why}), and a cluster is formed only when all nodes in "
-                    "members and join do: start that node, or correct these settings",
-                    surely_not_done=not self._handshake.announcement.members,
+                raise RequestFailed(
+                    Condition.FORMING.reply(
+                        f"the node at {address} does not respond ({why}), and a cluster is formed only when all "
+                        "nodes in members and join do: start that node, or correct these settings",
+                        surely_not_done=not self._handshake.announcement.members,
+                    )
                 )
         others = []
         for name, address in self._others.items():
             named = {each.announcement for each in greetings[address] if each.sender.name == name}
             if len({each.identity for each in named}) != 1:
                 found_names = ", ".join(sorted(each.sender.name for each in greetings[address]))
-                return _rejected(f"members lists node {name} at {address}, but found {found_names}: correct members")
+                raise _rejected(f"members lists node {name} at {address}, but found {found_names}: correct members")
             others.append(named.pop())
         if self._standing.application is not None:
             try:
                 self._handshake.found(others)
             except PeerRejected as error:
-                return Condition.CHANGE_REJECTED.reply(
-                    str(error), surely_not_done=self._standing.application is not None
-                )
-        return None
+                raise RequestFailed(
+                    Condition.CHANGE_REJECTED.reply(str(error), surely_not_done=self._standing.application is not None)
+                ) from None
 
     def _obstacles(self, responses: _Responses) -> Iterator[str]:
         """Yield the reasons why no cluster may be formed, which waiting does not remove."""
@@ -175,8 +177,8 @@ class Founding:
         return responses
 
 
-def _rejected(why: str) -> Reply:
-    return Condition.CHANGE_REJECTED.reply(why)
+def _rejected(why: str) -> RequestFailed:
+    return RequestFailed(Condition.CHANGE_REJECTED.reply(why))
 
 
 def _belongs(node: str, cluster: int) -> str:

@@ -1,7 +1,7 @@
 """Carries the unary RPCs that nodes send to each other, such as a forwarded split or a request for a node's status.
 
 Nothing on the client port identifies a node, so these RPCs travel over the replica connections. The receiver executes
-them with the same service methods as a client's RPCs. The route is chosen in this order:
+them with the same handlers as a client's RPCs. The route is chosen in this order:
 
 1. A node of a release below feature level 10 is called on its client port.
 2. If this node is not linked to the receiver but another node is, that node relays the RPC (`links.py`).

@@ -8,10 +8,10 @@ from collections.abc import Collection, Mapping
 
 from ostraka.clock import Clock
 from ostraka.transport import TransportError
-from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.recovery_pb2 import GroupRecovery, InspectResponse, RecoverRequest, RecoveryPlan
 from ostraka_server.calls import errors
 from ostraka_server.calls.conditions import Condition
+from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.directory import DIRECTORY_BYTES_MAX, Directory, NodeRecord
@@ -38,19 +38,17 @@ class Planner:
         self._roster = roster
         self._clock = clock
 
-    async def plan(self, request: RecoverRequest, timeout_s: float) -> RecoveryPlan | Reply:
-        """Return the plan for a request or an error, and start the plan if the request confirms it."""
+    async def plan(self, request: RecoverRequest, timeout_s: float) -> RecoveryPlan:
+        """Return the plan for a request, and start it if the request confirms it. Raises RequestFailed."""
         settled_by = self._clock.now() + min(SETTLE_S, timeout_s - 2 * INSPECT_TIMEOUT_S)
         while True:
             directory, is_last = self._roster.directory, self._clock.now() >= settled_by
             if request.confirm and request.confirm == (recorded := recorded_plan(directory)).id:
                 return recorded
-            if (invalid := _check_names(directory, request.lost, self._roster.own)) is not None:
-                return invalid
+            _check_names(directory, request.lost, self._roster.own)
             nodes = list(directory.occupants.values())
             reports = dict(zip(nodes, await asyncio.gather(*map(self._inspect, nodes)), strict=True))
-            if (rejection := _check_responses(reports, request.lost)) is not None:
-                return rejection
+            _check_responses(reports, request.lost)
             surviving = {node: report for node, report in reports.items() if isinstance(report, InspectResponse)}
             inventory = Inventory(directory, surviving)
             obstacle = _check_links(surviving, self._roster.directory)
@@ -60,7 +58,7 @@ class Planner:
             if not obstacle and (is_last or not inventory.may_change()):
                 return self._propose(request, inventory)
             if is_last:
-                return _rejected(f"{obstacle}: try again once that has changed")
+                raise _rejected(f"{obstacle}: try again once that has changed")
             await self._clock.sleep(INSPECT_INTERVAL_S)
 
     async def _inspect(self, node: NodeRecord) -> InspectResponse | TransportError:
@@ -69,34 +67,34 @@ class Planner:
         except TransportError as error:
             return error
 
-    def _running(self, request: RecoverRequest, plan: RecoveryPlan) -> RecoveryPlan | Reply:
+    def _running(self, request: RecoverRequest, plan: RecoveryPlan) -> RecoveryPlan:
         if request.confirm:
-            return _rejected(f"plan {plan.id} is already running: follow it with --confirm {plan.id}")
+            raise _rejected(f"plan {plan.id} is already running: follow it with --confirm {plan.id}")
         return plan
 
-    def _propose(self, request: RecoverRequest, inventory: Inventory) -> RecoveryPlan | Reply:
+    def _propose(self, request: RecoverRequest, inventory: Inventory) -> RecoveryPlan:
         plan = make_plan(inventory)
         if not plan.groups:
-            return _rejected(
+            raise _rejected(
                 "every group has a quorum, so nothing needs to be recovered: use `ostraka node replace` or "
                 "`ostraka node remove` for a lost node"
             )
         empty = [str(group.shard) for group in plan.groups if group.source == GroupRecovery.EMPTY]
         if empty and not request.accept_empty:
-            return _rejected(
+            raise _rejected(
                 f"no survivor has a copy of shard {', '.join(empty)}: start a node that has one, or pass "
                 "--accept-empty to continue without those keys"
             )
         if not request.confirm:
             return plan
         if request.confirm != plan.id:
-            return _rejected(
+            raise _rejected(
                 f"{request.confirm!r} is not the ID of the current plan: run the command without --confirm, and review "
                 "the plan that it prints"
             )
         directory = confirmed_directory(inventory, plan)
         if len(directory.encode()) > 2 * DIRECTORY_BYTES_MAX:  # A Hello has room for this much.
-            return _rejected("the plan is too large for the nodes to exchange: restore the cluster from a dump")
+            raise _rejected("the plan is too large for the nodes to exchange: restore the cluster from a dump")
         log.warning("recovery confirmed", extra=fields(plan=plan.id, lost=", ".join(plan.lost)))
         for move in inventory.directory.requested_moves:
             if (copy := inventory.best_copy(move.group)) is not None and copy.replica.epoch == move.epoch:
@@ -105,29 +103,29 @@ class Planner:
         return plan
 
 
-def _check_names(directory: Directory, lost: Collection[str], own: NodeRecord) -> Reply | None:
-    """Return the error for a request that is invalid whatever the other nodes report, or None."""
+def _check_names(directory: Directory, lost: Collection[str], own: NodeRecord) -> None:
+    """Reject a request that is invalid whatever the other nodes report."""
     if not lost:
-        return errors.invalid("no lost node was named: pass the name of every node that will never return")
+        raise RequestFailed(
+            errors.invalid("no lost node was named: pass the name of every node that will never return")
+        )
     if not directory.version:
-        return errors.needs_upgrade("recovering from the loss of a quorum", Level.MEMBERSHIP)
+        raise RequestFailed(errors.needs_upgrade("recovering from the loss of a quorum", Level.MEMBERSHIP))
     known = {node.name for node in directory.nodes}  # An earlier recovery may have removed some of the lost nodes.
     if unknown := [name for name in lost if name not in known]:
-        return errors.no_such_node(unknown[0])
+        raise RequestFailed(errors.no_such_node(unknown[0]))
     if directory.named(own.name) != directory.node(own.id):
-        return _rejected(f"node {own.name} has been removed or replaced: send the request to a surviving node")
-    return None
+        raise _rejected(f"node {own.name} has been removed or replaced: send the request to a surviving node")
 
 
-def _check_responses(reports: Reports, lost: Collection[str]) -> Reply | None:
-    """Return an error unless exactly the lost nodes have failed to respond."""
+def _check_responses(reports: Reports, lost: Collection[str]) -> None:
+    """Reject a request unless exactly the lost nodes have failed to respond."""
     for node, report in reports.items():
         if node.name in lost and isinstance(report, InspectResponse | NotLinked):
-            return _rejected(f"node {node.name} is still running: stop it permanently, or do not name it as lost")
+            raise _rejected(f"node {node.name} is still running: stop it permanently, or do not name it as lost")
     for node, report in reports.items():
         if node.name not in lost and isinstance(report, TransportError):
-            return _rejected(f"node {node.name} does not respond ({report}): start it, or name it as lost too")
-    return None
+            raise _rejected(f"node {node.name} does not respond ({report}): start it, or name it as lost too")
 
 
 def _check_links(reports: Mapping[NodeRecord, InspectResponse], directory: Directory) -> str:
@@ -143,5 +141,5 @@ def _check_links(reports: Mapping[NodeRecord, InspectResponse], directory: Direc
     return ""
 
 
-def _rejected(why: str) -> Reply:
-    return Condition.CHANGE_REJECTED.reply(why)
+def _rejected(why: str) -> RequestFailed:
+    return RequestFailed(Condition.CHANGE_REJECTED.reply(why))

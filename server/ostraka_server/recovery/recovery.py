@@ -9,9 +9,9 @@ from collections.abc import Callable
 from ostraka.clock import Clock, WallClock
 from ostraka.transport import Transport
 from ostraka.v1 import recovery_pb2 as pb
-from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
 from ostraka_server.calls.conditions import Condition
+from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.cluster.directory_store import DirectoryStore
 from ostraka_server.disk.log import MAX_GROUPS
 from ostraka_server.gateway.routing import SYSTEM_GROUP
@@ -62,24 +62,24 @@ class Recovery:
         roster.listeners.append(self._on_directory)
         self._on_directory()
 
-    async def recover(self, request: pb.RecoverRequest, timeout_s: float) -> pb.RecoverResponse | Reply:
+    async def recover(self, request: pb.RecoverRequest, timeout_s: float) -> pb.RecoverResponse:
         """Return the plan for the request with its progress, and start it if the request confirms it."""
         plan = await self._planner.plan(request, timeout_s)
-        if isinstance(plan, Reply):
-            return plan
         if plan.id != recorded_plan(self._roster.directory).id:
             return pb.RecoverResponse(state=pb.RecoverResponse.PLANNED, plan=plan)
         if plan.finished:
             return pb.RecoverResponse(state=pb.RecoverResponse.FINISHED, plan=plan)
         return pb.RecoverResponse(state=pb.RecoverResponse.RUNNING, plan=plan, pending_shards=self._pending(plan))
 
-    async def read_log(self, request: pb.ReadLogRequest) -> pb.ReadLogResponse | Reply:
+    async def read_log(self, request: pb.ReadLogRequest) -> pb.ReadLogResponse:
         """Return a part of a page of a frozen group's log."""
         if request.group >= MAX_GROUPS or not 0 < request.first_slot <= SLOT_MAX:
-            return errors.invalid(f"group must be below {MAX_GROUPS}, and first_slot between 1 and {SLOT_MAX}")
+            raise RequestFailed(
+                errors.invalid(f"group must be below {MAX_GROUPS}, and first_slot between 1 and {SLOT_MAX}")
+            )
         if not request.plan or request.plan != self.survivor.frozen_for:
             why = f"node {self._roster.own.name} is not executing this plan: try again once it has recorded it"
-            return Condition.CHANGE_REJECTED.reply(why)
+            raise RequestFailed(Condition.CHANGE_REJECTED.reply(why))
         data = (await self.survivor.read_log(request.group, request.first_slot)).SerializeToString()
         return pb.ReadLogResponse(data=data[request.offset : request.offset + RESPONSE_BYTES_MAX], size=len(data))
 
@@ -117,7 +117,8 @@ class Recovery:
                     tasks.create_task(rebuild.run())
         while True:  # The next directory ends this task.
             if self._replicas.groups[SYSTEM_GROUP].replica.serving and not self._pending(plan):
-                await self._store.write(finished_directory(self._roster.directory), self._clock.now() + WRITE_TIMEOUT_S)
+                finished = finished_directory(self._roster.directory)
+                await self._store.try_write(finished, self._clock.now() + WRITE_TIMEOUT_S)
             await self._clock.sleep(RETRY_S)
 
     def _pending(self, plan: pb.RecoveryPlan) -> list[int]:

@@ -9,8 +9,8 @@ from ostraka.clock import Clock
 from ostraka.v1.recovery_pb2 import InspectedReplica, InspectResponse, LogPage, RecoveryPlan
 from ostraka_server.calls import errors
 from ostraka_server.disk.log import AcceptorLog
-from ostraka_server.disk.store import DamagedStore
 from ostraka_server.gateway.routing import LAYOUT_KEY, SYSTEM_GROUP, Layout
+from ostraka_server.gateway.system_store import SystemStore
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.membership.roster import Roster
 from ostraka_server.peers.admission.known_peers import KnownPeers
@@ -50,7 +50,8 @@ class Survivor:
             replicas=[each for each in logged if each.group not in replicas.groups],
         )
         report.replicas.extend(map(_described, replicas.groups.values()))
-        stored = _stored_layout(replicas.groups[SYSTEM_GROUP])
+        row = SystemStore(replicas.groups[SYSTEM_GROUP]).get(LAYOUT_KEY)
+        stored = Layout.decode(row.value) if row and row.version else None
         for shard in (*(stored.shards if stored else ()), *replicas.local.table.layout.shards):
             report.shards.add(shard=shard.group, start=shard.start, revision=shard.revision)
         # Each shard has also reserved a number for its next child.
@@ -111,14 +112,6 @@ def _described(group: Group) -> InspectedReplica:
         described.revision, described.written_at_ms = machine.revision, machine.written_at_ms
         described.token_offset = machine.lessor.locks.token_at(0)
     return described
-
-
-def _stored_layout(system: Group) -> Layout | None:
-    try:
-        row = None if system.lost else system.applier.get(LAYOUT_KEY)
-    except DamagedStore:  # The group has noticed the damage.
-        return None
-    return None if row is None else Layout.decode(row.value)
 
 
 def _read_page(log: AcceptorLog, group: int, first: int) -> LogPage:

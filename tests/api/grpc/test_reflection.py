@@ -6,7 +6,6 @@ import asyncio
 import json
 from random import Random
 from typing import Any
-from unittest.mock import Mock, create_autospec
 
 import grpc
 import pytest
@@ -15,14 +14,11 @@ from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message_factory import GetMessageClass
 from grpc_reflection.v1alpha import reflection_pb2 as v1alpha
 
-from ostraka_server.access.audit import AuditLog
-from ostraka_server.access.source import PolicySource
 from ostraka_server.api.grpc.health import Health
 from ostraka_server.api.grpc.orca import LoadService
 from ostraka_server.api.grpc.services import add_services, service_names
 from ostraka_server.api.v1.services import Services
 from ostraka_server.config import Limits
-from ostraka_server.peers.founding import Founding
 from ostraka_server.status.node_load import NodeLoad
 from tests.api.cluster import Cluster
 from tests.api.cluster_node import ClusterNode
@@ -43,9 +39,7 @@ def add_all(server: grpc.aio.Server, *, reflection: bool = True) -> None:
     health = Health(SERVICES)
     health.serve(hosting(cluster.nodes["n1"]).table)
     load = NodeLoad(node.gateway, cluster.clock, float, lambda: None)
-    policy, audit = Mock(PolicySource), AuditLog(cluster.clock)
-    founding = create_autospec(Founding, instance=True)
-    services = Services(node.gateway, node.status, load, Limits(), cluster.clock, Random(0), policy, audit, founding)
+    services = Services(node.gateway, node.admin, load, Limits(), cluster.clock, Random(0))
     add_services(server, services, health, LoadService(load, cluster.clock), reflection=reflection)
 
 

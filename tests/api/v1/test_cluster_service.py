@@ -15,10 +15,11 @@ import pytest
 from ostraka.errors import Status
 from ostraka.transport import DETAIL_KEY, SPLIT, TRANSFER_LEADER
 from ostraka.v1 import cluster_pb2 as pb
-from ostraka.v1.cluster_pb2_grpc import ClusterStub, add_ClusterServicer_to_server
+from ostraka.v1.cluster_pb2_grpc import ClusterStub
 from ostraka.v1.common_pb2 import ErrorDetail, Reason
 from ostraka.v1.exchange_pb2 import Error
-from ostraka_server.api.v1.cluster_service import FINISH_TIMEOUT_S, TRANSFER_TIMEOUT_S
+from ostraka_server.admin.methods import TIMEOUT_S, TRANSFER_TIMEOUT_S
+from ostraka_server.api.v1.services import add_admin_services
 from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.gateway.routing import Shard, ShardDescriptor
 from ostraka_server.levels import HIGHEST
@@ -39,7 +40,7 @@ class Node(ClusterNode):
     @asynccontextmanager
     async def client(self) -> AsyncIterator[ClusterAsyncStub]:
         async with (
-            serving(lambda server: add_ClusterServicer_to_server(self.service, server)) as address,
+            serving(lambda server: add_admin_services(self.admin, server)) as address,
             grpc.aio.insecure_channel(address) as channel,
         ):
             yield ClusterStub(channel)
@@ -105,7 +106,7 @@ def test_upgrade_is_finished_or_rejected_with_the_missing_conditions() -> None:
             code, message, detail = await error_of(stub.FinishUpgrade(pb.FinishUpgradeRequest()))
         assert (code, detail.reason) == (grpc.StatusCode.FAILED_PRECONDITION, Reason.NOT_UPGRADED)
         assert message == "the upgrade to the release of feature level 5 cannot be finished yet: n1 is old; n3 is down"
-        assert node.upgrade.deadlines == [node.clock.now() + FINISH_TIMEOUT_S] * 2
+        assert node.upgrade.deadlines == [node.clock.now() + TIMEOUT_S] * 2
 
     asyncio.run(main())
 

@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator
 from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
-from unittest.mock import create_autospec
 
 import grpc
 import pytest
@@ -22,13 +21,12 @@ from ostraka.v1.lock_pb2 import AcquireRequest, LocksRequest
 from ostraka.v1.watch_pb2 import WatchRequest
 from ostraka_server.access.guard import NODE, PUSH_BACK_S, acting_as
 from ostraka_server.access.policy import Policy
-from ostraka_server.api.v1.cluster_service import ClusterService
+from ostraka_server.admin.status import status
 from ostraka_server.api.v1.command_services import KvService, LeaseService, LockService
 from ostraka_server.api.v1.exchange_service import DENIAL_PAUSE_PER_CALL_S, DENIAL_PAUSE_S, ExchangeService
 from ostraka_server.api.v1.watch_service import WatchService
 from ostraka_server.calls import errors
 from ostraka_server.config import Limits
-from ostraka_server.peers.founding import Founding
 from tests.access.guarded_node import GuardedNode, put, watch
 from tests.api.loads import SteadyLoad
 from tests.api.v1.test_command_services import Aborted, Context
@@ -181,10 +179,10 @@ async def test_a_revocation_ends_observe_and_removes_a_waiter_from_the_queue(clo
 async def test_a_node_without_a_policy_reports_no_keys_in_its_status(clock: VirtualClock) -> None:
     node = GuardedNode(clock)
     full = {"version": "1", "locks": [{"name": b"lock"}], "transactions": [{"anchor": b"key"}]}
-    status: Any = SimpleNamespace(report=lambda with_samples: StatusResponse(**full))
-    founding = create_autospec(Founding, instance=True)
-    service, node.source.policy = ClusterService(status, node.gateway, founding), Policy()
+    reports = SimpleNamespace(report=lambda with_samples: StatusResponse(**full))
+    rpc: Any = SimpleNamespace(request=StatusRequest(), node=SimpleNamespace(status=reports))
+    node.source.policy = Policy()
     with acting_as(node.caller(None)):
-        assert await service.Status(StatusRequest(), Context()) == StatusResponse(**full)
+        assert status(rpc) == StatusResponse(**full)
         node.source.rejection = errors.loading()
-        assert await service.Status(StatusRequest(), Context()) == StatusResponse(version="1")
+        assert status(rpc) == StatusResponse(version="1")

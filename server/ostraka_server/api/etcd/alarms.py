@@ -6,14 +6,16 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
+from ostraka._shared.waiting import until
 from ostraka.errors import Status
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.access.guard import client_caller
+from ostraka_server.admin.dispatcher import Dispatcher
 from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply
 from ostraka_server.api.etcd.keyspace import Keyspace, Rpc, member_id
 from ostraka_server.api.etcd.members import Members
-from ostraka_server.calls import errors
-from ostraka_server.cluster.etcd_alarms import set_alarm, stored_alarms
+from ostraka_server.calls.errors import as_reply
+from ostraka_server.cluster.etcd import SET_ALARM
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.status.node_status import NodeStatus
@@ -33,7 +35,10 @@ CONFIRM_S_MAX: Final = 2.0
 class AlarmService:
     """Implements `etcdserverpb.Maintenance/Alarm`, and rejects writes while a raised alarm is active."""
 
-    def __init__(self, keyspace: Keyspace, members: Members, status: NodeStatus, board: NoticeBoard) -> None:
+    def __init__(
+        self, keyspace: Keyspace, members: Members, status: NodeStatus, board: NoticeBoard, admin: Dispatcher
+    ) -> None:
+        self._admin = admin
         self._keyspace = keyspace
         self._members = members
         self._status = status
@@ -91,24 +96,21 @@ class AlarmService:
         """Store a change, and wait until this node and, for a limited time, all other running nodes have applied it."""
         clock, deadline = self._keyspace.clock, self._keyspace.deadline(rpc)
         slot = (await self._keyspace.retry(partial(self._send, request), rpc, idempotent=True)).slot
-        while (system := self._status.groups[SYSTEM_GROUP]).lost or system.machine.applied_slot < slot:
-            if clock.now() >= deadline:
-                raise Known.TIMED_OUT.error()
-            await clock.sleep(POLL_S)
-        until = clock.now() + min(CONFIRM_S_MAX, (deadline - clock.now()) / 2)
+        system = self._status.groups[SYSTEM_GROUP]
+        if not await until(
+            clock, lambda: not system.lost and system.machine.applied_slot >= slot, deadline, poll_s=POLL_S
+        ):
+            raise Known.TIMED_OUT.error()
         others = [node.id for node in self._members.nodes if node.id != self._status.roster.own.id]
-        for node in others:
-            while (notice := self._board.of_replica(node, SYSTEM_GROUP)) and notice.applied_slot < slot:
-                if clock.now() >= until:
-                    return
-                await clock.sleep(POLL_S)
+
+        def is_applied() -> bool:
+            notices = (self._board.of_replica(node, SYSTEM_GROUP) for node in others)
+            return all(notice.applied_slot >= slot for notice in notices if notice)
+
+        await until(clock, is_applied, clock.now() + min(CONFIRM_S_MAX, (deadline - clock.now()) / 2), poll_s=POLL_S)
 
     async def _send(self, request: SetAlarmRequest, timeout_s: float) -> SetAlarmResponse | Reply:
-        if (serving := self._status.serving()) is None:
-            return errors.loading()
-        request.forwarded = False
-        system = serving.replicas.groups[SYSTEM_GROUP]
-        return await set_alarm(system, serving.control.admin, self._keyspace.clock, request, timeout_s)
+        return await as_reply(self._admin.call(SET_ALARM.path, request, timeout_s))
 
     def _active(self) -> list[etcd.AlarmMember]:
         raised = [etcd.AlarmMember(memberID=member, alarm=etcd.NOSPACE) for member in self._raised_members()]
@@ -116,12 +118,12 @@ class AlarmService:
 
     def _raised_members(self) -> list[int]:
         """Return the member ids of the raised alarms. The alarm of a node ends when that node is removed."""
-        system = self._status.groups.get(SYSTEM_GROUP)
-        if system is not None and not system.lost:
+        serving = self._status.serving()
+        if serving is not None and not (system := serving.replicas.groups[SYSTEM_GROUP]).lost:
             version = system.machine.revision, self._status.roster.directory.version
             if version != self._read_at:
                 members = NO_MEMBER, *(member_id(node.name) for node in self._members.nodes)
-                if (raised := stored_alarms(system, members)) is not None:
+                if (raised := serving.control.alarms.stored(members)) is not None:
                     self._raised, self._read_at = raised, version
         return self._raised
 

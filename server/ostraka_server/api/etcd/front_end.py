@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.access.guard import Guard, client_caller
+from ostraka_server.admin.dispatcher import Dispatcher
 from ostraka_server.api.etcd.alarms import AlarmService
 from ostraka_server.api.etcd.auth import AuthService
 from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply
@@ -17,7 +17,6 @@ from ostraka_server.api.etcd.maintenance import MaintenanceService
 from ostraka_server.api.etcd.members import Members
 from ostraka_server.api.etcd.methods import Method, method_table
 from ostraka_server.config import Config
-from ostraka_server.consistency.checker import Checker
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.status.node_status import NodeStatus
 
@@ -43,13 +42,12 @@ class EtcdApi:
         status: NodeStatus,
         board: NoticeBoard,
         guard: Guard,
-        checker: Callable[[], Checker | None],
+        admin: Dispatcher,
     ) -> None:
-        """Create the services. `checker` returns None unless the node's replicas are running."""
         self.keyspace = keyspace
         self.members = Members(keyspace, status, board, has_tls=config.tls.cert is not None)
-        self.alarms = AlarmService(keyspace, self.members, status, board)
-        maintenance = MaintenanceService(keyspace, self.members, self.alarms, status, checker)
+        self.alarms = AlarmService(keyspace, self.members, status, board, admin)
+        maintenance = MaintenanceService(keyspace, self.members, self.alarms, status, admin)
         auth = AuthService(guard, self.members)
         self.methods = [
             replace(method, run=self.alarms.needing_space(method.run)) if method.path in _STORE_DATA else method

@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Final
 
+from ostraka.transport import HASH_RANGE, TRANSFER_LEADER
 from ostraka.v1.check_pb2 import HashRangeRequest, HashRangeResponse
 from ostraka.v1.cluster_pb2 import TransferLeaderRequest
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import RangeRequest
+from ostraka_server.admin.dispatcher import Dispatcher
 from ostraka_server.api.etcd.alarms import AlarmService
 from ostraka_server.api.etcd.errors import EtcdError, Known
 from ostraka_server.api.etcd.keyspace import Keyspace, Rpc, member_id
 from ostraka_server.api.etcd.members import Members
-from ostraka_server.calls import errors
 from ostraka_server.calls.call import NODE, acting_as
-from ostraka_server.consistency.checker import Checker
+from ostraka_server.calls.errors import as_reply
 from ostraka_server.status.node_status import NodeStatus
 from ostraka_server.wire import etcd_pb2 as etcd
 from ostraka_server.wire.membership_pb2 import Notice
@@ -34,19 +34,13 @@ class MaintenanceService:
     """Implements `etcdserverpb.Maintenance`. Every method also works on a node without a replica of the shard."""
 
     def __init__(
-        self,
-        keyspace: Keyspace,
-        members: Members,
-        alarms: AlarmService,
-        status: NodeStatus,
-        checker: Callable[[], Checker | None],
+        self, keyspace: Keyspace, members: Members, alarms: AlarmService, status: NodeStatus, admin: Dispatcher
     ) -> None:
-        """Create the service. `checker` returns None unless the node's replicas are running."""
         self._keyspace = keyspace
         self._members = members
         self._alarms = alarms
         self._status = status
-        self._checker = checker
+        self._admin = admin
         self._latest = etcd.ResponseHeader()
 
     async def status(self, request: etcd.Empty, rpc: Rpc) -> etcd.StatusResponse:
@@ -111,9 +105,7 @@ class MaintenanceService:
             request.start, request.revision = page.end, page.revision
 
     async def _hash_page(self, request: HashRangeRequest, timeout_s: float) -> HashRangeResponse | Reply:
-        if (checker := self._checker()) is None:
-            return self._keyspace.gateway.rejection or errors.loading()
-        return await checker.nodes.hash(request, timeout_s)
+        return await as_reply(self._admin.call(HASH_RANGE.path, request, timeout_s))
 
     async def _compaction_revision(self, rpc: Rpc) -> int:
         """Return the revision up to which the history was compacted, or -1. A read of older history reports it."""
@@ -140,7 +132,5 @@ class MaintenanceService:
         return etcd.HeaderResponse(header=await self._header(rpc))
 
     async def _transfer(self, node: str, timeout_s: float) -> object:
-        if (serving := self._status.serving()) is None:
-            return errors.loading()
         request = TransferLeaderRequest(shard=self._keyspace.shard, node=node)
-        return await serving.control.admin.transfer_leader(request, timeout_s)
+        return await as_reply(self._admin.call(TRANSFER_LEADER.path, request, timeout_s))

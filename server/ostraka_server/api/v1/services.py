@@ -2,86 +2,46 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+from functools import partial
 from random import Random
+from typing import Any
 
 import grpc
+from google.protobuf import descriptor_pool
+from google.protobuf.message import Message
 
 from ostraka.clock import Clock
-from ostraka.v1 import (
-    access_pb2,
-    backup_pb2,
-    check_pb2,
-    cluster_pb2,
-    exchange_pb2,
-    kv_pb2,
-    lease_pb2,
-    lock_pb2,
-    recovery_pb2,
-    restore_pb2,
-    session_pb2,
-    watch_pb2,
-)
-from ostraka.v1.access_pb2_grpc import add_AccessServicer_to_server
-from ostraka.v1.backup_pb2_grpc import add_BackupServicer_to_server
-from ostraka.v1.check_pb2_grpc import add_CheckServicer_to_server
-from ostraka.v1.cluster_pb2_grpc import add_ClusterServicer_to_server
+from ostraka.v1 import exchange_pb2, kv_pb2, lease_pb2, lock_pb2, session_pb2, watch_pb2
 from ostraka.v1.kv_pb2_grpc import add_KVServicer_to_server
 from ostraka.v1.lease_pb2_grpc import add_LeaseServicer_to_server
 from ostraka.v1.lock_pb2_grpc import add_LockServicer_to_server
-from ostraka.v1.recovery_pb2_grpc import add_RecoveryServicer_to_server
-from ostraka.v1.restore_pb2_grpc import add_RestoreServicer_to_server
 from ostraka.v1.session_pb2_grpc import add_SessionServicer_to_server
 from ostraka.v1.watch_pb2_grpc import add_WatchServicer_to_server
-from ostraka_server.access.audit import AuditLog
-from ostraka_server.access.source import PolicySource
-from ostraka_server.api.v1.access_service import AccessService
-from ostraka_server.api.v1.backup_service import BackupService
-from ostraka_server.api.v1.check_service import CheckService
-from ostraka_server.api.v1.cluster_service import ClusterService
+from ostraka_server.admin.dispatcher import Dispatcher
+from ostraka_server.admin.methods import METHODS, Method
+from ostraka_server.api.grpc.context import Context, abort, timeout_s
 from ostraka_server.api.v1.command_services import KvService, LeaseService, LockService, SessionService
 from ostraka_server.api.v1.exchange_service import ExchangeService
-from ostraka_server.api.v1.recovery_service import RecoveryService
-from ostraka_server.api.v1.restore_service import RestoreService
 from ostraka_server.api.v1.watch_service import WatchService
+from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.config import Limits
 from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.peers.founding import Founding
 from ostraka_server.status.node_load import NodeLoad
-from ostraka_server.status.node_status import NodeStatus
+
+_ADMIN_METHODS = [method for method in METHODS.values() if method.audience is not None]
 
 
 class Services:
     """All gRPC services of the `ostraka.v1` API."""
 
-    files = tuple(
-        module.DESCRIPTOR
-        for module in (
-            kv_pb2,
-            watch_pb2,
-            lease_pb2,
-            lock_pb2,
-            session_pb2,
-            exchange_pb2,
-            cluster_pb2,
-            recovery_pb2,
-            check_pb2,
-            backup_pb2,
-            restore_pb2,
-            access_pb2,
-        )
+    files = (
+        *(module.DESCRIPTOR for module in (kv_pb2, watch_pb2, lease_pb2, lock_pb2, session_pb2, exchange_pb2)),
+        *dict.fromkeys(descriptor_pool.Default().FindFileContainingSymbol(each.service) for each in _ADMIN_METHODS),
     )
 
     def __init__(
-        self,
-        gateway: Gateway,
-        status: NodeStatus,
-        load: NodeLoad,
-        limits: Limits,
-        clock: Clock,
-        random: Random,
-        policy: PolicySource,
-        audit: AuditLog,
-        founding: Founding,
+        self, gateway: Gateway, admin: Dispatcher, load: NodeLoad, limits: Limits, clock: Clock, random: Random
     ) -> None:
         self.kv = KvService(gateway, clock)
         self.watch = WatchService(gateway, limits, clock)
@@ -89,12 +49,7 @@ class Services:
         self.lock = LockService(gateway, clock, random)
         self.session = SessionService(gateway)
         self.exchange = ExchangeService(gateway, limits, clock, random, load)
-        self.cluster = ClusterService(status, gateway, founding)
-        self.recovery = RecoveryService(status, gateway)
-        self.check = CheckService(status, gateway)
-        self.backup = BackupService(status, gateway)
-        self.access = AccessService(status, gateway, policy, audit)
-        self.restore = RestoreService(status, self.access, self.cluster)
+        self._admin = admin
 
     def add_to(self, server: grpc.aio.Server) -> None:
         """Register every service with `server`."""
@@ -104,9 +59,22 @@ class Services:
         add_LockServicer_to_server(self.lock, server)
         add_SessionServicer_to_server(self.session, server)
         server.add_generic_rpc_handlers((self.exchange.handler(),))
-        add_ClusterServicer_to_server(self.cluster, server)
-        add_RecoveryServicer_to_server(self.recovery, server)
-        add_CheckServicer_to_server(self.check, server)
-        add_BackupServicer_to_server(self.backup, server)
-        add_RestoreServicer_to_server(self.restore, server)
-        add_AccessServicer_to_server(self.access, server)
+        add_admin_services(self._admin, server)
+
+
+def add_admin_services(admin: Dispatcher, server: grpc.aio.Server) -> None:
+    """Register the RPCs of `admin/methods.py` with `server`."""
+    services: defaultdict[str, dict[str, Any]] = defaultdict(dict)
+    for method in _ADMIN_METHODS:
+        services[method.service][method.path.rpartition("/")[2]] = grpc.unary_unary_rpc_method_handler(
+            partial(_serve, admin, method), method.request_type.FromString, method.response_type.SerializeToString
+        )
+    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(*each) for each in services.items()])
+
+
+async def _serve(admin: Dispatcher, method: Method, request: Message, context: Context) -> Any:
+    try:
+        return await admin.call(method.path, request, timeout_s(context, method.timeout_s))
+    except RequestFailed as failed:
+        error = failed.reply.error
+    await abort(context, error)

@@ -11,6 +11,8 @@ from typing import Any
 
 from ostraka.clock import Clock
 from ostraka.v1.access_pb2 import ACCESS_OFF
+from ostraka_server.admin.dispatcher import Dispatcher
+from ostraka_server.admin.rpc import Parts
 from ostraka_server.api.etcd.front_end import EtcdApi
 from ostraka_server.api.etcd.http.gateway import JsonGateway
 from ostraka_server.api.etcd.keyspace import EtcdLimits, Keyspace, Rpc
@@ -50,9 +52,9 @@ class JsonNode(GuardedNode):
         status: Any = SimpleNamespace(
             roster=roster, groups=self.groups, header=SimpleNamespace(cluster=77), serving=lambda: None
         )
-        self.api = EtcdApi(
-            _CONFIG, keyspace, status=status, board=NoticeBoard(clock), guard=self.guard, checker=lambda: None
-        )
+        unused: Any = None
+        admin = Dispatcher(Parts(status, self.gateway, unused, unused, unused, {}, clock, lambda: None))
+        self.api = EtcdApi(_CONFIG, keyspace, status=status, board=NoticeBoard(clock), guard=self.guard, admin=admin)
         self.server = self._new_server()
 
     def connect(self, host: str = "127.0.0.1", **extra: object) -> Client:

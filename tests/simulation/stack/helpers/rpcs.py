@@ -62,9 +62,10 @@ class Rpc(RpcContext):
     def has_ended(self) -> bool:
         return self._task.done()
 
-    def send(self, request: Message) -> Rpc:
+    def send(self, request: Message | bytes) -> Rpc:
         """Deliver a request. If the node is paused or busy, the request waits."""
-        parsed = self._handler.request_deserializer(request.SerializeToString())
+        data = request if isinstance(request, bytes) else request.SerializeToString()
+        parsed = self._handler.request_deserializer(data)
         self._process.happen("rpc", lambda: self._requests.put_nowait(parsed))
         return self
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from random import Random
 
+from ostraka_server.calls.errors import as_reply
 from ostraka_server.gateway.routing import FIRST_GROUP
 from ostraka_server.hosting.replicas import STOP_GRACE_S
 from tests.simulation.faults import Fault
@@ -44,7 +45,7 @@ class SplitInjectors:
             splitting = host.up.serving.control.splitter.split(
                 group.id, key, host.process.clock.now() + random.choice((0.5, 5.0))
             )
-            host.process.start(splitting)
+            host.process.start(as_reply(splitting))
             if self._has_faults and random.random() < STOPPED:
                 stopped = random.choice(self._scene.hosts)
                 stopped.disk.slowness["snapshot"] = 1000.0

@@ -21,13 +21,12 @@ from ostraka.backup.restore_steps import Steps
 from ostraka.errors import ChangeNotEnforced, ChangeRejected, InvalidRequest, NotUpgraded, RestoreRejected, TooLarge
 from ostraka.v1.access_pb2 import ACCESS_OFF, ACCESS_ON, ADMIN, READ, WRITE, ChangePolicyRequest, PolicyChange
 from ostraka.v1.exchange_pb2 import Command
-from ostraka_server.access.editor import CHANGE_POLICY
 from ostraka_server.access.freshness import Stamp
 from ostraka_server.access.pages import HEAD_KEY, page_key
 from ostraka_server.config import Access
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.logging_setup import JsonFormatter
-from tests.simulation.stack.helpers.access_setup import silence_the_system_group
+from tests.simulation.stack.helpers.access_setup import CHANGE_POLICY, silence_the_system_group
 from tests.simulation.stack.helpers.rpcs import Rpc
 from tests.simulation.stack.scenarios import recovery
 from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient, run
@@ -139,7 +138,7 @@ def test_the_audit_log_names_the_author_of_a_change_however_its_request_ends(
         if ending != "returns":
             for each in cluster.nodes:
                 each.up.node.access.is_awaited = lambda version: True
-        rpc = Rpc(host, CHANGE_POLICY.path, Credentials(SHOP))
+        rpc = Rpc(host, CHANGE_POLICY, Credentials(SHOP))
         rpc.send(ChangePolicyRequest(changes=[{"remove_user": "shop"}]))
         await cluster.until(lambda: not any(map(knows_shop, cluster.nodes)), 1.0)
         if ending == "is cancelled":

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ostraka.errors import DeadlineExceeded, OutcomeUnknown
+from ostraka_server.calls.errors import as_reply
 from ostraka_server.paxos.messages import TakeOver
 from tests.simulation.stack.simulator.cluster import Cluster, run
 
@@ -68,9 +69,9 @@ def test_a_split_is_not_mistaken_for_an_earlier_one_that_timed_out():
         await cluster.sleep(2.0)
         splitter, process = leader.up.serving.control.splitter, leader.process
         cluster.cut_off([leader], 0.6)  # Too short for an election.
-        first = await process.start(splitter.split(1, b"m", process.clock.now() + 0.3))
+        first = await process.start(as_reply(splitter.split(1, b"m", process.clock.now() + 0.3)))
         assert not first.error.detail.surely_not_done
-        second = await process.start(splitter.split(1, b"f", process.clock.now() + 5.0))
+        second = await process.start(as_reply(splitter.split(1, b"f", process.clock.now() + 5.0)))
         assert [child.start for child in leader.up.group.machine.key_range.children] == [b"m"]
         assert second != b"f"
         assert second.error.detail.surely_not_done

@@ -133,7 +133,7 @@ def test_a_voter_that_returns_no_hash_is_removed_after_a_bounded_wait(monkeypatc
     monkeypatch.setattr(removals, "HASH_WAIT_S", 2.0)
 
     async def fail(*_):
-        return unavailable("the disk has failed")
+        raise unavailable("the disk has failed")
 
     async def scenario(cluster: Cluster) -> None:
         leader = cluster.must_lead

@@ -1,0 +1,1 @@
+"""The administrative RPCs: their table, and the dispatcher that executes them for every protocol."""

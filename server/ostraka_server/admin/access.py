@@ -1,0 +1,185 @@
+"""The handlers of the Access and Restore services.
+
+`access/editor.py` changes the policy and restores a backup's settings. The other RPCs read this node's copy.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+from ostraka._shared.etcd_prefix import PREFIX_KEY
+from ostraka._shared.tokens import ID_BYTES
+from ostraka.transport import ENABLE_ETCD
+from ostraka.v1 import access_pb2 as pb
+from ostraka.v1.cluster_pb2 import EnableEtcdRequest
+from ostraka.v1.common_pb2 import ChangeAuthor
+from ostraka.v1.restore_pb2 import RestoreSettingsRequest, RestoreSettingsResponse
+from ostraka_server.access import denials
+from ostraka_server.access.editor import PolicyEditor
+from ostraka_server.access.explain import explain
+from ostraka_server.access.guard import client_caller
+from ostraka_server.access.policy import Policy
+from ostraka_server.access.rights import Need
+from ostraka_server.access.source import PolicySource
+from ostraka_server.access.text import show
+from ostraka_server.admin.rpc import Rpc
+from ostraka_server.calls import errors
+from ostraka_server.calls.conditions import Condition
+from ostraka_server.calls.errors import RequestFailed
+from ostraka_server.cluster.backups import SETTINGS_PREFIX
+from ostraka_server.gateway.routing import SYSTEM_GROUP
+
+EXPLAIN_OTHER = "Explain for another user"
+
+LOGGED_CHANGES_MAX = 10
+"""The number of a request's changes that the audit log describes. It only counts the others."""
+
+
+def who_am_i(rpc: Rpc[pb.WhoAmIRequest]) -> pb.WhoAmIResponse:
+    """Describe the caller and its grants."""
+    _editor(rpc)
+    response, caller = pb.WhoAmIResponse(mode=rpc.node.access.policy.mode), client_caller()
+    if caller is not None and caller.user is not None:
+        response.user.CopyFrom(_public(caller.user))
+        response.grants.extend(caller.rights.grants())
+    return response
+
+
+async def get_policy(rpc: Rpc[pb.GetPolicyRequest]) -> pb.GetPolicyResponse:
+    """Return the users and roles, without the hashes of tokens."""
+    source = _readable(rpc)
+    stored = source.stored
+    response = await source.in_thread(partial(_describe, stored.policy))
+    response.unconfirmed_nodes.extend(sorted(node.name for node in source.unconfirmed(response.version)))
+    response.changes_lost = stored.head.changes_lost
+    return response
+
+
+def explain_request(rpc: Rpc[pb.ExplainRequest]) -> pb.ExplainResponse:
+    """Explain whether the caller, or the user that an admin names, may make a request."""
+    request, policy, caller = rpc.request, _readable(rpc).policy, client_caller()
+    if caller is not None and request.user in ("", caller.name) and caller.user is not None:
+        return explain(policy, caller.user, caller.rights, request, rpc.node.audiences)
+    # This comes first, so that the response does not reveal which users exist.
+    if caller is not None and policy.mode == pb.ACCESS_ON and not caller.is_admin:
+        rpc.node.audit.denied(caller.name, caller.peer, EXPLAIN_OTHER, Need(pb.ADMIN), enforced=True)
+        raise RequestFailed(denials.denied(caller.name, EXPLAIN_OTHER, Need(pb.ADMIN)))
+    if (user := policy.users.get(request.user)) is None:
+        why = f"there is no user {show(request.user)}" if request.user else "you are not identified"
+        raise RequestFailed(errors.invalid(f"{why}: name one of the users in `ostraka user list`"))
+    return explain(policy, user, policy.rights(user), request, rpc.node.audiences)
+
+
+def route_change(rpc: Rpc[pb.ChangePolicyRequest]) -> int:
+    """Record who changes the policy, which only the node that the client has called knows."""
+    editor = _editor(rpc)
+    _set_author(rpc.request)
+    # The record comes first, because the change may remove its author, and is committed even if the RPC ends early.
+    if (caller := client_caller()) is not None:
+        rpc.node.audit.admin(caller.name, caller.peer, "ChangePolicy", _summary(rpc.request.changes))
+    editor.check_level("access control")
+    return SYSTEM_GROUP
+
+
+async def change_policy(rpc: Rpc[pb.ChangePolicyRequest]) -> pb.ChangePolicyResponse:
+    """Apply the changes atomically."""
+    return await rpc.running.editor.change(rpc.request, rpc.timeout_s)
+
+
+def route_settings(rpc: Rpc[RestoreSettingsRequest]) -> int:
+    """Validate a backup's settings, and record who restores them."""
+    editor, request = _editor(rpc), rpc.request
+    _set_author(request)
+    if not (request.run and all(each.key.startswith(SETTINGS_PREFIX) for each in request.settings)):
+        why = f"run must not be 0, and every key must start with {SETTINGS_PREFIX.decode()}"
+        raise RequestFailed(errors.invalid(why))
+    editor.check_level("a restore")
+    return SYSTEM_GROUP
+
+
+async def write_settings(rpc: Rpc[RestoreSettingsRequest]) -> RestoreSettingsResponse:
+    """Store a backup's settings, which include the access policy and the prefix of etcd's API."""
+    request, clock = rpc.request, rpc.node.clock
+    settings, deadline = {each.key: each.value for each in request.settings}, clock.now() + rpc.timeout_s
+    prefix = settings.pop(PREFIX_KEY, None)
+    await rpc.running.editor.restore(request.run, settings, request.author, rpc.timeout_s)
+    if prefix is not None:  # The prefix may be stored only after its shard has been pinned.
+        await rpc.call(ENABLE_ETCD.path, EnableEtcdRequest(prefix=prefix), max(0.0, deadline - clock.now()))
+    return RestoreSettingsResponse()
+
+
+def _editor(rpc: Rpc[Any]) -> PolicyEditor:
+    """Return the editor. Raises RequestFailed if the node does not serve yet, or not any more."""
+    if (rejection := rpc.node.gateway.rejection) is not None:
+        raise RequestFailed(rejection)
+    return rpc.running.editor
+
+
+def _readable(rpc: Rpc[Any]) -> PolicySource:
+    """Return the policy's source. Raises RequestFailed if it lacks the cluster's policy, as it may in mode `off`."""
+    _editor(rpc)
+    source = rpc.node.access
+    if source.policy.version == 0 < source.newest.version:
+        why = f"node {rpc.node.status.name} has not received the access policy yet: use another node"
+        raise RequestFailed(Condition.LOADING.reply(why))
+    return source
+
+
+def _set_author(request: pb.ChangePolicyRequest | RestoreSettingsRequest) -> None:
+    """Record a client's credentials in its request, replacing what it has sent. Another node's request is kept."""
+    if (caller := client_caller()) is not None:
+        author = ChangeAuthor(
+            token_hash=caller.token_hash,
+            certificate_names=caller.certificate_names,
+            is_local_admin=caller.is_local_admin,
+        )
+        request.author.CopyFrom(author)
+        request.forwarded = False
+
+
+def _public(user: pb.User) -> pb.User:
+    """Return a copy of a user that has the ids of its tokens instead of their hashes."""
+    copy = pb.User()
+    copy.CopyFrom(user)
+    for token in copy.tokens:
+        token.hash = token.hash[:ID_BYTES]
+    return copy
+
+
+def _describe(policy: Policy) -> pb.GetPolicyResponse:
+    response = pb.GetPolicyResponse(version=policy.version, mode=policy.mode)
+    response.users.extend(_public(policy.users[name]) for name in sorted(policy.users))
+    for name in sorted(policy.roles):
+        response.roles.add(name=name, grants=[each.to_message() for each in policy.roles[name].grants])
+    return response
+
+
+def _summary(changes: Sequence[pb.PolicyChange]) -> str:
+    """Describe changes for the audit log, without the hashes of tokens."""
+    others = Counter(change.WhichOneof("change") for change in changes[LOGGED_CHANGES_MAX:])
+    return "; ".join([*map(_one_change, changes[:LOGGED_CHANGES_MAX]), *(f"{n} more {k}" for k, n in others.items())])
+
+
+def _one_change(change: pb.PolicyChange) -> str:
+    match kind := change.WhichOneof("change"):
+        case "set_mode":
+            return f"{kind} {pb.AccessMode.Name(change.set_mode) if change.set_mode in pb.AccessMode.values() else '?'}"
+        case "edit_user":
+            edit = change.edit_user
+            lists = ("add_roles", "remove_roles", "add_certificates", "remove_certificates")
+            parts = (f" {name} {show(each)}" for name in lists for each in getattr(edit, name)[:LOGGED_CHANGES_MAX])
+            return f"{kind} {show(edit.name)}{''.join(parts)}"
+        case "grant" | "revoke":
+            role = getattr(change, kind)
+            known = (each for each in role.grants[:LOGGED_CHANGES_MAX] if each.permission in pb.Permission.values())
+            grants = ", ".join(show(Need(each.permission, each.start, each.end or None)) for each in known)
+            return f"{kind} {show(role.name)} {grants}"
+        case "remove_user" | "remove_role":
+            return f"{kind} {show(getattr(change, kind))}"
+        case "add_token":
+            return f"{kind} {show(change.add_token.user)} id {change.add_token.hash[:ID_BYTES].hex()}"
+        case _:
+            return f"{kind} id {change.remove_token[:ID_BYTES].hex()}"

@@ -1,0 +1,57 @@
+"""Executes the rows of `methods.py` for clients, for other nodes and for the node's own components."""
+
+from __future__ import annotations
+
+from inspect import isawaitable
+from typing import Any
+
+from google.protobuf.message import DecodeError, Message
+
+from ostraka.errors import Status, to_wire
+from ostraka.transport import TransportError
+from ostraka_server.admin.methods import METHODS
+from ostraka_server.admin.rpc import Parts, Rpc
+from ostraka_server.calls import errors
+from ostraka_server.calls.call import NODE, acting_as
+from ostraka_server.calls.errors import RequestFailed
+
+
+class Dispatcher:
+    """Runs the handler of an administrative RPC, or forwards the RPC to the node that must run it.
+
+    It checks no permissions. The port on which a client's RPC arrives has done that.
+    """
+
+    def __init__(self, node: Parts) -> None:
+        self._node = node
+
+    async def call(self, path: str, request: Message, timeout_s: float) -> Any:
+        """Execute an RPC as the current caller, and return its response. Raises RequestFailed."""
+        method, rpc = METHODS[path], Rpc(request, timeout_s, self._node, self.call)
+        if (group := method.at(rpc)) is not None and not (forwarder := rpc.serving.control.forwarder).leads(group):
+            response = await forwarder.forward(path, method.response_type, group, request, timeout_s)
+        elif isawaitable(response := method.handler(rpc)):
+            response = await response
+        # The response to a forwarded request keeps the header of the node that has executed it.
+        if hasattr(response, "header") and not response.header.node:
+            response.header.MergeFrom(self._node.status.header)
+        return response
+
+    async def serve_peer(self, path: str, data: bytes, timeout_s: float) -> bytes:
+        """Execute an RPC from a replica connection, and return its serialized response. Raises TransportError.
+
+        The connection has authenticated the sender, which has checked the permissions of its own client.
+        """
+        if (method := METHODS.get(path)) is None:
+            why = "the node does not implement this RPC: upgrade it"
+            raise TransportError(to_wire(Status.UNIMPLEMENTED, why, surely_not_done=True))
+        try:
+            request = method.request_type.FromString(data)
+        except DecodeError:
+            raise TransportError(errors.invalid(f"the request is not a valid message for {path}").error) from None
+        try:
+            with acting_as(NODE):
+                response: Message = await self.call(path, request, min(timeout_s, method.timeout_s))
+        except RequestFailed as failed:
+            raise TransportError(failed.reply.error) from None
+        return response.SerializeToString()

@@ -1,0 +1,91 @@
+"""The argument of an administrative handler, with the request, its timeout and the parts of the node."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
+from typing import Any, Generic, TypeVar
+
+from ostraka.clock import Clock
+from ostraka_server.access.audit import AuditLog
+from ostraka_server.access.editor import PolicyEditor
+from ostraka_server.access.permissions import Audience
+from ostraka_server.access.source import PolicySource
+from ostraka_server.calls import errors
+from ostraka_server.calls.conditions import Condition
+from ostraka_server.calls.errors import RequestFailed
+from ostraka_server.cluster.backups import Backups
+from ostraka_server.cluster.control_plane import ControlPlane
+from ostraka_server.cluster.etcd import EtcdPin
+from ostraka_server.consistency.checker import Checker
+from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.peers.founding import Founding
+from ostraka_server.recovery.recovery import Recovery
+from ostraka_server.status.node_status import NodeStatus
+from ostraka_server.status.serving import Serving
+
+Request = TypeVar("Request")
+
+
+@dataclass(frozen=True, slots=True)
+class Running:
+    """The components that are usable only while the node's replicas are running."""
+
+    recovery: Recovery
+    backups: Backups
+    checker: Checker
+    editor: PolicyEditor
+    etcd: EtcdPin
+
+
+@dataclass(frozen=True, slots=True)
+class Parts:
+    """The components that exist from the start of the process."""
+
+    status: NodeStatus
+    gateway: Gateway
+    founding: Founding
+    access: PolicySource
+    audit: AuditLog
+    audiences: Mapping[str, Audience]
+    clock: Clock
+    running: Callable[[], Running | None]
+
+
+@dataclass(frozen=True, slots=True)
+class Rpc(Generic[Request]):
+    """One administrative RPC. Each property raises RequestFailed if the node is not in a state to provide it."""
+
+    request: Request
+    timeout_s: float
+    node: Parts
+    call: Callable[[str, Any, float], Awaitable[Any]]
+    """Executes another administrative RPC as a step of this one, given its path, its request and a timeout."""
+
+    @property
+    def serving(self) -> Serving:
+        """The components that exist once the cluster is formed, even if this node has since been removed."""
+        if (serving := self.node.status.serving()) is None:
+            forming = errors.not_ready("all initial nodes to confirm the membership")
+            raise RequestFailed(self.node.gateway.rejection or forming)
+        return serving
+
+    @property
+    def control(self) -> ControlPlane:
+        """The control plane. A removed node rejects the RPC, so that the client uses another node."""
+        self.check_member()
+        return self.serving.control
+
+    @property
+    def running(self) -> Running:
+        """The components that need running replicas."""
+        if (running := self.node.running()) is None:
+            raise RequestFailed(self.node.gateway.rejection or errors.loading())
+        return running
+
+    def check_member(self) -> None:
+        """Raise RequestFailed unless this node belongs to a cluster that has been formed."""
+        if self.node.status.is_removed:
+            why = f"node {self.node.status.name} was removed from the cluster: send the request to another node"
+            raise RequestFailed(Condition.SHUTTING_DOWN.reply(why))
+        _ = self.serving

@@ -1,0 +1,51 @@
+"""The handlers that describe the cluster. `status/node_status.py` builds their reports.
+
+Only Status and Members work before the cluster is formed. A removed node serves only Status, which describes the node
+itself, and Members and Shards, which SDKs need to find the other nodes.
+"""
+
+from __future__ import annotations
+
+from ostraka.v1 import cluster_pb2 as pb
+from ostraka_server.admin.rpc import Rpc
+from ostraka_server.calls import errors
+from ostraka_server.calls.call import current_caller
+from ostraka_server.calls.conditions import Condition
+from ostraka_server.calls.errors import RequestFailed
+
+
+def status(rpc: Rpc[pb.StatusRequest]) -> pb.StatusResponse:
+    """Describe this node and its replicas."""
+    report = rpc.node.status.report(with_samples=rpc.request.samples)
+    if current_caller().recheck() is not None:  # A node without a policy responds to anybody, but reveals no keys.
+        report.ClearField("transactions")
+        report.ClearField("locks")
+    return report
+
+
+def members(rpc: Rpc[pb.MembersRequest]) -> pb.MembersResponse:
+    """List the nodes to which clients may connect."""
+    if not (found := rpc.node.status.members):  # A client would replace its list of nodes with an empty one.
+        raise RequestFailed(rpc.node.gateway.rejection or errors.not_ready("the node directory"))
+    return pb.MembersResponse(members=found)
+
+
+def shards(rpc: Rpc[pb.ShardsRequest]) -> pb.ShardsResponse:
+    """List the shards with their replicas and leaders."""
+    _ = rpc.serving
+    return rpc.node.status.shards()
+
+
+def nodes(rpc: Rpc[pb.NodesRequest]) -> pb.NodesResponse:
+    """Describe the state of each node, and the progress of any change."""
+    rpc.check_member()
+    if not rpc.node.status.knows_other_nodes:
+        why = f"node {rpc.node.status.name} has only just started: try again, or use another node"
+        raise RequestFailed(Condition.LOADING.reply(why))
+    return rpc.node.status.nodes()
+
+
+def etcd_status(rpc: Rpc[pb.EtcdStatusRequest]) -> pb.EtcdStatusResponse:
+    """Describe the prefix of etcd's API and its shard."""
+    rpc.check_member()
+    return rpc.running.etcd.status()

@@ -1,0 +1,255 @@
+"""Stores the prefix of etcd's API and the alarms of operators in the system group, and keeps the prefix's shard pinned.
+
+"The shard of etcd's API" in DESIGN.md has the invariants.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from typing import Any, Final
+
+from ostraka._shared.etcd_prefix import PREFIX_KEY, is_inside
+from ostraka._shared.waiting import Backoff, Retry, until
+from ostraka.clock import Clock
+from ostraka.transport import ETCD_STATUS, SPLIT, Method, Transport, TransportError
+from ostraka.v1 import cluster_pb2 as pb
+from ostraka.v1.common_pb2 import Reason
+from ostraka.v1.exchange_pb2 import Command, PinRequest, Reply
+from ostraka.v1.kv_pb2 import DeleteRequest, PutRequest
+from ostraka_server.calls import errors
+from ostraka_server.calls.call import NODE
+from ostraka_server.calls.conditions import is_overloaded, is_transient
+from ostraka_server.calls.errors import RequestFailed, as_reply
+from ostraka_server.cluster.upgrade import Upgrade
+from ostraka_server.commands.bounds import after_prefix
+from ostraka_server.config import Config
+from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.gateway.routing import SYSTEM_GROUP
+from ostraka_server.gateway.system_store import SystemStore
+from ostraka_server.gateway.unary import execute
+from ostraka_server.hosting.replicas import Replicas
+from ostraka_server.levels import Level
+from ostraka_server.logging_setup import fields
+from ostraka_server.membership.roster import Roster
+from ostraka_server.shard.group import Group
+from ostraka_server.wire.membership_pb2 import SetAlarmRequest, SetAlarmResponse
+
+SET_ALARM: Final = Method("/ostraka_server.wire.Alarms/Set", SetAlarmResponse)
+"""This RPC is served only on the replica connections, and by every node, because any node may lead the system group."""
+
+TIMEOUT_FRACTION: Final = 0.9
+"""The fraction of the caller's timeout after which the leader responds."""
+
+RETRY_S: Final = 0.02
+"""The pause before a step is repeated, or before a node is asked again whether it has the prefix."""
+
+CONFIRM_S_MAX: Final = 3.0
+"""The longest wait for a connected node that does not have the prefix yet."""
+
+CHECK_INTERVAL_S: Final = 2.0
+"""How often a node compares the pins of the shards that it leads with the stored prefix."""
+
+log = logging.getLogger("ostraka.node")
+
+
+class EtcdPrefix:
+    """The stored prefix, as far as this node knows it. `system` returns None unless the system group is open."""
+
+    def __init__(self, system: Callable[[], Group | None]) -> None:
+        self._system = system
+        self._prefix: bytes | None = None
+
+    def get(self) -> bytes | None:
+        """Return the prefix, or None if the API is not enabled. Once it is known, this does not read the replica."""
+        if self._prefix is None:
+            self.refresh()
+        return self._prefix
+
+    def refresh(self) -> None:
+        """Read the replica. The known prefix is kept if the replica lacks it, as it does while it is rebuilt."""
+        if (system := self._system()) is not None and (row := SystemStore(system).get(PREFIX_KEY)) and row.version:
+            self._prefix = row.value
+
+
+class EtcdAlarms:
+    """The NOSPACE alarms that operators raise. Their keys are not under `settings/`, so a backup omits them."""
+
+    def __init__(self, system: Group, clock: Clock) -> None:
+        self._system, self._store, self._clock = system, SystemStore(system), clock
+
+    async def set(self, request: SetAlarmRequest, timeout_s: float) -> SetAlarmResponse:
+        """Store or delete an alarm at the leader of the system group. It is idempotent. Raises RequestFailed."""
+        key = _alarm_key(request.member)
+        command = Command(put=PutRequest(key=key)) if request.active else Command(delete=DeleteRequest(key=key))
+        try:
+            await self._store.execute(command, self._clock.now() + timeout_s)
+        except RequestFailed:
+            raise RequestFailed(errors.change_not_recorded(surely_not_done=False)) from None
+        return SetAlarmResponse(slot=self._system.machine.applied_slot)
+
+    def stored(self, members: Iterable[int]) -> list[int] | None:
+        """Return those `members` that have an alarm in this node's replica, or None if the replica cannot be read."""
+        rows = {member: self._store.get(_alarm_key(member)) for member in members}
+        return [member for member, row in rows.items() if row and row.version] if all(rows.values()) else None
+
+
+class EtcdPin:
+    """Enables etcd's API, and keeps its shard pinned. `check` and `enable` raise RequestFailed."""
+
+    def __init__(
+        self,
+        config: Config,
+        prefix: EtcdPrefix,
+        replicas: Replicas,
+        gateway: Gateway,
+        call: Callable[[str, Any, float], Awaitable[object]],
+        upgrade: Upgrade,
+        *,
+        roster: Roster,
+        is_reachable: Callable[[str], bool],
+        clients: Transport,
+        clock: Clock,
+    ) -> None:
+        """Create the component. `call` executes an administrative RPC. `clients` carries RPCs to the other nodes."""
+        self._config, self._prefix, self._replicas, self._gateway = config, prefix, replicas, gateway
+        self._call, self._upgrade, self._roster, self._is_reachable = call, upgrade, roster, is_reachable
+        self._clients, self._clock = clients, clock
+        self._system, self._table = replicas.hosted[SYSTEM_GROUP], replicas.local.table
+        self._store = SystemStore(self._system.group)
+        self._enabling = asyncio.Lock()  # Otherwise a request for another prefix would split and pin before it fails.
+
+    def status(self) -> pb.EtcdStatusResponse:
+        """Describe the prefix and its shard as this node knows them."""
+        if (prefix := self._prefix.get()) is None:
+            return pb.EtcdStatusResponse()
+        shard = self._table.layout.shard_of(prefix or b"\0")
+        leader = self._table.leader_of(shard.group) or ""
+        return pb.EtcdStatusResponse(enabled=True, prefix=prefix, shard=shard.shard, leader_node=leader)
+
+    def check(self, request: pb.EnableEtcdRequest) -> None:
+        """Reject a request before it could be forwarded to a leader whose release does not have its RPC."""
+        if (size := len(request.prefix)) >= (most := self._config.limits.key_bytes_max):
+            why = f"the prefix has {size} bytes, but limits.key_bytes_max is {most}: use a shorter prefix"
+            raise RequestFailed(errors.too_large(why))
+        if not self._upgrade.is_complete(Level.ETCD):
+            raise RequestFailed(self._upgrade.rejection("etcd's API", Level.ETCD))
+
+    async def enable(self, request: pb.EnableEtcdRequest, timeout_s: float) -> pb.EtcdStatusResponse:
+        """Split at both ends of the prefix, pin its shard, store it, and wait until the connected nodes have it."""
+        deadline = self._clock.now() + TIMEOUT_FRACTION * timeout_s
+        async with self._enabling:
+            shard = await self._enable(request.prefix, deadline)
+        deadline = min(deadline, self._clock.now() + CONFIRM_S_MAX)
+        others = [node for node in self._roster.client_addresses if node != self._config.node]
+        checks = (partial(self._has_prefix, node, deadline) for node in others)
+        await asyncio.gather(*(until(self._clock, check, deadline, poll_s=RETRY_S) for check in checks))
+        leader = self._table.leader_of(shard) or ""
+        return pb.EtcdStatusResponse(enabled=True, prefix=request.prefix, shard=shard, leader_node=leader)
+
+    async def run(self) -> None:
+        """Restore a pin that a recovery has lost, and remove that of an abandoned request, until cancelled."""
+        while True:
+            await self._clock.sleep(CHECK_INTERVAL_S)
+            self._prefix.refresh()
+            if (prefix := self._prefix.get()) is None:
+                continue
+            for group in list(self._replicas.groups.values()):
+                if group.id == SYSTEM_GROUP or group.lost or not group.leads:
+                    continue
+                key_range = group.machine.key_range
+                if key_range.is_pinned != key_range.is_exactly(prefix, after_prefix(prefix) or b""):
+                    pin = PinRequest(key=key_range.start or b"\0", end=key_range.end, release=key_range.is_pinned)
+                    await self._submit(Command(pin=pin), CHECK_INTERVAL_S)
+
+    async def _enable(self, prefix: bytes, deadline: float) -> int:
+        """Execute the steps, each of which may have been done before. Return the number of the pinned shard."""
+        stored = await as_reply(self._store.read(PREFIX_KEY, deadline))
+        if isinstance(stored, Reply):
+            raise RequestFailed(errors.change_not_recorded(surely_not_done=True))
+        if stored.mod_revision and stored.value != prefix:
+            raise _other_prefix(stored.value)
+        if inside := [shard.start for shard in self._table.layout.shards if is_inside(shard.start, prefix)]:
+            raise _divided(prefix, f"a shard starts at {_shown(inside[0])}")
+        end = after_prefix(prefix) or b""
+        for key in filter(None, (prefix, end)):
+            if (split := await self._repeat(partial(self._split, key), deadline)).HasField("error"):
+                raise RequestFailed(split)
+        command = Command(pin=PinRequest(key=prefix or b"\0", end=end))
+        pinned = await self._repeat(partial(self._submit, command), deadline)
+        if pinned.error.detail.reason == Reason.INVALID:
+            raise _divided(prefix, "its shard has just been split")
+        if pinned.HasField("error"):
+            raise RequestFailed(pinned)
+        if not stored.mod_revision:
+            await self._store_prefix(prefix, deadline)
+        return pinned.pin.header.shard
+
+    async def _store_prefix(self, prefix: bytes, deadline: float) -> None:
+        """Store the prefix unless one is stored. Raises RequestFailed unless this prefix is then the stored one."""
+        try:
+            is_new = await self._store.compare_and_set({PREFIX_KEY: 0}, {PREFIX_KEY: prefix}, deadline)
+            stored = prefix if is_new else (await self._store.read(PREFIX_KEY, deadline)).value
+        except RequestFailed:
+            raise RequestFailed(errors.change_not_recorded(surely_not_done=False)) from None
+        if stored != prefix:
+            raise _other_prefix(stored)
+        self._system.group.replica.announce_decided(self._clock.now())  # The followers need not wait for a heartbeat.
+        self._system.wake()
+        self._prefix.refresh()
+        log.info("enabled etcd's API", extra=fields(prefix=_shown(prefix)))
+
+    async def _repeat(self, step: Callable[[float], Awaitable[Reply]], deadline: float) -> Reply:
+        """Repeat an idempotent step, which takes a timeout, until it has a final result or the deadline has passed."""
+        retry = Retry(self._clock, Backoff(RETRY_S), deadline)
+        result = await retry.repeat(lambda: step(deadline - self._clock.now()), _may_pass)
+        return errors.deadline(surely_not_done=False) if _may_pass(result) else result
+
+    async def _split(self, key: bytes, timeout_s: float) -> Reply:
+        result = await as_reply(self._call(SPLIT.path, pb.SplitRequest(key=key), timeout_s))
+        return result if isinstance(result, Reply) else Reply()
+
+    async def _submit(self, command: Command, timeout_s: float) -> Reply:
+        return await execute(self._gateway, command, timeout_s, NODE)
+
+    async def _has_prefix(self, node: str, deadline: float) -> bool:
+        """Return whether a node has the prefix, or cannot be asked because it is not connected or the time is up."""
+        address, timeout_s = self._roster.client_addresses.get(node), deadline - self._clock.now()
+        if not address or not self._is_reachable(node) or timeout_s <= 0:
+            return True
+        try:
+            return (await ETCD_STATUS.call(self._clients, address, pb.EtcdStatusRequest(), timeout_s)).enabled
+        except TransportError:
+            return False
+
+
+def _may_pass(reply: Reply) -> bool:
+    return reply.HasField("error") and (is_transient(reply) or is_overloaded(reply))
+
+
+def _alarm_key(member: int) -> bytes:
+    return b"etcd/alarms/%016x" % member
+
+
+def _shown(key: bytes) -> str:
+    return repr(key).removeprefix("b")
+
+
+def _other_prefix(stored: bytes) -> RequestFailed:
+    return RequestFailed(
+        errors.change_rejected(
+            f"etcd's API is already enabled on the prefix {_shown(stored)}, which cannot be changed: use that prefix"
+        )
+    )
+
+
+def _divided(prefix: bytes, cause: str) -> RequestFailed:
+    what = f"the prefix {_shown(prefix)}" if prefix else "the empty prefix, which covers all keys,"
+    return RequestFailed(
+        errors.change_rejected(
+            f"{what} must be in one shard, but {cause}, and shards cannot be merged: choose a prefix that no shard "
+            "boundary divides"
+        )
+    )

@@ -1,0 +1,79 @@
+"""Forwards an administrative RPC to the leader of a group, once and as the same RPC (`peers/unary.py`)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from google.protobuf.message import DecodeError
+
+from ostraka.clock import Clock
+from ostraka.errors import Status, to_wire
+from ostraka.transport import SHARDS, Response, Transport, TransportError
+from ostraka.transport.identity import OneCluster
+from ostraka.v1.common_pb2 import Reason
+from ostraka.v1.exchange_pb2 import Error, Reply
+from ostraka_server.calls import errors
+from ostraka_server.calls.errors import RequestFailed
+from ostraka_server.gateway.local import LocalReplicas
+from ostraka_server.gateway.routing import SYSTEM_GROUP
+from ostraka_server.membership.roster import Roster
+
+CHECK_TIMEOUT_S = 1.0
+"""The timeout for checking the leader's cluster ID before a request is forwarded."""
+
+
+class Forwarder:
+    """Sends the RPCs that this node cannot execute to the leader that can. `clients` carries RPCs to other nodes."""
+
+    def __init__(self, local: LocalReplicas, roster: Roster, clients: Transport, clock: Clock) -> None:
+        self._local = local
+        self._roster = roster
+        self._clients = clients
+        self._clock = clock
+
+    def leads(self, group: int) -> bool:
+        """Return whether this node leads a group, so that it need not forward requests for it."""
+        return (replica := self._local.groups.get(group)) is not None and replica.leads
+
+    async def forward(
+        self, path: str, response_type: type[Response], group: int, request: Any, timeout_s: float
+    ) -> Response:
+        """Send an RPC to the leader of a group, at most once. Raises RequestFailed.
+
+        `request` is a message with a `forwarded` field.
+        """
+        leader = self._local.table.leader_of(group)
+        address = self._roster.client_addresses.get(leader or "")
+        if leader is None or not address:
+            raise RequestFailed(errors.no_leader(group))  # A shard has the same number as its group.
+        if request.forwarded:
+            raise RequestFailed(errors.not_leader(group, leader, address))
+        forwarded = type(request)(forwarded=True)
+        forwarded.MergeFrom(request)
+        deadline = self._clock.now() + timeout_s
+        try:  # A harmless request first finds out whether the node is frozen, down or in another cluster.
+            checked = OneCluster(self._clients, self._local.groups[SYSTEM_GROUP].cluster)
+            await checked.unary(address, SHARDS.path, b"", min(CHECK_TIMEOUT_S, timeout_s / 2))
+        except TransportError as failed:
+            reply = errors.connection_lost(leader, surely_not_done=True)
+            reply.error.message += f" ({failed.error.message})"
+            raise RequestFailed(reply) from None
+        try:
+            data = await self._clients.unary(address, path, forwarded.SerializeToString(), deadline - self._clock.now())
+            return response_type.FromString(data)
+        except TransportError as failed:
+            raise RequestFailed(Reply(error=_forwarding_error(leader, failed.error))) from None
+        except DecodeError:
+            why = f"the response from {leader} is not a valid {response_type.DESCRIPTOR.name}"
+            raise RequestFailed(Reply(error=to_wire(Status.INTERNAL, why))) from None
+
+
+def _forwarding_error(leader: str, error: Error) -> Error:
+    """Return the error for the caller of a forwarded RPC that has failed with `error`."""
+    if error.detail.reason or error.detail.surely_not_done:
+        return error
+    if error.code in (Status.UNAVAILABLE, Status.CANCELLED):  # The caller's own connection is intact.
+        return errors.connection_lost(leader, surely_not_done=False).error
+    if error.code == Status.FAILED_PRECONDITION:  # Older releases give no reason for a failed transfer.
+        return to_wire(Status.FAILED_PRECONDITION, error.message, reason=Reason.DEADLINE)
+    return error
