@@ -92,7 +92,8 @@ def _unary(kind: type[Message]) -> Decoder:
     def decode(data: bytes) -> None:
         assert isinstance(parse(data), kind | Malformed)
 
-    return Decoder(kind.DESCRIPTOR.full_name, (), decode, [kind().SerializeToString()], shape=kind, share=1)
+    sites = ("api.v1.services:add_admin_services",)
+    return Decoder(kind.DESCRIPTOR.full_name, sites, decode, [kind().SerializeToString()], shape=kind, share=1)
 
 
 def _load_stream(data: bytes) -> None:
