@@ -5,8 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -19,11 +17,12 @@ from time import perf_counter
 from bench.figures import Figures
 from bench.trial import Trial
 from ostraka import Client
-from ostraka._devcluster.plan import ETCD_PORTS
+from ostraka._devcluster.launcher import Launcher
+from ostraka._devcluster.plan import ETCD_PORTS, port_offsets
+from ostraka._devcluster.ports import HOST, reserve
 
 ROOT = Path(__file__).parent.parent
 NODES = 3
-PORT_OFFSETS = (0, 100, 200, 300, 2000)  # The client, replica, etcd and HTTP ports of `ostraka dev --base-port`.
 START_SECONDS_MAX = 60
 STOP_SECONDS_MAX = 20
 
@@ -140,20 +139,17 @@ def running(system: System, directory: Path) -> Iterator[Cluster]:
     end of the output, if the cluster exits or is not ready within a minute.
     """
     directory.mkdir(exist_ok=True)
-    base_port = _free_base_port()
-    endpoints = ",".join(f"127.0.0.1:{base_port + system.port_offset + node}" for node in range(1, NODES + 1))
     log_path = directory / "output"
-    with log_path.open("wb") as log:
-        process = subprocess.Popen(
-            system.serve(directory / "data", base_port),
-            stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True,
-        )  # fmt: skip
-    try:
+    log_path.unlink(missing_ok=True)
+    with contextlib.ExitStack() as stack:
+        base_port = _reserve_base_port(stack)
+        endpoints = ",".join(f"{HOST}:{base_port + system.port_offset + node}" for node in range(1, NODES + 1))
         cluster = Cluster(system, endpoints, directory / "data")
+        launcher = stack.enter_context(contextlib.closing(Launcher()))
+        process = launcher.start(system.serve(cluster.data, base_port), os.environ, log_path)
+        stack.callback(_stop, process)
         _wait_until_ready(cluster, process, log_path)
         yield cluster
-    finally:
-        _stop(process)
 
 
 @contextlib.contextmanager
@@ -185,27 +181,19 @@ def _wait_until_ready(cluster: Cluster, process: subprocess.Popen[bytes], log_pa
 
 
 def _stop(process: subprocess.Popen[bytes]) -> None:
+    """Let a cluster stop in an orderly way. The launcher kills whatever is left."""
     process.terminate()
     with contextlib.suppress(subprocess.TimeoutExpired):
         process.wait(STOP_SECONDS_MAX)
-    with contextlib.suppress(ProcessLookupError):
-        os.killpg(process.pid, signal.SIGKILL)  # Kill any process that is left in its session.
-    process.wait()
 
 
-def _free_base_port() -> int:
-    """Find free ports below the ephemeral range, so that no outgoing connection can take one before it is used."""
+def _reserve_base_port(held: contextlib.ExitStack) -> int:
+    """Reserve the ports of a cluster, below the ephemeral range, and return their base.
+
+    The lowest free ports are chosen, so that a cluster that is restarted with its data gets the same addresses.
+    """
+    offsets = [offset + node for offset in port_offsets(etcd=True) for node in range(1, NODES + 1)]
     for base in range(17400, 30000, NODES + 1):
-        if all(_is_free(base + offset + node) for offset in PORT_OFFSETS for node in range(1, NODES + 1)):
+        if all(reserve(base + offset, held) for offset in offsets):
             return base
     raise NotStarted("no free ports for a cluster")
-
-
-def _is_free(port: int) -> bool:
-    with socket.socket() as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            probe.bind(("127.0.0.1", port))
-        except OSError:
-            return False
-    return True

@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import importlib
 import json
+import os
 import shutil
 import statistics
 import subprocess
@@ -22,6 +23,7 @@ from time import perf_counter
 from typing import Any
 
 from bench import clusters, comparison
+from ostraka._devcluster.launcher import Launcher
 from ostraka.aio import Client
 
 LOADS = {"100 names": (100, 100), "500 names": (500, 500), "one name": (20, 1)}
@@ -67,7 +69,7 @@ def redis(directory: Path) -> Iterator[Callable[[str], Any]]:
     client = importlib.import_module("redis.asyncio")  # It is not a dependency of the project.
     socket = directory / "redis.sock"
     command = ["redis-server", "--port", "0", "--unixsocket", str(socket), "--dir", str(directory), "--save", ""]
-    server = subprocess.Popen([*command, "--appendonly", "yes", "--appendfsync", "always"], stdout=subprocess.DEVNULL)
+    command += ["--appendonly", "yes", "--appendfsync", "always"]
     pools: dict[object, Any] = {}  # One pool for each event loop.
 
     def lock(name: str) -> Any:
@@ -76,13 +78,11 @@ def redis(directory: Path) -> Iterator[Callable[[str], Any]]:
             pools[loop] = client.BlockingConnectionPool.from_url(f"unix://{socket}", max_connections=500, timeout=None)
         return client.Redis(connection_pool=pools[loop]).lock(name, timeout=10)
 
-    try:
+    with contextlib.closing(Launcher()) as launcher:
+        server = launcher.start(command, os.environ, directory / "redis.log")
         while not socket.exists():
             assert server.poll() is None, "Redis did not start"
         yield lock
-    finally:
-        server.terminate()
-        server.wait()
 
 
 def compare(directory: Path, rounds: int, seconds: float) -> Rounds:

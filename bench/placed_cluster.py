@@ -9,14 +9,15 @@ import tempfile
 import time
 import urllib.request
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from bench.clusters import NotStarted
 from ostraka import Client, OstrakaError
-from ostraka._devcluster.plan import CLUSTER, Node, node_toml, plan
-from ostraka._devcluster.ports import HOST
+from ostraka._devcluster.launcher import Launcher, log_tail
+from ostraka._devcluster.plan import CLUSTER, Node, node_toml, plan_on, port_offsets
+from ostraka._devcluster.ports import HOST, reserved
 
 REPLICAS = 3
 WAIT_S_MAX = 300
@@ -74,14 +75,16 @@ def placed(
     size in memory.
     """
     with tempfile.TemporaryDirectory(prefix="ostraka-bench-") as directory, ExitStack() as stack:
-        plans = plan(size, Path(directory), base_port=0)
+        ports = stack.enter_context(reserved(len(port_offsets(etcd=False)) * size))
+        launcher = stack.enter_context(closing(Launcher()))
+        plans = plan_on([f"n{number + 1}" for number in range(size)], Path(directory), ports)
         split_at = [key(number, shards) for number in range(1, shards)]
         nodes = []
         for each in plans:
             each.data.mkdir(parents=True)
             placement = f"[placement]\nreplicas = {replicas}\nstable_after_ms = 0\n"
             each.config_file.write_text(node_toml(each, plans, CLUSTER, split_at) + placement + settings)
-            nodes.append(RunningNode(each, stack.enter_context(_process(each, disk_bytes))))
+            nodes.append(RunningNode(each, _start(launcher, each, disk_bytes)))
         wait_until(lambda: all(map(_is_listening, nodes)), "all nodes have started")
         with Client(endpoints(nodes), timeout=30) as client:
             wait_until(
@@ -92,10 +95,9 @@ def placed(
 
 
 def _is_listening(node: RunningNode) -> bool:
-    log = node.plan.log_file.read_text()
     if node.process.poll() is not None:
-        raise NotStarted(f"{node.plan.name} has exited:\n{log[-2000:]}")
-    return "listening" in log
+        raise NotStarted(f"{node.plan.name} has exited:\n{log_tail(node.plan.log_file)}")
+    return "listening" in node.plan.log_file.read_text()
 
 
 def _is_balanced(client: Client, nodes: Sequence[RunningNode], shards: int, replicas: int) -> bool:
@@ -108,18 +110,10 @@ def _is_balanced(client: Client, nodes: Sequence[RunningNode], shards: int, repl
     return stores == replicas * shards + len(nodes)
 
 
-@contextmanager
-def _process(node: Node, disk_bytes: int) -> Iterator[subprocess.Popen[bytes]]:
+def _start(launcher: Launcher, node: Node, disk_bytes: int) -> subprocess.Popen[bytes]:
     command = node.command
     if disk_bytes:
         mount = ["unshare", "--map-root-user", "--mount", "sh", "-c", _MOUNT, "sh", str(disk_bytes), str(node.data)]
         command = [*mount, *command]
     environment = {name: value for name, value in os.environ.items() if not name.startswith("OSTRAKA_")}
-    with (
-        node.log_file.open("wb") as log,
-        subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment) as process,
-    ):
-        try:
-            yield process
-        finally:
-            process.kill()
+    return launcher.start(command, environment, node.log_file)

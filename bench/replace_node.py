@@ -26,8 +26,9 @@ from bench import clusters, comparison, machine, processes
 from bench.clusters import Cluster
 from bench.interval import summarize
 from bench.workload import Workload
+from ostraka._devcluster.launcher import Launcher
 from ostraka._devcluster.plan import CLUSTER, REPLICA_PORTS
-from ostraka._devcluster.ports import HOST, find_free
+from ostraka._devcluster.ports import HOST, reserved
 from ostraka.aio import Client
 
 OSTRAKA = str(Path(sys.executable).with_name("ostraka"))
@@ -53,8 +54,10 @@ def measure(cluster: Cluster, case: str, workload: Workload) -> dict[str, float]
         seconds = stack.enter_context(closing(processes.run(others, workload, filling=False)))
         before = summarize(islice(seconds, BEFORE_S))
         command = [OSTRAKA, f"--endpoints={','.join(others)}", "node", "replace", f"n{old + 1}", NEW_NODE]
+        command.append(f"--wait-timeout={REPLACEMENT_S_MAX}")
         began = perf_counter()
-        replacing = stack.enter_context(_process([*command, f"--wait-timeout={REPLACEMENT_S_MAX}"]))
+        replacing = stack.enter_context(subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=sys.stderr))
+        stack.callback(replacing.kill)
         intervals = []
         while replacing.poll() is None:
             intervals.append(next(seconds))
@@ -95,24 +98,14 @@ def _frozen(pid: int) -> Iterator[None]:
 
 
 @contextmanager
-def _process(command: list[str], log: Path | None = None) -> Iterator[subprocess.Popen[bytes]]:
-    """Run a command with its output in `log`, or else on standard error. Kill it afterwards."""
-    with ExitStack() as stack:
-        sink = stack.enter_context(log.open("wb")) if log else sys.stderr
-        process = stack.enter_context(subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=sink, stderr=sink))
-        stack.callback(process.kill)
-        yield process
-
-
-@contextmanager
 def _joining_node(cluster: Cluster, endpoint: str) -> Iterator[subprocess.Popen[bytes]]:
     """Run a new node, which asks the node at `endpoint` to admit it."""
-    ports = zip(("client", "replica", "http"), find_free(3), strict=True)
     command = [OSTRAKA, "serve", f"--cluster={CLUSTER}", f"--node={NEW_NODE}", f"--data-dir={cluster.data / NEW_NODE}"]
-    command += [f"--listen-{kind}={HOST}:{port}" for kind, port in ports]
     command.append(f"--join={HOST}:{int(endpoint.rpartition(':')[2]) + REPLICA_PORTS}")
-    with _process(command, cluster.data / f"{NEW_NODE}.log") as process:
-        yield process
+    with reserved(3) as ports, closing(Launcher()) as launcher:
+        listeners = zip(("client", "replica", "http"), ports, strict=True)
+        command += [f"--listen-{kind}={HOST}:{port}" for kind, port in listeners]
+        yield launcher.start(command, os.environ, cluster.data / f"{NEW_NODE}.log")
 
 
 def main() -> None:

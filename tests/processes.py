@@ -1,13 +1,37 @@
-"""Finds and kills the processes that a test has started."""
+"""Runs servers in the background, and finds and kills the processes that a test has started."""
 
 from __future__ import annotations
 
 import os
 import signal
+import subprocess
 import time
 from collections import defaultdict
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
+
+from ostraka._devcluster.launcher import Launcher, log_tail
+
+LOG_LINES = 20
+
+
+@contextmanager
+def in_background(
+    command: Sequence[str], log_file: Path, environment: Mapping[str, str] = os.environ, cwd: Path | None = None
+) -> Iterator[subprocess.Popen[bytes]]:
+    """Run a server with its output in a new `log_file`. An exception in the block gets the end of the log as a note.
+
+    The server and its children are killed when the block ends, or when this process exits.
+    """
+    log_file.unlink(missing_ok=True)
+    with closing(Launcher()) as launcher:
+        process = launcher.start(command, environment, log_file, cwd)
+        try:
+            yield process
+        except BaseException as error:
+            error.add_note(f"{log_file}:\n{log_tail(log_file, LOG_LINES)}")
+            raise
 
 
 def ticks_since_boot() -> int:

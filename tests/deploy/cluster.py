@@ -10,9 +10,9 @@ from dataclasses import dataclass
 
 from tests.deploy.container import Container
 from tests.e2e.harness import until
+from tests.e2e.member import STOP_SECONDS_MAX
 
 READY_SECONDS_MAX = 60
-STOP_SECONDS_MAX = 20
 
 
 @dataclass(frozen=True, slots=True)

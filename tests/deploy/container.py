@@ -16,9 +16,9 @@ from typing import Final
 
 from tests.deploy.hosts import Host
 from tests.e2e.member import KILL_WITH_PARENT
+from tests.processes import in_background
 
 SECONDS_MAX: Final = 300
-LOG_TAIL: Final = 4000
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,17 +73,11 @@ class Container:
 
         Its log is added as a note to any exception in the block.
         """
-        with tempfile.TemporaryFile() as log:
-            process = subprocess.Popen(self.command(*argv), stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-            try:
-                yield process
-            except BaseException as error:
-                log.seek(0)
-                error.add_note(f"{argv}:\n{log.read().decode(errors='replace')[-LOG_TAIL:]}")
-                raise
-            finally:
-                process.kill()
-                process.wait()
+        with (
+            tempfile.TemporaryDirectory() as logs,
+            in_background(self.command(*argv), Path(logs, f"{Path(argv[0]).name}.log")) as process,
+        ):
+            yield process
 
     def _files(self) -> str:
         """Return a script that mounts the container's files under /mnt/root and runs its arguments there."""

@@ -13,7 +13,8 @@ from pathlib import Path
 from time import perf_counter, sleep
 
 from tests.e2e.harness import POLL_SECONDS
-from tests.e2e.member import KILL_WITH_PARENT, STOP_SECONDS_MAX
+from tests.e2e.member import STOP_SECONDS_MAX
+from tests.processes import in_background
 
 START_SECONDS_MAX = 300.0
 BANNER_ENDS = "Ctrl-C stops the cluster"
@@ -21,7 +22,7 @@ BANNER_ENDS = "Ctrl-C stops the cluster"
 
 def make_run(directory: Path, within: Sequence[str], environment: Mapping[str, str]) -> AbstractContextManager[str]:
     """Run `make run`, as a user does after cloning the repository."""
-    return in_foreground([*within, *KILL_WITH_PARENT, "make", "run"], directory, environment)
+    return in_foreground([*within, "make", "run"], directory, environment)
 
 
 @contextmanager
@@ -32,24 +33,10 @@ def in_foreground(command: Sequence[str], directory: Path, environment: Mapping[
     regardless of the command's exit code.
     """
     printed = directory / "printed.log"
-    with printed.open("wb") as log:
-        process = subprocess.Popen(
-            command,
-            cwd=directory,
-            env=environment,
-            stdin=subprocess.DEVNULL,
-            stdout=log,
-            stderr=log,
-            start_new_session=True,
-        )
-    try:
+    with in_background(command, printed, environment, directory) as process:
         yield _banner(process, printed)
         os.kill(_supervisor(directory), signal.SIGINT)
         assert process.wait(STOP_SECONDS_MAX) == 0, printed.read_text()
-    finally:
-        if process.poll() is None:
-            os.killpg(process.pid, signal.SIGKILL)
-            process.wait()
 
 
 def _banner(process: subprocess.Popen[bytes], printed: Path) -> str:

@@ -2,7 +2,7 @@
 
 Rule 1: There are no fixed sleeps. Every wait has a condition, a deadline and a message that names the condition.
 
-Rule 2: No process outlives its test. The kernel kills the nodes when the process that started them exits.
+Rule 2: No process outlives its test. The `Launcher` kills the nodes when the process that started them exits.
 
 Rule 3: Any exception that is raised while a cluster runs gets the end of each node's log as a note.
 
@@ -12,23 +12,20 @@ Rule 4: A test fails if one of its nodes has logged a traceback, unless it has s
 from __future__ import annotations
 
 import asyncio
-import os
-import random
 import shutil
 import signal
-import socket
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager
-from dataclasses import replace
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
 from time import perf_counter
 from typing import Any
 
 import pytest
 
-from ostraka._devcluster.plan import Node, node_toml, plan, port_offsets
-from ostraka._devcluster.ports import HOST
+from ostraka._devcluster.launcher import Launcher
+from ostraka._devcluster.plan import Node, node_toml, plan_on, port_offsets
+from ostraka._devcluster.ports import HOST, reserved
 from ostraka.aio import Client
 from ostraka.errors import ConnectionLost, DeadlineExceeded, OstrakaError
 from ostraka.v1.cluster_pb2 import ReplicaStatus, StatusResponse
@@ -40,9 +37,6 @@ GROUP = SHARD = 1
 """The data group and its shard."""
 READY_SECONDS_MAX = 30.0
 POLL_SECONDS = 0.05
-_PORT_OFFSETS = port_offsets(etcd=True)
-_PORT_DISTANCES = {first - second for first in _PORT_OFFSETS for second in _PORT_OFFSETS}
-"""Two sets of nodes share a port if their base ports differ by one of these."""
 
 
 def tool(name: str) -> str:
@@ -91,8 +85,9 @@ class Cluster:
         self._settings = settings
         self._certs = certs
         self._etcd = etcd
-        self._base_ports: set[int] = set()
-        nodes = self._plan(size) if size else []
+        self._launcher = Launcher()
+        self._reserved_ports = ExitStack()
+        nodes = self._plan([f"n{number + 1}" for number in range(size)]) if size else []
         for node in nodes:
             self._configure(node, node_toml(node, nodes, CLUSTER))
 
@@ -112,8 +107,7 @@ class Cluster:
 
     def prepare_join(self, name: str, through: Member | None) -> Member:
         """Configure a node as `join` does, without starting it. Without `through`, it has only its own address."""
-        (planned,) = self._plan(1)
-        node = replace(planned, name=name, directory=self.directory / name)
+        (node,) = self._plan([name])
         address = f"{HOST}:{(through.node if through else node).replica_port}"
         return self._configure(node, f'join = ["{address}"]\n{node_toml(node, (), CLUSTER)}')
 
@@ -122,18 +116,21 @@ class Cluster:
         self.former.append(self.members.pop(name))
         return self.former[-1]
 
-    def _plan(self, size: int) -> list[Node]:
-        """Plan nodes on ports that this cluster has never used."""
-        while (base_port := _free_base_port(size)) in self._base_ports:
-            pass
-        self._base_ports |= {base_port + distance for distance in _PORT_DISTANCES}
-        return plan(size, self.directory, base_port, self._certs, etcd=self._etcd)
+    def close(self) -> None:
+        """Kill all nodes, including the former ones, and release their ports."""
+        with self._reserved_ports:
+            self._launcher.close()
+
+    def _plan(self, names: Sequence[str]) -> list[Node]:
+        """Plan nodes on new ports, which stay reserved until the cluster is closed."""
+        ports = self._reserved_ports.enter_context(reserved(len(port_offsets(etcd=self._etcd)) * len(names)))
+        return plan_on(names, self.directory, ports, self._certs)
 
     def _configure(self, node: Node, text: str) -> Member:
         assert node.name not in self.members, f"the cluster already has a node named {node.name}"
         node.directory.mkdir(parents=True, exist_ok=True)
         node.config_file.write_text(f"{text}\n{self._settings}")
-        self.members[node.name] = Member(node, self._wrapper)
+        self.members[node.name] = Member(node, self._wrapper, self._launcher)
         return self.members[node.name]
 
     def __getitem__(self, name: str) -> Member:
@@ -235,8 +232,7 @@ def configured(
             error.add_note(member.log_tail())
         raise
     finally:
-        for member in (*cluster.former, *cluster):
-            member.kill()
+        cluster.close()
 
 
 @asynccontextmanager
@@ -249,28 +245,3 @@ async def running(
         async with cluster.client() as client:
             await cluster.until_ready(client)
         yield cluster
-
-
-def _free_base_port(size: int) -> int:
-    """Return a base port for ports that no other process takes while a node is down.
-
-    The ports are below the kernel's ephemeral range. All ports of a cluster have the same tens digit, and each
-    pytest-xdist worker (gw0, gw1, ...) uses a different one.
-    """
-    ephemeral, _ = map(int, Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split())
-    offsets = [kind + node for kind in _PORT_OFFSETS for node in range(1, size + 1)]
-    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
-    for _ in range(1000):
-        base = random.randrange(10_000, ephemeral - max(offsets) - 100, 100) + 10 * (worker % 10)
-        if all(_is_free(base + offset) for offset in offsets):
-            return base
-    raise AssertionError("no free ports for a cluster")
-
-
-def _is_free(port: int) -> bool:
-    with socket.socket() as probe:
-        try:
-            probe.bind((HOST, port))
-        except OSError:
-            return False
-    return True

@@ -7,18 +7,21 @@ import re
 import signal
 import ssl
 import subprocess
-import sys
 import urllib.request
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from ostraka._devcluster.launcher import Launcher, log_tail
 from ostraka._devcluster.plan import Node
 from ostraka._devcluster.ports import HOST
 
 STOP_SECONDS_MAX = 20.0
 LOG_LINES = 15
 KILL_WITH_PARENT = ("setpriv", "--pdeathsig", "KILL", "--")
-"""A command prefix that makes the kernel kill a process when its parent exits for any reason."""
+"""A command prefix that makes the kernel kill a process when its parent exits for any reason.
+
+It is for programs whose input, output or process group a test needs. Servers are started by a `Launcher`.
+"""
 
 VARIABLES: dict[str, str] = {}
 """Settings for every node, as environment variables. pytest adds some (`tests/conftest.py`), and `make soak` none."""
@@ -39,13 +42,14 @@ def environment() -> dict[str, str]:
 class Member:
     """A node's configuration, and its process if it has been started."""
 
-    def __init__(self, node: Node, wrapper: Wrapper) -> None:
+    def __init__(self, node: Node, wrapper: Wrapper, launcher: Launcher) -> None:
         self.node = node
         self.name = node.name
         self.endpoint = node.endpoint
         self.may_log_tracebacks = False
         """Whether tracebacks are expected. A wrapper sets it, because it may inject faults or run another release."""
         self._wrapper = wrapper
+        self._launcher = launcher
         self._process: subprocess.Popen[bytes] | None = None
 
     @property
@@ -72,18 +76,10 @@ class Member:
     def start(self) -> None:
         """Start the process with the node's existing files."""
         assert self._process is None, f"{self.name} is already running"
-        command = [sys.executable, "-m", "ostraka_server", "--config", str(self.node.config_file)]
         wrapper = self._wrapper(self.node)
         self.may_log_tracebacks |= bool(wrapper)
-        with self.node.log_file.open("ab") as log:
-            self._process = subprocess.Popen(
-                [*KILL_WITH_PARENT, *wrapper, *command],
-                env=environment() | VARIABLES,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
+        command = [*wrapper, *self.node.command]
+        self._process = self._launcher.start(command, environment() | VARIABLES, self.node.log_file)
 
     def signal(self, number: signal.Signals) -> None:
         """Send a signal to the process. Use `wait` to get its exit code."""
@@ -128,7 +124,8 @@ class Member:
 
     def log_tail(self) -> str:
         """Return the last lines of the node's log, for a failure message."""
-        return "\n".join(f"{self.name}: {line}" for line in self.log_text().splitlines()[-LOG_LINES:])
+        file = self.node.log_file
+        return f"{self.name}:\n{log_tail(file, LOG_LINES)}" if file.exists() else f"{self.name} has no log"
 
     def _started(self) -> subprocess.Popen[bytes]:
         assert self._process is not None, f"{self.name} was not started"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
@@ -20,8 +19,9 @@ from ostraka_server.wire import etcd_pb2 as pb
 from tests.e2e.commands import OSTRAKA, output
 from tests.e2e.foreground import START_SECONDS_MAX, endpoints, in_foreground
 from tests.e2e.harness import POLL_SECONDS, tool
-from tests.e2e.member import KILL_WITH_PARENT, environment
+from tests.e2e.member import environment
 from tests.etcd.differential.connection import TIMEOUT_S, Connection
+from tests.processes import in_background
 
 Result = TypeVar("Result")
 
@@ -52,8 +52,7 @@ def _serves(address: str) -> bool:
 @contextmanager
 def running_etcd(directory: Path) -> Iterator[str]:
     """Run a single etcd node, and yield its address."""
-    log = directory / "etcd.log"
-    with reserved(2) as ports, log.open("wb") as log_file:
+    with reserved(2) as ports:
         client, peer = (f"http://{HOST}:{port}" for port in ports)
         settings = {
             "data-dir": directory / "data",
@@ -63,17 +62,14 @@ def running_etcd(directory: Path) -> Iterator[str]:
             "listen-peer-urls": peer,
             "initial-advertise-peer-urls": peer,
         }
-        command = [*KILL_WITH_PARENT, tool("etcd"), *(f"--{name}={value}" for name, value in settings.items())]
+        command = [tool("etcd"), *(f"--{name}={value}" for name, value in settings.items())]
         # etcd 3.4 starts on ARM CPUs only if this variable names the architecture.
         variables = without_etcd_settings() | {"ETCD_UNSUPPORTED_ARCH": "arm64"}
-        with subprocess.Popen(command, env=variables, stdout=log_file, stderr=log_file) as process:
-            try:
-                address = client.removeprefix("http://")
-                wait_for("etcd", lambda: process.poll() is not None or _serves(address))
-                assert process.poll() is None, log.read_text()
-                yield address
-            finally:
-                process.kill()
+        with in_background(command, directory / "etcd.log", variables) as process:
+            address = client.removeprefix("http://")
+            wait_for("etcd", lambda: process.poll() is not None or _serves(address))
+            assert process.poll() is None, f"etcd exited with {process.returncode}"
+            yield address
 
 
 @dataclass(frozen=True)
@@ -91,7 +87,7 @@ class DevCluster:
 @contextmanager
 def running_ostraka(directory: Path) -> Iterator[DevCluster]:
     """Run a cluster. Its shard has one replica and does not move, so no election can make a request fail."""
-    command = [*KILL_WITH_PARENT, OSTRAKA, "dev", "--etcd", "--nodes=2", "--replicas=1", "--base-port=0"]
+    command = [OSTRAKA, "dev", "--etcd", "--nodes=2", "--replicas=1", "--base-port=0"]
     with in_foreground(command, directory, environment()) as banner, Client(endpoints(banner), timeout=TIMEOUT_S) as db:
         status = db.etcd_status()
 

@@ -19,9 +19,10 @@ from ostraka._devcluster.ports import find_free
 from tests import certificates
 from tests.e2e.commands import OSTRAKA
 from tests.e2e.foreground import endpoints, in_foreground
-from tests.e2e.member import KILL_WITH_PARENT, environment
+from tests.e2e.member import environment
 from tests.interop.programs import SECONDS_MAX, Programs, until
 from tests.interop.store import SecuredStore, Store
+from tests.processes import in_background
 
 LOG_LINES = 40
 RECONNECTING = "addrConn.createTransport failed"
@@ -36,7 +37,7 @@ def installed() -> Path:
 @pytest.fixture(scope="session")
 def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
     directory = tmp_path_factory.mktemp("store")
-    command = [*KILL_WITH_PARENT, OSTRAKA, "dev", "--etcd", "--nodes=3", "--base-port=0", "--data-dir=data"]
+    command = [OSTRAKA, "dev", "--etcd", "--nodes=3", "--base-port=0", "--data-dir=data"]
     with (
         in_foreground(command, directory, environment()) as printed,
         Client(endpoints(printed), timeout=SECONDS_MAX) as client,
@@ -52,15 +53,16 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredStore]:
     ports = ("client", "replica", "http", "etcd", "etcd-http")
     addresses = {name: f"127.0.0.1:{port}" for name, port in zip(ports, find_free(len(ports)), strict=True)}
     command = [
-        *(*KILL_WITH_PARENT, OSTRAKA, "serve", "--cluster=secured", "--node=n1", "--data-dir=data"),
+        *(OSTRAKA, "serve", "--cluster=secured", "--node=n1", "--data-dir=data"),
         f"--members=n1={addresses['replica']}/{addresses['client']}",
         *(f"--listen-{name}={address}" for name, address in addresses.items()),
         *("--tls-ca=ca.crt", "--tls-cert=n1.crt", "--tls-key=n1.key", "--tls-client-ca=client-ca.crt"),
     ]
     tls = {"ca": directory / "ca.crt", "cert": directory / "admin.crt", "key": directory / "admin.key"}
-    with ExitStack() as cleanup:
-        cleanup.callback(cleanup.enter_context(subprocess.Popen(command, cwd=directory, env=environment())).kill)
-        admin = cleanup.enter_context(Client(addresses["client"], timeout=SECONDS_MAX, **tls))
+    with (
+        in_background(command, directory / "node.log", environment(), directory),
+        Client(addresses["client"], timeout=SECONDS_MAX, **tls) as admin,
+    ):
         until(lambda: admin.enable_etcd().enabled, "the node has started and enabled the etcd API")
         admin.access.grant("admins", "admin")
         admin.access.add_user("admin", roles="admins", certificates="admin")

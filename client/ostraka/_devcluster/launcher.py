@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 _LINE_BYTES = 250
@@ -44,24 +46,33 @@ class Launcher:
     def __init__(self, temporary: Path | None = None) -> None:
         self._arguments = [str(os.getpid()), *([] if temporary is None else [str(temporary)])]
         self._watchdogs: list[subprocess.Popen[bytes]] = []
+        self._started: list[subprocess.Popen[bytes]] = []
         if temporary is not None:  # The directory needs the watchdog before any node does.
             self._group()
 
-    def start(self, command: Sequence[str], environment: Mapping[str, str], log_file: Path) -> subprocess.Popen[bytes]:
+    def start(
+        self, command: Sequence[str], environment: Mapping[str, str], log_file: Path, cwd: Path | None = None
+    ) -> subprocess.Popen[bytes]:
         """Start a node's process, and append its output to `log_file`."""
         with log_file.open("ab") as output:
-            return subprocess.Popen(
+            process = subprocess.Popen(
                 command,
+                cwd=cwd,
                 env=environment,
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.STDOUT,
                 process_group=self._group(),
             )
+        self._started = [*(each for each in self._started if each.returncode is None), process]
+        return process
 
     def close(self) -> None:
-        """Stop the watchdog without letting it act. Call this once the nodes have exited."""
-        for process in self._watchdogs:
+        """Kill the remaining nodes, their children and the watchdog, which then does not delete the directory."""
+        if self._watchdogs and self._watchdogs[-1].returncode is None:  # Its ID cannot be reused before it is reaped.
+            with suppress(ProcessLookupError, PermissionError):  # The group has only exited processes.
+                os.killpg(self._watchdogs[-1].pid, signal.SIGKILL)
+        for process in (*self._started, *self._watchdogs):
             process.kill()
             process.communicate()
 

@@ -30,23 +30,24 @@ def find_free(count: int) -> list[int]:
 
 @contextmanager
 def reserved(count: int) -> Iterator[list[int]]:
-    """Yield free ports, as `find_free` does, that no other cluster chooses until the block ends.
+    """Yield free ports, as `find_free` does, that no other cluster chooses until the block ends."""
+    with ExitStack() as held:
+        candidates = Random().sample(range(_PORTS_FROM, _ephemeral_from()), k=1000)
+        yield list(islice((port for port in candidates if reserve(port, held)), count))
+
+
+def reserve(port: int, held: ExitStack) -> bool:
+    """Reserve a TCP port until `held` is closed. Return False if the port is in use or already reserved.
 
     A TCP port is reserved by binding the UDP port with the same number. That does not hinder the node, works across
     processes, covers the time in which the node is down, and ends when this process exits.
     """
-    with ExitStack() as held:
-
-        def reserve(port: int) -> bool:
-            marker = held.enter_context(socket.socket(type=socket.SOCK_DGRAM))
-            try:
-                marker.bind((HOST, port))
-            except OSError:
-                return False
-            return _is_free(port)
-
-        candidates = Random().sample(range(_PORTS_FROM, _ephemeral_from()), k=1000)
-        yield list(islice(filter(reserve, candidates), count))
+    marker = held.enter_context(socket.socket(type=socket.SOCK_DGRAM))
+    try:
+        marker.bind((HOST, port))
+    except OSError:
+        return False
+    return _is_free(port)
 
 
 def _ephemeral_from() -> int:

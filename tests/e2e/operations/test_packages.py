@@ -14,7 +14,7 @@ import pytest
 
 from tests.e2e.commands import output, run
 from tests.e2e.foreground import endpoints, in_foreground
-from tests.e2e.member import KILL_WITH_PARENT, environment
+from tests.e2e.member import environment
 from tests.e2e.tools.packages import Built, Environment, build, export, tracked, wheel_of
 from tests.repo.sources import ROOT
 
@@ -76,7 +76,7 @@ def served(directory: Path, node: Environment) -> Iterator[str]:
     """Run a cluster from the installed package, and yield its endpoints as HOST:PORT,..."""
     home = directory / "cluster"
     home.mkdir()
-    dev = [*KILL_WITH_PARENT, *node.command("ostraka"), "dev", "--nodes=3", "--base-port=0"]
+    dev = [*node.command("ostraka"), "dev", "--nodes=3", "--base-port=0"]
     with in_foreground(dev, home, environment()) as printed:
         yield endpoints(printed)
 

@@ -24,7 +24,7 @@ import pytest
 
 from tests.e2e.foreground import in_foreground, make_run
 from tests.e2e.harness import tool
-from tests.e2e.member import KILL_WITH_PARENT, environment
+from tests.e2e.member import environment
 from tests.e2e.scenarios.clean_clone import install
 from tests.e2e.tools.network import private_network
 from tests.repo.sources import ROOT, name
@@ -167,7 +167,7 @@ def test_every_block_of_the_etcd_guide_runs_as_written(checkout: Path) -> None:
     start, *others = examples(ETCD_GUIDE.read_text())
     with (
         private_network() as within,
-        in_foreground([*within, *KILL_WITH_PARENT, *shlex.split(start.code)], checkout, environment()),
+        in_foreground([*within, *shlex.split(start.code)], checkout, environment()),
     ):
         try:
             for example in others:

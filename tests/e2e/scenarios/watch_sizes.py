@@ -192,16 +192,9 @@ async def large_delete(cluster, keys, value_bytes):
 
 @asynccontextmanager
 async def _watcher_process(member, prefix, events):
-    """Start `watcher.py`, and yield its process once it is watching."""
-    command = (
-        *KILL_WITH_PARENT,
-        sys.executable,
-        "-m",
-        "tests.e2e.workloads.watcher",
-        member.endpoint,
-        prefix,
-        str(events),
-    )
+    """Start `workloads/watcher.py`, and yield its process once it is watching."""
+    module = "tests.e2e.workloads.watcher"
+    command = (*KILL_WITH_PARENT, sys.executable, "-m", module, member.endpoint, prefix, str(events))
     process = await asyncio.create_subprocess_exec(*command, env=environment(), stdout=asyncio.subprocess.PIPE)
     try:
         assert await process.stdout.readline() == b"\n", "the watcher process did not start its watch"

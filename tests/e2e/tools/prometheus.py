@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 import shutil
-import subprocess
 import urllib.request
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -16,11 +15,10 @@ from urllib.parse import urlencode
 
 from ostraka._devcluster.ports import HOST
 from tests.e2e.harness import tool, until
-from tests.e2e.member import KILL_WITH_PARENT
+from tests.processes import in_background
 from tests.repo.sources import ROOT
 
 OFFERED = ROOT / "deploy" / "prometheus"
-LOG_TAIL_BYTES = 4000
 
 
 class Prometheus:
@@ -95,18 +93,5 @@ def prometheus(directory: Path, targets: Iterable[str], ca: Path | None = None) 
     config.write_text(text)
     log_file = directory / "prometheus.log"
     command = [tool("prometheus"), f"--config.file={config}", f"--storage.tsdb.path={directory / 'data'}"]
-    with log_file.open("wb") as log:
-        process = subprocess.Popen(
-            [*KILL_WITH_PARENT, *command, f"--web.listen-address={HOST}:0"],
-            stdin=subprocess.DEVNULL,
-            stdout=log,
-            stderr=log,
-        )
-    try:
+    with in_background([*command, f"--web.listen-address={HOST}:0"], log_file):
         yield Prometheus(log_file)
-    except BaseException as error:
-        error.add_note(log_file.read_text()[-LOG_TAIL_BYTES:])
-        raise
-    finally:
-        process.kill()
-        process.wait()

@@ -63,15 +63,12 @@ class Processes:
         This method must be called in the main thread.
         """
         with _signal_pipe() as signals, listening(self._files.data_dir) as control, closing(self._launcher):
-            try:
-                while True:
-                    for action in self._supervisor.actions(self._clock.now()):
-                        self._perform(action)
-                    if (code := self._supervisor.exit_code) is not None:  # Checked after the last exits are reported.
-                        return code
-                    self._wait(signals, control)
-            finally:
-                self._kill_all()
+            while True:
+                for action in self._supervisor.actions(self._clock.now()):
+                    self._perform(action)
+                if (code := self._supervisor.exit_code) is not None:  # Checked after the last exits are reported.
+                    return code
+                self._wait(signals, control)
 
     def _perform(self, action: Action) -> None:
         match action:
@@ -134,11 +131,6 @@ class Processes:
         self._files.write_pids(
             {name: child.pid if (child := self._children.get(name)) else None for name in self._nodes}
         )
-
-    def _kill_all(self) -> None:
-        for child in self._children.values():
-            child.kill()
-            child.wait()
 
 
 @contextmanager
