@@ -25,8 +25,6 @@ from tests.e2e.scenarios.crashing_node import MOMENTS
 
 SHARDS = "f", "p"
 ACCOUNTS = [f"{letter} account {number}" for letter in "akz" for number in range(3)]
-ENDED_WITHIN_S = 5.0
-"""The longest time for which a transaction may stay staged once all nodes are up."""
 
 
 class Bank:
