@@ -1,11 +1,14 @@
-"""The order of ballots."""
+"""The order and the uniqueness of ballots."""
 
 from __future__ import annotations
 
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ostraka_server.paxos import PaxosConfig
+from ostraka_server.paxos.messages import PrePrepare, PrePromise
 from ostraka_server.values import NO_BALLOT, Ballot
+from tests.paxos.group import Group
 
 numbers = st.integers(1, 1 << 63)
 ballots = st.builds(Ballot, numbers, numbers, numbers)
@@ -30,10 +33,19 @@ def test_the_order_is_total(one: Ballot, two: Ballot, three: Ballot) -> None:
         assert one <= three
 
 
-@given(ballots, ballots)
-def test_two_replicas_never_share_a_ballot(one: Ballot, other: Ballot) -> None:
-    if one.replica != other.replica:
-        assert one != other
+def test_two_replicas_never_share_a_ballot() -> None:
+    """Three replicas campaign for the same round, because none has received a promise request from another."""
+    group = Group(3, PaxosConfig())
+    for member in group.members.values():
+        member.start(group.now)
+    for member in group.members.values():
+        group.time_out(member)
+    while flights := group.take(lambda flight: isinstance(flight[2], PrePrepare | PrePromise)):
+        for flight in flights:
+            group.deliver(flight)
+    used = [member.up.ballot for member in group.members.values()]
+    assert len({ballot.round for ballot in used}) == 1
+    assert len(set(used)) == 3
 
 
 @given(ballots, numbers)

@@ -39,6 +39,10 @@ class Mutant:
             for function, code in kept.items():
                 function.__code__ = code
 
+    def current_code(self) -> dict[str, CodeType]:
+        """Return the code that each function of the module has now, by the function's name."""
+        return {name: function.__code__ for name, function in _functions(importlib.import_module(self.module))}
+
     def _changed(self, module: ModuleType) -> ModuleType:
         """Load a fresh copy of the module with the bug."""
         path = module.__file__

@@ -34,6 +34,9 @@ def test_mutant_is_killed(mutant: Mutant) -> None:
 
 
 def test_mutant_is_removed_afterwards() -> None:
-    with MUTANTS[0].alive():
-        pass
+    for mutant in MUTANTS:
+        original = mutant.current_code()
+        with mutant.alive():
+            assert mutant.current_code() != original, mutant.name
+        assert mutant.current_code() == original, mutant.name
     test_checkers_give_the_expected_verdicts_on_the_corpus()

@@ -46,12 +46,10 @@ def test_pruning_affects_only_compacted_revisions(stamps: list[int], compact_rev
         whole.note(stamp, revision)
         pruned.note(stamp, revision)
     pruned.prune(compact_revision)
+    oldest_kept = max((revision for _, revision in whole.points() if revision <= compact_revision), default=1)
     for unix_ms in range(0, 6_000, 100):
         revision = whole.revision_at(unix_ms)
-        assert pruned.revision_at(unix_ms) == (
-            revision if revision >= compact_revision else pruned.revision_at(unix_ms)
-        )
-        assert pruned.revision_at(unix_ms) <= max(revision, compact_revision)
+        assert pruned.revision_at(unix_ms) == (revision if revision >= oldest_kept else 1)
 
 
 def test_the_older_half_is_thinned_when_there_are_too_many() -> None:

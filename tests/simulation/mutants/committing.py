@@ -26,11 +26,6 @@ from ostraka_server.shard.waits.claim_waits import ClaimWaits
 from tests.simulation.mutants.mutant import WAKES_AT, Patches
 
 
-def _soon() -> Patches:
-    """A participant requests the outcome of a staged part immediately."""
-    return [patch.object(resolver, "ORPHANED_S", 0.0), patch.object(resolver, "SCAN_INTERVAL_S", 0.005)]
-
-
 def aborted_without_checking() -> Patches:
     """A participant aborts a recently staged part without checking whether it was committed."""
 

@@ -8,6 +8,7 @@ import pytest
 
 from ostraka.errors import ClientClosed, Fenced, LockNotOwnedError, OstrakaError
 from ostraka_server.config import Store
+from ostraka_server.machine import Machine
 from ostraka_server.shard.waits.lock_waits import ABSENT_S
 from tests.simulation.stack.injectors.leaderless import without_a_leader
 from tests.simulation.stack.simulator.cluster import run
@@ -241,7 +242,13 @@ def test_two_clients_never_consider_the_same_lock_held(seed):
     run(scenario, seed=seed, store=Store(flush_interval_ms=500))
 
 
-def test_leases_and_locks_survive_a_restart_of_all_nodes():
+def test_leases_and_locks_survive_a_restart_of_all_nodes(monkeypatch):
+    digests, apply = {}, Machine.apply
+
+    def record_digest_and_apply(machine, *arguments):
+        digests[machine, machine.applied_slot] = machine.digest
+        return apply(machine, *arguments)
+
     async def scenario(cluster):
         client = cluster.client()
         lock = client.lock("door", timeout=8, renew=False)
@@ -249,13 +256,16 @@ def test_leases_and_locks_survive_a_restart_of_all_nodes():
         await client.put("k", "1", ttl=8)
         await cluster.until_caught_up()
         await cluster.sleep(1)
-        before = cluster.must_lead.up.group.machine.digest
+        machine = cluster.must_lead.up.group.machine
+        slot, digest = machine.applied_slot, machine.digest
         for node in cluster.nodes:
             node.kill(power_loss=True)
+        monkeypatch.setattr(Machine, "apply", record_digest_and_apply)
         for node in cluster.nodes:
             node.start()
         await cluster.until(lambda: cluster.leader is not None, 10)
-        assert before
+        await cluster.until(lambda: all(node.up.group.machine.applied_slot > slot for node in cluster.nodes), 2)
+        assert {digests[node.up.group.machine, slot] for node in cluster.nodes} == {digest}
         assert (await lock.info()).holder.token == lock.token
         assert await client.get("k")
         await cluster.sleep(12)
