@@ -2,7 +2,7 @@
 
 Half of the callers use the SDK of the latest release, and half use today's. They are configured with the original
 nodes only, and run throughout. Every call must succeed. The callers check that nothing is lost, that their history is
-linearizable, that cross-shard transactions are atomic and that lock tokens increase (see `caller.py`).
+linearizable, that cross-shard transactions are atomic and that lock tokens increase (see `workloads/caller.py`).
 `python -m tests.e2e replace-nodes` runs the full size.
 """
 

@@ -1,8 +1,9 @@
 """Simulates a power loss of real nodes at every kind of crash point, and opens the files that remain.
 
-The nodes run under strace while their logs grow and are truncated, and one node installs a snapshot. `power.py` derives
-from their writes and syncs what a power loss would have left at any point. The node's own code must then find an intact
-directory, a store that covers the truncated part of the log, and every record that the node reported as accepted.
+The nodes run under strace while their logs grow and are truncated, and one node installs a snapshot.
+`checkers/power.py` derives from their writes and syncs what a power loss would have left at any point. The node's own
+code must then find an intact directory, a store that covers the truncated part of the log, and every record that the
+node reported as accepted.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Grows a cluster from three nodes to six and shrinks it back, through the command line and under load.
 
 Half of the callers use the SDK of the latest release, and half use today's. Every call must succeed, and the callers
-check their histories (see `caller.py`). `python -m tests.e2e grow-shrink` runs the full size.
+check their histories (see `workloads/caller.py`). `python -m tests.e2e grow-shrink` runs the full size.
 """
 
 from collections import Counter

@@ -8,7 +8,7 @@ W4  A watch from now starts after every write that was acknowledged before it be
 W5  The initial state is the state at the start. A cache always holds the state at its position.
 W6  A watch ends only at its end position, after all events, or with `Compacted` if its position has been compacted.
 W7  After `sync()`, a cache includes every write that was acknowledged before the call.
-W8  After the faults have ended, every watch and cache catches up in bounded time. `watches.py` checks this.
+W8  After the faults have ended, every watch and cache catches up in bounded time. `workloads/watches.py` checks this.
 """
 
 from __future__ import annotations

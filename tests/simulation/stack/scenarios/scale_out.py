@@ -1,6 +1,6 @@
 """Clusters that grow, shrink, lose nodes and move shards: `python -m tests.simulation.stack.scenarios.scale_out`.
 
-The test suite runs the same scenarios, some of them with smaller sizes (`test_placement.py`).
+The test suite runs the same scenarios, some of them with smaller sizes (`tests/cluster/test_placement.py`).
 """
 
 from __future__ import annotations

@@ -67,7 +67,7 @@ class StackPlan(Plan):
     has_access_control: bool = False
     """Whether access control is on, with the lowest `access.stale_ms_max`. All clients then act as an admin."""
     crashes_at: str | None = None
-    """The crash point at which the first process to reach it crashes. See `crash_sweep.py`."""
+    """The crash point at which the first process to reach it crashes. See `scenarios/crash_sweep.py`."""
 
     @property
     def conditions(self) -> Conditions:

@@ -1,7 +1,7 @@
 """The workload for a cluster whose shards are split continually.
 
-Each shard's keys are checked against the commands that were decided for them (`lineages.py`). A repeated read at a
-position must return the same rows, regardless of later splits.
+Each shard's keys are checked against the commands that were decided for them (`checkers/lineages.py`). A repeated
+read at a position must return the same rows, regardless of later splits.
 """
 
 from __future__ import annotations

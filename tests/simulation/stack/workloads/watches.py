@@ -1,4 +1,4 @@
-"""Clients that write keys in every way, and clients that watch and cache them. `watches.py` has the rules.
+"""Clients that write keys in every way, and clients that watch and cache them. `checkers/watches.py` has the rules.
 
 The writes are puts, range deletes, cross-shard transactions, puts with leases that expire or are revoked, and
 compactions. No value is put twice, so a value identifies its write.
