@@ -122,9 +122,9 @@ class Cluster:
             self._launcher.close()
 
     def _plan(self, names: Sequence[str]) -> list[Node]:
-        """Plan nodes on new ports, which stay reserved until the cluster is closed."""
+        """Plan nodes on new, ascending ports, which stay reserved until the cluster is closed."""
         ports = self._reserved_ports.enter_context(reserved(len(port_offsets(etcd=self._etcd)) * len(names)))
-        return plan_on(names, self.directory, ports, self._certs)
+        return plan_on(names, self.directory, sorted(ports), self._certs)
 
     def _configure(self, node: Node, text: str) -> Member:
         assert node.name not in self.members, f"the cluster already has a node named {node.name}"
