@@ -14,7 +14,6 @@ import click
 
 from ostraka.cli.exits import Exit
 from ostraka.cli.output.access import listed, shown
-from ostraka.cli.output.console import write_json, write_text
 from ostraka.cli.parameters import stacked
 from ostraka.cli.session import Failure, Session
 from ostraka.v1.access_pb2 import ChangePolicyResponse, Role, User
@@ -78,12 +77,12 @@ def named(found: Iterable[Named], kind: str, name: str) -> Named:
     raise Failure(f"there is no {kind} named '{shown(name)}'; `ostraka {kind} list` shows the {kind}s", Exit.ABSENT)
 
 
-def report(session: Session, change: ChangePolicyResponse, done: str, unchanged: str) -> None:
-    """Print the result of a change: `done`, or `unchanged` if the policy already was as requested."""
-    if session.json:
-        write_json(change_json(change))
-    else:
-        write_text(f"{done if change.changed else unchanged}\n")
+def report(session: Session, change: ChangePolicyResponse, done: str, unchanged: str, **fields: object) -> None:
+    """Print the result of a change: `done`, or `unchanged` if the policy already was as requested.
+
+    The `fields` are added to the JSON document.
+    """
+    session.print(change_json(change) | fields, [done if change.changed else unchanged])
     warn_of_unconfirmed(change)
 
 

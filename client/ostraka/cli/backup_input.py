@@ -82,7 +82,7 @@ def warn_if_stale(cut: Cut) -> None:
     """Print a warning if a cut is not consistent or a replica has contradicted it, and one for each missing range."""
     if dissent := cut.confirmation.dissent:
         click.echo(
-            f"warning: the replicas differed at cut {cut.number}: {printable(dissent.encode())}; run `ostraka check`",
+            f"warning: the replicas differed at cut {cut.number}: {printable(dissent)}; run `ostraka check`",
             err=True,
         )
     if not cut.consistent:

@@ -9,8 +9,7 @@ from ostraka.cli.output.console import printable
 def verdict_text(verdict: Verdict) -> str:
     """Return the summary, followed by one line for each problem and each warning."""
     sentences = *verdict.problems, *(f"Warning: {warning}" for warning in verdict.warnings)
-    lines = (f"  - {printable(sentence.encode(errors='replace'))}\n" for sentence in sentences)
-    return f"{verdict.health}: {verdict.summary}\n{''.join(lines)}"
+    return "\n".join([f"{verdict.health}: {verdict.summary}", *(f"  - {printable(each)}" for each in sentences)])
 
 
 def verdict_json(verdict: Verdict) -> dict[str, object]:

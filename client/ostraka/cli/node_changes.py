@@ -199,7 +199,7 @@ def run_change(
         lines = [f"recorded: {change.goal}; `ostraka placement` shows the progress"]
     else:
         lines = [change.result + ("" if change.summary is None else f"; {change.summary(final)}")]
-    session.print(document, "\n".join(printable(line.encode()) for line in lines))
+    session.print(document, "\n".join(map(printable, lines)))
 
 
 async def _add_nodes(client: Client, names: Sequence[str], dry_run: bool) -> ChangeResponse:
@@ -274,4 +274,4 @@ def _summary(report: NodesResponse) -> str:
 
 
 def _note(text: str) -> None:
-    click.echo(printable(text.encode()), err=True)
+    click.echo(printable(text), err=True)

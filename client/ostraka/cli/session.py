@@ -20,6 +20,7 @@ from ostraka._routing.endpoints import (
 )
 from ostraka.cli.exits import Exit
 from ostraka.cli.output.console import write, write_json
+from ostraka.cli.output.printer import Report, write_report
 from ostraka.cli.parameters import Command, PathType, Seconds, as_bad_parameter
 from ostraka.parsing.addresses import several
 
@@ -90,12 +91,18 @@ class Session:
             notes = getattr(error, "__notes__", [])
             raise Failure(": ".join([*notes, str(error)]), exit_code_of(error)) from error
 
-    def print(self, document: object, text: str) -> None:
-        """Print a result as the JSON `document` if --json was given, and otherwise as one line of `text` in UTF-8."""
+    def print(self, document: object, text: str | Report) -> None:
+        """Print a result: as the JSON `document` if --json was given, and otherwise as `text`.
+
+        The text is a report, or one line that is always written in UTF-8, like the keys and values in it. To build only
+        the form that is printed, pass a function that returns the document, and a generator of the report or its rows.
+        """
         if self.json:
-            write_json(document)
-        else:
+            write_json(document() if callable(document) else document)
+        elif isinstance(text, str):
             write(f"{text}\n".encode())
+        else:
+            write_report(text)
 
 
 def exit_code_of(error: Exception) -> Exit:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import os
 from collections.abc import AsyncIterator, Callable
-from typing import TYPE_CHECKING, Any, BinaryIO, NoReturn, TypedDict, Unpack
+from typing import TYPE_CHECKING, Any, BinaryIO, TypedDict, Unpack
 
 import click
 
 from ostraka.cli.exits import Exit
-from ostraka.cli.output.console import write, write_json, write_key, write_value
-from ostraka.cli.output.key_values import document, write_key_table
+from ostraka.cli.output.console import key_line, value_line, write_json
+from ostraka.cli.output.key_values import document, key_table
+from ostraka.cli.output.printer import write_report
 from ostraka.cli.output.progress import progress
 from ostraka.cli.parameters import (
     LEASE_ID,
@@ -31,7 +32,7 @@ from ostraka.cli.session import Failure, Session, pass_session
 if TYPE_CHECKING:
     from ostraka._codec import SortBy
     from ostraka.aio import Client
-    from ostraka.values import DeleteResult, KeyValue, PutResult
+    from ostraka.values import DeleteResult, KeyValue
 
 TABLE_ROWS = 1000
 """A range is printed in tables of this many rows, so that it uses bounded memory and its output starts early."""
@@ -95,12 +96,13 @@ def _option_name(argument: str) -> str:
     return "--" + argument.replace("_", "-")
 
 
-def _fail_condition(session: Session, condition: dict[str, Any]) -> NoReturn:
-    """End a `put` or `del` whose condition was false."""
-    if session.json:
-        write_json({"applied": False})
-    (name,) = condition
-    raise Failure(f"the condition {_option_name(name)} was false; nothing was changed", Exit.CONDITION_FALSE)
+def _applied_field(session: Session, condition: dict[str, Any], is_applied: bool) -> dict[str, bool]:
+    """Return the JSON field that a conditional `put` or `del` adds. End the command if its condition was false."""
+    if not is_applied:
+        session.print({"applied": False}, ())
+        (name,) = condition
+        raise Failure(f"the condition {_option_name(name)} was false; nothing was changed", Exit.CONDITION_FALSE)
+    return {"applied": True} if condition else {}
 
 
 @click.command()
@@ -160,22 +162,12 @@ def put(
             os.fsencode(key), data, prev=prev, ttl=ttl, lease=lease, keep_ttl=keep_ttl, fence=fence, **condition
         )
     )
-    if not result.applied:
-        _fail_condition(session, condition)
-    _show_put(session, result, prev, {"applied": True} if condition else {})
-
-
-def _show_put(session: Session, result: PutResult, prev: bool, applied: dict[str, bool]) -> None:
-    if session.json:
-        before = {"prev": document(result.prev) if result.prev else None} if prev else {}
-        write_json({**applied, "revision": result.revision, **before})
-        return
-    write(b"revision %d\n" % result.revision)
-    if prev and result.prev:
-        write(b"before: ")
-        write_value(result.prev.value)
-    elif prev:
-        write(b"the key is new\n")
+    applied = _applied_field(session, condition, result.applied)
+    before = {"prev": document(result.prev) if result.prev else None} if prev else {}
+    lines = [b"revision %d\n" % result.revision]
+    if prev:
+        lines.append(b"before: " + value_line(result.prev.value) if result.prev else b"the key is new\n")
+    session.print({**applied, "revision": result.revision, **before}, lines)
 
 
 @click.command()
@@ -237,10 +229,7 @@ def get(
     kv = session.run(lambda client: client.get(os.fsencode(key), **read))
     if kv is None:
         return Exit.ABSENT
-    if session.json:
-        write_json(document(kv, keys_only=keys_only))
-    else:
-        write_key(kv.key) if keys_only else write_value(kv.value)
+    session.print(document(kv, keys_only=keys_only), [key_line(kv.key) if keys_only else value_line(kv.value)])
     return Exit.OK
 
 
@@ -253,11 +242,12 @@ def _show_keys(session: Session, keys: list[str], read: ReadOptions, keys_only: 
 
 
 def _show_rows(session: Session, rows: list[KeyValue], keys_only: bool) -> None:
-    if session.json or keys_only:
+    """Print keys as one line of JSON each, as plain keys, or as a table."""
+    if session.json:
         for kv in rows:
-            write_json(document(kv, keys_only=keys_only)) if session.json else write_key(kv.key)
+            write_json(document(kv, keys_only=keys_only))
     elif rows:
-        write_key_table(rows)
+        write_report([key_line(kv.key) for kv in rows] if keys_only else [key_table(rows)])
 
 
 @click.command("range")
@@ -397,16 +387,13 @@ def delete(
     result = session.run(
         lambda client: _delete_paged(client, span, fence) if paged else _delete(client, span, prev, fence, condition)
     )
-    if not result.applied:
-        _fail_condition(session, condition)
-    if session.json:
-        before = {"prev": list(map(document, result.prev))} if prev else {}
-        applied = {"applied": True} if condition else {}
-        write_json({**applied, "deleted": result.deleted, "revision": result.revision, **before})
-        return
-    write(b"%d\n" % result.deleted)
-    if result.prev:
-        write_key_table(result.prev)
+    applied = _applied_field(session, condition, result.applied)
+    before = {"prev": list(map(document, result.prev))} if prev else {}
+    table = [key_table(result.prev)] if result.prev else []
+    session.print(
+        {**applied, "deleted": result.deleted, "revision": result.revision, **before},
+        [b"%d\n" % result.deleted, *table],
+    )
 
 
 async def _delete(client: Client, span: Span, prev: bool, fence: Fences, condition: dict[str, Any]) -> DeleteResult:

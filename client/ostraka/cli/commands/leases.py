@@ -7,14 +7,18 @@ from typing import TYPE_CHECKING
 import click
 
 from ostraka.cli.exits import Exit
-from ostraka.cli.output.console import printable, write_json, write_table
+from ostraka.cli.output.console import printable
 from ostraka.cli.output.messages import as_json
 from ostraka.cli.output.phrases import seconds
+from ostraka.cli.output.printer import Table
 from ostraka.cli.parameters import LEASE_ID, TimeToLive
 from ostraka.cli.session import Session, pass_session
 
 if TYPE_CHECKING:
     from ostraka.aio import Client
+    from ostraka.v1.lease_pb2 import LeaseInfo
+
+COLUMNS = ("LEASE", "TTL", "LEFT", "OWNER", "LOCK", "KEYS")
 
 
 @click.group()
@@ -81,19 +85,14 @@ def revoke(session: Session, lease: int) -> int:
 def list_(session: Session) -> None:
     """List all leases and their keys."""
     found = session.run(lambda client: client.leases())
-    if session.json:
-        write_json({"leases": [as_json(each) | {"lease": str(each.lease)} for each in found]})
-        return
-    has_owners = any(each.owner for each in found)
-    rows = [
-        (
-            str(each.lease),
-            f"{each.ttl_ms / 1000:g} s",
-            seconds(each.remaining_ms),
-            *[printable(each.owner.encode())] * has_owners,
-            printable(each.lock) if each.lock else "",
-            " ".join(map(printable, each.keys[:3])) + (f" and {each.key_count - 3} more" if each.key_count > 3 else ""),
-        )
-        for each in found
-    ]
-    write_table(("LEASE", "TTL", "LEFT", *["OWNER"] * has_owners, "LOCK", "KEYS"), rows, breakable=("LOCK", "KEYS"))
+    hidden = () if any(each.owner for each in found) else ("OWNER",)
+    session.print(
+        lambda: {"leases": [as_json(each) | {"lease": str(each.lease)} for each in found]},
+        [Table(COLUMNS, map(_row, found), breakable=("LOCK", "KEYS"), hidden=hidden)],
+    )
+
+
+def _row(info: LeaseInfo) -> tuple[str, ...]:
+    keys = " ".join(map(printable, info.keys[:3])) + (f" and {info.key_count - 3} more" if info.key_count > 3 else "")
+    times = f"{info.ttl_ms / 1000:g} s", seconds(info.remaining_ms)
+    return str(info.lease), *times, printable(info.owner), printable(info.lock), keys

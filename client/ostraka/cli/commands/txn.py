@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, BinaryIO
 import click
 
 from ostraka.cli.exits import Exit
-from ostraka.cli.output.console import printable, write, write_json, write_table
+from ostraka.cli.output.console import printable
 from ostraka.cli.output.key_values import document
+from ostraka.cli.output.printer import Report, Table
 from ostraka.cli.parameters import Fences, FileType, fence_option
 from ostraka.cli.session import Failure, Session, pass_session
 from ostraka.cli.txn_syntax.parser import SECTIONS, TxnParser
@@ -73,11 +74,11 @@ def txn(session: Session, file: BinaryIO, fence: Fences) -> None:
         lambda client: client.txn(parser.compares, then=parser.then, otherwise=parser.otherwise, fence=fence)
     )
     executed = parser.then if result.succeeded else parser.otherwise
-    if session.json:
-        results = [_document(operation, result[operation]) for operation in executed]
-        write_json({"succeeded": result.succeeded, "revision": result.revision, "results": results})
-    else:
-        _show(result, [(parser.lines[operation], operation) for operation in executed])
+    results = [_document(operation, result[operation]) for operation in executed]
+    session.print(
+        {"succeeded": result.succeeded, "revision": result.revision, "results": results},
+        _report(result, [(parser.lines[operation], operation) for operation in executed]),
+    )
 
 
 def _read(file: BinaryIO) -> TxnParser:
@@ -135,12 +136,10 @@ def _document(operation: Operation[object], result: Result) -> dict[str, object]
     return {"get": document(result) if isinstance(result, KeyValue) else None}
 
 
-def _show(result: TxnResult, executed: list[tuple[str, Operation[object]]]) -> None:
-    outcome = b"succeeded" if result.succeeded else b"failed: not all compares held"
-    write(b"%b, revision %d\n" % (outcome, result.revision))
-    rows = [row for line, operation in executed for row in _rows(line, operation, result[operation])]
-    if rows:
-        write_table(("OPERATION", "RESULT"), rows)
+def _report(result: TxnResult, executed: list[tuple[str, Operation[object]]]) -> Report:
+    yield f"{'succeeded' if result.succeeded else 'failed: not all compares held'}, revision {result.revision}"
+    if rows := [row for line, operation in executed for row in _rows(line, operation, result[operation])]:
+        yield Table(("OPERATION", "RESULT"), rows)
 
 
 def _rows(line: str, operation: Operation[object], result: object) -> list[tuple[str, str]]:

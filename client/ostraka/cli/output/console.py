@@ -32,14 +32,14 @@ def write_text(text: str) -> None:
     write(_for_terminal(text))
 
 
-def write_value(data: bytes) -> None:
-    """Write a value and a newline. Control characters are escaped only if the output is a terminal."""
-    write((_for_terminal(_text(data, _CONTROL_IN_LINES)) if sys.stdout.isatty() else data) + b"\n")
+def value_line(data: bytes) -> bytes:
+    """Return a value and a newline. Control characters are escaped only if standard output is a terminal."""
+    return (_for_terminal(_text(data, _CONTROL_IN_LINES)) if sys.stdout.isatty() else data) + b"\n"
 
 
-def write_key(data: bytes) -> None:
-    """Write a key and a newline to standard output. On a terminal, all control characters in the key are escaped."""
-    write((_for_terminal(printable(data)) if sys.stdout.isatty() else data) + b"\n")
+def key_line(data: bytes) -> bytes:
+    """Return a key and a newline. If standard output is a terminal, all control characters in the key are escaped."""
+    return (_for_terminal(printable(data)) if sys.stdout.isatty() else data) + b"\n"
 
 
 def write_json(document: object) -> None:
@@ -57,9 +57,9 @@ def _json_escape(match: re.Match[str]) -> str:
     return match[0] if match[0] == "\n" else json.dumps(match[0])[1:-1]
 
 
-def printable(data: bytes) -> str:
+def printable(data: bytes | str) -> str:
     """Return `data` as one line of text, with escapes such as `\\x1b` for control characters and invalid UTF-8."""
-    return _text(data, _CONTROL)
+    return _text(data if isinstance(data, bytes) else data.encode(errors="surrogateescape"), _CONTROL)
 
 
 def _text(data: bytes, control: re.Pattern[str]) -> str:

@@ -6,7 +6,8 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from ostraka.cli.formats.records import text_field
-from ostraka.cli.output.console import printable, write_table
+from ostraka.cli.output.console import printable
+from ostraka.cli.output.printer import Table
 
 if TYPE_CHECKING:
     from ostraka.values import KeyValue
@@ -26,7 +27,7 @@ def document(kv: KeyValue, *, keys_only: bool = False) -> dict[str, object]:
     }
 
 
-def write_key_table(kvs: Iterable[KeyValue]) -> None:
-    """Print a table with one row per key."""
-    rows = [(printable(kv.key), printable(kv.value), kv.version, kv.mod_revision, kv.create_revision) for kv in kvs]
-    write_table(COLUMNS, rows)
+def key_table(kvs: Iterable[KeyValue]) -> Table:
+    """Return a table with one row per key."""
+    rows = ((printable(kv.key), printable(kv.value), kv.version, kv.mod_revision, kv.create_revision) for kv in kvs)
+    return Table(COLUMNS, rows)

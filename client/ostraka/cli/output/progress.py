@@ -73,7 +73,7 @@ def status_display(clock: Clock) -> Iterator[Callable[[float, str], None]]:
     with Progress(*columns, console=Console(stderr=True), expand=True, refresh_per_second=5) as bar:
         task = bar.add_task("", total=1.0)
         # The bar would stop its clock at 100 %, although the last step may still be waiting.
-        yield lambda fraction, text: bar.update(task, completed=min(fraction, 0.99), description=_line(text))
+        yield lambda fraction, text: bar.update(task, completed=min(fraction, 0.99), description=printable(text))
         bar.update(task, completed=1.0)
 
 
@@ -86,11 +86,7 @@ class _StatusLines:
         self._printed_at = clock.now() + FIRST_LINE_S - LINE_INTERVAL_S
 
     def show(self, fraction: float, text: str) -> None:
-        line, now = f"{min(int(100 * fraction), 99):3} %  {_line(text)}", self._clock.now()
+        line, now = f"{min(int(100 * fraction), 99):3} %  {printable(text)}", self._clock.now()
         if now - self._printed_at >= (UNCHANGED_LINE_INTERVAL_S if line == self._printed else LINE_INTERVAL_S):
             self._printed, self._printed_at = line, now
             click.echo(line, err=True)
-
-
-def _line(text: str) -> str:
-    return printable(text.encode())

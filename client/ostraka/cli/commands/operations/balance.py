@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ostraka.cli.output.console import write_json, write_table
+from ostraka.cli.output.printer import Table, write_report
 from ostraka.cli.parameters import Seconds
 from ostraka.cli.session import Session, pass_session
 from ostraka.clock import BootClock
@@ -71,13 +71,13 @@ def balance(session: Session, balancer: str, rate: int, seconds: float | None, z
                 await clock.sleep(min(remaining, REFRESH_S if is_live else remaining))
                 if is_live:
                     click.clear()
-                    _show(client.balancer.snapshot(), before, clock.now() - since)
+                    write_report([_table(client.balancer.snapshot(), before, clock.now() - since)])
         finally:
             reading.cancel()
-        if session.json:
-            write_json({"endpoints": [each._asdict() for each in client.balancer.snapshot()]})
-        elif not is_live:
-            _show(client.balancer.snapshot(), initial_picks, clock.now() - began)
+        if not is_live:
+            endpoints = client.balancer.snapshot()
+            table = _table(endpoints, initial_picks, clock.now() - began)
+            session.print({"endpoints": [each._asdict() for each in endpoints]}, [table])
 
     session.run(work, balancer=balancer, zone=zone)
 
@@ -102,13 +102,11 @@ def _picks(client: Client) -> Mapping[str, int]:
     return {each.address: each.picks for each in client.balancer.snapshot()}
 
 
-def _show(endpoints: Sequence[EndpointState], before: Mapping[str, int], seconds: float) -> None:
+def _table(endpoints: Sequence[EndpointState], before: Mapping[str, int], seconds: float) -> Table:
     reads = {each.address: each.picks - before.get(each.address, 0) for each in endpoints}
-    rows = [
-        _row(each, reads[each.address] / seconds, reads[each.address] / max(1, sum(reads.values())))
-        for each in endpoints
-    ]
-    write_table(COLUMNS, rows, breakable=("WHY",))
+    total = max(1, sum(reads.values()))
+    rows = (_row(each, reads[each.address] / seconds, reads[each.address] / total) for each in endpoints)
+    return Table(COLUMNS, rows, breakable=("WHY",))
 
 
 def _row(each: EndpointState, rate: float, share: float) -> tuple[object, ...]:

@@ -11,15 +11,21 @@ import click
 
 from ostraka._health.reports import by_name, has_only_voters
 from ostraka.cli.node_status import request_with_shards, with_states
-from ostraka.cli.output.console import printable, write_json, write_table
+from ostraka.cli.output.console import printable
 from ostraka.cli.output.messages import as_json, hexadecimal
 from ostraka.cli.output.nodes import move_json, notes, state_of, voter_change
 from ostraka.cli.output.phrases import numbers
+from ostraka.cli.output.printer import Note, Table
 from ostraka.cli.session import Session, pass_session
 
 if TYPE_CHECKING:
     from ostraka.v1.cluster_pb2 import Member, Node, Shard, ShardMove, StatusResponse
 
+MEMBER_COLUMNS = ("NODE", "CLIENTS", "REPLICAS", "HTTP", "STATE", "GROUP:REPLICA")
+SHARD_COLUMNS = (
+    *("SHARD", "FROM", "BEFORE", "LEADER", "ADDRESS"),
+    *("KEYS", "SIZE", "WRITES/S", "READS/S", "REPLICAS", "MOVE"),
+)
 STATISTICS = ("keys", "bytes", "writes_per_s", "reads_per_s")
 
 
@@ -39,15 +45,11 @@ def members(session: Session) -> None:
     """
     response, report = session.run(lambda client: with_states(client, client.members()))
     nodes = by_name(report)
-    if session.json:
-        listed = [as_json(member) | _state_json(nodes.get(member.node)) for member in response.members]
-        write_json({"asked": response.header.node, **as_json(response), "members": listed})
-        return
-    columns = ["NODE", "CLIENTS", "REPLICAS", "HTTP", "STATE", "GROUP:REPLICA"]
-    rows = [list(_member_row(member)) for member in response.members]
-    write_table(columns, rows, breakable=())
-    for note in notes(report):
-        click.echo(printable(note.encode()), err=True)
+    listed = [as_json(member) | _state_json(nodes.get(member.node)) for member in response.members]
+    table = Table(MEMBER_COLUMNS, map(_member_row, response.members), breakable=())
+    session.print(
+        {"asked": response.header.node, **as_json(response), "members": listed}, [table, *map(Note, notes(report))]
+    )
 
 
 def _state_json(node: Node | None) -> dict[str, object]:
@@ -85,27 +87,11 @@ def shards(session: Session) -> None:
         lambda client: with_states(client, request_with_shards(client, required=False))
     )
     statistics, moves = _statistics(statuses), {move.shard: move for move in reversed(report.moves)}
-    if session.json:
-        document = as_json(response)
-        document["shards"] = [
-            as_json(shard)
-            | statistics.get(shard.shard, {})
-            | {"move": move_json(move) if (move := moves.get(shard.shard)) else None}
-            for shard in response.shards
-        ]
-        write_json(document)
-        return
-    columns = ["SHARD", "FROM", "BEFORE", "LEADER", "ADDRESS", "KEYS", "SIZE", "WRITES/S", "READS/S"]
-    rows = [list(_shard_row(shard, statistics.get(shard.shard, {}))) for shard in response.shards]
-    if not has_only_voters(report):
-        columns += ["REPLICAS", "MOVE"] if moves else ["REPLICAS"]
-        for row, shard in zip(rows, response.shards, strict=True):
-            row += [",".join(sorted(shard.replica_nodes)), *([_move(moves.get(shard.shard))] if moves else [])]
-    write_table(columns, rows, breakable=("FROM", "BEFORE"))
-
-
-def _move(move: ShardMove | None) -> str:
-    return "" if move is None else "blocked" if move.blocked else voter_change(move)
+    found = [(shard, statistics.get(shard.shard, {}), moves.get(shard.shard)) for shard in response.shards]
+    listed = [as_json(shard) | counts | {"move": move_json(move) if move else None} for shard, counts, move in found]
+    hidden = ("REPLICAS", "MOVE") if has_only_voters(report) else () if moves else ("MOVE",)
+    table = Table(SHARD_COLUMNS, (_shard_row(*each) for each in found), breakable=("FROM", "BEFORE"), hidden=hidden)
+    session.print(as_json(response) | {"shards": listed}, [table])
 
 
 def _statistics(statuses: Iterable[StatusResponse]) -> dict[int, dict[str, int]]:
@@ -121,7 +107,7 @@ def _statistics(statuses: Iterable[StatusResponse]) -> dict[int, dict[str, int]]
     }
 
 
-def _shard_row(shard: Shard, statistics: dict[str, int]) -> tuple[object, ...]:
+def _shard_row(shard: Shard, statistics: dict[str, int], move: ShardMove | None) -> tuple[object, ...]:
     size = f"{statistics['bytes'] / 2**20:.1f} MiB" if statistics else ""
     return (
         shard.shard,
@@ -133,6 +119,8 @@ def _shard_row(shard: Shard, statistics: dict[str, int]) -> tuple[object, ...]:
         size,
         statistics.get("writes_per_s", ""),
         statistics.get("reads_per_s", ""),
+        ",".join(sorted(shard.replica_nodes)),
+        "" if move is None else "blocked" if move.blocked else voter_change(move),
     )
 
 

@@ -8,9 +8,10 @@ import click
 
 from ostraka._health.reports import admitted
 from ostraka.cli.node_changes import Change, change_options, run_change
-from ostraka.cli.output.console import printable, write_json, write_table
+from ostraka.cli.output.console import printable
 from ostraka.cli.output.messages import hexadecimal
 from ostraka.cli.output.nodes import move_notes, nodes_json, note_on, state_of
+from ostraka.cli.output.printer import Note, Table
 from ostraka.cli.parameters import Seconds, valid_name
 from ostraka.cli.session import Session, pass_session
 
@@ -54,16 +55,11 @@ def list_(session: Session) -> None:
       ostraka node list --json
     """
     report = session.run(lambda client: client.nodes())
-    if session.json:
-        write_json({"asked": report.header.node, **nodes_json(report)})
-        return
-    write_table(COLUMNS, [_row(each, report) for each in report.nodes], breakable=())
-    for note in move_notes(report):
-        click.echo(note, err=True)
+    table = Table(COLUMNS, (_row(each, report) for each in report.nodes), breakable=())
+    notes = list(move_notes(report))
     if not report.version:
-        click.echo(
-            "Nodes can be changed once the cluster is upgraded to 0.3 or later; see `ostraka upgrade`.", err=True
-        )
+        notes.append("Nodes can be changed once the cluster is upgraded to 0.3 or later; see `ostraka upgrade`.")
+    session.print({"asked": report.header.node, **nodes_json(report)}, [table, *map(Note, notes)])
 
 
 def _row(entry: Node, report: NodesResponse) -> tuple[object, ...]:
@@ -80,7 +76,7 @@ def _row(entry: Node, report: NodesResponse) -> tuple[object, ...]:
         entry.leaders if is_admitted else "",
         note_on(entry, report),
     )
-    return tuple(printable(cell.encode()) if isinstance(cell, str) else cell for cell in cells)
+    return tuple(printable(cell) if isinstance(cell, str) else cell for cell in cells)
 
 
 @node.command()

@@ -10,10 +10,11 @@ import click
 
 from ostraka._health.reports import admitted
 from ostraka.cli.node_changes import Change, change_options, run_change
-from ostraka.cli.output.console import printable, write_json, write_table, write_text
+from ostraka.cli.output.console import printable
 from ostraka.cli.output.nodes import nodes_json
 from ostraka.cli.output.phrases import size
 from ostraka.cli.output.placement import SYSTEM_LABEL, condition_of, headline, map_lines, sections
+from ostraka.cli.output.printer import Report, Table
 from ostraka.cli.parameters import valid_name
 from ostraka.cli.session import Session, pass_session
 
@@ -59,30 +60,24 @@ def placement(session: Session, replicas: int | None, yes: bool, pause: bool, re
     if given := [name for name, value in options.items() if value]:
         raise click.UsageError(f"--{given[0].replace('_', '-')} requires --replicas, --pause or --resume")
     report = session.run(lambda client: client.nodes())
-    if session.json:
-        write_json({"asked": report.header.node, **nodes_json(report)})
-    else:
-        _show(report)
+    session.print({"asked": report.header.node, **nodes_json(report)}, _text(report))
     if not report.version:
         click.echo("Replicas can move once the cluster is upgraded to 0.3 or later; see `ostraka upgrade`.", err=True)
 
 
-def _show(report: NodesResponse) -> None:
-    write_text(f"{headline(report)}\n\n")
+def _text(report: NodesResponse) -> Report:
     nodes = admitted(report)
-    shown = [index for index, name in enumerate(COLUMNS) if name != "ZONE" or any(node.zone for node in nodes)]
-    columns, *rows = ([row[index] for index in shown] for row in (COLUMNS, *map(_row, nodes)))
-    write_table([str(name) for name in columns], rows, breakable=())
+    yield from (headline(report), "")
+    yield Table(COLUMNS, map(_row, nodes), breakable=(), hidden=() if any(node.zone for node in nodes) else ("ZONE",))
     lines = ["", *map_lines(report, shutil.get_terminal_size().columns if sys.stdout.isatty() else PIPE_WIDTH)]
     for heading, items in sections(report):
         lines += ["", f"{heading}:", *(f"  {item}" for item in items)]
-    write_text("".join(f"{printable(line.encode())}\n" for line in lines))
+    yield from map(printable, lines)
 
 
 def _row(node: Node) -> tuple[object, ...]:
     space = (size(node.copied_bytes), size(node.free_bytes)) if node.reachable else ("", "")
-    names = (printable(name.encode()) for name in (node.node, node.zone))
-    return (*names, condition_of(node), node.replicas, node.leaders, *space)
+    return (printable(node.node), printable(node.zone), condition_of(node), node.replicas, node.leaders, *space)
 
 
 def _shard_number(text: str) -> int:

@@ -12,10 +12,11 @@ from ostraka._health.verdict import SYSTEM_GROUP, Health, Survey, Verdict
 from ostraka.cli.exits import Exit
 from ostraka.cli.health import verdict_json, verdict_text
 from ostraka.cli.node_status import release_of
-from ostraka.cli.output.console import printable, write_json, write_table, write_text
+from ostraka.cli.output.console import printable
 from ostraka.cli.output.messages import as_json
 from ostraka.cli.output.nodes import nodes_json, notes
 from ostraka.cli.output.phrases import duration, numbers
+from ostraka.cli.output.printer import Note, Report, Table
 from ostraka.cli.parameters import Seconds
 from ostraka.cli.session import Session, pass_session
 from ostraka.cli.survey import survey
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
     from ostraka.aio import Client
     from ostraka.v1.cluster_pb2 import MembersResponse, StatusResponse
 
-NODE_COLUMNS = ("NODE", "ADDRESS", "STATE", "LEADS SHARDS", "VERSION", "UPTIME")
+NODE_COLUMNS = ("NODE", "ADDRESS", "STATE", "LEADS SHARDS", "VERSION", "UPTIME", "REPLICAS")
 REPLICA_COLUMNS = (
     *("NODE", "ADDRESS", "STATE", "GROUP", "ROLE", "LEADER", "BALLOT"),
     *("DECIDED", "APPLIED", "CHECKPOINT", "REVISION", "VERSION", "LEVEL"),
@@ -76,26 +77,24 @@ def status(session: Session, replicas: bool) -> None:
       ostraka --endpoints db1:7401 status --json
     """
     found = session.run(lambda client: survey(client, lambda: session.timeout))
-    if session.json:
-        nodes = [_node_json(*each) for each in found.nodes]
-        membership = nodes_json(found.report) if found.report.nodes else None
-        write_json(verdict_json(found.verdict()) | {"nodes": nodes, "membership": membership})
-        return
-    write_text(verdict_text(found.verdict()) + "\n")
+    nodes = [_node_json(*each) for each in found.nodes]
+    membership = nodes_json(found.report) if found.report.nodes else None
+    session.print(verdict_json(found.verdict()) | {"nodes": nodes, "membership": membership}, _report(found, replicas))
+
+
+def _report(found: Survey, replicas: bool) -> Report:
+    yield from (verdict_text(found.verdict()), "")
     if replicas:
-        write_table(REPLICA_COLUMNS, _replica_rows(found), breakable=())
-    elif has_only_voters(found.report):
-        write_table(NODE_COLUMNS, _node_rows(found), breakable=("LEADS SHARDS",))
+        yield Table(REPLICA_COLUMNS, _replica_rows(found), breakable=())
     else:
-        counts = {name: node.replicas for name, node in by_name(found.report).items()}
-        rows = [(*row, counts.get(each.node, "")) for row, each in zip(_node_rows(found), found.nodes, strict=True)]
-        write_table((*NODE_COLUMNS, "REPLICAS"), rows, breakable=("LEADS SHARDS",))
-    if changes := [printable(note.encode()) for note in notes(found.report)]:
-        write_text("\n".join(["", *changes, ""]))
+        hidden = ("REPLICAS",) if has_only_voters(found.report) else ()
+        yield Table(NODE_COLUMNS, _node_rows(found), breakable=("LEADS SHARDS",), hidden=hidden)
+    if changes := [printable(note) for note in notes(found.report)]:
+        yield from ("", *changes)
     drained = {node.node for node in found.report.nodes if node.drained}
     for node, _, response in found.nodes:
         if not isinstance(response, OstrakaError) and response.declines_shards and node not in drained:
-            click.echo(f"{node} takes no shards: its disk is full, or its shards were transferred manually", err=True)
+            yield Note(f"{node} takes no shards: its disk is full, or its shards were transferred manually")
 
 
 @click.command()
@@ -132,12 +131,12 @@ def health(session: Session, wait: float) -> Exit:
     """
 
     def waiting(verdict: Verdict) -> None:
-        click.echo(f"Waiting; the cluster is {verdict_text(verdict)}", err=True, nl=False)
+        click.echo(f"Waiting; the cluster is {verdict_text(verdict)}", err=True)
 
     verdict = session.run(
         lambda client: check(client, BootClock(), wait, session.timeout, waiting), reports_outages=wait > 0
     )
-    write_json(verdict_json(verdict)) if session.json else write_text(verdict_text(verdict))
+    session.print(verdict_json(verdict), [verdict_text(verdict)])
     return EXITS[verdict.health]
 
 
@@ -185,14 +184,16 @@ def _node_json(node: str, address: str, response: StatusResponse | OstrakaError)
 def _node_rows(found: Survey) -> Iterator[tuple[object, ...]]:
     states, leaders = found.states(), found.leaders()
     diverged = {node for _, node, outvoted in found.mismatches() if outvoted}
+    counts = {name: node.replicas for name, node in by_name(found.report).items()}
     for node, address, response in found.nodes:
         if isinstance(response, OstrakaError):
-            yield node, address, states[node], "", "", ""
+            yield node, address, states[node], "", "", "", counts.get(node, "")
             continue
         led = sorted(shard for shard, leader in leaders.items() if leader == node and shard != SYSTEM_GROUP)
         faults = [each.kind.replace("_", " ") for each in response.problems if not each.warning]
         state = "diverged" if node in diverged else ", ".join(faults) or states[node]
-        yield node, address, state, numbers(led) or "none", release_of(response), duration(response.uptime_ms // 1000)
+        uptime = duration(response.uptime_ms // 1000)
+        yield node, address, state, numbers(led) or "none", release_of(response), uptime, counts.get(node, "")
 
 
 def _replica_rows(found: Survey) -> Iterator[tuple[object, ...]]:

@@ -10,9 +10,10 @@ import click
 
 from ostraka.cli.exits import Exit
 from ostraka.cli.node_status import request_with_shards
-from ostraka.cli.output.console import printable, write, write_json, write_table, write_text
+from ostraka.cli.output.console import printable
 from ostraka.cli.output.messages import as_json
 from ostraka.cli.output.phrases import seconds
+from ostraka.cli.output.printer import Table
 from ostraka.cli.session import Failure, Session, pass_session
 
 if TYPE_CHECKING:
@@ -44,10 +45,8 @@ def txns(session: Session) -> None:
     found, leaderless = _list_unfinished(session)
     if leaderless:
         click.echo(f"the list of transactions may be incomplete: {_no_leader(leaderless)}", err=True)
-    if session.json:
-        write_json({"transactions": [as_json(each) for each in found]})
-        return
-    write_table(("ID", "STATE", "AGE", "SHARD", "ANCHOR", "WAITS FOR"), map(_row, found), breakable=("ANCHOR",))
+    table = Table(("ID", "STATE", "AGE", "SHARD", "ANCHOR", "WAITS FOR"), map(_row, found), breakable=("ANCHOR",))
+    session.print({"transactions": [as_json(each) for each in found]}, [table])
 
 
 @click.command("txn-status")
@@ -74,12 +73,12 @@ def txn_status(session: Session, id: str) -> Exit:
         raise Failure(
             f"cannot determine whether the transaction has finished: {_no_leader(leaderless)}", Exit.UNAVAILABLE
         )
-    if session.json:
-        write_json({"id": id, "transactions": [as_json(each) for each in found]})
-    elif not found:
-        write(b"the transaction has finished: no shard has a record of it\n")
-    for each in () if session.json else found:
-        write_text(f"{_state(each)} in shard {each.shard} for {seconds(each.age_ms)}, waits for {_waits_for(each)}\n")
+    lines = [
+        f"{_state(each)} in shard {each.shard} for {seconds(each.age_ms)}, waits for {_waits_for(each)}"
+        for each in found
+    ]
+    finished = "the transaction has finished: no shard has a record of it"
+    session.print({"id": id, "transactions": [as_json(each) for each in found]}, lines or finished)
     return Exit.OK if found else Exit.ABSENT
 
 

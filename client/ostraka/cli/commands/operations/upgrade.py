@@ -9,7 +9,7 @@ import click
 
 from ostraka._shared.releases import FIRST_LEVEL, release_of_level
 from ostraka.cli.node_status import release_of, request_all, responses
-from ostraka.cli.output.console import write, write_json, write_table
+from ostraka.cli.output.printer import Table
 from ostraka.cli.parameters import valid_name
 from ostraka.cli.session import Session, pass_session
 from ostraka.errors import OstrakaError, PermissionDenied, Unauthenticated
@@ -62,14 +62,11 @@ def upgrade(session: Session, finish: bool, without: tuple[str, ...]) -> None:
         return
     statuses = session.run(request_all)
     nodes, groups = [_node(*status) for status in statuses], _groups(responses(statuses))
-    if session.json:
-        write_json({"nodes": nodes, "groups": groups})
-        return
-    write_table(tuple(NODE_COLUMNS), [[node[field] or "" for field in NODE_COLUMNS.values()] for node in nodes])
-    write(b"\n")
-    write_table(
-        ("GROUP", "LEVEL", "WAITS FOR"),
-        [(group["group"], group["feature_level"], "; ".join(group["waits_for"])) for group in groups],
+    node_rows = [[node[field] or "" for field in NODE_COLUMNS.values()] for node in nodes]
+    group_rows = [(group["group"], group["feature_level"], "; ".join(group["waits_for"])) for group in groups]
+    session.print(
+        {"nodes": nodes, "groups": groups},
+        [Table(tuple(NODE_COLUMNS), node_rows), "", Table(("GROUP", "LEVEL", "WAITS FOR"), group_rows)],
     )
 
 

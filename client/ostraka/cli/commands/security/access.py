@@ -13,7 +13,6 @@ from ostraka.cli.access_requests import EXIT_CODES, Keys, key_options, keys_of, 
 from ostraka.cli.exits import Exit
 from ostraka.cli.node_status import request_all, responses
 from ostraka.cli.output import access as output
-from ostraka.cli.output.console import write_json, write_text
 from ostraka.cli.output.phrases import counted
 from ostraka.cli.parameters import as_bad_parameter
 from ostraka.cli.session import Failure, Session, pass_session
@@ -119,7 +118,7 @@ def status(session: Session) -> None:
             )
         if not admins and mode != "on":
             lines += ["", FIRST_ADMIN]
-    write_json(document) if session.json else write_text("\n".join([*lines, ""]))
+    session.print(document, lines)
 
 
 @access.command()
@@ -202,13 +201,13 @@ def whoami(session: Session) -> Exit:
     """
     found = request(session, lambda access: access.whoami())
     is_known, mode = found.HasField("user"), output.mode_of(found.mode)
-    if session.json:
-        user = output.user_json(found.user) if is_known else None
-        write_json({"mode": mode, "user": user, "grants": [output.grant_json(grant) for grant in found.grants]})
-    else:
-        unknown = "user: none; pass a valid token with --token-file, or a certificate with --cert and --key"
-        lines = output.user_lines(found.user, found.grants) if is_known else [unknown]
-        write_text("\n".join([*lines, f"access control is {_described(mode)}", ""]))
+    user = output.user_json(found.user) if is_known else None
+    unknown = "user: none; pass a valid token with --token-file, or a certificate with --cert and --key"
+    lines = output.user_lines(found.user, found.grants) if is_known else [unknown]
+    session.print(
+        {"mode": mode, "user": user, "grants": [output.grant_json(grant) for grant in found.grants]},
+        [*lines, f"access control is {_described(mode)}"],
+    )
     return Exit.OK if is_known else Exit.ABSENT
 
 
@@ -237,23 +236,17 @@ def explain(
     """
     asked = _request_for(operation, keys_of(key, range_end, prefix))
     found = request(session, lambda access: access.explain(asked, user=user))
-    if session.json:
-        needs = [
-            output.grant_json(each.needed) | {"granted": each.granted, "roles": list(each.roles)}
-            for each in found.requirements
-        ]
-        document = {"mode": output.mode_of(found.mode), "user": found.user, "allowed": found.allowed}
-        write_json(document | {"requirements": needs, "summary": found.summary})
-    else:
-        lines = [f"{'allowed' if found.allowed else 'denied'}: {output.shown(found.summary)}"]
-        for each in found.requirements:
-            roles = output.listed(each.roles)
-            state = f"granted by {roles}" if each.granted else f"only partly granted by {roles}"
-            state = state if each.roles else "granted" if each.granted else "not granted"
-            lines.append(f"  needs {output.grant_lines([each.needed])[0]}: {state}")
-        if found.mode == ACCESS_OFF and not found.allowed:
-            lines.append("Access control is off, so the operation currently succeeds.")
-        write_text("\n".join([*lines, ""]))
+    needs, lines = [], [f"{'allowed' if found.allowed else 'denied'}: {output.shown(found.summary)}"]
+    for each in found.requirements:
+        needs.append(output.grant_json(each.needed) | {"granted": each.granted, "roles": list(each.roles)})
+        roles = output.listed(each.roles)
+        state = f"granted by {roles}" if each.granted else f"only partly granted by {roles}"
+        state = state if each.roles else "granted" if each.granted else "not granted"
+        lines.append(f"  needs {output.grant_lines([each.needed])[0]}: {state}")
+    if found.mode == ACCESS_OFF and not found.allowed:
+        lines.append("Access control is off, so the operation currently succeeds.")
+    document = {"mode": output.mode_of(found.mode), "user": found.user, "allowed": found.allowed}
+    session.print(document | {"requirements": needs, "summary": found.summary}, lines)
     return Exit.OK if found.allowed else Exit.CONDITION_FALSE
 
 

@@ -13,9 +13,9 @@ import click
 
 from ostraka._shared.extras import FOR_NODES, missing
 from ostraka.cli.exits import Exit
-from ostraka.cli.output.console import write_json, write_table
+from ostraka.cli.output.printer import Table
 from ostraka.cli.parameters import valid_name
-from ostraka.cli.session import Failure
+from ostraka.cli.session import Failure, Session
 from ostraka.parsing.addresses import several
 from ostraka.tls import NODE_NAME
 
@@ -137,12 +137,9 @@ def certs(directory: Path, nodes: tuple[Subject, ...], clients: tuple[Subject, .
     if nodes and not has_ca:
         advice = "To add a node to an existing cluster, use the directory that has that cluster's ca.key instead."
         click.echo(f"Created a new CA in {directory / 'ca.crt'}. {advice}", err=True)
-    if json:
-        write_json([{"cert": str(crt), "name": name, "expires": expires.isoformat()} for crt, name, expires in created])
-    else:
-        write_table(
-            ("CERTIFICATE", "NAME", "EXPIRES"), [(crt, name, f"{expires:%Y-%m-%d}") for crt, name, expires in created]
-        )
+    rows = [(crt, name, f"{expires:%Y-%m-%d}") for crt, name, expires in created]
+    document = [{"cert": str(crt), "name": name, "expires": expires.isoformat()} for crt, name, expires in created]
+    Session(json=json).print(document, [Table(("CERTIFICATE", "NAME", "EXPIRES"), rows)])
 
 
 def create_certificates(

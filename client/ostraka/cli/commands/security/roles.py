@@ -6,22 +6,11 @@ from collections.abc import Sequence
 
 import click
 
-from ostraka.cli.access_requests import (
-    EXIT_CODES,
-    Keys,
-    change_json,
-    key_options,
-    keys_of,
-    named,
-    report,
-    request,
-    warn,
-    warn_of_unconfirmed,
-)
+from ostraka.cli.access_requests import EXIT_CODES, Keys, key_options, keys_of, named, report, request, warn
 from ostraka.cli.exits import Exit
 from ostraka.cli.grant_checks import likely_mistake, overlaps, remainder
 from ostraka.cli.output.access import bare, grant_json, grant_lines, listed, permission_lines, permission_of, shown
-from ostraka.cli.output.console import write_json, write_table, write_text
+from ostraka.cli.output.printer import Table
 from ostraka.cli.session import Session, pass_session
 from ostraka.v1.access_pb2 import ADMIN, AccessGrant, GetPolicyResponse, Role
 
@@ -112,11 +101,8 @@ def revoke(
             warn(f"{subject} had no {grant_lines([cut])[0]}; check the spelling unless you are repeating the command")
     if all(cut.permission != ADMIN for cut in cuts) and any(each.permission == ADMIN for each in before):
         warn(f"{subject} has the permission admin, which includes all others")
-    if session.json:
-        write_json(change_json(change) | {"remaining": [grant_json(each) for each in left]})
-        warn_of_unconfirmed(change)
-    else:
-        report(session, change, f"revoked {what} from {subject}{rest}", f"nothing was revoked{rest}")
+    remaining = [grant_json(each) for each in left]
+    report(session, change, f"revoked {what} from {subject}{rest}", f"nothing was revoked{rest}", remaining=remaining)
 
 
 @role.command()
@@ -147,14 +133,12 @@ def list_(session: Session) -> None:
     """
     policy = request(session, lambda access: access.policy())
     users = _users_by_role(policy)
-    if session.json:
-        write_json({"roles": [_role_json(each, users[each.name]) for each in policy.roles]})
-        return
     rows = [
         (bare(each.name), listed(users[each.name]), "; ".join(grant_lines(each.grants)) or "none")
         for each in policy.roles
     ]
-    write_table(("ROLE", "USERS", "PERMISSIONS"), rows)
+    table = Table(("ROLE", "USERS", "PERMISSIONS"), rows)
+    session.print({"roles": [_role_json(each, users[each.name]) for each in policy.roles]}, [table])
 
 
 @role.command()
@@ -172,10 +156,8 @@ def show(session: Session, name: str) -> None:
     policy = request(session, lambda access: access.policy())
     found = named(policy.roles, "role", name)
     users = _users_by_role(policy)[name]
-    if session.json:
-        write_json(_role_json(found, users))
-    else:
-        write_text("\n".join([f"role: {bare(name)}", f"users: {listed(users)}", *permission_lines(found.grants), ""]))
+    lines = [f"role: {bare(name)}", f"users: {listed(users)}", *permission_lines(found.grants)]
+    session.print(_role_json(found, users), lines)
 
 
 def _grants_of(session: Session, name: str) -> list[AccessGrant]:

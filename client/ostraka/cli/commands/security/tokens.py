@@ -16,8 +16,8 @@ from ostraka._shared.atomic_file import replacing
 from ostraka.cli.access_requests import EXIT_CODES, change_json, named, report, request, warn_of_unconfirmed
 from ostraka.cli.exits import Exit
 from ostraka.cli.output.access import bare, shown, time_of, token_id, token_json
-from ostraka.cli.output.console import write, write_json, write_table
 from ostraka.cli.output.files import is_stream
+from ostraka.cli.output.printer import Note, Table
 from ostraka.cli.parameters import PathType, Seconds, as_bad_parameter
 from ostraka.cli.session import Session, pass_session
 from ostraka.clock import SystemWallClock
@@ -70,14 +70,12 @@ def create(session: Session, user: str, ttl: float | None, label: str, output: P
         created = request(session, lambda access: access.create_token(user, ttl=ttl, label=label))
         if file is not None:
             file.write(f"{created.token}\n".encode())
-    if session.json:
-        secret = {"token": created.token} if output is None else {}
-        write_json({"id": created.id, "user": user, **secret, **change_json(created.change)})
-    else:
-        if output is None:
-            write(f"{created.token}\n".encode())
-        where = "" if output is None else f" in {shown(str(output))}"
-        click.echo(f"created token {created.id} for user '{shown(user)}'{where}", err=True)
+    secret = {"token": created.token} if output is None else {}
+    where = "" if output is None else f" in {shown(str(output))}"
+    session.print(
+        {"id": created.id, "user": user, **secret, **change_json(created.change)},
+        [*secret.values(), Note(f"created token {created.id} for user '{shown(user)}'{where}")],
+    )
     warn_of_unconfirmed(created.change)
 
 
@@ -107,14 +105,12 @@ def list_(session: Session, user: str | None) -> None:
     users = request(session, lambda access: access.policy()).users
     selected = users if user is None else [named(users, "user", user)]
     found = [(owner.name, each) for owner in selected for each in owner.tokens]
-    if session.json:
-        write_json({"tokens": [{"user": owner, **token_json(each)} for owner, each in found]})
-        return
     rows = [
         (token_id(each), bare(owner), time_of(each.created_unix_ms), _expiry(each), shown(each.label))
         for owner, each in found
     ]
-    write_table(("ID", "USER", "CREATED", "EXPIRES", "LABEL"), rows, breakable=("USER", "LABEL"))
+    table = Table(("ID", "USER", "CREATED", "EXPIRES", "LABEL"), rows, breakable=("USER", "LABEL"))
+    session.print({"tokens": [{"user": owner, **token_json(each)} for owner, each in found]}, [table])
 
 
 def _expiry(stored: Token) -> str:

@@ -11,7 +11,7 @@ import click
 from ostraka.cli.access_requests import EXIT_CODES, named, report, request, warn
 from ostraka.cli.exits import Exit
 from ostraka.cli.output.access import bare, grant_json, limits_of, listed, shown, user_json, user_lines
-from ostraka.cli.output.console import write_json, write_table, write_text
+from ostraka.cli.output.printer import Table
 from ostraka.cli.parameters import as_bad_parameter, stacked
 from ostraka.cli.session import Session, pass_session
 from ostraka.parsing.numbers import size, whole_number
@@ -157,14 +157,12 @@ def list_(session: Session) -> None:
       ostraka user list --json
     """
     users = request(session, lambda access: access.policy()).users
-    if session.json:
-        write_json({"users": [user_json(each) for each in users]})
-        return
     rows = [
         (bare(each.name), listed(each.roles), listed(each.certificates), len(each.tokens), limits_of(each))
         for each in users
     ]
-    write_table(("USER", "ROLES", "CERTIFICATES", "TOKENS", "LIMITS"), rows)
+    table = Table(("USER", "ROLES", "CERTIFICATES", "TOKENS", "LIMITS"), rows)
+    session.print({"users": [user_json(each) for each in users]}, [table])
 
 
 @user.command()
@@ -182,7 +180,4 @@ def show(session: Session, name: str) -> None:
     policy = request(session, lambda access: access.policy())
     found = named(policy.users, "user", name)
     grants = [grant for role in policy.roles if role.name in found.roles for grant in role.grants]
-    if session.json:
-        write_json(user_json(found) | {"grants": [grant_json(grant) for grant in grants]})
-    else:
-        write_text("\n".join([*user_lines(found, grants), ""]))
+    session.print(user_json(found) | {"grants": [grant_json(grant) for grant in grants]}, user_lines(found, grants))
