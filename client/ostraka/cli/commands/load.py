@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, get_args
 
 import click
 
+from ostraka._shared.waiting import Backoff, Retry
 from ostraka.backup import source
 from ostraka.backup.database import MAGIC
 from ostraka.backup.model import TTL_MS_MAX, TTL_MS_MIN, Cut, timestamp
@@ -46,7 +47,7 @@ PENDING_BYTES_MAX = 4 << 20
 A node rejects a larger burst, and processes less than this in one iteration of its event loop.
 """
 ATTEMPTS = 10  # Attempts per put. Each attempt can take up to the timeout.
-BACKOFF_S = 0.2  # The delay before retry n is n times this value.
+BACKOFF = Backoff(0.2, 1.5)
 
 
 @dataclass(frozen=True, slots=True)
@@ -300,6 +301,7 @@ class _Writer:
                 self._reported_bytes = record.end
 
     async def _put(self, record: Record) -> None:
+        retry = Retry(self._clock, BACKOFF)
         for attempt in range(1, ATTEMPTS + 1):
             try:
                 await self._put_once(record)
@@ -309,13 +311,13 @@ class _Writer:
                     raise
                 self._retrying.add(record.key)
                 self._outage.failed(error)
+                self.retries += 1
+                await retry.pause(error.detail.retry_after_ms)
             else:
                 self._retrying.discard(record.key)
                 if not self._retrying:
                     self._outage.recovered()
                 return
-            self.retries += 1
-            await self._clock.sleep(BACKOFF_S * attempt)
 
     async def _put_once(self, record: Record) -> None:
         """Store a record. If its lease has not ended, the key joins it, so that the lease's owner keeps it alive."""

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ostraka._health.reports import admitted, groups_named
+from ostraka._shared.waiting import until
 from ostraka.cli.dev.control import Request, send
 from ostraka.cli.exits import Exit
 from ostraka.cli.session import Failure
@@ -25,19 +25,22 @@ START_S = 60.0
 async def start_pending(client: Client, clock: Clock, data_dir: Path, request: Request) -> None:
     """Send the request if it is safe, and return when the node is pending. Raises Failure."""
 
-    def is_pending(report: NodesResponse) -> bool:
-        return any(n.node == request.node and n.state == Node.PENDING and not n.problem for n in report.nodes)
+    async def has_directory() -> bool:
+        return (await client.nodes()).version > 0
 
-    report = await _wait_for(client, clock, lambda report: report.version > 0, DIRECTORY_S)
-    if report is None:
+    async def is_pending() -> bool:
+        nodes = (await client.nodes()).nodes
+        return any(n.node == request.node and n.state == Node.PENDING and not n.problem for n in nodes)
+
+    if not await until(clock, has_directory, clock.now() + DIRECTORY_S, poll_s=POLL_S):
         why = "the cluster has not been upgraded to 0.3 or later: run `ostraka upgrade --finish`, and try again"
         raise Failure(why, Exit.REFUSED)
-    if is_pending(report):  # An earlier command has wiped the node.
+    if await is_pending():  # An earlier command has wiped the node.
         return
-    if request.wipe and (problem := why_not_wipe(request.node, report, await client.shards())):
+    if request.wipe and (problem := why_not_wipe(request.node, await client.nodes(), await client.shards())):
         raise Failure(f"{request.node} was not wiped, because {problem}", Exit.REFUSED)
     send(data_dir, request)
-    if await _wait_for(client, clock, is_pending, START_S) is None:
+    if not await until(clock, is_pending, clock.now() + START_S, poll_s=POLL_S):
         log = data_dir / request.node / "node.log"
         raise Failure(f"{request.node} is not pending after {START_S:.0f} s: see {log}", Exit.UNKNOWN)
 
@@ -56,14 +59,3 @@ def why_not_wipe(name: str, report: NodesResponse, shards: ShardsResponse) -> st
             "nodes"
         )
     return None
-
-
-async def _wait_for(
-    client: Client, clock: Clock, condition: Callable[[NodesResponse], bool], seconds: float
-) -> NodesResponse | None:
-    deadline = clock.now() + seconds
-    while not condition(report := await client.nodes()):
-        if clock.now() >= deadline:
-            return None
-        await clock.sleep(POLL_S)
-    return report

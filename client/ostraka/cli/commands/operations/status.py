@@ -9,6 +9,7 @@ import click
 
 from ostraka._health.reports import by_name, has_only_voters
 from ostraka._health.verdict import SYSTEM_GROUP, Health, Survey, Verdict
+from ostraka._shared.waiting import until
 from ostraka.cli.exits import Exit
 from ostraka.cli.health import verdict_json, verdict_text
 from ostraka.cli.node_status import release_of
@@ -149,11 +150,13 @@ async def check(
     """
     deadline, reported = clock.now() + wait, ""
     known: MembersResponse | None = None
+    verdict: Verdict
 
     def request_timeout() -> float:
         return min(timeout, max(deadline - clock.now(), LAST_REQUEST_S)) if wait else timeout
 
-    while True:
+    async def is_healthy() -> bool:
+        nonlocal verdict, known, reported
         try:
             found = await survey(client, request_timeout, known)
             if not wait and "" in found.leaders().values():  # A leader transfer leaves a gap of milliseconds.
@@ -161,17 +164,15 @@ async def check(
                 found = await survey(client, request_timeout, found.members)
             verdict, known = found.verdict(), found.members
         except Retryable as error:
-            verdict = Verdict(
-                Health.UNAVAILABLE,
-                "no node reported the state of the cluster",
-                [f"{error.what.capitalize()}: {error.why}."],
-            )
-        if verdict.health is Health.HEALTHY or clock.now() >= deadline:
-            return verdict
-        if verdict.summary != reported:
+            problem = f"{error.what.capitalize()}: {error.why}."
+            verdict = Verdict(Health.UNAVAILABLE, "no node reported the state of the cluster", [problem])
+        if verdict.health is not Health.HEALTHY and verdict.summary != reported and clock.now() < deadline:
             reported = verdict.summary
             waiting(verdict)
-        await clock.sleep(min(POLL_S, deadline - clock.now()))
+        return verdict.health is Health.HEALTHY
+
+    await until(clock, is_healthy, deadline, poll_s=POLL_S)
+    return verdict
 
 
 def _node_json(node: str, address: str, response: StatusResponse | OstrakaError) -> dict[str, object]:
