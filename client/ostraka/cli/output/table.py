@@ -1,8 +1,12 @@
-"""Lays out tables so that they are aligned, compact, and readable in a narrow terminal."""
+"""Lays out tables so that they are aligned, compact, and readable in a narrow terminal.
+
+rich only measures and cuts the cells. Its `Table` would crop the columns that do not fit, and is much slower.
+"""
 
 from __future__ import annotations
 
 import re
+from bisect import bisect
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import zip_longest
@@ -88,14 +92,8 @@ def _total(columns: Sequence[Column]) -> int:
 def _narrowed(columns: Sequence[Column], width: int) -> list[Column]:
     """Narrow the widest columns just enough to fit `width`, but not below their minimum widths."""
     minimums = [min(column.width, column.narrowest(width)) for column in columns]
-    low, high = 0, width
-    while low < high:
-        cap = (low + high + 1) // 2
-        if _total(_capped(columns, minimums, cap)) <= width:
-            low = cap
-        else:
-            high = cap - 1
-    return _capped(columns, minimums, low or width - len(INDENT))
+    widest = bisect(range(1, width + 1), width, key=lambda cap: _total(_capped(columns, minimums, cap)))
+    return _capped(columns, minimums, widest or width - len(INDENT))
 
 
 def _capped(columns: Sequence[Column], minimums: Sequence[int], cap: int) -> list[Column]:
