@@ -6,7 +6,6 @@ token in `access.admin_token_file`, which only one node may accept.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, TypedDict, TypeVar
 
@@ -14,7 +13,8 @@ import click
 
 from ostraka.cli.exits import Exit
 from ostraka.cli.output.access import listed, shown
-from ostraka.cli.parameters import stacked
+from ostraka.cli.output.console import warn
+from ostraka.cli.parameters import optional_bytes, stacked
 from ostraka.cli.session import Failure, Session
 from ostraka.v1.access_pb2 import ChangePolicyResponse, Role, User
 
@@ -53,8 +53,7 @@ def keys_of(key: str | None, range_end: str | None, prefix: str | None) -> Keys:
     """Convert the values of `key_options`. Raises UsageError if they contradict each other."""
     if (key is not None and prefix is not None) or (range_end is not None and key is None):
         raise click.UsageError("specify only one of: KEY, KEY with --range-end, or --prefix")
-    first, end, start = (None if text is None else os.fsencode(text) for text in (key, range_end, prefix))
-    return Keys(key=first, end=end, prefix=start)
+    return Keys(key=optional_bytes(key), end=optional_bytes(range_end), prefix=optional_bytes(prefix))
 
 
 def request(session: Session, call: Callable[[Access], Awaitable[Result]]) -> Result:
@@ -86,11 +85,6 @@ def report(session: Session, change: ChangePolicyResponse, done: str, unchanged:
     warn_of_unconfirmed(change)
 
 
-def warn(text: str) -> None:
-    """Print a warning on standard error."""
-    click.echo(f"warning: {text}", err=True)
-
-
 def change_json(change: ChangePolicyResponse) -> dict[str, object]:
     """Convert the result of a change to JSON."""
     return {"version": change.version, "changed": change.changed, "unconfirmed_nodes": list(change.unconfirmed_nodes)}
@@ -99,10 +93,9 @@ def change_json(change: ChangePolicyResponse) -> dict[str, object]:
 def warn_of_unconfirmed(change: ChangePolicyResponse) -> None:
     """Name the nodes that have not confirmed a change, on standard error."""
     if change.unconfirmed_nodes:
-        click.echo(
-            f"warning: these nodes have not confirmed the change: {listed(change.unconfirmed_nodes)}. A node that is "
+        warn(
+            f"these nodes have not confirmed the change: {listed(change.unconfirmed_nodes)}. A node that is "
             "cut off uses its previous permissions until access.stale_ms_max has passed or it reconnects. A node that "
             "has also missed the creation of the first admin serves its data to anyone until it reaches another node. "
-            "`ostraka access status` shows whether a node has caught up.",
-            err=True,
+            "`ostraka access status` shows whether a node has caught up."
         )

@@ -44,6 +44,20 @@ def as_bad_parameter() -> Iterator[None]:
         raise click.BadParameter(str(error)) from None
 
 
+@contextmanager
+def as_usage_error() -> Iterator[None]:
+    """Report a ValueError as a usage error, with the same message."""
+    try:
+        yield
+    except ValueError as error:
+        raise click.UsageError(str(error)) from error
+
+
+def optional_bytes(text: str | None) -> bytes | None:
+    """Return the bytes that were given as an optional argument."""
+    return None if text is None else os.fsencode(text)
+
+
 @as_bad_parameter()
 def duration(text: str) -> timedelta:
     """Parse a duration such as `5s`, `10 min` or `1h30m`. A bare number means seconds. Raises BadParameter."""

@@ -21,7 +21,7 @@ from ostraka._routing.endpoints import (
 from ostraka.cli.exits import Exit
 from ostraka.cli.output.console import write, write_json
 from ostraka.cli.output.printer import Report, write_report
-from ostraka.cli.parameters import Command, PathType, Seconds, as_bad_parameter
+from ostraka.cli.parameters import Command, PathType, Seconds, as_bad_parameter, as_usage_error
 from ostraka.parsing.addresses import several
 
 if TYPE_CHECKING:
@@ -75,10 +75,8 @@ class Session:
         from ostraka.errors import OstrakaError
 
         async def connected() -> T:
-            try:
+            with as_usage_error():
                 client = self.connect(self.endpoints, self.timeout, **options, **self.tls, **self.credentials())
-            except ValueError as error:
-                raise click.UsageError(str(error)) from error
             hint = nullcontext() if reports_outages else hint_if_unreachable(self.endpoints, self.timeout)
             with interrupted_once(), hint:
                 async with client:

@@ -36,7 +36,7 @@ from ostraka.cli.dev.files import ClusterFiles
 from ostraka.cli.dev.probe import is_pending, is_ready
 from ostraka.cli.exits import Exit
 from ostraka.cli.output.phrases import counted
-from ostraka.cli.parameters import PathType
+from ostraka.cli.parameters import PathType, as_usage_error
 from ostraka.cli.session import Failure, Session
 from ostraka.clock import BootClock
 from ostraka_server.config import Config, ConfigError
@@ -153,11 +153,9 @@ def _check_split_keys(split_at: Sequence[str], *, etcd: bool) -> None:
         raise click.UsageError(f"--split-at {inside[0]} would divide etcd's keys, which must be in one shard: omit it")
 
 
+@as_usage_error()
 def _saved(data_dir: Path) -> Saved | None:
-    try:
-        return nodes_in(data_dir / "cluster.json")
-    except ValueError as error:
-        raise click.UsageError(str(error)) from error
+    return nodes_in(data_dir / "cluster.json")
 
 
 def _nodes_to_start(data_dir: Path, count: int) -> tuple[Sequence[str], int | None]:

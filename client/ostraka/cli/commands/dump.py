@@ -12,11 +12,11 @@ import click
 
 from ostraka.cli.formats import token_floor
 from ostraka.cli.formats.records import encode_record
-from ostraka.cli.output.console import escape_json
+from ostraka.cli.output.console import escape_json, warn
 from ostraka.cli.output.files import is_stream, opened
 from ostraka.cli.output.phrases import counted
 from ostraka.cli.output.progress import progress
-from ostraka.cli.parameters import PathType
+from ostraka.cli.parameters import PathType, optional_bytes
 from ostraka.cli.session import Session, pass_session
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ def dump(session: Session, file: Path, prefix: str | None) -> None:
     """
     from ostraka.backup.hold import held_cut
 
-    key_prefix = os.fsencode(prefix) if prefix is not None else None
+    key_prefix = optional_bytes(prefix)
 
     async def dumping(client: Client, out: BinaryIO) -> tuple[int, int | None]:
         # Counting the keys takes time and is needed only for the progress bar.
@@ -83,7 +83,7 @@ def dump(session: Session, file: Path, prefix: str | None) -> None:
         # The floor is replaced before the dump. After a crash in between, it is higher than necessary, which is safe.
         is_stored = floor is not None and not is_stream(file) and _store_floor(floor, token_floor.file_of(file))
     if floor is None:
-        click.echo("warning: the dump has no token floor, because reading it needs the permission lock", err=True)
+        warn("the dump has no token floor, because reading it needs the permission lock")
     elif floor and not is_stored:
         click.echo(f"To keep fencing tokens increasing, load this dump with --token-floor {floor}", err=True)
     click.echo(counted(records, "record"), err=True)
@@ -121,7 +121,7 @@ def _store_floor(floor: int, file: Path) -> bool:
         with opened(file) as out:
             out.write(b"%d\n" % floor)
     except click.ClickException:
-        click.echo(f"warning: cannot write {file}", err=True)
+        warn(f"cannot write {file}")
         return False
     return True
 

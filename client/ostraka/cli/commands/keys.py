@@ -22,6 +22,7 @@ from ostraka.cli.parameters import (
     check_read_options,
     check_selection,
     fence_option,
+    optional_bytes,
     read_options,
     read_value,
     stacked,
@@ -51,8 +52,7 @@ class Span(TypedDict):
 
 
 def _span(start: str | None, end: str | None, prefix: str | None) -> Span:
-    first, last, common = (None if text is None else os.fsencode(text) for text in (start, end, prefix))
-    return Span(start=first, end=last, prefix=common)
+    return Span(start=optional_bytes(start), end=optional_bytes(end), prefix=optional_bytes(prefix))
 
 
 listing_options = stacked(
@@ -68,7 +68,7 @@ def _condition_options(verb: str) -> Callable[[Command], Command]:
         click.option(
             "--if-value",
             metavar="TEXT",
-            callback=lambda context, parameter, text: None if text is None else os.fsencode(text),
+            callback=lambda context, parameter, text: optional_bytes(text),
             help=f"{verb} only if KEY exists and has exactly this value.",
         ),
         click.option(

@@ -34,6 +34,11 @@ def text_field(name: str, data: bytes) -> tuple[str, str]:
         return f"{name}_base64", base64.b64encode(data).decode()
 
 
+def text_fields(**fields: bytes) -> dict[str, str]:
+    """Return the JSON fields of several byte strings, each named and encoded as by `text_field`."""
+    return dict(text_field(name, data) for name, data in fields.items())
+
+
 def encode_json(document: object) -> bytes:
     """Encode `document` as compact JSON in UTF-8, without a trailing newline."""
     return json.dumps(document, ensure_ascii=False, separators=(",", ":")).encode()

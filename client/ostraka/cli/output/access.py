@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 from ostraka._codec import END_OF_KEYS, next_key, prefix_end
 from ostraka._shared.tokens import ID_BYTES
-from ostraka.cli.formats.records import text_field
+from ostraka.cli.formats.records import text_fields
 from ostraka.cli.output.console import printable
 from ostraka.cli.output.messages import as_json
 from ostraka.v1 import access_pb2 as pb
@@ -66,7 +66,7 @@ def grant_lines(grants: Iterable[pb.AccessGrant]) -> list[str]:
 
 def grant_json(grant: pb.AccessGrant) -> dict[str, object]:
     """Convert a grant to JSON. An empty end means unbounded."""
-    return dict([("permission", permission_of(grant)), text_field("start", grant.start), text_field("end", grant.end)])
+    return {"permission": permission_of(grant), **text_fields(start=grant.start, end=grant.end)}
 
 
 def limits_of(user: pb.User) -> str:

@@ -32,6 +32,11 @@ def write_text(text: str) -> None:
     write(_for_terminal(text))
 
 
+def warn(text: str) -> None:
+    """Print a warning on standard error."""
+    click.echo(f"warning: {text}", err=True)
+
+
 def value_line(data: bytes) -> bytes:
     """Return a value and a newline. Control characters are escaped only if standard output is a terminal."""
     return (_for_terminal(_text(data, _CONTROL_IN_LINES)) if sys.stdout.isatty() else data) + b"\n"

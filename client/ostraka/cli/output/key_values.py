@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from ostraka.cli.formats.records import text_field
+from ostraka.cli.formats.records import text_fields
 from ostraka.cli.output.console import printable
 from ostraka.cli.output.printer import Table
 
@@ -17,10 +17,8 @@ COLUMNS = ("KEY", "VALUE", "VERSION", "MOD REVISION", "CREATE REVISION")
 
 def document(kv: KeyValue, *, keys_only: bool = False) -> dict[str, object]:
     """Return the JSON representation of a key, its value and its metadata."""
-    fields: list[tuple[str, object]] = [text_field("key", kv.key)]
-    if not keys_only:
-        fields.append(text_field("value", kv.value))
-    return dict(fields) | {
+    return {
+        **(text_fields(key=kv.key) if keys_only else text_fields(key=kv.key, value=kv.value)),
         "create_revision": kv.create_revision,
         "mod_revision": kv.mod_revision,
         "version": kv.version,

@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ostraka._codec import key_or_range
-from ostraka.cli.access_requests import EXIT_CODES, Keys, key_options, keys_of, report, request, warn
+from ostraka.cli.access_requests import EXIT_CODES, Keys, key_options, keys_of, report, request
 from ostraka.cli.exits import Exit
 from ostraka.cli.node_status import request_all, responses
 from ostraka.cli.output import access as output
+from ostraka.cli.output.console import warn
 from ostraka.cli.output.phrases import counted
 from ostraka.cli.parameters import as_bad_parameter
 from ostraka.cli.session import Failure, Session, pass_session

@@ -6,10 +6,11 @@ from collections.abc import Sequence
 
 import click
 
-from ostraka.cli.access_requests import EXIT_CODES, Keys, key_options, keys_of, named, report, request, warn
+from ostraka.cli.access_requests import EXIT_CODES, Keys, key_options, keys_of, named, report, request
 from ostraka.cli.exits import Exit
 from ostraka.cli.grant_checks import likely_mistake, overlaps, remainder
 from ostraka.cli.output.access import bare, grant_json, grant_lines, listed, permission_lines, permission_of, shown
+from ostraka.cli.output.console import warn
 from ostraka.cli.output.printer import Table
 from ostraka.cli.session import Session, pass_session
 from ostraka.v1.access_pb2 import ADMIN, AccessGrant, GetPolicyResponse, Role

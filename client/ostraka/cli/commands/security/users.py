@@ -8,9 +8,10 @@ from typing import Any
 
 import click
 
-from ostraka.cli.access_requests import EXIT_CODES, named, report, request, warn
+from ostraka.cli.access_requests import EXIT_CODES, named, report, request
 from ostraka.cli.exits import Exit
 from ostraka.cli.output.access import bare, grant_json, limits_of, listed, shown, user_json, user_lines
+from ostraka.cli.output.console import warn
 from ostraka.cli.output.printer import Table
 from ostraka.cli.parameters import as_bad_parameter, stacked
 from ostraka.cli.session import Session, pass_session
