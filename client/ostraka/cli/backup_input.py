@@ -5,21 +5,21 @@ from __future__ import annotations
 import sys
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
 from ostraka._shared.extras import unable_to_write_backups
+from ostraka.backup.model import Cut, timestamp, unix_ms_of
+from ostraka.backup.reader import BackupReader
+from ostraka.backup.schema import hash_text
+from ostraka.backup.verification import stored_rows, verify
 from ostraka.cli.exits import Exit
-from ostraka.cli.output.console import printable
+from ostraka.cli.formats.records import text_fields
+from ostraka.cli.output.console import printable, warn
 from ostraka.cli.output.files import is_stream
 from ostraka.cli.output.progress import progress
 from ostraka.cli.parameters import PathType, moment, stacked
 from ostraka.cli.session import Failure
-
-if TYPE_CHECKING:
-    from ostraka.backup.model import Cut
-    from ostraka.backup.reader import BackupReader
 
 backup_argument = click.argument("file", type=PathType(dir_okay=False, path_type=Path, allow_dash=True))
 
@@ -49,8 +49,6 @@ def require_sqlite_utils() -> None:
 
 def opened_backup(file: Path) -> BackupReader:
     """Open a backup for a `with` statement. A pipe, or `-` for standard input, is copied to a temporary file."""
-    from ostraka.backup.reader import BackupReader
-
     if str(file) == "-":
         if sys.stdin.isatty():
             raise click.UsageError("standard input is a terminal; pipe a backup into the command, or pass its path")
@@ -63,8 +61,6 @@ def opened_backup(file: Path) -> BackupReader:
 
 def selected_cut(backup: BackupReader, at: datetime | None, cut: int | None) -> Cut:
     """Return the cut that the `cut_options` select. Raises NoSuchCut if the backup does not have it."""
-    from ostraka.backup.model import unix_ms_of
-
     if at is not None and cut is not None:
         raise click.UsageError("--at and --cut cannot be combined")
     return backup.cut(cut, None if at is None else unix_ms_of(at))
@@ -72,8 +68,6 @@ def selected_cut(backup: BackupReader, at: datetime | None, cut: int | None) -> 
 
 def verify_with_progress(backup: BackupReader) -> None:
     """Verify all cuts of a backup, with a progress bar on a terminal. Raises BackupDamaged."""
-    from ostraka.backup.verification import stored_rows, verify
-
     with progress("verify", stored_rows(backup) if sys.stderr.isatty() else None, "rows", 1) as advance:
         verify(backup, advance)
 
@@ -81,18 +75,14 @@ def verify_with_progress(backup: BackupReader) -> None:
 def warn_if_stale(cut: Cut) -> None:
     """Print a warning if a cut is not consistent or a replica has contradicted it, and one for each missing range."""
     if dissent := cut.confirmation.dissent:
-        click.echo(
-            f"warning: the replicas differed at cut {cut.number}: {printable(dissent)}; run `ostraka check`",
-            err=True,
-        )
+        warn(f"the replicas differed at cut {cut.number}: {printable(dissent)}; run `ostraka check`")
     if not cut.consistent:
-        click.echo(
-            f"warning: cut {cut.number} was read from one node without a quorum, so it may lack recent writes and "
-            "contain partial transactions",
-            err=True,
+        warn(
+            f"cut {cut.number} was read from one node without a quorum, so it may lack recent writes and "
+            "contain partial transactions"
         )
     for start, end in cut.missing:
-        click.echo(f"warning: cut {cut.number} lacks {described_range(start, end)}", err=True)
+        warn(f"cut {cut.number} lacks {described_range(start, end)}")
 
 
 def confirmation_text(cut: Cut) -> str:
@@ -101,10 +91,29 @@ def confirmation_text(cut: Cut) -> str:
     return "confirmed by a second replica" if is_confirmed else f"not confirmed by a second replica ({reason})"
 
 
-def confirmation_fields(cut: Cut) -> dict[str, object]:
-    """Return the JSON fields that say whether a second replica has confirmed the rows of a cut."""
+def cut_json(cut: Cut, **details: object) -> dict[str, object]:
+    """Return a cut as JSON. The `details` precede the fields that say whether a second replica has confirmed it."""
     is_confirmed, reason, dissent = cut.confirmation
-    return {"confirmed": is_confirmed, "unconfirmed_reason": reason or None, "dissent": dissent or None}
+    return {
+        "cut": cut.number,
+        "time": timestamp(cut.time_ms),
+        "time_ms": cut.time_ms,
+        "consistent": cut.consistent,
+        "keys": cut.keys,
+        "size_bytes": cut.size_bytes,
+        "leases": cut.leases,
+        "changes": cut.changes,
+        "row_hash": hash_text(cut.row_hash),
+        **details,
+        "confirmed": is_confirmed,
+        "unconfirmed_reason": reason or None,
+        "dissent": dissent or None,
+    }
+
+
+def missing_json(cut: Cut) -> list[dict[str, str]]:
+    """Return the key ranges that a stale cut lacks, as JSON."""
+    return [text_fields(start=start, end=end) for start, end in cut.missing]
 
 
 def described_range(start: bytes, end: bytes) -> str:

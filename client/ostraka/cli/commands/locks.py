@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -15,9 +15,10 @@ import click
 from ostraka._client.base import core_of
 from ostraka._codec import owner_name
 from ostraka.cli.exits import Exit
-from ostraka.cli.output.console import printable, write_json, write_table
+from ostraka.cli.output.console import printable
 from ostraka.cli.output.messages import as_json
 from ostraka.cli.output.phrases import seconds
+from ostraka.cli.output.printer import Table
 from ostraka.cli.parameters import Seconds, TimeToLive, name_argument, stacked
 from ostraka.cli.process import child
 from ostraka.cli.process.guarded_command import Guard, GuardedCommand, StopPolicy, notify, report_start_error
@@ -151,16 +152,11 @@ def lock(session: Session, name: str, command: Sequence[str], **flags: Any) -> i
       ostraka lock --wait 0 nightly -- ./report.sh
       ostraka lock --ttl 30 deploy -- sh -c 'echo token $OSTRAKA_LOCK_TOKEN'
     """
-    options, lost = HolderOptions(**flags), asyncio.Event()
 
-    async def hold(client: Client, signals: Signals) -> int:
-        held = client.lock(
-            os.fsencode(name), options.ttl, thread_local=False, label=options.label, on_lost=lambda _: lost.set()
-        )
-        async with _holding(client, held, name, options, signals):
-            return await _run_command(command, held, Guard(name, lambda: bool(held), lost), options, signals)
+    def create(client: Client, **settings: Any) -> BaseLock:
+        return client.lock(os.fsencode(name), thread_local=False, **settings)
 
-    return _run_with_signals(session, hold)
+    return _hold(session, name, create, command, HolderOptions(**flags))
 
 
 @click.command(cls=WrappingCommand)
@@ -183,21 +179,11 @@ def semaphore(session: Session, name: str, limit: int, command: Sequence[str], *
       ostraka semaphore exports 3 -- ./export.sh
       ostraka semaphore --wait 0 restarts 2 -- systemctl restart web
     """
-    options, lost = HolderOptions(**flags), asyncio.Event()
 
-    async def hold(client: Client, signals: Signals) -> int:
-        held = client.semaphore(
-            os.fsencode(name),
-            limit,
-            timeout=options.ttl,
-            thread_local=False,
-            label=options.label,
-            on_lost=lambda _: lost.set(),
-        )
-        async with _holding(client, held, name, options, signals, kind="semaphore"):
-            return await _run_command(command, held, Guard(name, lambda: bool(held), lost), options, signals)
+    def create(client: Client, **settings: Any) -> BaseLock:
+        return client.semaphore(os.fsencode(name), limit, thread_local=False, **settings)
 
-    return _run_with_signals(session, hold)
+    return _hold(session, name, create, command, HolderOptions(**flags), kind="semaphore")
 
 
 @click.command(cls=WrappingCommand)
@@ -218,7 +204,7 @@ def elect(session: Session, name: str, value: str | None, command: Sequence[str]
       ostraka elect scheduler host-1 -- ./scheduler
       ostraka elect --listen scheduler
     """
-    options, lost, published = HolderOptions(**flags), asyncio.Event(), os.fsencode(value or "")
+    options, published = HolderOptions(**flags), os.fsencode(value or "")
 
     async def observe(client: Client, signals: Signals) -> int:
         election = client.election(os.fsencode(name))
@@ -227,24 +213,16 @@ def elect(session: Session, name: str, value: str | None, command: Sequence[str]
                 _print_leader(session, leader)
         return Exit.OK
 
-    async def lead(client: Client, signals: Signals) -> int:
-        held = client.election(
-            os.fsencode(name), published, timeout=options.ttl, label=options.label, on_lost=lambda _: lost.set()
-        ).lock
-        async with _holding(client, held, name, options, signals):
-            _print_leader(session, published)
-            if command:
-                return await _run_command(command, held, Guard(name, lambda: bool(held), lost), options, signals)
-            await lost.wait()
-            raise Failure(
-                f"the leadership of {name} was lost; run `ostraka elect` again to rejoin the election", Exit.REFUSED
-            )
+    def create(client: Client, **settings: Any) -> BaseLock:
+        return client.election(os.fsencode(name), published, **settings).lock
 
     if (value is None) != listen or (value or "").startswith("--"):
         raise click.UsageError("give a VALUE after NAME to campaign, or use --listen without a VALUE to observe")
     if listen and options.wait is not None:
         raise click.UsageError("--wait cannot be combined with --listen, which does not wait for the leadership")
-    return _run_with_signals(session, observe if listen else lead)
+    if listen:
+        return _run_with_signals(session, observe)
+    return _hold(session, name, create, command, options, acquired=lambda: _print_leader(session, published))
 
 
 def _run_with_signals(session: Session, work: Callable[[Client, Signals], Awaitable[int]]) -> int:
@@ -254,24 +232,46 @@ def _run_with_signals(session: Session, work: Callable[[Client, Signals], Awaita
     return code
 
 
-@asynccontextmanager
-async def _holding(
-    client: Client, held: BaseLock, name: str, options: HolderOptions, signals: Signals, kind: str = "lock"
-) -> AsyncIterator[None]:
-    """Hold the lock while the `with` block runs. Raises Failure if it is not acquired in time."""
-    wait = options.wait
-    async with _reporting_outages(client, held, name) as outage:
-        is_acquired = await held.acquire(blocking_timeout=wait)
-    if not is_acquired:
-        remedy = (
-            f"`ostraka lock-info {name}` to see its holder" if kind == "lock" else "`ostraka locks` to see who uses it"
-        )
-        raise Failure(f"{kind} {name} was not acquired within {wait:g} s; run {remedy}", Exit.UNAVAILABLE)
-    try:
-        outage.recovered()
-        yield
-    finally:
-        await _release(held, name, options.ttl, signals)
+def _hold(
+    session: Session,
+    name: str,
+    create: Callable[..., BaseLock],
+    command: Sequence[str],
+    options: HolderOptions,
+    *,
+    kind: str = "lock",
+    acquired: Callable[[], None] = lambda: None,
+) -> int:
+    """Acquire the lock that `create` returns, call `acquired`, run `command`, and return its exit code.
+
+    Only an election can have no command. Raises Failure if the lock is not acquired in time, or is lost.
+    """
+    wait, lost = options.wait, asyncio.Event()
+
+    async def hold(client: Client, signals: Signals) -> int:
+        held = create(client, timeout=options.ttl, label=options.label, on_lost=lambda _: lost.set())
+        async with _reporting_outages(client, held, name) as outage:
+            is_acquired = await held.acquire(blocking_timeout=wait)
+        if not is_acquired:
+            remedy = (
+                f"`ostraka lock-info {name}` to see its holder"
+                if kind == "lock"
+                else "`ostraka locks` to see who uses it"
+            )
+            raise Failure(f"{kind} {name} was not acquired within {wait:g} s; run {remedy}", Exit.UNAVAILABLE)
+        try:
+            outage.recovered()
+            acquired()
+            if command:
+                return await _run_command(command, held, Guard(name, lambda: bool(held), lost), options, signals)
+            await lost.wait()
+            raise Failure(
+                f"the leadership of {name} was lost; run `ostraka elect` again to rejoin the election", Exit.REFUSED
+            )
+        finally:
+            await _release(held, name, options.ttl, signals)
+
+    return _run_with_signals(session, hold)
 
 
 def _reporting_outages(client: Client, wanted: BaseLock, name: str) -> AbstractAsyncContextManager[OutageReport]:
@@ -360,20 +360,13 @@ def locks(session: Session, prefix: str, include_free: bool) -> None:
     """
     found = session.run(lambda client: client.locks(os.fsencode(prefix)))
     shown = [each for each in found if include_free or each.HasField("holder")]
-    if session.json:
-        write_json({"locks": [_lock_json(each) for each in shown]})
-        return
-    rows = [
-        (
-            printable(each.name),
-            _owner_name(each.holder) if each.HasField("holder") else "",
-            seconds(each.holder.held_ms) if each.HasField("holder") else "",
-            seconds(each.holder.remaining_ms) if each.HasField("holder") else "",
-            each.waiter_count,
-        )
-        for each in shown
-    ]
-    write_table(("LOCK", "HOLDER", "HELD", "LEFT", "WAITERS"), rows, breakable=("LOCK", "HOLDER"))
+    table = Table(("LOCK", "HOLDER", "HELD", "LEFT", "WAITERS"), map(_lock_row, shown), breakable=("LOCK", "HOLDER"))
+    session.print(lambda: {"locks": [_lock_json(each) for each in shown]}, [table])
+
+
+def _lock_row(info: LockInfo) -> tuple[object, ...]:
+    holder = (_owner_name(info.holder), seconds(info.holder.held_ms), seconds(info.holder.remaining_ms))
+    return printable(info.name), *(holder if info.HasField("holder") else ("", "", "")), info.waiter_count
 
 
 @click.command("lock-info")
@@ -390,28 +383,17 @@ def lock_info(session: Session, name: str) -> int:
       ostraka lock-info backup
     """
     info = session.run(lambda client: client.lock(os.fsencode(name)).info())
-    if session.json:
-        write_json(_lock_json(info))
-        return Exit.OK if info.revision else Exit.ABSENT
-    rows = [("holds", info.holder)] if info.HasField("holder") else []
-    rows += [(f"waits, {place}.", waiter) for place, waiter in enumerate(info.waiters, 1)]
-    rows += [("lost it" if past.lost else "released", past) for past in info.past]
-    write_table(
-        ("", "WHO", "TOKEN", "WAITED", "HELD", "LEFT"),
-        [
-            (
-                state,
-                _owner_name(owner),
-                owner.token or "",
-                seconds(owner.waited_ms),
-                seconds(owner.held_ms) if owner.token else "",
-                seconds(owner.remaining_ms) if owner.remaining_ms else "",
-            )
-            for state, owner in rows
-        ],
-        breakable=("WHO",),
-    )
+    rows = [_owner_row("holds", info.holder)] if info.HasField("holder") else []
+    rows += [_owner_row(f"waits, {place}.", waiter) for place, waiter in enumerate(info.waiters, 1)]
+    rows += [_owner_row("lost it" if past.lost else "released", past) for past in info.past]
+    session.print(_lock_json(info), [Table(("", "WHO", "TOKEN", "WAITED", "HELD", "LEFT"), rows, breakable=("WHO",))])
     return Exit.OK if info.revision else Exit.ABSENT
+
+
+def _owner_row(state: str, owner: LockOwner) -> tuple[object, ...]:
+    held = seconds(owner.held_ms) if owner.token else ""
+    left = seconds(owner.remaining_ms) if owner.remaining_ms else ""
+    return state, _owner_name(owner), owner.token or "", seconds(owner.waited_ms), held, left
 
 
 @click.command()
@@ -443,4 +425,4 @@ def _lock_json(info: LockInfo) -> dict[str, Any]:
 
 
 def _owner_name(owner: LockOwner) -> str:
-    return printable(owner_name(owner.by).encode())
+    return printable(owner_name(owner.by))

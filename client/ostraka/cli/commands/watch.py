@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import logging
-import os
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -19,7 +18,7 @@ from ostraka.cli.exits import Exit
 from ostraka.cli.output.console import printable
 from ostraka.cli.output.events import json_line, text_line
 from ostraka.cli.output.stream import check_reader, write_now
-from ostraka.cli.parameters import REVISION, Seconds, check_selection
+from ostraka.cli.parameters import REVISION, Seconds, as_usage_error, check_selection, optional_bytes
 from ostraka.cli.process.event_command import run_for_event
 from ostraka.cli.process.guarded_command import notify
 from ostraka.cli.process.signals import Signals
@@ -134,19 +133,15 @@ class Follower:
         self._options = options
         self._signals = signals
         self._clock = core_of(client).clock
-        key, end, prefix = (
-            None if text is None else os.fsencode(text) for text in (options.key, options.range_end, options.prefix)
-        )
+        key, end, prefix = map(optional_bytes, (options.key, options.range_end, options.prefix))
         self._open = functools.partial(client.watch, key, end, prefix=prefix, only=options.only)
         self._position: Position | None = None
 
     async def run(self) -> int:
         """Watch until a stop condition is met, and return the exit code. Raises Failure and the SDK's errors."""
         options = self._options
-        try:
+        with as_usage_error():
             watch = self._open(after=options.after, until=options.until, initial=options.initial, prev_kv=options.prev)
-        except ValueError as error:
-            raise click.UsageError(str(error)) from error
         try:
             async with watch:
                 self._position = watch.position

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import signal
 import stat
 import sys
 import tempfile
@@ -17,28 +18,32 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, TypeVar
 import click
 from click.core import ParameterSource
 
+from ostraka.backup.model import Cut, timestamp
 from ostraka.cli.backup_input import (
     backup_argument,
-    confirmation_fields,
     confirmation_text,
+    cut_json,
+    missing_json,
     require_sqlite_utils,
     warn_if_stale,
 )
 from ostraka.cli.commands.operations.backup_file import info, query, verify
 from ostraka.cli.exits import Exit
-from ostraka.cli.formats.records import text_field
 from ostraka.cli.output import phrases
-from ostraka.cli.output.console import printable
+from ostraka.cli.output.console import printable, warn
 from ostraka.cli.output.files import is_stream, opened
 from ostraka.cli.output.phrases import counted
 from ostraka.cli.output.progress import progress
 from ostraka.cli.parameters import Seconds
+from ostraka.cli.process.signals import Signals
 from ostraka.cli.session import Failure, Session, pass_session
+from ostraka.cli.unreachable import OutageReport
+from ostraka.clock import SystemWallClock
+from ostraka.errors import OstrakaError
 
 if TYPE_CHECKING:
     from ostraka.aio import Client
     from ostraka.backup.job import Observer, Result
-    from ostraka.backup.model import Cut
 
 T = TypeVar("T")
 
@@ -116,8 +121,6 @@ def create(session: Session, file: Path, stale: bool, overwrite: bool, should_ve
       ostraka backup create - | rclone rcat s3:bucket/shop.db
       ostraka backup create --stale --endpoints db3:7401 rescued.db
     """
-    from ostraka.clock import SystemWallClock
-
     require_sqlite_utils()
     began_ms = SystemWallClock().unix_ms()
     write = partial(_create, session, stale=stale, should_verify=should_verify, should_confirm=not no_confirm)
@@ -126,10 +129,9 @@ def create(session: Session, file: Path, stale: bool, overwrite: bool, should_ve
     else:
         result = write(file, overwrite=overwrite, should_record=True)
         if file.suffix.lower() in COMPRESSED_SUFFIXES:
-            click.echo(
-                "warning: despite its name, the file is not compressed; to compress a backup, use a pipe such as "
-                "`ostraka backup create - | gzip > FILE`",
-                err=True,
+            warn(
+                "despite its name, the file is not compressed; to compress a backup, use a pipe such as "
+                "`ostraka backup create - | gzip > FILE`"
             )
     cut, name = result.cut, "standard output" if str(file) == "-" else printable(os.fsencode(file))
     if (behind_ms := began_ms - cut.time_ms) > CLOCK_TOLERANCE_MS:
@@ -283,10 +285,6 @@ def _report_update(session: Session, file: Path, result: Result) -> None:
 
 def _run(session: Session, work: Callable[[Client], Awaitable[T]], *, runs_until_stopped: bool = False) -> T:
     """Return the result of `work`. A signal cancels it, which removes temporary files and releases the hold."""
-    import signal
-
-    from ostraka.cli.process.signals import Signals
-
     results = list[T]()
 
     async def working(client: Client) -> int:
@@ -303,7 +301,7 @@ def _run(session: Session, work: Callable[[Client], Awaitable[T]], *, runs_until
 
 @contextmanager
 def _explaining_rejection() -> Iterator[None]:
-    from ostraka.backup.confirmation import BackupContradicted
+    from ostraka.backup.confirmation import BackupContradicted  # These imports are too slow for `backup info`.
     from ostraka.backup.job import BackupRejected
 
     try:
@@ -315,8 +313,6 @@ def _explaining_rejection() -> Iterator[None]:
 def _observer(advance: Callable[[int], None], before_verifying: Callable[[], object] = lambda: None) -> Observer:
     """Return an observer that shows progress, and reports each outage and replacement once on standard error."""
     from ostraka.backup.job import Observer
-    from ostraka.cli.unreachable import OutageReport
-    from ostraka.errors import OstrakaError
 
     outages, reported = OutageReport(), set[str]()
 
@@ -332,7 +328,7 @@ def _observer(advance: Callable[[int], None], before_verifying: Callable[[], obj
         reported.clear()
 
     def replaced(latest: Cut) -> None:
-        click.echo(f"warning: the file was replaced; continuing after cut {latest.number} of the new file", err=True)
+        warn(f"the file was replaced; continuing after cut {latest.number} of the new file")
 
     def verifying(rows: int) -> AbstractContextManager[Callable[[int], None]]:
         before_verifying()
@@ -343,16 +339,15 @@ def _observer(advance: Callable[[int], None], before_verifying: Callable[[], obj
 
 def _report(session: Session, file: Path, result: Result, text: str) -> None:
     """Print a completed cut and its warnings. If the backup went to a stream, nothing goes to standard output."""
-    from ostraka.backup.model import timestamp
-    from ostraka.clock import SystemWallClock
-
     cut = result.cut
     warn_if_stale(cut)
     if cut.consistent and not result.is_recorded:
-        click.echo("warning: the cut is complete, but the cluster's last-backup metric could not be updated", err=True)
+        warn("the cut is complete, but the cluster's last-backup metric could not be updated")
     if (ahead_ms := cut.time_ms - SystemWallClock().unix_ms()) > CLOCK_TOLERANCE_MS:
         _warn_about_clocks(ahead_ms, "ahead of")
-    document, line = _document(result), f"{timestamp(cut.time_ms)}  {text}, {confirmation_text(cut)}"
+    source = {"cluster_id": result.source.cluster_id, "node": result.source.node}
+    document = cut_json(cut, missing=missing_json(cut), **source, recorded=result.is_recorded)
+    line = f"{timestamp(cut.time_ms)}  {text}, {confirmation_text(cut)}"
     if is_stream(file):
         click.echo(json.dumps(document, separators=(",", ":")) if session.json else line, err=True)
     else:
@@ -361,31 +356,7 @@ def _report(session: Session, file: Path, result: Result, text: str) -> None:
 
 
 def _warn_about_clocks(offset_ms: int, direction: str) -> None:
-    click.echo(
-        f"warning: the cut's time, which comes from the cluster, is {phrases.duration(offset_ms // 1000)} {direction} "
-        "this machine's clock; synchronize the clocks, because --at selects cuts by their time",
-        err=True,
+    warn(
+        f"the cut's time, which comes from the cluster, is {phrases.duration(offset_ms // 1000)} {direction} "
+        "this machine's clock; synchronize the clocks, because --at selects cuts by their time"
     )
-
-
-def _document(result: Result) -> dict[str, object]:
-    from ostraka.backup.model import timestamp
-    from ostraka.backup.schema import hash_text
-
-    cut = result.cut
-    return {
-        "cut": cut.number,
-        "time": timestamp(cut.time_ms),
-        "time_ms": cut.time_ms,
-        "consistent": cut.consistent,
-        "keys": cut.keys,
-        "size_bytes": cut.size_bytes,
-        "leases": cut.leases,
-        "changes": cut.changes,
-        "row_hash": hash_text(cut.row_hash),
-        "missing": [dict([text_field("start", start), text_field("end", end)]) for start, end in cut.missing],
-        "cluster_id": result.source.cluster_id,
-        "node": result.source.node,
-        "recorded": result.is_recorded,
-        **confirmation_fields(cut),
-    }

@@ -15,23 +15,30 @@ from typing import TYPE_CHECKING
 
 import click
 
+from ostraka.backup.errors import BackupFileError
+from ostraka.backup.model import timestamp
 from ostraka.cli.backup_input import (
     backup_argument,
-    confirmation_fields,
     confirmation_text,
+    cut_json,
     cut_options,
     described_range,
+    missing_json,
     opened_backup,
     require_sqlite_utils,
     selected_cut,
     verify_with_progress,
     warn_if_stale,
 )
-from ostraka.cli.formats.records import text_field
+from ostraka.cli.formats.records import text_field, text_fields
 from ostraka.cli.output import phrases
-from ostraka.cli.output.console import printable, write, write_json, write_table, write_text
+from ostraka.cli.output.console import printable, write, write_json, write_table
 from ostraka.cli.output.phrases import counted
+from ostraka.cli.output.printer import Report, Table
 from ostraka.cli.session import Session, pass_session
+from ostraka.clock import SystemWallClock
+from ostraka.position import Position
+from ostraka.v1.common_pb2 import Position as Wire
 
 if TYPE_CHECKING:
     from ostraka.backup.model import Cut
@@ -55,23 +62,19 @@ def verify(session: Session, file: Path) -> None:
       ostraka backup verify shop.db
       zcat shop.db.gz | ostraka backup verify -
     """
-    from ostraka.backup.errors import BackupFileError
-    from ostraka.backup.model import timestamp
-
     try:
         with opened_backup(file) as backup:
             verify_with_progress(backup)
     except BackupFileError as error:
-        if session.json:
-            write_json({"ok": False, "error": _shown(str(error))})
+        session.print({"ok": False, "error": printable(str(error))}, ())
         raise
     cut = backup.latest
     warn_if_stale(cut)
     session.print(
-        {"ok": True, "cuts": cut.number, "latest": _cut_document(cut)},
-        f"{_shown(backup.name)} is intact: {counted(cut.number, 'cut')}; the latest was taken at "
+        {"ok": True, "cuts": cut.number, "latest": cut_json(cut)},
+        f"{printable(backup.name)} is intact: {counted(cut.number, 'cut')}; the latest was taken at "
         f"{timestamp(cut.time_ms)} and has {counted(cut.keys, 'key')} and {counted(cut.leases, 'lease')}, "
-        f"{_shown(confirmation_text(cut))}",
+        f"{printable(confirmation_text(cut))}",
     )
 
 
@@ -97,61 +100,33 @@ def info(session: Session, file: Path, at: datetime | None, cut: int | None, lis
         selected = selected_cut(backup, at, cut)
         first = 1 if lists_all else max(1, selected.number - LISTED_CUTS + 1)
         listed = map(backup.cut, range(first, (backup.latest if lists_all else selected).number + 1))
-        if session.json:
-            write_json(_info_document(backup, selected, listed))
-        else:
-            _write_info(backup, selected, listed)
-            if first > 1:
-                write_text(f"Use --all to list {counted(first - 1, 'earlier cut')} too.\n")
+        session.print(
+            lambda: _info_document(backup, selected, listed), _info_report(backup, selected, listed, first - 1)
+        )
 
 
 def _info_document(backup: BackupReader, selected: Cut, listed: Iterable[Cut]) -> dict[str, object]:
-    from ostraka.position import Position
-    from ostraka.v1.common_pb2 import Position as Wire
-
     shards = [
-        dict([text_field("start", shard.start)])
+        text_fields(start=shard.start)
         | {"revision": shard.revision, "generation": shard.generation, "token_base": str(shard.token_base)}
         for shard in selected.shards
     ]
-    missing = [dict([text_field("start", start), text_field("end", end)]) for start, end in selected.missing]
     wire = Wire(parts=selected.position.wire.parts, end=selected.position.wire.end)
     with suppress(ValueError):  # A file that another program has written may have any id.
         wire.cluster = int(backup.meta.get("cluster_id", ""), 16)
-    details = {"position": str(Position(wire)), "shards": shards, "missing": missing}
+    details = {"position": str(Position(wire)), "shards": shards, "missing": missing_json(selected)}
     return {
         "format": backup.format,
         "file_bytes": backup.size_bytes,
         "verified": False,
         "source": backup.meta,
         "cuts": backup.latest.number,
-        "selected": _cut_document(selected) | details | {"settings": len(backup.settings(selected))},
-        "listed": [_cut_document(cut) for cut in listed],
+        "selected": cut_json(selected) | details | {"settings": len(backup.settings(selected))},
+        "listed": [cut_json(cut) for cut in listed],
     }
 
 
-def _cut_document(cut: Cut) -> dict[str, object]:
-    from ostraka.backup.model import timestamp
-    from ostraka.backup.schema import hash_text
-
-    return {
-        "cut": cut.number,
-        "time": timestamp(cut.time_ms),
-        "time_ms": cut.time_ms,
-        "consistent": cut.consistent,
-        "keys": cut.keys,
-        "size_bytes": cut.size_bytes,
-        "leases": cut.leases,
-        "changes": cut.changes,
-        "row_hash": hash_text(cut.row_hash),
-        **confirmation_fields(cut),
-    }
-
-
-def _write_info(backup: BackupReader, selected: Cut, listed: Iterable[Cut]) -> None:
-    from ostraka.backup.model import timestamp
-    from ostraka.clock import SystemWallClock
-
+def _info_report(backup: BackupReader, selected: Cut, listed: Iterable[Cut], omitted: int) -> Report:
     age_s = (SystemWallClock().unix_ms() - selected.time_ms) // 1000
     age = f"{phrases.duration(age_s)} ago" if age_s >= 0 else "later than this machine's clock"
     facts = [
@@ -172,17 +147,11 @@ def _write_info(backup: BackupReader, selected: Cut, listed: Iterable[Cut]) -> N
         *(("missing", described_range(start, end)) for start, end in selected.missing),
     ]
     width = max(len(name) for name, _ in facts)
-    write_text("".join(_shown(f"{name:{width}}  {value}") + "\n" for name, value in facts) + "\n")
-    write_table(
-        ("CUT", "TIME", "KEYS", "CHANGES", "LEASES"),
-        [(cut.number, timestamp(cut.time_ms), cut.keys, cut.changes, cut.leases) for cut in listed],
-        breakable=(),
-    )
-
-
-def _shown(text: str) -> str:
-    """Escape the control characters of a text, and the bytes of a file name that are not UTF-8."""
-    return printable(text.encode(errors="surrogateescape"))
+    yield from (printable(f"{name:{width}}  {value}") for name, value in facts)
+    rows = [(cut.number, timestamp(cut.time_ms), cut.keys, cut.changes, cut.leases) for cut in listed]
+    yield from ("", Table(("CUT", "TIME", "KEYS", "CHANGES", "LEASES"), rows, breakable=()))
+    if omitted:
+        yield f"Use --all to list {counted(omitted, 'earlier cut')} too."
 
 
 @click.command()
@@ -233,13 +202,13 @@ def query(session: Session, file: Path, sql: str, as_csv: bool, parameters: tupl
         with opened_backup(file) as backup, closing(run_query(backup, sql, dict(parameters))) as pages:
             write_pages(pages)
     except InvalidQuery as error:
-        raise click.ClickException(_shown(str(error))) from error
+        raise click.ClickException(printable(str(error))) from error
 
 
 def _write_tables(pages: Iterator[Page]) -> None:
     """Write each page as a table of its own, because aligning a large result would need all of it in memory."""
     for columns, rows in pages:
-        write_table([_shown(name) for name in columns], [[_escaped(value) for value in row] for row in rows])
+        write_table([printable(name) for name in columns], [[_escaped(value) for value in row] for row in rows])
 
 
 def _escaped(value: Value) -> object:

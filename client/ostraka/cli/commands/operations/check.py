@@ -11,7 +11,8 @@ from ostraka._client.base import core_of
 from ostraka._client.check import ShardCheck, check_shards
 from ostraka.cli.exits import Exit
 from ostraka.cli.formats.records import text_field
-from ostraka.cli.output.console import printable, write_json, write_table, write_text
+from ostraka.cli.output.console import printable
+from ostraka.cli.output.printer import Report, Table
 from ostraka.cli.output.progress import status_display
 from ostraka.cli.session import Session, pass_session
 from ostraka.cli.survey import survey
@@ -59,19 +60,8 @@ def check(session: Session, shard: int | None) -> int:
     """
     checks, restoring = session.run(lambda client: _run(client, shard))
     result = _result(checks)
-    if session.json:
-        write_json({"result": result, "restoring": restoring or None, "shards": [_document(each) for each in checks]})
-    else:
-        rows = [
-            (each.shard or "system", f"{each.keys:,}", ", ".join(each.replicas), _result([each])) for each in checks
-        ]
-        write_table(("SHARD", "KEYS", "REPLICAS", "RESULT"), rows)
-        write_text("".join(f"\n{line}" for line in _conclusions(checks)) + "\n")
-        if restoring:
-            write_text(
-                f"A restore of {printable(restoring.encode())} has not finished, so the data may be incomplete. If it "
-                "was interrupted, run the same `ostraka restore` command again.\n"
-            )
+    document = {"result": result, "restoring": restoring or None, "shards": [_document(each) for each in checks]}
+    session.print(document, _report(checks, restoring))
     return EXITS[result]
 
 
@@ -111,6 +101,17 @@ def _repair(each: ShardCheck, replica: ComparedReplica) -> str | None:
     if replica.repair != ComparedReplica.RUNNING and not (has_majority and replica.finding == ComparedReplica.DIVERGED):
         return "no_majority"
     return ComparedReplica.Repair.Name(replica.repair).lower()
+
+
+def _report(checks: Sequence[ShardCheck], restoring: str) -> Report:
+    rows = [(each.shard or "system", f"{each.keys:,}", ", ".join(each.replicas), _result([each])) for each in checks]
+    yield from (Table(("SHARD", "KEYS", "REPLICAS", "RESULT"), rows), "")
+    yield from _conclusions(checks)
+    if restoring:
+        yield (
+            f"A restore of {printable(restoring)} has not finished, so the data may be incomplete. If it was "
+            "interrupted, run the same `ostraka restore` command again."
+        )
 
 
 def _conclusions(checks: Sequence[ShardCheck]) -> Iterator[str]:

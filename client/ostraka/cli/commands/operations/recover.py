@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 import click
 
 from ostraka._client.base import core_of
 from ostraka.cli.formats.records import text_field
-from ostraka.cli.output.console import printable, write_json, write_table, write_text
+from ostraka.cli.output.access import time_of
+from ostraka.cli.output.console import printable
+from ostraka.cli.output.printer import Report, Table
 from ostraka.cli.parameters import valid_name
 from ostraka.cli.session import Session, pass_session
 from ostraka.errors import OutcomeUnknown, Retryable
@@ -56,12 +57,10 @@ def recover(
     """
     request = RecoverRequest(lost=[*lost, *more_lost], confirm=confirm, accept_empty=accept_empty)
     response = session.run(lambda client: _run(client, request, max(session.timeout, TIMEOUT_S)), reports_outages=True)
-    if session.json:
-        write_json(_document(response))
-    elif response.state == RecoverResponse.FINISHED:
-        _write_result(response.plan)
-    else:
-        _write_plan(response, request)
+    is_finished = response.state == RecoverResponse.FINISHED
+    session.print(
+        _document(response), _result_report(response.plan) if is_finished else _plan_report(response, request)
+    )
 
 
 async def _run(client: Client, request: RecoverRequest, timeout_s: float) -> RecoverResponse:
@@ -85,31 +84,27 @@ def _progress(response: RecoverResponse) -> str:
     return "waiting for the system group to record the recovery"
 
 
-def _write_plan(response: RecoverResponse, request: RecoverRequest) -> None:
+def _plan_report(response: RecoverResponse, request: RecoverRequest) -> Report:
     plan = response.plan
-    write_text(f"Plan {plan.id}\n  lost:      {', '.join(plan.lost) or 'already removed'}\n")
-    write_text(f"  survivors: {', '.join(plan.survivors)}\n\n")
+    yield f"Plan {plan.id}\n  lost:      {', '.join(plan.lost) or 'already removed'}"
+    yield f"  survivors: {', '.join(plan.survivors)}\n"
     rows = [(_group_name(each.shard), each.node, _source(each), each.last_slot, _loss(each)) for each in plan.groups]
-    write_table(("GROUP", "SURVIVOR", "CONTINUES FROM", "SLOT", "MAY BE LOST"), rows)
-    write_text(
-        "\nWrites that a survivor has accepted are kept. Other groups are not changed.\n"
-        f"Revisions and fencing tokens of these groups jump by at least {plan.revision_jump}.\n"
-        "The lost nodes are removed permanently.\n\n"
-    )
+    yield Table(("GROUP", "SURVIVOR", "CONTINUES FROM", "SLOT", "MAY BE LOST"), rows)
+    yield "\nWrites that a survivor has accepted are kept. Other groups are not changed."
+    yield f"Revisions and fencing tokens of these groups jump by at least {plan.revision_jump}."
+    yield "The lost nodes are removed permanently.\n"
     if response.state == RecoverResponse.RUNNING:
-        write_text(f"This plan is already running, and is {_progress(response)}. To follow it, run:\n")
+        yield f"This plan is already running, and is {_progress(response)}. To follow it, run:"
     else:
-        write_text("Nothing has been changed. To execute this plan, run:\n")
+        yield "Nothing has been changed. To execute this plan, run:"
     options = f"--confirm {plan.id}{' --accept-empty' * request.accept_empty}"
-    write_text(f"  ostraka recover --lost {' '.join(request.lost)} {options}\n")
+    yield f"  ostraka recover --lost {' '.join(request.lost)} {options}"
 
 
-def _write_result(plan: RecoveryPlan) -> None:
+def _result_report(plan: RecoveryPlan) -> Report:
     groups = ", ".join(_group_name(each.shard) for each in plan.groups)
-    write_text(f"Recovered {groups}. Removed {', '.join(plan.lost) or 'no further node'}.\n")
-    write_text(
-        "Each has one copy until the cluster has made more: check `ostraka placement`, and add nodes if needed.\n"
-    )
+    yield f"Recovered {groups}. Removed {', '.join(plan.lost) or 'no further node'}."
+    yield "Each has one copy until the cluster has made more: check `ostraka placement`, and add nodes if needed."
 
 
 def _group_name(shard: int) -> str:
@@ -128,11 +123,7 @@ def _loss(group: GroupRecovery) -> str:
         end = f'before "{printable(group.end)}"' if group.end else "the last"
         return f"ALL KEYS from {start} to {end}"
     what = "writes" if group.shard else "changes of nodes and settings"
-    return f"{what} after {_time(group)}" if group.written_at_ms else f"all {what}"
-
-
-def _time(group: GroupRecovery) -> str:
-    return datetime.fromtimestamp(group.written_at_ms // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    return f"{what} after {time_of(group.written_at_ms)}" if group.written_at_ms else f"all {what}"
 
 
 def _document(response: RecoverResponse) -> dict[str, object]:
@@ -155,7 +146,7 @@ def _group_document(group: GroupRecovery) -> dict[str, object]:
         "source": GroupRecovery.Source.Name(group.source).lower(),
         "parent": group.parent or None,
         "revision": group.revision,
-        "written_at": _time(group) if group.written_at_ms else None,
+        "written_at": time_of(group.written_at_ms) if group.written_at_ms else None,
         "last_slot": group.last_slot,
     }
     return document | dict(text_field(name, key) for name, key in (("start", group.start), ("end", group.end)) if key)
