@@ -23,6 +23,22 @@ from typing import Final, Protocol
 
 from ostraka._shared.waiting import interruptible
 
+__all__ = [
+    "THREAD_TIMER_S_MAX",
+    "TICK_S",
+    "BootClock",
+    "BootClockLoop",
+    "Clock",
+    "SystemWallClock",
+    "Timer",
+    "WallClock",
+    "block_thread",
+    "cpu_seconds",
+    "next_turn",
+    "thread_cpu_seconds",
+    "time_limit",
+]
+
 TICK_S: Final = 0.001
 """The resolution of uvloop's timers. A timer below half a tick fires immediately, so waiting with one would
 busy-loop."""

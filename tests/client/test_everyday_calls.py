@@ -54,7 +54,7 @@ def test_a_key_expires_as_its_last_write_says():
         assert await client.ttl("k") == math.inf
         assert await client.expire("k", timedelta(milliseconds=500))
         assert (await client.get("k")).value == b"7"
-        await client._clock.sleep(3)
+        await client._core.clock.sleep(3)
         assert await client.get("k") is None
 
     run(scenario)
@@ -103,7 +103,10 @@ async def test_a_conditional_delete_deletes_only_if_its_condition_holds(clock):
 @virtual_time
 async def test_a_lost_response_does_not_claim_that_a_conditional_write_was_applied(clock):
     async with over_shards(clock) as client:
-        with patch.object(client._batcher, "txn", side_effect=AnswerLost("too large")), pytest.raises(OutcomeUnknown):
+        with (
+            patch.object(client._core.batcher, "txn", side_effect=AnswerLost("too large")),
+            pytest.raises(OutcomeUnknown),
+        ):
             await client.put("k", "v", if_absent=True, prev=True)
 
 
@@ -167,7 +170,7 @@ async def test_contradictory_or_invalid_options_are_rejected_before_anything_is_
         ]:
             with pytest.raises(error, match=says):
                 await call
-        assert client._caller.is_unused
+        assert client._core.caller.is_unused
 
 
 def test_every_duration_can_be_a_timedelta():
@@ -187,7 +190,7 @@ def test_every_duration_can_be_a_timedelta():
             assert await watch.poll(second / 10) is None
             await cache.sync(second)
         assert 0 < await client.ping(timeout=second) < 1
-        assert Client.from_url("ostraka://db1", timeout=2 * second)._timeout == 2
+        assert Client.from_url("ostraka://db1", timeout=2 * second)._core.timeout == 2
 
     run(scenario)
 

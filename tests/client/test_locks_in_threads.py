@@ -75,7 +75,7 @@ def test_what_was_deliberately_taken_stays_held_without_any_reference(cluster, t
     gc.collect()
     try:
         link.run(inner.get("key"))  # This would raise ClientClosed.
-        assert [held.in_use() for held in inner._leasing.keeper.held] == [True]
+        assert [held.in_use() for held in inner._core.leasing.keeper.held] == [True]
     finally:
         link.close()
 
@@ -142,7 +142,7 @@ def interrupted_at(step, work, *, spares=lambda frame: False):
 @pytest.mark.parametrize("kind", ["lock", "election", "lease"])
 def test_an_exception_at_any_point_of_a_block_leaves_nothing_renewed(client, cluster, kind):
     client.get("key")
-    keeper, step = client._inner._leasing.keeper, 0
+    keeper, step = client._inner._core.leasing.keeper, 0
 
     def block():
         with kept:

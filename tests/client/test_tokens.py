@@ -26,7 +26,7 @@ def sent(monkeypatch):
     """Returns the token that a new client would send."""
     for name in ("OSTRAKA_TOKEN", "OSTRAKA_TOKEN_FILE"):
         monkeypatch.delenv(name, raising=False)
-    return lambda client: client._caller._any_cluster._source.current()
+    return lambda client: client._core.caller._any_cluster._source.current()
 
 
 @pytest.mark.parametrize("ending", ["", "\n", "\r\n", " \r\n\r\n"])

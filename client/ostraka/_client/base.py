@@ -27,15 +27,6 @@ class BaseClient(process.Local):
         if (core := self._core.after_fork()) is not self._core:
             replace_core(self, core)
 
-    # The tests still use these names.
-    _caller = property(lambda self: self._core.caller)
-    _clock = property(lambda self: self._core.clock)
-    _timeout = property(lambda self: self._core.timeout)
-    _leasing = property(lambda self: self._core.leasing)
-    _writer = property(lambda self: self._core.writer)
-    _batcher = property(lambda self: self._core.batcher)
-    _seconds = property(lambda self: self._core.seconds)
-
 
 def core_of(client: HasCore) -> Core:
     """Return the current core of a client. An object that outlives one call must ask again for each call."""
@@ -49,8 +40,7 @@ def replace_core(client: HasCore, core: Core) -> None:
     """
     previous = client._core
     # Locks and leases reference the client's `Leasing`, so that object stays with the client and its state moves.
-    kept, spare = previous.leasing, core.leasing
-    kept.__dict__, spare.__dict__ = spare.__dict__, kept.__dict__
-    previous.leasing, core.leasing = spare, kept
+    previous.leasing.exchange_state(core.leasing)
+    previous.leasing, core.leasing = core.leasing, previous.leasing
     previous.watching.pass_to(core.watching)
     client._core = core

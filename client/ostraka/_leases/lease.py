@@ -70,14 +70,6 @@ class Leasing(process.Local):
         self.timeout = timeout
         self.is_closed = False
         self._ids = ids
-        self._start(caller, batcher)
-
-    def restart(self, caller: Caller, batcher: Batcher) -> None:
-        """Forget all leases and locks without releasing them, because they belong to the parent of this process."""
-        process.retain(dict(vars(self)))
-        self._start(caller, batcher)
-
-    def _start(self, caller: Caller, batcher: Batcher) -> None:
         self.caller = caller
         self.keeper = LeaseKeeper(caller, self.clock)
         self.by: LockClient | None = None
@@ -99,6 +91,10 @@ class Leasing(process.Local):
         self._reports: deque[tuple[Callable[[], object], str]] = deque()
         """The `on_lost` callbacks that wait for an iteration of the event loop, each with the name of its lease."""
         self._reporting: asyncio.Task[None] | None = None
+
+    def exchange_state(self, other: Leasing) -> None:
+        """Swap all state with another object, so that the locks and leases of this one use the other's connections."""
+        self.__dict__, other.__dict__ = other.__dict__, self.__dict__
 
     def draw(self) -> int:
         """Return a random id for a lease or lock owner."""

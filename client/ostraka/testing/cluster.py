@@ -33,6 +33,8 @@ from ostraka.testing.errors import ClusterError
 from ostraka.testing.node import Node
 from ostraka.v1.cluster_pb2 import Shard, StatusResponse
 
+__all__ = ["Cluster", "Holdable"]
+
 Result = TypeVar("Result")
 Holdable = Fence | Leased | ReadWriteLock | aio.ReadWriteLock | int
 
@@ -244,9 +246,8 @@ class Cluster:
         """
         self._check_open()
         _private.discard(self)
-        named = [each._inner if isinstance(each, Client) else each for each in clients]
         endpoints = [node.endpoint for node in self._nodes]
-        with redirected(endpoints, named, lambda: {node.endpoint for each in _private for node in each.nodes}):
+        with redirected(endpoints, clients, lambda: {node.endpoint for each in _private for node in each.nodes}):
             yield
 
     def _with_credentials(self, options: dict[str, Any]) -> dict[str, Any]:

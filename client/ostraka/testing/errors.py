@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+__all__ = ["ClusterError"]
+
 
 class ClusterError(Exception):
     """A test cluster did not start or become healthy, or a fault could not be injected.

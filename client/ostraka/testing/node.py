@@ -13,6 +13,8 @@ from ostraka._devcluster.launcher import Launcher, log_tail
 from ostraka._devcluster.ports import in_use, listeners
 from ostraka.testing.errors import ClusterError
 
+__all__ = ["Node", "State"]
+
 State = Literal["running", "paused", "killed", "crashed"]
 
 LOG_LINES = 30

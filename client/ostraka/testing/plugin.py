@@ -13,6 +13,8 @@ if TYPE_CHECKING:
     from ostraka.testing._pool import Pool
     from ostraka.testing.cluster import Cluster
 
+__all__ = ["ostraka_aio_client", "ostraka_client", "ostraka_cluster", "ostraka_options"]
+
 
 @pytest.fixture(scope="session")
 def _ostraka_pool(pytestconfig: pytest.Config) -> Iterator[Pool]:

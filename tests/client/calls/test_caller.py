@@ -360,7 +360,7 @@ async def test_calls_that_succeed_add_nothing_to_the_periodic_refresh(clock: Vir
 async def test_a_refresh_that_becomes_due_during_the_pause_follows_it_without_another_call(clock: VirtualClock) -> None:
     cluster = FakeCluster()
     async with await informed(cluster, clock) as client:
-        assert client._caller.key_in(99) is None
+        assert client._core.caller.key_in(99) is None
         await clock.sleep(REFRESH_PAUSE_S / 2)
         assert cluster.refreshes == 1
         await clock.sleep(10 * REFRESH_PAUSE_S)

@@ -274,7 +274,9 @@ async def test_a_long_poll_is_checked_rarely_and_follows_the_leader(clock: Virtu
         cluster.hold_calls("n1", "n2")
         command = Command()
         command.wait.name = b"lock"
-        wait = asyncio.create_task(client._caller.call(command.SerializeToString(), b"lock", write=False, timeout=20))
+        wait = asyncio.create_task(
+            client._core.caller.call(command.SerializeToString(), b"lock", write=False, timeout=20)
+        )
         await clock.sleep(8.1)  # This ends before the periodic refresh.
         assert cluster.queries == {"a1:1": 4}
         cluster.freeze("n1")

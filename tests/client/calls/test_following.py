@@ -96,7 +96,7 @@ async def test_a_node_without_a_leader_cannot_make_the_client_forget_nodes(clock
     async with client_of(cluster, clock) as client:
         await client.put("key", "value")
         outdated = [Member(node="n1", client_address="gone:1")]
-        client._caller.router.update(outdated, [Shard(shard=1, replica_nodes=["n1"])])
+        client._core.caller.router.update(outdated, [Shard(shard=1, replica_nodes=["n1"])])
         cluster.leader = "n2"
         cluster.named("n1").die()
         assert await client.get("key") is not None
@@ -133,7 +133,7 @@ async def test_a_promoted_learner_receives_reads(clock: VirtualClock) -> None:
 
 @virtual_time
 async def test_each_shard_is_read_from_its_own_voters(clock: VirtualClock) -> None:
-    router = client_of(FakeCluster(), clock)._caller.router
+    router = client_of(FakeCluster(), clock)._core.caller.router
     members = [Member(node=f"n{number}", client_address=f"a{number}:1") for number in range(1, 5)]
     first = Shard(shard=1, leader_node="n1", replica_nodes=["n1", "n2", "n3"])
     router.update(members, [first, Shard(shard=2, start=b"m", replica_nodes=["n2", "n3", "n4"])], 2)
@@ -150,7 +150,7 @@ async def test_the_periodic_refresh_ends_with_the_client(clock: VirtualClock) ->
     await dropped.members()
     await clock.sleep(1)
     await closed.close()
-    discovery, before = weakref.ref(dropped._caller._discovery), cluster.refreshes
+    discovery, before = weakref.ref(dropped._core.caller._discovery), cluster.refreshes
     del dropped
     gc.collect()
     await clock.sleep(3 * REFRESH_INTERVAL_S)

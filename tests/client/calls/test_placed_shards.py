@@ -43,7 +43,7 @@ def calls(cluster: FakeCluster) -> Counter[str]:
 
 
 def router_of(clock: VirtualClock) -> Router:
-    router = client_of(FakeCluster(), clock)._caller.router
+    router = client_of(FakeCluster(), clock)._core.caller.router
     router.update(MEMBERS, SHARDS, 2)
     return router
 
@@ -144,9 +144,9 @@ async def test_a_client_leaves_the_contacts_that_know_no_leader(clock: VirtualCl
     async with client_of(cluster, clock) as client:
         await client.members()
         await clock.sleep(1)
-        first, cluster.leader = client._caller.router.nodes.contacts, None
+        first, cluster.leader = client._core.caller.router.nodes.contacts, None
         await clock.sleep(20 * REFRESH_INTERVAL_S)
-        assert first.isdisjoint(client._caller.router.nodes.contacts)
+        assert first.isdisjoint(client._core.caller.router.nodes.contacts)
 
 
 @virtual_time

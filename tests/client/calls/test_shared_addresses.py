@@ -131,7 +131,7 @@ async def test_the_long_poll_of_a_watch_leaves_a_frozen_node(clock):
         cluster.spoil("n1", silent)
         cluster.preferred, began = "n2", clock.now()
         command = Command(changes={"key": b"k"}).SerializeToString()
-        assert await client._caller.long_poll(BALANCER, command, b"k", 40.0, 1) is None
+        assert await client._core.caller.long_poll(BALANCER, command, b"k", 40.0, 1) is None
         assert clock.now() - began < 4.5
 
 

@@ -41,7 +41,7 @@ def without_quorum(clock, rejection=pb.NO_LEADER):
 
 def route_attempts(client, *addresses):
     order = iter(addresses)
-    client._caller.router.pick = lambda key, now: next(order)
+    client._core.caller.router.pick = lambda key, now: next(order)
 
 
 @virtual_time
@@ -63,7 +63,7 @@ async def test_an_error_that_replaces_a_connection_failure_is_still_a_connection
         async with client_of(cluster, clock, *ENDPOINTS) as client:
             route_attempts(client, "a1:1", "a2:1", "a3:1", "a1:1")
             with pytest.raises(kind, match=r"tried 4 times .* \(a1:1\)") as raised:
-                await client._caller.call(b"", b"k", write=True, timeout=3)
+                await client._core.caller.call(b"", b"k", write=True, timeout=3)
         for error in (raised.value, raised.value.again(), pickle.loads(pickle.dumps(raised.value))):  # noqa: S301
             assert isinstance(error, kind) and isinstance(error, errors.ConnectionLost)
 
@@ -73,7 +73,7 @@ async def test_a_timeout_at_a_running_node_is_not_blamed_on_the_nodes_that_are_d
     async with client_of(without_quorum(clock), clock, *ENDPOINTS) as client:
         route_attempts(client, "a3:1", "a2:1", "a1:1")
         with pytest.raises(errors.DeadlineExceeded, match=r"could not reach .*a2:1 \(connection refused\)") as raised:
-            await client._caller.call(b"", b"k", write=True, timeout=0.4)
+            await client._core.caller.call(b"", b"k", write=True, timeout=0.4)
     assert isinstance(raised.value, errors.ConnectionLost)
 
 

@@ -19,7 +19,7 @@ def empty_environment(monkeypatch: pytest.MonkeyPatch) -> None:
 def about(client: ostraka.Client | aio.Client) -> tuple[str, float]:
     """Its endpoints and its timeout."""
     asynchronous = client._inner if isinstance(client, ostraka.Client) else client
-    return repr(client).partition(" of ")[2].rstrip(">"), asynchronous._timeout
+    return repr(client).partition(" of ")[2].rstrip(">"), asynchronous._core.timeout
 
 
 @KINDS

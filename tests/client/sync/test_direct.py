@@ -68,7 +68,7 @@ three_nodes = pytest.mark.parametrize("cluster", [3], indirect=True)
 
 def warm_up(client):
     """Make calls until the leader's connection and the session are lent, and no refresh will recall them."""
-    caller = client._inner._caller
+    caller = client._inner._core.caller
     for _ in range(10_000):
         client.put("warm", "")
         connection = caller.direct.connections.existing(caller.router.usable_leader(b"warm"))
@@ -102,7 +102,7 @@ def puts_of(cluster, value):
 
 
 def open_sockets(client):
-    return len(client._inner._caller._any_cluster._open)
+    return len(client._inner._core.caller._any_cluster._open)
 
 
 # -- the direct path, and the ways back to the event loop
@@ -189,7 +189,7 @@ def test_a_response_that_arrives_slowly_does_not_extend_the_deadline(client, clu
     def read_nothing(_):
         assert next(reads) < 1_000_000, "the call continues after its deadline"
 
-    lent = client._inner._caller.direct.connections.existing(node.address).loan
+    lent = client._inner._core.caller.direct.connections.existing(node.address).loan
     monkeypatch.setattr(lent, "_is_readable", lambda seconds: seconds > 0)
     monkeypatch.setattr(loan.Loan, "_read", read_nothing)
     cluster.hold(node, b"key")
@@ -244,7 +244,7 @@ def test_sessions_and_sockets_do_not_accumulate(client, cluster, node, pool):
 
 
 def wait_until_readable(client, node):
-    assert client._inner._caller.direct.connections.existing(node.address).loan._is_readable(WAIT_S)
+    assert client._inner._core.caller.direct.connections.existing(node.address).loan._is_readable(WAIT_S)
 
 
 @three_nodes

@@ -263,7 +263,7 @@ def test_the_loop_does_not_wait_for_the_thread_of_a_callback(monkeypatch):
     with Client("a1:1", _transport=LockCluster()) as client:
         monkeypatch.setattr(threading.Thread, "start", start_with_finalizer)
         client.lock("door", on_lost=lambda _: lost.set()).acquire()
-        keeper = client._inner._leasing.keeper
+        keeper = client._inner._core.leasing.keeper
         on_loop_thread(lambda: keeper.lose(keeper.held[0]))
         assert lost.wait(WAIT_S)
         assert client._standby is None

@@ -64,7 +64,7 @@ def advertise_closed_ports(cluster, cleanup):
 
 
 async def node_of_stream(client):
-    reply = await client._caller.read(probe_of(b"key", has_credentials=False), b"key", timeout=TIMEOUT_S)
+    reply = await client._core.caller.read(probe_of(b"key", has_credentials=False), b"key", timeout=TIMEOUT_S)
     return reply.get.header.node
 
 

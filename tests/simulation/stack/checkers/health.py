@@ -105,7 +105,7 @@ class Health:
         """Return whether the client reads its responses, knows a node of the majority, and can reach all of them."""
         if not client.process.alive or not all(each._reads.is_set() for each in client.wire._open):
             return False
-        known = client._caller._nodes._all
+        known = client._core.caller._nodes._all
         return any(node.address in known for node in majority.voters) and not any(
             self._lines.blocked((client.number, node.number)) or self._lines.blocked((node.number, client.number))
             for node in majority.nodes

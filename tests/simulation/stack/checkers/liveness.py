@@ -101,9 +101,11 @@ class Liveness:
             self._time(client, client, name)
         self._time_results(client, "range", "page")
         self._time_results(client, "lease", "grant", "revoke")
-        lock_request = SimpleNamespace(write=client._leasing.write)  # It sends each acquire and each release.
+        lock_request = SimpleNamespace(write=client._core.leasing.write)  # It sends each acquire and each release.
         self._time(client, lock_request, "write")
-        client._leasing.write = lambda command, key, timeout=None: lock_request.write(command, key, timeout=timeout)
+        client._core.leasing.write = lambda command, key, timeout=None: lock_request.write(
+            command, key, timeout=timeout
+        )
 
     def _time_results(self, client: SimulatedClient, factory: str, *methods: str) -> None:
         """Time the given methods of every object that a method of the client returns."""
@@ -121,7 +123,7 @@ class Liveness:
         call: Callable[..., Awaitable[Any]] = getattr(owner, method)
 
         async def timed(*arguments: Any, **options: Any) -> Any:
-            now, seconds = self._cluster.now, client._seconds(options.get("timeout", timeout))
+            now, seconds = self._cluster.now, client._core.seconds(options.get("timeout", timeout))
             operation = _Operation(call.__qualname__, client, now, now + seconds)
             self._in_flight[operation] = None
             try:

@@ -120,7 +120,7 @@ def run(scenario: Scenario, **options: Any) -> Trace:
 async def request(client: SimulatedClient, lost: Iterable[Host], **fields: Any) -> RecoverResponse:
     """Send one Recover request."""
     message = RecoverRequest(lost=[host.name for host in lost], **fields)
-    return await client._caller.call_any(RECOVER, message, write=False, timeout=15.0)
+    return await client._core.caller.call_any(RECOVER, message, write=False, timeout=15.0)
 
 
 async def recover(cluster: Cluster, lost: Iterable[Host], **fields: Any) -> RecoveryPlan:

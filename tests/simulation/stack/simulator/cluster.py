@@ -155,7 +155,7 @@ class SimulatedClient(Client):
         self, number: int, process: Process, wire: ClientWire, endpoints: Iterable[str], random: Random, **options: Any
     ) -> None:
         super().__init__(endpoints, _transport=wire, _clock=process.clock, _random=random, **options)
-        self._leasing.by = LockClient(host=f"client {number}")
+        self._core.leasing.by = LockClient(host=f"client {number}")
         self.number = number
         self.process = process
         self.wire = wire

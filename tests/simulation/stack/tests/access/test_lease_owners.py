@@ -39,12 +39,12 @@ async def start(cluster, mode="on"):
 
 async def execute(client, command, key=b"a"):
     """Send a command to the leader of the key's shard, which forwards it if its keys are elsewhere."""
-    return await client._caller.call(command.SerializeToString(), key, write=True, timeout=5)
+    return await client._core.caller.call(command.SerializeToString(), key, write=True, timeout=5)
 
 
 async def call(client, host, method, request, response):
     """Call a method of the Lease service, for which the node finds all copies itself."""
-    return await client._caller.call_node(
+    return await client._core.caller.call_node(
         host.address, Method(f"/ostraka.v1.Lease/{method}", response), request, timeout=5
     )
 

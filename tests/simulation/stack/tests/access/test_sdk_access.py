@@ -173,10 +173,10 @@ def test_a_user_without_read_can_write_after_an_abandoned_write_of_another_sessi
         admin, token = await secure(cluster, "write")
         shop = cluster.client(token=token)
         await shop.put("shop/a", "1")
-        session = shop._writer._sessions.latest(b"shop/a")
+        session = shop._core.writer._sessions.latest(b"shop/a")
         with pytest.raises(OutcomeUnknown):
             await shop.put("shop/a", "2", timeout=1e-5)
-        shop._writer._sessions.discard(session)
+        shop._core.writer._sessions.discard(session)
         await shop.put("shop/a", "3")
         await cluster.sleep(1.0)
         assert (await admin.get("shop/a")).value == b"3"
@@ -203,8 +203,10 @@ def test_ten_times_the_rate_limit_causes_no_retry_storm_and_no_unknown_outcome()
         await admin.access.edit_user("shop", operations_per_s=500)
         shop, requests, puts = cluster.client(token=token, timeout=1), Counter(), []
         await shop.put("shop/a", "1")
-        send = shop._caller._send
-        shop._caller._send = lambda address, *rest, **flags: requests.update([address]) or send(address, *rest, **flags)
+        send = shop._core.caller._send
+        shop._core.caller._send = lambda address, *rest, **flags: (
+            requests.update([address]) or send(address, *rest, **flags)
+        )
         for step in range(2000):
             puts += [asyncio.ensure_future(shop.put(f"shop/{step}/{each}", "v")) for each in range(5)]
             await cluster.sleep(0.001)

@@ -19,7 +19,7 @@ def test_a_transfer_to_a_node_that_is_down_definitely_fails(is_forwarded):
         client = cluster.client()
         await client.put("key", "before")
         down.kill()
-        client._caller._pick = lambda key, now: (other if is_forwarded else leader).address
+        client._core.caller._pick = lambda key, now: (other if is_forwarded else leader).address
         began = cluster.now
         with pytest.raises(DeadlineExceeded, match="was abandoned"):
             await client.transfer_leader(1, down.name)

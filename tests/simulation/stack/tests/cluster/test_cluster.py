@@ -254,16 +254,16 @@ def test_a_write_has_an_unknown_outcome_if_its_response_is_lost_and_its_session_
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
         await client.put("a", "")
-        call = client._caller.call
+        call = client._core.caller.call
 
         async def lose_the_response(*arguments, **options):
-            client._caller.call = call
+            client._core.caller.call = call
             await call(*arguments, **options)
             for _ in range(2):
                 await cluster.client().put("b", "")
             raise OutcomeUnknown("the connection broke")
 
-        client._caller.call = lose_the_response
+        client._core.caller.call = lose_the_response
         with pytest.raises(OutcomeUnknown, match="evicted"):
             await client.put("z", "done")
         assert (await client.get("z")).value == b"done"

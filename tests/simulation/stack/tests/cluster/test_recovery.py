@@ -171,7 +171,7 @@ def test_requests_that_could_do_harm_are_rejected() -> None:
         plan = (await request(client, [first, second])).plan
         read = ReadLogRequest(plan=plan.id, group=1, first_slot=1)
         with pytest.raises(ChangeRejected, match="not executing this plan"):
-            await client._caller.call_node(survivor.address, READ_LOG, read, timeout=1.0)
+            await client._core.caller.call_node(survivor.address, READ_LOG, read, timeout=1.0)
         second.start()
         await client.put("key", "value", timeout=10)
         with pytest.raises(ChangeRejected, match="n3 is still running"):

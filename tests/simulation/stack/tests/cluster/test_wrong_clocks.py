@@ -29,7 +29,7 @@ async def value_at(client: SimulatedClient, unix_ms: int) -> bytes | None:
     """Return the value at a time, or None if the cluster reports that a wrong clock has made it unknown."""
     command = Command(get={"key": b"key", "at_unix_ms": unix_ms}).SerializeToString()
     try:
-        return (await client._caller.call(command, b"key", write=False, timeout=5)).get.kv.value
+        return (await client._core.caller.call(command, b"key", write=False, timeout=5)).get.kv.value
     except Compacted as error:
         if "clock" not in str(error):
             raise

@@ -276,7 +276,7 @@ def test_a_new_ttl_that_only_one_shard_has_applied_has_an_unknown_outcome():
         with without_a_leader(1):
             await cluster.sleep(5)
             with pytest.raises(OutcomeUnknown):
-                await client._leasing.call().renew(lease._held, 60_000)
+                await client._core.leasing.call().renew(lease._held, 60_000)
 
     run(scenario)
 

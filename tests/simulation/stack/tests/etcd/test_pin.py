@@ -137,9 +137,11 @@ def test_the_pins_are_made_to_agree_with_the_stored_prefix() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
         await client.split("x")
-        await client._writer.write(Command(pin={"key": b"x"}), b"x", 5.0)  # An abandoned request has left this pin.
+        await client._core.writer.write(
+            Command(pin={"key": b"x"}), b"x", 5.0
+        )  # An abandoned request has left this pin.
         await client.enable_etcd()
-        await client._writer.write(Command(pin={"key": PREFIX, "end": END, "release": True}), PREFIX, 5.0)
+        await client._core.writer.write(Command(pin={"key": PREFIX, "end": END, "release": True}), PREFIX, 5.0)
         with pytest.raises(InvalidRequest, match="pinned"):
             await client.split("etcd/m")
         await cluster.until(lambda: pinned(cluster) == {(PREFIX, END)}, 5.0)

@@ -45,7 +45,7 @@ def test_a_late_write_is_ignored_if_its_key_was_split_off(monkeypatch, is_cancel
             put_task.cancel()
         await client.split("m")
         await client.get("y")  # The client learns of the split from this read.
-        await cluster.until(lambda: client._caller.router.is_sharded, 2.0)
+        await cluster.until(lambda: client._core.caller.router.is_sharded, 2.0)
         await client.put("y", "in a session of the new shard")
         put_task.cancel()
         await cluster.until(put_task.done, 1.0)
@@ -79,7 +79,7 @@ def test_late_writes_are_ignored_if_they_were_cancelled_before_and_after_a_split
         first = await delays.put(cluster, client, "z")
         await client.split("m")
         await client.get("y")
-        await cluster.until(lambda: client._caller.router.is_sharded, 2.0)
+        await cluster.until(lambda: client._core.caller.router.is_sharded, 2.0)
         for put_task in (first, await delays.put(cluster, client, "z")):
             put_task.cancel()
             await cluster.until(put_task.done, 1.0)

@@ -10,6 +10,7 @@ from unittest.mock import patch
 import pytest
 
 from ostraka._calls.caller import Caller
+from ostraka._calls.snapshots import read_range
 from ostraka.errors import Compacted, InvalidRequest, OstrakaError, OutcomeUnknown, TooLarge
 from ostraka.txn import Put
 from ostraka.v1.kv_pb2 import DESCENDING, RangeRequest
@@ -193,7 +194,7 @@ def client_latency(seconds):
     call = Caller.call
 
     async def slowly(caller, *arguments, **options):
-        await caller._clock.sleep(seconds)
+        await caller._core.clock.sleep(seconds)
         return await call(caller, *arguments, **options)
 
     with patch.object(Caller, "call", slowly):
@@ -258,7 +259,7 @@ def test_a_lease_that_is_revoked_while_its_shards_are_guessed_is_released(first_
             await holder.put(key, "", lease=lease)
         for key in "hpw":
             await other.split(key)
-        while not any(each.is_presumed for each in holder._leasing.keeper._held.values()):
+        while not any(each.is_presumed for each in holder._core.leasing.keeper._held.values()):
             await cluster.sleep(0.0005)
         with nullcontext() if first_is_led else without_a_leader(1), suppress(OutcomeUnknown):
             await lease.revoke()
@@ -284,18 +285,18 @@ def test_paging_by_a_plain_revision_reads_current_data_or_is_rejected(limit, wri
             await client.put(key, b"new")
             now[key] = b"new"
         request = RangeRequest(key=b"a", range_end=b"z", limit=limit, sort_order=DESCENDING if descending else 0)
-        first = await client._range(request, 5.0)
+        first = await read_range(client._core.caller, request, 5.0)
         if descending:
             request.range_end = first.kvs[-1].key
         else:
             request.key = first.kvs[-1].key + b"\0"
         request.revision, request.limit = first.read_revision, 0
         if limit > 2 or (descending and limit == 2):  # the rest is in one shard
-            rest = await client._range(request, 5.0)
+            rest = await read_range(client._core.caller, request, 5.0)
             assert {kv.key: kv.value for kv in (*first.kvs, *rest.kvs)} == now
         else:
             with pytest.raises(InvalidRequest, match="pass a position"):
-                await client._range(request, 5.0)
+                await read_range(client._core.caller, request, 5.0)
         scan = client.range(page_size=limit, descending=descending)
         await keys_of(scan)
         with pytest.raises(InvalidRequest, match="pass a position"):

@@ -291,7 +291,7 @@ def test_a_restarted_node_without_a_quorum_returns_its_local_data(monkeypatch: p
             (ReadReplicaRequest(shard=1, start=b"c", end=b"b"), InvalidRequest),
         ):
             with pytest.raises(error):
-                await client._caller.call_node(survivor.address, source.READ_REPLICA, request, timeout=1.0)
+                await client._core.caller.call_node(survivor.address, source.READ_REPLICA, request, timeout=1.0)
 
     run(scenario)
 

@@ -85,7 +85,7 @@ class RecipeLoad:
 
     def _can_reach_a_node(self, client: SimulatedClient) -> bool:
         """Return whether a client runs, and knows the address of a node that is still in the cluster."""
-        known = client._caller._nodes._all
+        known = client._core.caller._nodes._all
         return client.process.alive and any(host.address in known for host in self._cluster.admitted)
 
     async def _repeat(self, workload: Workload, client: SimulatedClient, random: Random) -> None:

@@ -91,7 +91,7 @@ class Queues:
             if (choice := random.random()) < 0.15:
                 return await job.release()
             if choice < 0.4 and not scene.is_stopped:  # To the cluster, this looks like a paused process.
-                client._leasing.keeper.drop(job._claim.held)
+                client._core.leasing.keeper.drop(job._claim.held)
                 await clock.sleep(queue._ttl + random.uniform(0, 0.6))
             await clock.sleep(random.uniform(0, 0.3))
             await self._ack(job)
