@@ -59,6 +59,24 @@ async def test_a_cancellation_that_coincides_with_an_interrupt_is_not_lost(clock
 
 
 @virtual_time
+async def test_a_limit_works_in_the_cleanup_of_a_cancelled_task(clock: VirtualClock) -> None:
+    finished: list[bool] = []
+
+    async def wait() -> None:
+        try:
+            await clock.sleep(5.0)
+        finally:
+            finished.append(await within(clock, 1.0, clock.sleep(5.0)))
+
+    task = asyncio.create_task(wait())
+    await turns()
+    task.cancel()
+    await asyncio.wait((task,))
+    assert finished == [False]
+    assert task.cancelled()
+
+
+@virtual_time
 async def test_until_checks_immediately_periodically_and_at_the_deadline(clock: VirtualClock) -> None:
     checks: list[float] = []
 

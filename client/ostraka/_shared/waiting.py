@@ -14,8 +14,7 @@ import os
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from math import inf
-from types import TracebackType
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
     from random import Random
@@ -25,52 +24,52 @@ if TYPE_CHECKING:
 
 
 class Interrupt:
-    """An `async with` block that can be ended early, without an exception. `interruptible` creates one."""
+    """An `async with` block that can be ended early, without an exception. `interruptible` creates one.
+
+    It does not use `asyncio.timeout`, which before Python 3.11.3 fails in the cleanup code of a cancelled task.
+    """
 
     def __init__(self, clock: Clock | None, deadline: float) -> None:
+        self.has_fired = False
+        """Whether the block was interrupted."""
         self._clock, self._deadline = clock, deadline
-        self._scope = asyncio.timeout(None)  # noqa: TID251  # It has no deadline of its own.
         self._loop = asyncio.get_running_loop()
         self._pid = os.getpid()
         self._timer: Timer | None = None
-        self._is_armed = False
+        self._task: asyncio.Task[Any] | None = None
+        """The task that is running the block, or None outside the block."""
+        self._earlier_cancellations = 0
 
     async def __aenter__(self) -> Interrupt:
-        await self._scope.__aenter__()
-        self._is_armed = True
+        self._task = asyncio.current_task()
+        assert self._task is not None
+        self._earlier_cancellations = self._task.cancelling()
         if self._clock is not None and self._deadline < inf:
             self._timer = self._clock.call_at(self._deadline, self.fire)
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> bool:
-        self._is_armed = False
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None  # It refers to this object.
-        try:
-            await self._scope.__aexit__(kind, error, traceback)
-        except TimeoutError:
-            return True
-        return False
-
-    @property
-    def has_fired(self) -> bool:
-        """Whether the block was interrupted."""
-        return self._scope.expired()
+    async def __aexit__(self, kind: type[BaseException] | None, error: object, traceback: object) -> bool:
+        task, timer, self._task, self._timer = self._task, self._timer, None, None
+        assert task is not None
+        if timer is not None:
+            timer.cancel()
+        return self.has_fired and task.uncancel() <= self._earlier_cancellations and kind is asyncio.CancelledError
 
     def fire(self) -> None:
         """Interrupt the block if it is still running. Call this on the block's event loop."""
-        if self._is_armed:
-            self._is_armed = False
-            self._scope.reschedule(-inf)
+        if self._task is not None:
+            self._loop.call_soon(self._cancel)  # The block itself may be the caller, and end without waiting again.
+
+    def _cancel(self) -> None:
+        if self._task is not None and not self.has_fired:
+            self.has_fired = True
+            self._task.cancel()
 
     def fire_threadsafe(self) -> None:
-        """Call `fire` from any thread or signal handler, unless the block belongs to the parent of this process."""
+        """Like `fire`, but for any thread or signal handler. A forked process cannot interrupt its parent's block."""
         if self._pid == os.getpid():
             with suppress(RuntimeError):  # The loop has been closed.
-                self._loop.call_soon_threadsafe(self.fire)
+                self._loop.call_soon_threadsafe(self._cancel)
 
 
 def interruptible(clock: Clock | None = None, deadline: float = inf) -> Interrupt:
