@@ -23,6 +23,7 @@ from ostraka._calls.reconnection import Reconnection
 from ostraka._routing.failures import Failures, TimeoutWithoutLeader, no_node
 from ostraka._routing.retries import BACKOFF_MAX_S
 from ostraka._routing.router import Router
+from ostraka._shared.waiting import interruptible
 from ostraka.balancing import Endpoint
 from ostraka.clock import Clock
 from ostraka.errors import (
@@ -379,24 +380,21 @@ class Caller:
         self, method: Method[Response], request: Message, address: str, timeout: float
     ) -> Response | Error:
         """Make one attempt of a unary call. Return its response, or the reason for abandoning it."""
-        task, reasons = asyncio.current_task(), list[Error]()
-        assert task is not None
+        interrupt, reasons = interruptible(), list[Error]()
 
         def abandon(reason: Error) -> None:
             reasons.append(reason)
-            task.cancel()
+            interrupt.fire()
 
-        cancellations = task.cancelling()
         attempt = self._failover.watch(address, self._key_of(request), self._clock.now(), abandon, _LEADER_CHECKS)
         attempt.is_query = method in (MEMBERS, SHARDS, NODES)
         try:
-            response = await method.call(self._transport, address, request, timeout)
-        except asyncio.CancelledError:
-            if reasons and task.uncancel() <= cancellations:  # The caller has not cancelled the call as well.
-                return reasons[0]
-            raise
+            async with interrupt:
+                response = await method.call(self._transport, address, request, timeout)
         finally:
             self._failover.forget(attempt)
+        if interrupt.has_fired:
+            return reasons[0]
         if isinstance(response, MembersResponse):
             self._require_member(response)
         return response

@@ -35,6 +35,7 @@ from ostraka._codec import SMALLEST_KEY
 from ostraka._leases.protocol import Copying
 from ostraka._leases.validity import RENEW_AFTER_SHARE, HeldLease, Name
 from ostraka._shared.background import Background
+from ostraka._shared.waiting import within
 from ostraka.clock import Clock, Timer
 from ostraka.errors import ClientClosed, OstrakaError, PermissionDenied, Unauthenticated
 from ostraka.v1.exchange_pb2 import Command
@@ -228,13 +229,10 @@ class LeaseKeeper:
         """Wait until the time `due_at`, or until the schedule of lease renewals changes."""
         self._wake.clear()
         self._wakes_at = due_at
-        alarm = None if due_at == inf else self._clock.call_at(due_at, self._wake.set)
         try:
-            await self._wake.wait()
+            await within(self._clock, due_at, self._wake.wait())
         finally:
             self._wakes_at = inf
-            if alarm is not None:
-                alarm.cancel()
 
     def _enqueue(self, held: HeldLease) -> None:
         if len(self._heap) > 2 * len(self._held) + STALE_MAX:

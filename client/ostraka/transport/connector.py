@@ -17,6 +17,7 @@ import ssl
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
+from ostraka._shared.waiting import within
 from ostraka.clock import Clock, time_limit
 from ostraka.errors import Status, to_wire
 from ostraka.parsing.addresses import host_and_port
@@ -131,9 +132,7 @@ class Connector:
                     attempts.append(asyncio.create_task(self._attempt(address, targets[len(attempts)], context)))
                     attempts[-1].add_done_callback(lambda _: ended.set())
                 ended.clear()
-                with suppress(TimeoutError):
-                    async with time_limit(self._clock, STAGGER_S):
-                        await ended.wait()
+                await within(self._clock, self._clock.now() + STAGGER_S, ended.wait())
         finally:
             for each in attempts:
                 loser = None if each.cancel() or each.cancelled() else each.result()
