@@ -12,7 +12,7 @@ from typing import Any, Literal
 import pytest
 
 from ostraka_server.logging_setup import AGAIN_S, LogLimiter, configure, fields
-from tests.api.cluster import ManualClock
+from tests.rigs.clocks import ManualClock
 
 log = logging.getLogger("ostraka.test")
 

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
-from collections.abc import Callable
-from functools import partial, wraps
 from pathlib import Path
 from typing import Any
 
@@ -17,23 +14,8 @@ from ostraka_server.access.guard import Caller, ClientCaller, Credentials, Guard
 from ostraka_server.access.policy import Policy
 from ostraka_server.admin.methods import AUDIENCES
 from ostraka_server.commands.bounds import after_prefix
-from tests.rigs.clocks import virtual_runner
-from tests.rigs.node.stepped import LoneNode
-
-EPOCH_MS = 1_700_000_000_000
-
-
-def virtual_time(test: Callable[..., Any]) -> Callable[..., None]:
-    """Run an async test in virtual time. Its first parameter is the clock, and pytest supplies the others."""
-
-    @wraps(test)
-    def run(**arguments: Any) -> None:
-        runner, clock = virtual_runner()
-        with runner:
-            runner.run(test(clock, **arguments))
-
-    run.__dict__["__signature__"] = inspect.signature(partial(test, None))
-    return run
+from tests.rigs.clocks import EPOCH_MS
+from tests.rigs.node.stepped import SteppedNode
 
 
 def token_of(user: str) -> str:
@@ -56,7 +38,7 @@ class _Source:
         self.listeners: list[Any] = []
 
 
-class GuardedNode(LoneNode):
+class GuardedNode(SteppedNode):
     """Starts in mode `on` with the users `a` and `b`, who may read, write and lock the prefixes `a/` and `b/`."""
 
     def __init__(self, clock: Clock, admin_token_file: Path | None = None) -> None:
@@ -71,7 +53,7 @@ class GuardedNode(LoneNode):
         self.set_user("b")
 
     def unix_ms(self) -> int:
-        return EPOCH_MS + int(self._clock.now() * 1000)
+        return EPOCH_MS + int(self.clock.now() * 1000)
 
     def set_user(self, name: str, *, may: tuple[Any, ...] = (READ, WRITE, LOCK), ttl_s: int = 0, **limits: int) -> None:
         """Create or replace a user, who has a token and the certificate `NAME.example`."""
@@ -101,9 +83,7 @@ class GuardedNode(LoneNode):
 
     def send(self, caller: Caller, command: Command, **flags: Any) -> list[Reply]:
         """Submit a command, and return the list that receives its reply."""
-        replies: list[Reply] = []
-        self.gateway.submit(command.SerializeToString(), 30_000, replies.append, caller=caller, **flags)
-        return replies
+        return self.submit(command, 30_000, caller=caller, **flags)
 
     def reason(self, caller: Caller, command: Command, **flags: Any) -> int:
         """Execute a command, and return the reason of its error or 0."""

@@ -14,7 +14,7 @@ from ostraka_server.access import audit
 from ostraka_server.access.audit import AuditLog, Kind
 from ostraka_server.access.rights import Need
 from ostraka_server.logging_setup import ConsoleFormatter, JsonFormatter
-from tests.api.cluster import ManualClock
+from tests.rigs.clocks import ManualClock
 
 PEER = "192.0.2.1:5000"
 NEED = Need(WRITE, b"orders/", b"orders0")

@@ -14,8 +14,8 @@ from ostraka_server.access.credentials import REREAD_S, Credentials
 from ostraka_server.access.guard import NODE
 from ostraka_server.access.policy import Policy
 from ostraka_server.calls import errors
-from tests.access.guarded_node import GuardedNode, put, token_of, virtual_time, watch
-from tests.rigs.clocks import VirtualClock
+from tests.access.guarded_node import GuardedNode, put, token_of, watch
+from tests.rigs.clocks import VirtualClock, virtual_time
 
 STATUS, SPLIT, SHARDS = (f"/ostraka.v1.Cluster/{name}" for name in ("Status", "Split", "Shards"))
 BEARER = f"Bearer {token_of('a')}"

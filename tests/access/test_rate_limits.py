@@ -9,8 +9,8 @@ from ostraka.v1.common_pb2 import INVALID, OVERLOADED
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.access.guard import NODE
 from ostraka_server.access.rate_limits import POSITION_OPERATIONS
-from tests.access.guarded_node import GuardedNode, put, virtual_time, watch
-from tests.rigs.clocks import VirtualClock
+from tests.access.guarded_node import GuardedNode, put, watch
+from tests.rigs.clocks import VirtualClock, virtual_time
 
 EXCHANGE = "/ostraka.v1.Exchange/Exchange"
 GET = Command(get={"key": b"a/1"})

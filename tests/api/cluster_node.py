@@ -18,9 +18,9 @@ from ostraka_server.paxos.formation import Announcement, Identity, Stage
 from ostraka_server.shard.divergence import DigestCheck
 from ostraka_server.shard.group import Group
 from ostraka_server.status.node_status import NodeStatus
-from tests.api.cluster import Cluster, Wire
-from tests.rigs.node.metered import CONFIG
-from tests.rosters import roster_of
+from tests.rigs.node.base import CONFIG, roster_of
+from tests.rigs.node.stepped import Cluster
+from tests.rigs.transport.recording import Wire
 
 
 class FakeUpgrade:

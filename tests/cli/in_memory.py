@@ -13,7 +13,7 @@ from ostraka.errors import OstrakaError
 from tests.cli.fakes import Outcome
 from tests.rigs.clocks import virtual_runner
 from tests.rigs.transport.cluster import client_of
-from tests.rigs.transport.real_node import LoneCluster
+from tests.rigs.transport.real_node import NodeTransport
 
 
 class InMemory:
@@ -25,7 +25,7 @@ class InMemory:
         self.client = self.runner.run(self._connect())
 
     async def _connect(self):
-        return client_of(LoneCluster(self.clock), self.clock)
+        return client_of(NodeTransport(self.clock), self.clock)
 
     def __call__(self, line: str, *more: str) -> Outcome:
         """Run the command that consists of the words of `line` and the arguments `more`."""

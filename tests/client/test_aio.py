@@ -18,7 +18,8 @@ from ostraka.v1.lease_pb2 import LeaseInfo, LeasesResponse
 from ostraka.v1.lock_pb2 import LockInfo, LocksResponse
 from ostraka.values import DeleteResult, KeyValue, PutResult
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
-from tests.rigs.transport.cluster import FakeCluster, client_of, failing
+from tests.rigs.transport.cluster import FakeCluster, client_of
+from tests.rigs.transport.replies import failing
 
 
 @virtual_time

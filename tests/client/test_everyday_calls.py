@@ -14,10 +14,9 @@ from ostraka import DeleteResult, Event, KeyValue, PutResult
 from ostraka.aio import Client
 from ostraka.errors import AnswerLost, Fenced, NotACounter, NotUpgraded, OutcomeUnknown
 from ostraka.txn import Expire, Get, Increment, Put, Range, value
-from tests.client.test_transactions import contents, over_shards
 from tests.rigs.clocks import virtual_time
 from tests.rigs.transport.cluster import client_of
-from tests.rigs.transport.real_node import LoneCluster
+from tests.rigs.transport.real_node import NodeTransport, contents, over_shards
 from tests.simulation.stack.simulator.cluster import run
 
 
@@ -133,7 +132,7 @@ async def test_every_new_write_honours_a_fence_in_another_shard(clock):
 
 @virtual_time
 async def test_only_the_calls_that_need_an_update_fail_below_feature_level_10(clock):
-    async with client_of(LoneCluster(clock, level=9), clock) as client:
+    async with client_of(NodeTransport(clock, level=9), clock) as client:
         assert await client.put("a", "1", ttl=60) and await client.put("b", "1", if_absent=True)
         assert await client.delete("b", if_value="1")
         for call in (

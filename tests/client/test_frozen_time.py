@@ -10,9 +10,8 @@ import pytest
 from ostraka import Client, aio
 from ostraka.clock import BootClock, time_limit
 from tests.client.sync.test_loop_thread import started
+from tests.rigs.transport.cluster import FakeCluster
 from tests.rigs.transport.grpc_servers import WAIT_S
-from tests.rigs.transport.locks import LockCluster
-from tests.rigs.transport.watches import WatchedCluster
 
 
 @pytest.fixture(params=[-1e9, 2e9], ids=["past", "future"])
@@ -21,29 +20,29 @@ def freeze(request, monkeypatch):
 
 
 def test_a_timeout_of_the_blocking_client_ends(freeze):
-    with Client("a1:1", _transport=WatchedCluster()) as client, client.watch("key") as watch:
+    with Client("a1:1", _transport=FakeCluster()) as client, client.watch("key") as watch:
         freeze()
         assert started(lambda: watch.poll(0.01)).result(WAIT_S) is None
 
 
 def test_the_blocking_client_renews_a_lock_that_it_acquired_before_the_freeze(freeze):
-    cluster = LockCluster()
+    cluster = FakeCluster(1)
     with Client("a1:1", _transport=cluster) as client, client.lock("door", timeout=0.1):
         freeze()
-        renewals = cluster.renewals
-        cluster.until(lambda: cluster.renewals > renewals + 1)
+        renewals = cluster.locks.renewals
+        cluster.locks.until(lambda: cluster.locks.renewals > renewals + 1)
 
 
 def test_timeouts_and_renewals_of_the_asyncio_client_continue(freeze):
     async def main():
-        async with aio.Client("a1:1", _transport=WatchedCluster()) as client, client.watch("key") as watch:
+        async with aio.Client("a1:1", _transport=FakeCluster()) as client, client.watch("key") as watch:
             assert await watch.poll(0.01) is None
         with pytest.raises(TimeoutError):
             async with time_limit(BootClock(), 0.01):
                 await asyncio.Event().wait()
-        cluster = LockCluster()
+        cluster = FakeCluster(1)
         async with aio.Client("a1:1", _transport=cluster) as client, client.lock("door", timeout=0.1):
-            await asyncio.to_thread(cluster.until, lambda: cluster.renewals > 1)
+            await asyncio.to_thread(cluster.locks.until, lambda: cluster.locks.renewals > 1)
 
     freeze()
     started(lambda: asyncio.run(main())).result(WAIT_S)

@@ -7,8 +7,7 @@ import pytest
 
 from ostraka import errors
 from tests.rigs.clocks import virtual_time
-from tests.rigs.transport.cluster import client_of
-from tests.rigs.transport.locks import LockCluster
+from tests.rigs.transport.cluster import FakeCluster, client_of
 
 TTL_S = 3.0
 KINDS = {
@@ -22,7 +21,7 @@ KINDS = {
 async def test_a_failed_release_never_replaces_the_exception_of_the_block(clock):
     for make in KINDS.values():
         for body, expected in ((KeyError, KeyError), (asyncio.CancelledError,) * 2, (None, errors.NoLeader)):
-            cluster = LockCluster()
+            cluster = FakeCluster(1)
             async with client_of(cluster, clock) as client:
                 with pytest.raises(expected):  # noqa: PT012
                     async with make(client):
@@ -33,7 +32,7 @@ async def test_a_failed_release_never_replaces_the_exception_of_the_block(clock)
 
 @virtual_time
 async def test_a_failed_release_is_not_raised_if_the_lock_says_so(clock):
-    cluster = LockCluster()
+    cluster = FakeCluster(1)
     async with client_of(cluster, clock) as client:
         async with client.lock("door", raise_on_release_error=False) as lock:
             cluster.is_down = True
@@ -42,7 +41,7 @@ async def test_a_failed_release_is_not_raised_if_the_lock_says_so(clock):
 
 @virtual_time
 async def test_calls_that_wait_outlast_an_outage(clock):
-    cluster = LockCluster()
+    cluster = FakeCluster(1)
     async with client_of(cluster, clock) as client:
         cluster.is_down = True
         lock, election = client.lock("door"), client.election("boss")
@@ -51,14 +50,14 @@ async def test_calls_that_wait_outlast_an_outage(clock):
         await clock.sleep(60)
         cluster.is_down = False
         assert await waiting == [True, True, None, None]
-        assert lock and election and len(cluster.owners) == 3
+        assert lock and election and len(cluster.locks.owners) == 3
 
 
 @virtual_time
 async def test_acquire_waits_in_an_outage_for_its_own_timeout_and_no_longer(clock):
     for limit in (1.5, 7.0, 30.0):
         for fault, expected in (("is_down", errors.Retryable), ("loses_responses", errors.OutcomeUnknown)):
-            cluster = LockCluster()
+            cluster = FakeCluster(1)
             async with client_of(cluster, clock) as client:
                 setattr(cluster, fault, True)
                 began = clock.now()
@@ -69,8 +68,8 @@ async def test_acquire_waits_in_an_outage_for_its_own_timeout_and_no_longer(cloc
 
 @virtual_time
 async def test_a_waiter_whose_time_ends_in_an_outage_returns_false_on_time(clock):
-    cluster = LockCluster()
-    cluster.queues[b"door"].append(1)
+    cluster = FakeCluster(1)
+    cluster.locks.queues[b"door"].append(1)
     async with client_of(cluster, clock) as client:
         clock.call_at(1, lambda: setattr(cluster, "is_down", True))
         assert not await client.lock("door").acquire(blocking_timeout=2)
@@ -79,26 +78,26 @@ async def test_a_waiter_whose_time_ends_in_an_outage_returns_false_on_time(clock
 
 @virtual_time
 async def test_a_grant_whose_response_was_lost_does_not_block_the_next_attempt(clock):
-    cluster = LockCluster()
+    cluster = FakeCluster(1)
     async with client_of(cluster, clock) as client:
         cluster.loses_responses = True
         clock.call_at(20, lambda: setattr(cluster, "loses_responses", False))
         async with client.lock("door") as lock:
-            assert cluster.owners == [lock.token]
+            assert cluster.locks.owners == [lock.token]
 
 
 @virtual_time
 async def test_an_async_on_lost_is_awaited_and_close_reports_the_loss_before_it_releases(clock):
     for make in KINDS.values():
-        cluster, seen = LockCluster(), []
+        cluster, seen = FakeCluster(1), []
 
         async def on_lost(_, cluster=cluster, seen=seen):
             await clock.sleep(0.1)
-            seen.append(len(cluster.owners) + len(cluster.leases))
+            seen.append(len(cluster.locks.owners) + len(cluster.locks.leases))
 
         async with client_of(cluster, clock) as client:
             await make(client, on_lost=on_lost).__aenter__()
-        assert seen == [1] and not cluster.owners and not cluster.leases
+        assert seen == [1] and not cluster.locks.owners and not cluster.locks.leases
 
 
 @virtual_time
@@ -111,11 +110,11 @@ async def test_a_loss_is_reported_once_whichever_call_discovers_it(clock):
         ("lease", lambda lease: lease.revoke()),
     ]
     for kind, discover in discoveries:
-        cluster, lost = LockCluster(), []
+        cluster, lost = FakeCluster(1), []
         async with client_of(cluster, clock) as client:
             held = await KINDS[kind](client, on_lost=lost.append).__aenter__()
-            cluster.queues.clear()
-            cluster.leases.clear()
+            cluster.locks.queues.clear()
+            cluster.locks.leases.clear()
             await asyncio.gather(discover(held), return_exceptions=True)
             assert lost == [held]
         assert lost == [held]
@@ -123,7 +122,7 @@ async def test_a_loss_is_reported_once_whichever_call_discovers_it(clock):
 
 @virtual_time
 async def test_the_expiry_of_a_lock_or_lease_that_is_not_renewed_is_reported(clock):
-    cluster, lost = LockCluster(TTL_S), []
+    cluster, lost = FakeCluster(1, lease_left_s=TTL_S), []
     async with client_of(cluster, clock) as client:
         lock, released = (client.lock(name, TTL_S, renew=False, on_lost=lost.append) for name in "ab")
         lease = client.lease(TTL_S, on_lost=lost.append)
@@ -140,11 +139,11 @@ async def test_the_expiry_of_a_lock_or_lease_that_is_not_renewed_is_reported(clo
 def test_a_loss_without_a_callback_is_logged(caplog):
     @virtual_time
     async def scenario(clock):
-        cluster = LockCluster()
+        cluster = FakeCluster(1)
         async with client_of(cluster, clock) as client:
             await client.lock("door", TTL_S).acquire()
             await client.lock("gate", TTL_S).acquire()
-            cluster.queues[b"door"].clear()
+            cluster.locks.queues[b"door"].clear()
             await clock.sleep(TTL_S)
 
     scenario()
@@ -153,7 +152,7 @@ def test_a_loss_without_a_callback_is_logged(caplog):
 
 @virtual_time
 async def test_a_task_that_would_wait_for_itself_gets_an_error(clock):
-    async with client_of(LockCluster(), clock) as client, client.lock("door"):
+    async with client_of(FakeCluster(1), clock) as client, client.lock("door"):
         for wait in (client.lock("door").acquire, client.election("door").campaign):
             with pytest.raises(errors.LockError, match="wait for itself"):
                 await wait()
@@ -167,7 +166,7 @@ async def test_a_task_that_would_wait_for_itself_gets_an_error(clock):
 
 @virtual_time
 async def test_a_block_can_be_left_by_another_task(clock):
-    cluster = LockCluster()
+    cluster = FakeCluster(1)
 
     async def dependency():
         async with client.lock("door") as lock:
@@ -183,5 +182,5 @@ async def test_a_block_can_be_left_by_another_task(clock):
         await anext(block)
         entered.set()
         async with client.lock("door") as second:
-            assert cluster.owners == [second.token]
+            assert cluster.locks.owners == [second.token]
         await leaving

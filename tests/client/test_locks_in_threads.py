@@ -11,7 +11,8 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from ostraka import Client, LockError, errors
-from tests.rigs.transport.locks import WAIT_SECONDS_MAX, LockCluster
+from tests.rigs.transport.cluster import FakeCluster
+from tests.rigs.transport.locks import WAIT_SECONDS_MAX
 
 OFTEN_S = 0.1
 """A TTL that makes the client renew often. The fake cluster still promises an hour."""
@@ -19,7 +20,7 @@ OFTEN_S = 0.1
 
 @pytest.fixture
 def cluster():
-    return LockCluster()
+    return FakeCluster(1)
 
 
 @pytest.fixture
@@ -30,8 +31,8 @@ def client(cluster):
 
 def assert_renewed(cluster):
     gc.collect()
-    before = cluster.renewals
-    cluster.until(lambda: cluster.renewals > before + 2)
+    before = cluster.locks.renewals
+    cluster.locks.until(lambda: cluster.locks.renewals > before + 2)
     assert not cluster.closed
 
 
@@ -176,7 +177,7 @@ def test_an_exception_at_any_point_of_acquire_or_release_leaves_nothing_held(cli
 
     while interrupted_at(step, pair, spares=has_not_begun):
         client.get("key")
-        cluster.until(lambda: not cluster.owners)
+        cluster.locks.until(lambda: not cluster.locks.owners)
         assert not lock
         step += 1
     assert step > 50
@@ -230,26 +231,26 @@ def test_two_requests_on_one_pool_thread_take_turns(client, cluster, make_pool, 
     first, second = dependency(lock), dependency(lock if is_shared else client.lock("door", OFTEN_S))
     assert pool.submit(first.__enter__).result(WAIT_SECONDS_MAX) is lock
     entering = pool.submit(second.__enter__)
-    cluster.until(lambda: len(cluster.owners) == 2)
+    cluster.locks.until(lambda: len(cluster.locks.owners) == 2)
     if first is not lock:  # The request's handler runs on yet another thread.
-        assert lock.fence == (b"door", cluster.owners[0])
+        assert lock.fence == (b"door", cluster.locks.owners[0])
     first.__exit__(None, None, None)
     entering.result(WAIT_SECONDS_MAX)
     pool.shutdown()
     assert_renewed(cluster)
     second.__exit__(None, None, None)
-    assert not cluster.owners
+    assert not cluster.locks.owners
 
 
 def test_a_block_whose_lock_was_lost_does_not_release_that_of_the_next_block(client, cluster):
     lock = client.lock("door")
     first, second, pool = in_a_generator(lock), in_a_generator(lock), Worker()
     pool.submit(first.__enter__).result(WAIT_SECONDS_MAX)
-    cluster.queues.clear()
+    cluster.locks.queues.clear()
     pool.submit(second.__enter__).result(WAIT_SECONDS_MAX)
     with pytest.raises(errors.LockNotOwnedError):
         pool.submit(first.__exit__, None, None, None).result(WAIT_SECONDS_MAX)
-    assert len(cluster.owners) == 1
+    assert len(cluster.locks.owners) == 1
     second.__exit__(None, None, None)
     pool.shutdown()
 
@@ -262,7 +263,7 @@ def test_a_block_that_released_early_does_not_release_the_lock_of_another_thread
         pool.submit(other.__enter__).result(WAIT_SECONDS_MAX)
     with pytest.raises(LockError, match="not held"):
         lock.release()
-    assert len(cluster.owners) == 1
+    assert len(cluster.locks.owners) == 1
     other.__exit__(None, None, None)
     pool.shutdown()
 
@@ -304,7 +305,7 @@ def test_a_lock_that_any_thread_can_release_is_waited_for(client, cluster):
     lock, pool = client.lock("door", thread_local=False), Worker()
     pool.submit(lock.acquire).result(WAIT_SECONDS_MAX)
     again = pool.submit(lock.acquire, True, WAIT_SECONDS_MAX)
-    cluster.until(lambda: len(cluster.owners) == 2)
+    cluster.locks.until(lambda: len(cluster.locks.owners) == 2)
     lock.release()
     assert again.result(WAIT_SECONDS_MAX)
     pool.shutdown()
@@ -315,7 +316,7 @@ def test_two_requests_that_call_acquire_on_one_pool_thread_take_turns(client, cl
     first, second = with_acquire(lock), with_acquire(lock)
     pool.submit(first.__enter__).result(WAIT_SECONDS_MAX)
     entering = pool.submit(second.__enter__)
-    cluster.until(lambda: len(cluster.owners) == 2)
+    cluster.locks.until(lambda: len(cluster.locks.owners) == 2)
     first.__exit__(None, None, None)
     entering.result(WAIT_SECONDS_MAX)
     second.__exit__(None, None, None)
@@ -335,4 +336,4 @@ def test_the_arguments_and_attributes_of_redis_py(client, cluster):
     assert lock.acquire(blocking_timeout=-0.01, token="job-17")
     assert not client.lock("door").acquire(0.1, False, None, b"job-18")
     assert not client.lock("door").acquire(None, True, 0.01)
-    assert cluster.labels == ["job-17", "job-18", ""]
+    assert cluster.locks.labels == ["job-17", "job-18", ""]

@@ -18,11 +18,11 @@ from ostraka.position import Position
 from ostraka.v1.common_pb2 import Position as Wire
 from ostraka.v1.common_pb2 import Reason
 from tests.client.leases.test_copies import TTL_S, holding
-from tests.gateway.test_gateway import GatewayRig
 from tests.machine.splitting import split_shard
 from tests.rigs.clocks import turns, virtual_time
+from tests.rigs.node.stepped import ScriptedNode
 from tests.rigs.transport.cluster import client_of
-from tests.rigs.transport.real_node import ADDRESS, LoneCluster
+from tests.rigs.transport.real_node import ADDRESS, NodeTransport
 from tests.shard.calls import whole_range
 from tests.simulation.stack.simulator.cluster import run
 
@@ -37,7 +37,7 @@ def test_no_shard_begins_with_a_key_over_key_bytes_max():
 
 @virtual_time
 async def test_a_range_that_waits_for_its_read_point_outlives_a_split(clock):
-    rig = GatewayRig(clock)
+    rig = ScriptedNode(clock)
     rig.data.lead()
     replies = rig.submit(whole_range())
     rig.data.turn()
@@ -126,7 +126,7 @@ def test_an_option_goes_before_the_environment():
 
 @pytest.mark.parametrize("command", [("split", "--shard"), ("transfer-leader",)])
 def test_a_shard_with_too_large_a_number_is_a_wrong_argument(command):
-    session = Session(connect=lambda *_: Client(ADDRESS, _transport=LoneCluster(BootClock())))
+    session = Session(connect=lambda *_: Client(ADDRESS, _transport=NodeTransport(BootClock())))
     assert ostraka((*command, str(1 << 64), *["n1"][: len(command) % 2]), session) != 70
 
 

@@ -8,11 +8,11 @@ import ostraka
 from ostraka.clock import BootClock
 from tests.rigs.clocks import VirtualClock, virtual_time
 from tests.rigs.transport.cluster import client_of
-from tests.rigs.transport.real_node import ADDRESS, LoneCluster
+from tests.rigs.transport.real_node import ADDRESS, NodeTransport
 
 
 def test_a_program_without_asyncio_splits_and_reads_positions() -> None:
-    with ostraka.Client(ADDRESS, _transport=LoneCluster(BootClock())) as client:
+    with ostraka.Client(ADDRESS, _transport=NodeTransport(BootClock())) as client:
         for key in ("a", "m", "z"):
             client.put(key, "1")
         before = client.position()
@@ -26,7 +26,7 @@ def test_a_program_without_asyncio_splits_and_reads_positions() -> None:
 
 @virtual_time
 async def test_one_says_where_to_split_in_one_way(clock: VirtualClock) -> None:
-    cluster = LoneCluster(clock)
+    cluster = NodeTransport(clock)
     async with client_of(cluster, clock) as client:
         for how in ({}, {"key": "m", "shard": 1}, {"key": "", "shard": 1}):
             with pytest.raises(ValueError, match=r"pass either key= .* or shard= "):

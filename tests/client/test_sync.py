@@ -14,7 +14,8 @@ from ostraka.errors import Status
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Call
 from ostraka.values import KeyValue, PutResult
-from tests.rigs.transport.cluster import FakeCluster, failing, silent
+from tests.rigs.transport.cluster import FakeCluster
+from tests.rigs.transport.replies import failing, silent
 
 PUBLIC = [name for name in dir(aio.Client) if not name.startswith("_")]
 ASYNC = {"__aenter__": "__enter__", "__aexit__": "__exit__"}

@@ -8,9 +8,9 @@ import pytest
 
 from ostraka import Client, TooLarge, TxnResult
 from ostraka.txn import Get, Txn
-from tests.client.test_transactions import contents, over_shards
 from tests.rigs.clocks import virtual_time
 from tests.rigs.transport.cluster import FakeCluster
+from tests.rigs.transport.real_node import contents, over_shards
 
 
 @pytest.fixture

@@ -11,17 +11,7 @@ from ostraka.errors import Aborted, Fenced, OutcomeUnknown
 from ostraka.txn import Delete, Get, Put, Range, exists
 from tests.rigs.clocks import virtual_time
 from tests.rigs.transport.cluster import client_of
-from tests.rigs.transport.real_node import LoneCluster
-
-
-def over_shards(clock, *cuts):
-    cluster = LoneCluster(clock)
-    cluster.node.split(*cuts)
-    return client_of(cluster, clock)
-
-
-async def contents(client):
-    return {kv.key: kv.value async for kv in client.range()}
+from tests.rigs.transport.real_node import NodeTransport, contents, over_shards
 
 
 @pytest.mark.parametrize("cuts", [(), (b"b", b"c")])
@@ -193,7 +183,7 @@ async def test_a_transaction_ends_once(clock):
 
 @virtual_time
 async def test_a_range_holds_though_its_shard_was_split_before_the_commit(clock):
-    cluster = LoneCluster(clock)
+    cluster = NodeTransport(clock)
     async with client_of(cluster, clock) as client:
         for key in "abyz":
             await client.put(key, "")

@@ -10,8 +10,8 @@ from ostraka_server.cluster.layout_publisher import LayoutPublisher
 from ostraka_server.cluster.leader_tasks import run_while_leading
 from ostraka_server.gateway.routing import FIRST_LAYOUT, LAYOUT_KEY, RoutingTable
 from ostraka_server.shard.group import Group
-from tests.gateway.test_gateway import GatewayRig
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
+from tests.rigs.node.stepped import ScriptedNode
 from tests.shard.script import Script, new_group
 
 
@@ -56,7 +56,7 @@ async def test_a_follower_publishes_nothing(clock: VirtualClock) -> None:
 
 @virtual_time
 async def test_unproposed_layout_is_not_forwarded_as_a_client_put(clock: VirtualClock) -> None:
-    rig = GatewayRig(clock)
+    rig = ScriptedNode(clock)
     system = Script(rig.system)
     system.host.on_reroute = partial(rig.gateway.reroute, system.group.id)
     task = await publish(system.group, clock)
@@ -66,13 +66,13 @@ async def test_unproposed_layout_is_not_forwarded_as_a_client_put(clock: Virtual
     system.led_by_2(b"")
     await clock.sleep(10.0)
     task.cancel()
-    assert not rig.forwarder.forwarded
+    assert not rig.others.forwarded
     assert not system.group.queued_writes
 
 
 @virtual_time
 async def test_layout_that_lost_its_slot_is_not_forwarded(clock: VirtualClock) -> None:
-    rig = GatewayRig(clock)
+    rig = ScriptedNode(clock)
     system = Script(rig.system)
     system.host.on_reroute = partial(rig.gateway.reroute, system.group.id)
     task = await publish(system.group, clock)
@@ -82,4 +82,4 @@ async def test_layout_that_lost_its_slot_is_not_forwarded(clock: VirtualClock) -
     system.led_by_2(b"")
     await clock.sleep(10.0)
     task.cancel()
-    assert not rig.forwarder.forwarded
+    assert not rig.others.forwarded

@@ -14,9 +14,9 @@ from ostraka_server.admin.methods import METHODS
 from ostraka_server.calls import errors
 from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.cluster.admin import TIMEOUT_FRACTION
-from tests.api.cluster import Cluster
 from tests.api.cluster_node import ClusterNode
 from tests.machine.splitting import split_shard
+from tests.rigs.node.stepped import Cluster
 from tests.shard.script import new_group
 
 SPLIT_TIMEOUT_S = METHODS[SPLIT.path].timeout_s

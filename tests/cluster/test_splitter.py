@@ -21,15 +21,15 @@ from ostraka_server.levels import Level
 from ostraka_server.shard.group import Group
 from tests.machine.commands import delete, put
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
-from tests.rigs.node.metered import CONFIG
-from tests.rigs.node.stepped import LoneNode
+from tests.rigs.node.base import CONFIG
+from tests.rigs.node.stepped import SteppedNode
 
 
 @dataclass
 class Hosted:
     """The part of a `HostedGroup` that the splitter uses."""
 
-    node: LoneNode
+    node: SteppedNode
     group: Group
     store_bytes: int = 0
     present_bytes: int = 0
@@ -53,7 +53,7 @@ class Splitting:
     def __init__(self, clock: VirtualClock, *keys: bytes, level: int = Level.SHARDS, **config: Any) -> None:
         """Create the node, and put `keys`."""
         self.clock = clock
-        self.node = LoneNode(clock, level=level)
+        self.node = SteppedNode(clock, level=level)
         for key in keys:
             self.node.submit(put(key))
         self.hosted = dict[int, Hosted]()

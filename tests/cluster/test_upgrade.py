@@ -16,7 +16,7 @@ from ostraka_server.peers.admission.member_levels import MemberLevels
 from ostraka_server.wire.membership_pb2 import Notice, Notices
 from ostraka_server.wire.replica_pb2 import Hello
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
-from tests.rosters import roster_of
+from tests.rigs.node.base import roster_of
 from tests.shard.script import Script
 
 DAY_S = 24 * 3600.0

@@ -20,7 +20,7 @@ from ostraka_server.gateway.shard_client import ShardClient
 from ostraka_server.machine.claims import of_key
 from tests.machine.commands import put, register
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
-from tests.rigs.node.stepped import LoneNode
+from tests.rigs.node.stepped import SteppedNode
 
 TWO_SHARDS = [Shard(1, 1, b"", b"m"), Shard(2, 2, b"m", b"")]
 COUNT = Command(range=RangeRequest(key=b"a", range_end=b"z", count_only=True))
@@ -137,8 +137,8 @@ def test_a_registration_is_definitely_not_applied_only_if_no_shard_may_have_appl
     check()
 
 
-def three_shards(clock: VirtualClock, value: bytes = b"v") -> LoneNode:
-    node = LoneNode(clock)
+def three_shards(clock: VirtualClock, value: bytes = b"v") -> SteppedNode:
+    node = SteppedNode(clock)
     node.split(b"m", b"t")
     for key in (b"a", b"m", b"z"):
         node.submit(put(key, value))

@@ -26,14 +26,13 @@ from ostraka_server.api.http.page_server import PageServer
 from ostraka_server.api.http.server import Page
 from ostraka_server.api.v1.exchange_service import ExchangeService
 from ostraka_server.config import Limits
-from ostraka_server.gateway.gateway import PARKED_RETRY_S, Gateway
-from tests.api.cluster import ManualClock
+from ostraka_server.gateway.gateway import PARKED_RETRY_S
 from tests.api.http.client import respond
 from tests.api.loads import SteadyLoad
 from tests.fuzz.decoder import Decoder
 from tests.fuzz.traffic import Traffic
-from tests.rigs.clocks import VirtualClock, virtual_time
-from tests.rigs.node.base import connect, hosting
+from tests.rigs.clocks import ManualClock, VirtualClock, virtual_time
+from tests.rigs.node.base import Node, hosting
 from tests.shard.script import Script, new_group
 
 EXPECTED_REASONS = (
@@ -111,14 +110,13 @@ def _load_stream(data: bytes) -> None:
     use()
 
 
-class _GatewayRig:
+class _GatewayRig(Node):
     """A gateway on n1, which leads a group with one member."""
 
     def __init__(self, clock: VirtualClock | ManualClock) -> None:
-        self.gateway = Gateway(node="n1", limits=LIMITS, clock=clock)
+        super().__init__(clock, LIMITS)
         self.data = Script(new_group(members=1, now=lambda: self.data.now))
-        router = hosting({0: new_group(members=1, number=0), 1: self.data.group})
-        connect(self.gateway, router, clock)
+        self.open_gateway(hosting({0: new_group(members=1, number=0), 1: self.data.group}))
         self.data.now = self.data.group.deadline
         self.settle()
         assert self.data.group.replica.serving

@@ -36,7 +36,7 @@ from tests.api.etcd.http.client import chunk, request
 from tests.api.etcd.http.json_node import JsonNode
 from tests.fuzz.decoder import Decoder
 from tests.rigs.clocks import VirtualClock, turns, virtual_runner
-from tests.rigs.node.stepped import LoneNode
+from tests.rigs.node.stepped import SteppedNode
 
 WAIT_S = 2.0
 """The virtual time after which a call that waits, such as a watch, is cancelled."""
@@ -194,7 +194,7 @@ def _alarm(data: bytes) -> None:
 
     async def store() -> None:
         parts = Mock()
-        parts.status.serving().control.alarms = EtcdAlarms(LoneNode(clock).groups[SYSTEM_GROUP], clock)
+        parts.status.serving().control.alarms = EtcdAlarms(SteppedNode(clock).groups[SYSTEM_GROUP], clock)
         response = await Dispatcher(parts).serve_peer(SET_ALARM.path, data, WAIT_S)
         assert SetAlarmResponse.FromString(response).slot
 

@@ -28,15 +28,15 @@ from ostraka_server.shard.snapshots.sink import Delivery
 from ostraka_server.values import EMPTY_STATE, NO_BALLOT
 from ostraka_server.wire import layout_pb2, replica_pb2
 from ostraka_server.wire.entry_pb2 import Entry
-from tests.api.cluster import Cluster, ManualClock
 from tests.api.cluster_node import ClusterNode
 from tests.fuzz import from_hellos, from_recovery
 from tests.fuzz.decoder import Decoder
 from tests.fuzz.traffic import Traffic
 from tests.machine.bases import DictBase, apply, empty, flush
 from tests.machine.commands import delete, entry, put
-from tests.rigs.clocks import VirtualClock, virtual_time
+from tests.rigs.clocks import ManualClock, VirtualClock, virtual_time
 from tests.rigs.node.base import connect, hosting
+from tests.rigs.node.stepped import Cluster
 from tests.shard.snapshot_sink import sink_responses
 
 OWNER = Owner("cluster", "n1", 1)

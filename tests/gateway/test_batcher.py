@@ -13,9 +13,8 @@ from ostraka_server.api.v1.command_services import KvService
 from ostraka_server.gateway.batcher import BATCH_REQUESTS_MAX, DEADLINE_SHARE, QUIET_ITERATIONS, STALLED_S
 from ostraka_server.machine.claims import of_key
 from tests.api.v1.test_command_services import Aborted, Context, leading
-from tests.gateway.test_gateway import GatewayRig
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
-from tests.rigs.node.stepped import LoneNode
+from tests.rigs.node.stepped import ScriptedNode, SteppedNode
 
 
 def putting(kv: KvService, *keys: bytes, remaining_s: float | None = None) -> list[asyncio.Task]:
@@ -27,7 +26,7 @@ async def settle() -> None:
     await turns(3 * QUIET_ITERATIONS)
 
 
-async def commit(rig: GatewayRig) -> None:
+async def commit(rig: ScriptedNode) -> None:
     rig.data.turn()
     rig.data.accept()
     await settle()
@@ -109,7 +108,7 @@ async def test_command_is_withdrawn_once_all_its_callers_have_cancelled(clock: V
 
 @virtual_time
 async def test_a_timeout_reaches_every_caller(clock: VirtualClock) -> None:
-    kv = KvService(GatewayRig(clock).gateway, clock)
+    kv = KvService(ScriptedNode(clock).gateway, clock)
     contexts = [Context(0.5), Context(0.5)]
     puts = [asyncio.create_task(kv.Put(PutRequest(key=b"k"), context)) for context in contexts]
     await clock.sleep(0.6)
@@ -168,7 +167,7 @@ async def test_a_full_batch_does_not_wait(clock):
 
 @virtual_time
 async def test_a_silent_shard_does_not_delay_other_shards(clock):
-    node = LoneNode(clock)
+    node = SteppedNode(clock)
     node.split(b"m")
     node.groups[2].submit = lambda call: None
     kv, began = KvService(node.gateway, clock), clock.now()
@@ -194,7 +193,7 @@ async def test_a_put_that_is_cancelled_in_the_queue_is_not_sent(clock):
 
 @virtual_time
 async def test_without_a_leader_each_request_keeps_its_own_deadline(clock):
-    gateway = GatewayRig(clock).gateway
+    gateway = ScriptedNode(clock).gateway
     kv = KvService(gateway, clock)
     patient, cancelled = putting(kv, b"a", b"b", remaining_s=30.0)
     (hasty,), (by_default,) = putting(kv, b"c", remaining_s=0.5), putting(kv, b"d")
@@ -220,7 +219,7 @@ async def test_a_put_is_not_applied_after_its_deadline_and_does_not_shorten_anot
 
 @virtual_time
 async def test_each_call_is_counted_once(clock):
-    node = LoneNode(clock)
+    node = SteppedNode(clock)
     kv = KvService(node.gateway, clock)
     for keys in ((b"a", b"a", b"b"), (b"a", b"", b"b")):
         await asyncio.gather(*(kv.Get(GetRequest(key=key), Context()) for key in keys), return_exceptions=True)
@@ -234,7 +233,7 @@ async def test_each_call_is_counted_once(clock):
 def test_a_claim_on_one_key_does_not_delay_requests_for_other_keys(method, kind):
     @virtual_time
     async def check(clock):
-        node = LoneNode(clock)
+        node = SteppedNode(clock)
         node.groups[1].machine.staging.claims.add(b"somebody", [of_key(b"claimed", writes=True)])
         call = getattr(KvService(node.gateway, clock), method)
         claimed, free = (asyncio.create_task(call(kind(key=key), Context())) for key in (b"claimed", b"free"))

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 import pytest
 
 from ostraka.errors import Status
@@ -11,57 +9,16 @@ from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import CompactRequest
 from ostraka_server.calls import errors
-from ostraka_server.calls.call import Call
-from ostraka_server.config import Limits
-from ostraka_server.gateway.gateway import LAYOUT_LAG_S, PARKED_RETRY_S, Gateway
-from ostraka_server.gateway.local import LocalReplicas, Shortage
-from ostraka_server.gateway.routing import RoutingTable
+from ostraka_server.gateway.gateway import LAYOUT_LAG_S, PARKED_RETRY_S
 from ostraka_server.levels import Level
-from ostraka_server.paxos.messages import Heartbeat
-from ostraka_server.values import Ballot
 from tests.machine.commands import batch, delete, gets, puts
 from tests.machine.splitting import split_shard
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
-from tests.rigs.node.base import OtherNodes, connect
+from tests.rigs.node.base import reason
+from tests.rigs.node.stepped import LIMITS, ScriptedNode
 from tests.shard.calls import bounded_get, get, local_get, put
-from tests.shard.script import Script, new_group
 
-LIMITS = Limits(calls_in_flight_max=3, default_timeout_ms=2000, timeout_ms_max=4000)
 WAIT_S = LIMITS.read_point_wait_ms / 1000
-
-
-class GatewayRig:
-    """A gateway on n1 in front of the data shard's replica. The test plays the replica's peers."""
-
-    def __init__(self, clock: VirtualClock, *, opened: bool = True) -> None:
-        self.clock = clock
-        self.forwarder = OtherNodes()
-        self.gateway = Gateway(node="n1", limits=LIMITS, clock=clock)
-        self.system, self.data = new_group(number=0), Script(new_group(number=1))
-        self.shortage: Shortage | None = None
-        """The shortage that applies to writes, if any."""
-        self.data.host.on_reroute = partial(self.gateway.reroute, 1)
-        self.local = LocalReplicas(RoutingTable(), {0: self.system, 1: self.data.group}, lambda group: self.shortage)
-        if opened:
-            connect(self.gateway, self.local, clock, self.forwarder)
-
-    wakes = property(lambda self: self.data.host.wakes)
-
-    def submit(self, command: Command | bytes, timeout_ms: int = 0, *, forwarded: bool = False) -> list[Reply]:
-        """Submit a command, and return the list that receives its reply."""
-        return self.submit_call(command, timeout_ms, forwarded=forwarded)[1]
-
-    def submit_call(
-        self, command: Command | bytes, timeout_ms: int = 0, *, forwarded: bool = False
-    ) -> tuple[Call | None, list[Reply]]:
-        replies: list[Reply] = []
-        data = command if isinstance(command, bytes) else command.SerializeToString()
-        return self.gateway.submit(data, timeout_ms, replies.append, forwarded=forwarded), replies
-
-    def led_by_2(self) -> None:
-        """Deliver a heartbeat that makes n2 the leader."""
-        self.data.hear(2, Heartbeat(Ballot(1, self.data.ballot.round + 1, 2), 1, 0))
-        self.data.turn()
 
 
 def assert_goes_elsewhere(replies: list[Reply]) -> None:
@@ -71,15 +28,9 @@ def assert_goes_elsewhere(replies: list[Reply]) -> None:
     assert (error.code, error.detail.surely_not_done) == (Status.UNAVAILABLE, True)
 
 
-def reason(replies: list[Reply]) -> Reason.ValueType:
-    (reply,) = replies
-    assert reply.HasField("error"), reply
-    return reply.error.detail.reason
-
-
 @virtual_time
 async def test_calls_are_rejected_before_the_groups_are_open(clock: VirtualClock) -> None:
-    rig = GatewayRig(clock, opened=False)
+    rig = ScriptedNode(clock, opened=False)
     rig.gateway.waits_for(["n2", "n3"])
     (reply,) = rig.submit(put())
     assert reply.error.detail.reason == Reason.NOT_READY
@@ -89,7 +40,7 @@ async def test_calls_are_rejected_before_the_groups_are_open(clock: VirtualClock
 
 @virtual_time
 async def test_malformed_command_is_rejected(clock: VirtualClock) -> None:
-    rig = GatewayRig(clock)
+    rig = ScriptedNode(clock)
     for junk in (b"\xff\xff", b"", Command(), put(b""), put(b"k" * (LIMITS.key_bytes_max + 1))):
         call, replies = rig.submit_call(junk)
         assert call is None
@@ -99,7 +50,7 @@ async def test_malformed_command_is_rejected(clock: VirtualClock) -> None:
 
 @virtual_time
 async def test_leader_accepts_the_call_and_wakes_the_group(clock: VirtualClock) -> None:
-    rig = GatewayRig(clock)
+    rig = ScriptedNode(clock)
     rig.data.lead()
     replies = rig.submit(put())
     assert rig.wakes == 1
@@ -111,7 +62,7 @@ async def test_leader_accepts_the_call_and_wakes_the_group(clock: VirtualClock) 
 
 @virtual_time
 async def test_without_a_leader_only_callers_with_another_node_are_sent_away(clock: VirtualClock) -> None:
-    rig = GatewayRig(clock)
+    rig = ScriptedNode(clock)
     redirected: list[Reply] = []
     rig.gateway.submit(put().SerializeToString(), 4000, redirected.append, prefers_other_node=True)
     parked = rig.submit(put(), 4000)
@@ -122,27 +73,27 @@ async def test_without_a_leader_only_callers_with_another_node_are_sent_away(clo
     await clock.sleep(3.0)
     rig.led_by_2()
     assert not parked
-    assert len(rig.forwarder.forwarded) == 1
+    assert len(rig.others.forwarded) == 1
 
 
 @virtual_time
 async def test_a_write_that_could_go_elsewhere_waits_out_a_leader_transfer(clock: VirtualClock) -> None:
-    rig = GatewayRig(clock)
+    rig = ScriptedNode(clock)
     replies: list[Reply] = []
     rig.gateway.submit(put().SerializeToString(), 4000, replies.append, prefers_other_node=True)
     await clock.sleep(WAIT_S / 2)
     rig.led_by_2()
     await clock.sleep(2 * WAIT_S)
     assert not replies
-    assert len(rig.forwarder.forwarded) == 1
+    assert len(rig.others.forwarded) == 1
 
 
 @virtual_time
 async def test_follower_forwards_the_call_to_the_leader(clock: VirtualClock) -> None:
-    rig = GatewayRig(clock)
+    rig = ScriptedNode(clock)
     rig.led_by_2()
     replies = rig.submit(put())
-    (sent,) = rig.forwarder.forwarded
+    (sent,) = rig.others.forwarded
     assert sent.node == "n2"
     sent.reply(Reply(id=5))
     assert replies == [Reply(id=5)]
@@ -150,37 +101,37 @@ async def test_follower_forwards_the_call_to_the_leader(clock: VirtualClock) -> 
 
 @virtual_time
 async def test_forwarded_call_is_not_forwarded_again(clock: VirtualClock) -> None:
-    rig = GatewayRig(clock)
+    rig = ScriptedNode(clock)
     rig.led_by_2()
     (reply,) = rig.submit(put(), forwarded=True)
     assert reply.error.detail.reason == Reason.NOT_LEADER
     assert (reply.error.detail.leader_node, reply.error.detail.leader_address) == ("n2", "n2:7401")
     assert reply.error.detail.surely_not_done
-    assert not rig.forwarder.forwarded
+    assert not rig.others.forwarded
 
 
 @virtual_time
 async def test_forwarded_call_does_not_wait_for_a_leader(clock: VirtualClock) -> None:
-    rig = GatewayRig(clock)
+    rig = ScriptedNode(clock)
     assert reason(rig.submit(put(), forwarded=True)) == Reason.NO_LEADER
 
 
 @virtual_time
 async def test_local_read_is_served_without_a_leader(clock: VirtualClock) -> None:
-    rig = GatewayRig(clock)
+    rig = ScriptedNode(clock)
     (reply,) = rig.submit(local_get())
     assert reply.HasField("get")
 
 
 @virtual_time
 async def test_bounded_read_is_served_locally_once_the_leader_returns_a_read_index(clock: VirtualClock) -> None:
-    rig = GatewayRig(clock)
+    rig = ScriptedNode(clock)
     rig.led_by_2()
     replies = rig.submit(bounded_get(100))
     assert rig.wakes == 0, "the read index is requested without waking the group"
     rig.data.return_read_index(0)
     assert replies[0].HasField("get")
-    assert not rig.forwarder.forwarded
+    assert not rig.others.forwarded
     assert rig.submit(bounded_get(100))[0].HasField("get"), "the replica is fresh enough now"
     assert rig.wakes == 0
 
@@ -188,7 +139,7 @@ async def test_bounded_read_is_served_locally_once_the_leader_returns_a_read_ind
 @virtual_time
 async def test_bounded_read_without_a_read_index_is_sent_to_another_node(clock: VirtualClock) -> None:
     for forwarded in (False, True):
-        rig = GatewayRig(clock)
+        rig = ScriptedNode(clock)
         rig.led_by_2()  # The leader never responds in this test.
         replies = rig.submit(bounded_get(100), 2000, forwarded=forwarded)
         await clock.sleep(WAIT_S - 0.01)
@@ -201,7 +152,7 @@ async def test_bounded_read_without_a_read_index_is_sent_to_another_node(clock: 
 
 @virtual_time
 async def test_bounded_read_waits_no_longer_for_a_leader_than_for_a_read_index(clock: VirtualClock) -> None:
-    rig = GatewayRig(clock)
+    rig = ScriptedNode(clock)
     replies, write, strict = (rig.submit(command, 2000) for command in (bounded_get(100), put(), get()))
     await clock.sleep(WAIT_S - 0.01)
     assert not replies
@@ -212,7 +163,7 @@ async def test_bounded_read_waits_no_longer_for_a_leader_than_for_a_read_index(c
 
 @virtual_time
 async def test_bounded_read_times_out_if_its_deadline_comes_first(clock: VirtualClock) -> None:
-    rig = GatewayRig(clock)
+    rig = ScriptedNode(clock)
     replies = rig.submit(bounded_get(100), 300)
     await clock.sleep(0.29)
     assert not replies
@@ -222,28 +173,28 @@ async def test_bounded_read_times_out_if_its_deadline_comes_first(clock: Virtual
 
 @virtual_time
 async def test_a_bounded_read_of_a_lost_store_goes_to_the_leader(clock: VirtualClock) -> None:
-    rig = GatewayRig(clock)
+    rig = ScriptedNode(clock)
     rig.led_by_2()
     rig.data.group.applier.lose()
     rig.submit(bounded_get(100))
-    assert [sent.node for sent in rig.forwarder.forwarded] == ["n2"]
+    assert [sent.node for sent in rig.others.forwarded] == ["n2"]
 
 
 @virtual_time
 async def test_parked_call_is_forwarded_as_soon_as_a_leader_is_known(clock: VirtualClock) -> None:
-    rig = GatewayRig(clock)
+    rig = ScriptedNode(clock)
     replies = rig.submit(put())
     await clock.sleep(1.0)
     assert not replies
     assert rig.gateway.parked == 1
     rig.led_by_2()
-    assert [sent.node for sent in rig.forwarder.forwarded] == ["n2"]
+    assert [sent.node for sent in rig.others.forwarded] == ["n2"]
     assert rig.gateway.parked == 0
 
 
 @virtual_time
 async def test_call_without_a_leader_times_out_at_its_deadline(clock: VirtualClock) -> None:
-    rig = GatewayRig(clock)
+    rig = ScriptedNode(clock)
     replies = rig.submit(put(), 1000)
     await clock.sleep(0.99)
     assert not replies
@@ -255,24 +206,24 @@ async def test_call_without_a_leader_times_out_at_its_deadline(clock: VirtualClo
 
 @virtual_time
 async def test_returned_call_is_retried_after_a_delay(clock: VirtualClock) -> None:
-    rig = GatewayRig(clock)
+    rig = ScriptedNode(clock)
     rig.led_by_2()
     replies = rig.submit(put())
-    rig.forwarder.forwarded[0].reply(errors.no_leader(1))
+    rig.others.forwarded[0].reply(errors.no_leader(1))
     await turns()
-    assert len(rig.forwarder.forwarded) == 1
+    assert len(rig.others.forwarded) == 1
     await clock.sleep(PARKED_RETRY_S)
-    assert len(rig.forwarder.forwarded) == 2
+    assert len(rig.others.forwarded) == 2
     assert not replies
 
 
 @virtual_time
 async def test_returned_call_is_executed_locally_if_this_node_is_now_the_leader(clock: VirtualClock) -> None:
-    rig = GatewayRig(clock)
+    rig = ScriptedNode(clock)
     rig.led_by_2()
     rig.submit(put())
     rig.data.lead()
-    rig.forwarder.forwarded[0].reply(errors.no_leader(1))
+    rig.others.forwarded[0].reply(errors.no_leader(1))
     await clock.sleep(PARKED_RETRY_S)
     rig.data.turn()
     assert len(rig.data.proposed()) == 2
@@ -280,7 +231,7 @@ async def test_returned_call_is_executed_locally_if_this_node_is_now_the_leader(
 
 @virtual_time
 async def test_cancelled_parked_call_is_not_forwarded(clock: VirtualClock) -> None:
-    rig = GatewayRig(clock)
+    rig = ScriptedNode(clock)
     call, replies = rig.submit_call(put())
     assert call is not None
     rig.gateway.cancel(call)
@@ -289,13 +240,13 @@ async def test_cancelled_parked_call_is_not_forwarded(clock: VirtualClock) -> No
     assert not rig.gateway.tally.errors[Reason.DEADLINE], "a cancellation is not a timeout"
     rig.led_by_2()
     await clock.sleep(5.0)
-    assert not rig.forwarder.forwarded
+    assert not rig.others.forwarded
     assert len(replies) == 1
 
 
 @virtual_time
 async def test_a_withdrawn_write_is_not_proposed(clock: VirtualClock) -> None:
-    rig = GatewayRig(clock)
+    rig = ScriptedNode(clock)
     rig.data.lead()
     call, replies = rig.submit_call(put())
     assert call is not None
@@ -307,7 +258,7 @@ async def test_a_withdrawn_write_is_not_proposed(clock: VirtualClock) -> None:
 
 @virtual_time
 async def test_call_gets_one_reply_despite_leader_change_cancellation_and_timeout(clock: VirtualClock) -> None:
-    rig = GatewayRig(clock)
+    rig = ScriptedNode(clock)
     rig.data.lead()
     call, replies = rig.submit_call(put(), 1000)
     rig.data.turn()
@@ -319,12 +270,12 @@ async def test_call_gets_one_reply_despite_leader_change_cancellation_and_timeou
     await clock.sleep(5.0)
     assert len(replies) == 1
     assert rig.gateway.in_flight == 0
-    assert not rig.forwarder.forwarded
+    assert not rig.others.forwarded
 
 
 @virtual_time
 async def test_multi_key_request_counts_as_one_call_per_key(clock: VirtualClock) -> None:
-    rig = GatewayRig(clock)
+    rig = ScriptedNode(clock)
     rig.submit(puts((b"a", b""), (b"b", b""), (b"c", b"")))
     assert rig.gateway.in_flight == 3
     assert reason(rig.submit(gets(b"a", b"b"))) == Reason.OVERLOADED
@@ -336,7 +287,7 @@ async def test_multi_key_request_counts_as_one_call_per_key(clock: VirtualClock)
 
 @virtual_time
 async def test_batch_members_are_counted_by_kind(clock: VirtualClock) -> None:
-    rig = GatewayRig(clock)
+    rig = ScriptedNode(clock)
     assert reason(rig.submit(batch(put(b"a"), delete(b"b"), put(b"", b"")))) == Reason.INVALID
     operations = rig.gateway.tally.operations
     assert operations["put", Status.INVALID_ARGUMENT] == 2 and operations["delete", Status.INVALID_ARGUMENT] == 1
@@ -344,7 +295,7 @@ async def test_batch_members_are_counted_by_kind(clock: VirtualClock) -> None:
 
 @virtual_time
 async def test_calls_in_flight_are_bounded(clock: VirtualClock) -> None:
-    rig = GatewayRig(clock)
+    rig = ScriptedNode(clock)
     waiting = [rig.submit(put()) for _ in range(LIMITS.calls_in_flight_max)]
     (reply,) = rig.submit(get())
     assert reply.error.detail.reason == Reason.OVERLOADED
@@ -359,7 +310,7 @@ async def test_calls_in_flight_are_bounded(clock: VirtualClock) -> None:
 def test_every_call_has_a_deadline(requested_ms: int, given_s: float) -> None:
     @virtual_time
     async def check(clock: VirtualClock) -> None:
-        rig = GatewayRig(clock)
+        rig = ScriptedNode(clock)
         call, _ = rig.submit_call(put(), requested_ms)
         assert call is not None
         assert call.deadline == clock.now() + given_s
@@ -369,7 +320,7 @@ def test_every_call_has_a_deadline(requested_ms: int, given_s: float) -> None:
 
 @virtual_time
 async def test_closing_gateway_rejects_new_calls_and_waits_for_those_in_flight(clock: VirtualClock) -> None:
-    rig = GatewayRig(clock)
+    rig = ScriptedNode(clock)
     waiting = rig.submit(put(), 1000)
     await rig.gateway.close()
     assert clock.now() == pytest.approx(1.0, abs=2 * PARKED_RETRY_S)
@@ -381,13 +332,13 @@ async def test_closing_gateway_rejects_new_calls_and_waits_for_those_in_flight(c
 
 @virtual_time
 async def test_idle_gateway_closes_immediately(clock: VirtualClock) -> None:
-    await GatewayRig(clock).gateway.close()
+    await ScriptedNode(clock).gateway.close()
     assert clock.now() == 0.0
 
 
 @virtual_time
 async def test_request_with_a_shard_number_goes_to_that_group(clock: VirtualClock) -> None:
-    rig = GatewayRig(clock)
+    rig = ScriptedNode(clock)
     rig.data.lead()
     for shard in (0, 1):
         rig.submit(put())
@@ -404,7 +355,7 @@ async def test_request_with_a_shard_number_goes_to_that_group(clock: VirtualCloc
 
 @virtual_time
 async def test_shard_number_is_required_if_there_are_several_shards(clock: VirtualClock) -> None:
-    rig = GatewayRig(clock)
+    rig = ScriptedNode(clock)
     split_shard(rig.data.group.machine, 2, b"m")
     rig.local.refresh()
     (reply,) = rig.submit(Command(compact=CompactRequest(revision=1)))
@@ -415,7 +366,7 @@ async def test_shard_number_is_required_if_there_are_several_shards(clock: Virtu
 
 @virtual_time
 async def test_a_request_is_retried_while_the_level_that_it_needs_is_being_raised(clock):
-    rig, increment = GatewayRig(clock), Command(update={"key": b"counter", "increment": 1})
+    rig, increment = ScriptedNode(clock), Command(update={"key": b"counter", "increment": 1})
     rig.data.lead()
     assert reason(rig.submit(increment)) == Reason.NOT_UPGRADED
     assert rig.data.group.proposer.raise_level(Level.UPDATES)

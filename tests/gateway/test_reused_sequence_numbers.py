@@ -8,7 +8,7 @@ from ostraka.v1.common_pb2 import INVALID
 from ostraka.v1.exchange_pb2 import Command
 from tests.machine.commands import batch, numbered, put, register, txn
 from tests.rigs.clocks import turns, virtual_time
-from tests.rigs.node.stepped import LoneNode
+from tests.rigs.node.stepped import SteppedNode
 
 GRANT = Command(grant={"key": b"a", "lease": 1 << 62, "ttl_ms": 5000})
 REVOKE = Command(revoke={"key": b"a", "lease": 1 << 62})
@@ -33,7 +33,7 @@ ALL = [
 
 
 async def second_reply(clock, first, second):
-    node = LoneNode(clock)
+    node = SteppedNode(clock)
     node.submit(register(7))
     node.split(b"m")
     for command in (first, second):

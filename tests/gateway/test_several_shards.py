@@ -18,13 +18,13 @@ from ostraka_server.gateway.gateway import PARKED_RETRY_S
 from ostraka_server.gateway.routing import FIRST_LAYOUT
 from tests.machine.commands import batch, close, get, gets, numbered, put, puts, register, txn
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
-from tests.rigs.node.stepped import LoneNode
+from tests.rigs.node.stepped import SteppedNode
 from tests.shard.calls import whole_range
 
 
-def two_shards(clock: VirtualClock) -> LoneNode:
+def two_shards(clock: VirtualClock) -> SteppedNode:
     """Return a node whose shard 1 has the keys before `m`, and whose shard 2 has the rest."""
-    node = LoneNode(clock)
+    node = SteppedNode(clock)
     node.split(b"m")
     return node
 
@@ -162,7 +162,7 @@ async def test_a_cross_shard_range_counts_as_one_call(clock: VirtualClock) -> No
 
 @virtual_time
 async def test_a_write_retried_after_a_split_gets_its_saved_reply(clock: VirtualClock) -> None:
-    node = LoneNode(clock)
+    node = SteppedNode(clock)
     node.submit(register(5))
     write = numbered(txn(then=[put(b"a"), put(b"z")]), 5, 1)
     (first,) = node.submit(write)
@@ -176,7 +176,7 @@ async def test_a_write_retried_after_a_split_gets_its_saved_reply(clock: Virtual
 
 @virtual_time
 async def test_call_for_a_shard_that_only_the_client_knows_yet_waits_for_it(clock: VirtualClock) -> None:
-    node = LoneNode(clock)
+    node = SteppedNode(clock)
     replies = node.submit(register(5, shard=2))
     assert not replies
     node.split(b"m")
@@ -202,7 +202,7 @@ def test_a_leader_does_not_abort_the_attempt_of_a_later_leader(rounds_ahead: int
 
 @virtual_time
 async def test_a_request_of_a_newer_release_is_rejected_as_not_upgraded(clock: VirtualClock) -> None:
-    node = LoneNode(clock)
+    node = SteppedNode(clock)
     field_99 = b"\x9a\x06\x00"
     reasons = [node.submit(Command.FromString(data))[0].error.detail.reason for data in (field_99, b"")]
     assert reasons == [Reason.NOT_UPGRADED, Reason.INVALID]
@@ -211,7 +211,7 @@ async def test_a_request_of_a_newer_release_is_rejected_as_not_upgraded(clock: V
 @virtual_time
 async def test_a_commit_whose_keys_were_split_returns_to_its_coordinator(clock: VirtualClock) -> None:
     """Routing it again would repeat it until its deadline, while its transaction holds claims in other shards."""
-    node = LoneNode(clock)
+    node = SteppedNode(clock)
     node.submit(register(7))
     node.split(b"m")
     commit = numbered(Command(commit={"attempt": {"group": 1, "anchor": b"a"}, "start": b"a", "end": b"z"}), 7, 1)

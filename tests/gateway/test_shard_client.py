@@ -11,27 +11,25 @@ from ostraka.errors import Status
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls import errors
-from ostraka_server.config import Limits
-from ostraka_server.gateway.gateway import PARKED_RETRY_S, Gateway
+from ostraka_server.gateway.gateway import PARKED_RETRY_S
 from ostraka_server.gateway.routing import Shard, ShardDescriptor
 from ostraka_server.gateway.shard_client import REDIRECTS_MAX
 from ostraka_server.wire.replica_pb2 import Request
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
-from tests.rigs.node.base import OtherNodes, connect, hosting
+from tests.rigs.node.base import Node, hosting
 from tests.shard.calls import get, local_get, put
 
 DONE = Reply(put={})
 STAGE = Command(stage={"start": b"a", "end": b"z"})
 
 
-class Node:
+class Forwarder(Node):
     """Node n1, which at first knows n2 as the leader of the only shard."""
 
     def __init__(self, clock: VirtualClock) -> None:
-        self.others = OtherNodes()
+        super().__init__(clock)
         self.sent = self.others.forwarded
-        self.gateway = Gateway(node="n1", limits=Limits(), clock=clock)
-        connect(self.gateway, hosting({}), clock, self.others)
+        self.open_gateway(hosting({}))
         assert self.gateway.backend is not None
         self.shards = self.gateway.backend.shards
         self.learn("n2")
@@ -40,8 +38,7 @@ class Node:
         self.shards.table.update(ShardDescriptor(Shard(shard, shard, start, b""), 1, ("n2", "n3", "n4"), leader))
 
     def submit(self, command: Command, timeout_ms: int = 60_000, **flags: bool) -> list[Reply]:
-        replies: list[Reply] = []
-        self.call = self.gateway.submit(command.SerializeToString(), timeout_ms, replies.append, **flags)
+        self.last_call, replies = self.submit_call(command, timeout_ms, **flags)
         return replies
 
     @property
@@ -60,7 +57,7 @@ def redirect(leader: str) -> Reply:
 
 @virtual_time
 async def test_the_leaders_reply_reaches_the_caller(clock: VirtualClock) -> None:
-    node = Node(clock)
+    node = Forwarder(clock)
     for reply in (DONE, errors.invalid("no"), errors.overloaded("it")):
         replies = node.submit(put())
         node.sent[-1].reply(reply)
@@ -71,7 +68,7 @@ async def test_the_leaders_reply_reaches_the_caller(clock: VirtualClock) -> None
 
 @virtual_time
 async def test_after_a_lost_connection_only_reads_and_unsent_writes_are_sent_again(clock: VirtualClock) -> None:
-    node = Node(clock)
+    node = Forwarder(clock)
     write, unsent, read = node.submit(put(b"a")), node.submit(put(b"b")), node.submit(get())
     for sent, was_sent in zip(node.sent, (True, False, True), strict=True):
         sent.reply(errors.connection_lost("n2", surely_not_done=not was_sent))
@@ -83,7 +80,7 @@ async def test_after_a_lost_connection_only_reads_and_unsent_writes_are_sent_aga
 
 @virtual_time
 async def test_a_call_waits_for_a_connection_unless_its_caller_can_try_another_node(clock: VirtualClock) -> None:
-    node = Node(clock)
+    node = Forwarder(clock)
     node.others.disconnected = {"n2"}
     waiting, redirected = node.submit(put()), node.submit(put(), prefers_other_node=True)
     await clock.sleep(1.0)
@@ -96,7 +93,7 @@ async def test_a_call_waits_for_a_connection_unless_its_caller_can_try_another_n
 @virtual_time
 async def test_a_timeout_says_whether_the_request_left_the_node(clock: VirtualClock) -> None:
     for has_written in (True, False):
-        node = Node(clock)
+        node = Forwarder(clock)
         node.others.has_written = has_written
         replies = node.submit(put(), 2000)
         await clock.sleep(2.1)
@@ -106,10 +103,10 @@ async def test_a_timeout_says_whether_the_request_left_the_node(clock: VirtualCl
 
 @virtual_time
 async def test_a_cancellation_reaches_the_leader_and_the_outcome_stays_unknown(clock: VirtualClock) -> None:
-    node = Node(clock)
+    node = Forwarder(clock)
     other, cancelled = node.submit(put()), node.submit(put())
-    assert node.call is not None
-    node.gateway.cancel(node.call)
+    assert node.last_call is not None
+    node.gateway.cancel(node.last_call)
     assert [each.is_cancelled for each in node.sent] == [False, True]
     assert (cancelled[0].error.code, cancelled[0].error.detail.surely_not_done) == (Status.CANCELLED, False)
     assert not other
@@ -117,7 +114,7 @@ async def test_a_cancellation_reaches_the_leader_and_the_outcome_stays_unknown(c
 
 @virtual_time
 async def test_calls_to_a_frozen_leader_end_soon_after_another_is_elected(clock: VirtualClock) -> None:
-    node = Node(clock)
+    node = Forwarder(clock)
     write, read = node.submit(put()), node.submit(get())
     for leader in ("n2", None):
         node.learn(leader)
@@ -133,7 +130,7 @@ async def test_calls_to_a_frozen_leader_end_soon_after_another_is_elected(clock:
 
 @virtual_time
 async def test_a_route_is_forgotten_after_its_last_call_was_abandoned(clock: VirtualClock) -> None:
-    node = Node(clock)
+    node = Forwarder(clock)
     write = node.submit(put())
     node.learn("n3")
     await clock.sleep(2.0)
@@ -143,7 +140,7 @@ async def test_a_route_is_forgotten_after_its_last_call_was_abandoned(clock: Vir
 
 @virtual_time
 async def test_a_former_leader_has_time_to_report_the_outcome(clock: VirtualClock) -> None:
-    node = Node(clock)
+    node = Forwarder(clock)
     write = node.submit(put())
     await clock.sleep(2.0)
     node.learn("n3")
@@ -154,7 +151,7 @@ async def test_a_former_leader_has_time_to_report_the_outcome(clock: VirtualCloc
 
 @virtual_time
 async def test_a_call_follows_a_redirect_immediately_and_stays_with_the_named_leader(clock: VirtualClock) -> None:
-    node = Node(clock)
+    node = Forwarder(clock)
     write = node.submit(put())
     node.sent[0].reply(redirect("n3"))
     assert node.route == [("n2", False), ("n3", False)]
@@ -167,7 +164,7 @@ async def test_a_call_follows_a_redirect_immediately_and_stays_with_the_named_le
 @virtual_time
 async def test_redirects_in_a_circle_or_to_an_unusable_node_are_not_followed(clock: VirtualClock) -> None:
     for named, requests in (("n2", 1 + REDIRECTS_MAX), ("n9", 1), ("n1", 1)):
-        node = Node(clock)
+        node = Forwarder(clock)
         node.submit(put())
         for sent in node.sent:
             sent.reply(redirect(named))
@@ -176,7 +173,7 @@ async def test_redirects_in_a_circle_or_to_an_unusable_node_are_not_followed(clo
 
 @virtual_time
 async def test_a_leader_behind_a_broken_link_is_reached_through_a_relay(clock: VirtualClock) -> None:
-    node = Node(clock)
+    node = Forwarder(clock)
     node.others.relays_to = {"n2": ["n3"]}
     write = node.submit(put())
     assert node.route == [("n3", True)]
@@ -187,7 +184,7 @@ async def test_a_leader_behind_a_broken_link_is_reached_through_a_relay(clock: V
 
 @virtual_time
 async def test_a_node_that_knows_no_leader_tries_each_relay(clock: VirtualClock) -> None:
-    node = Node(clock)
+    node = Forwarder(clock)
     node.learn(None)
     node.others.relays_to = {None: ["n3", "n4"]}
     node.submit(put())
@@ -198,7 +195,7 @@ async def test_a_node_that_knows_no_leader_tries_each_relay(clock: VirtualClock)
 
 @virtual_time
 async def test_calls_on_a_link_that_fails_silently_move_to_a_relay(clock: VirtualClock) -> None:
-    node = Node(clock)
+    node = Forwarder(clock)
     write, read = node.submit(put()), node.submit(get())
     node.others.relays_to = {"n2": ["n3"]}
     await clock.sleep(1.1)
@@ -210,7 +207,7 @@ async def test_calls_on_a_link_that_fails_silently_move_to_a_relay(clock: Virtua
 @virtual_time
 async def test_a_relay_forwards_only_directly(clock: VirtualClock) -> None:
     for command in (put(), STAGE):
-        node, replies = Node(clock), list[Reply]()
+        node, replies = Forwarder(clock), list[Reply]()
         node.others.relays_to = {"n2": ["n3"], None: ["n3"]}
         request = Request(command=command.SerializeToString(), internal=command is STAGE, relay=True)
         node.gateway.serve(request, replies.append)
@@ -223,7 +220,7 @@ async def test_a_relay_forwards_only_directly(clock: VirtualClock) -> None:
 
 @virtual_time
 async def test_only_steps_of_two_phase_commit_bypass_admission(clock: VirtualClock) -> None:
-    node, replies = Node(clock), list[Reply]()
+    node, replies = Forwarder(clock), list[Reply]()
     await node.gateway.close()
     for command, internal in ((STAGE, True), (put(), True), (put(), False)):
         node.gateway.serve(Request(command=command.SerializeToString(), internal=internal), replies.append)
@@ -232,7 +229,7 @@ async def test_only_steps_of_two_phase_commit_bypass_admission(clock: VirtualClo
 
 @virtual_time
 async def test_a_step_waits_for_a_leader_and_is_cancelled_with_its_task(clock: VirtualClock) -> None:
-    node = Node(clock)
+    node = Forwarder(clock)
     node.learn(None)
     task = asyncio.create_task(node.shards.request(STAGE, 10.0))
     await clock.sleep(1.0)
@@ -245,7 +242,7 @@ async def test_a_step_waits_for_a_leader_and_is_cancelled_with_its_task(clock: V
 
 @virtual_time
 async def test_a_step_whose_keys_were_split_returns_to_its_coordinator(clock: VirtualClock) -> None:
-    node = Node(clock)
+    node = Forwarder(clock)
     task = asyncio.create_task(node.shards.request(STAGE, 10.0))
     await turns()
     node.learn("n3", 2, b"m")
@@ -255,7 +252,7 @@ async def test_a_step_whose_keys_were_split_returns_to_its_coordinator(clock: Vi
 
 @virtual_time
 async def test_without_a_leader_a_serializable_read_goes_to_the_connected_voters_in_turn(clock: VirtualClock) -> None:
-    node = Node(clock)
+    node = Forwarder(clock)
     node.learn(None)
     node.others.disconnected.add("n2")
     node.submit(get())

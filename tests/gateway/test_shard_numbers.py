@@ -6,15 +6,15 @@ from ostraka_server.cluster.layout_publisher import LayoutPublisher
 from ostraka_server.gateway.routing import LAYOUT_KEY, SYSTEM_GROUP, Layout
 from ostraka_server.levels import Level
 from tests.rigs.clocks import VirtualClock, virtual_time
-from tests.rigs.node.stepped import LoneNode
+from tests.rigs.node.stepped import SteppedNode
 
 
-def publishing(clock: VirtualClock, *, level: int = Level.SHARDS) -> tuple[LoneNode, LayoutPublisher]:
-    node = LoneNode(clock, level=level)
+def publishing(clock: VirtualClock, *, level: int = Level.SHARDS) -> tuple[SteppedNode, LayoutPublisher]:
+    node = SteppedNode(clock, level=level)
     return node, LayoutPublisher(node.groups[SYSTEM_GROUP], node.local.table, clock)
 
 
-def published(node: LoneNode) -> Layout:
+def published(node: SteppedNode) -> Layout:
     row = node.groups[SYSTEM_GROUP].machine.get(LAYOUT_KEY)
     assert row is not None
     return Layout.decode(row.value)

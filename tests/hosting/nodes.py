@@ -5,25 +5,16 @@ from __future__ import annotations
 import asyncio
 from contextlib import asynccontextmanager
 from dataclasses import replace
-from random import Random
 
-from ostraka_server.config import Limits
-from ostraka_server.disk.directory.data_directory import cluster_id
-from ostraka_server.disk.directory.storage import open_log
 from ostraka_server.driver import codec
 from ostraka_server.epochs import encode_voters
-from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.routing import FIRST_GROUP
-from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.levels import Level
 from ostraka_server.membership.directory import Directory, NodeRecord
-from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
 from ostraka_server.paxos.formation import Announcement, Identity, Stage
 from ostraka_server.wire.membership_pb2 import Move
-from tests.rigs.node.base import OtherNodes, connect
-from tests.rigs.node.hosted import CONFIG, Disk, run_all
-from tests.shard.script import StoppedWall
+from tests.rigs.node.hosted import CONFIG, HostedNode, until
 
 NOTICE_INTERVAL_S = 0.1
 
@@ -32,43 +23,20 @@ def identity_of(record):
     return Identity(record.name, ((0, record.system_replica), (1, record.id)))
 
 
-class Node:
-    """One node, whose disk outlives its processes."""
+class Member(HostedNode):
+    """One of several nodes."""
 
     def __init__(self, nodes, record):
-        self.record, self.disk, self.running = record, Disk(), None
+        config = replace(CONFIG)
+        object.__setattr__(config, "node", record.name)  # Only the name matters here, not the addresses.
+        formed = Announcement(identity_of(record), Stage.STARTED, nodes.founders)
+        super().__init__(nodes.clock, config=config, formed=formed)
+        self.record, self._nodes = record, nodes
         self.sent = []
         """The receiver and the message of everything that this node's replicas have sent."""
-        self._nodes = nodes
-        self._config = replace(CONFIG)
-        object.__setattr__(self._config, "node", record.name)  # Only the name matters here, not the addresses.
-        open_log(self._config, cluster_id(nodes.founders), self.disk, must_exist=False).close()
 
     async def start(self):
-        clock = self._nodes.clock
-        self.roster, self.board = Roster(self.record, self._nodes.directory), NoticeBoard(clock)
-        self.gateway, self.remote = Gateway(node="n1", limits=Limits(), clock=clock), OtherNodes()
-        self.replicas = Replicas(
-            self._config,
-            Announcement(identity_of(self.record), Stage.STARTED, self._nodes.founders),
-            self.gateway,
-            self,
-            roster=self.roster,
-            board=self.board,
-            storage=self.disk,
-            clock=clock,
-            wall=StoppedWall(),
-            random=Random(self.record.id),
-        )
-        await self.replicas.open()
-        transactions = connect(self.gateway, self.replicas.local, clock, self.remote)
-        self.running = asyncio.create_task(run_all(self.replicas.run, transactions.run))
-
-    async def kill(self):
-        running, self.running = self.running, None
-        running.cancel()
-        (result,) = await asyncio.gather(running, return_exceptions=True)
-        assert isinstance(result, asyncio.CancelledError), result
+        await super().start(Roster(self.record, self._nodes.directory), seed=self.record.id)
 
     def group(self, number=FIRST_GROUP):
         return self.replicas.groups[number]
@@ -90,11 +58,6 @@ class Node:
         if receiver.running and not self._nodes.drops(self, receiver):
             asyncio.get_running_loop().call_soon(receiver.replicas.receive, self.record, messages)
 
-    async def call(self, command):
-        reply = asyncio.get_running_loop().create_future()
-        self.gateway.submit(command.SerializeToString(), 5000, reply.set_result)
-        return await reply
-
 
 class Nodes(dict):
     """The nodes by ID. Node N has the replica ID N in the shards."""
@@ -105,7 +68,7 @@ class Nodes(dict):
         self.founders, self.directory = tuple(map(identity_of, records)), Directory.of_founders(records)
         self.drops = lambda sender, receiver: False
         """Returns whether replica messages between two nodes are lost. Notices are still delivered."""
-        super().__init__((record.id, Node(self, record)) for record in records)
+        super().__init__((record.id, Member(self, record)) for record in records)
 
     @property
     def running(self):
@@ -124,7 +87,7 @@ class Nodes(dict):
 
     async def admit(self, number, name=None):
         record = NodeRecord(number, 100 + number, name or f"n{number}")
-        node = self[number] = Node(self, record)
+        node = self[number] = Member(self, record)
         self.change(record)
         await node.start()
         return node
@@ -145,12 +108,7 @@ class Nodes(dict):
         await self.until(lambda: self.leader(child) and self.leader(child).group(child).has_own_store)
 
     async def until(self, condition, within_s=20.0):
-        deadline = self.clock.now() + within_s
-        while not condition():
-            for node in self.running:
-                assert not node.running.done(), node.running.exception()
-            assert self.clock.now() < deadline, "the condition was not met in time"
-            await self.clock.sleep(0.01)
+        await until(self.clock, condition, lambda: self.running, within_s)
 
     async def exchange_notices(self):
         while True:

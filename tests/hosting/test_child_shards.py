@@ -12,7 +12,7 @@ from ostraka_server.hosting.child_shards import CAMPAIGN_INTERVAL_S, CAMPAIGNS_M
 from ostraka_server.machine import ChildShard
 from ostraka_server.wire.entry_pb2 import Split
 from tests.rigs.clocks import turns, virtual_time
-from tests.rigs.node.hosted import NEW, OneNode
+from tests.rigs.node.hosted import NEW, HostedNode
 from tests.shard.calls import get, put
 
 
@@ -22,7 +22,7 @@ async def value_of(node, key):
 
 async def has_split(clock, *, copied=True):
     """Return a node with the keys `a` and `z` in different shards. If `copied`, the child has its own store."""
-    node = await OneNode.started(clock)
+    node = await HostedNode.started(clock)
     for key in (b"a", b"z"):
         await node.call(put(key, b"1"))
     if not copied:
@@ -103,7 +103,7 @@ async def test_restart_before_the_copy_recreates_the_child_with_all_its_writes(c
 
 @virtual_time
 async def test_a_restart_before_the_split_was_flushed_splits_again(clock):
-    node = await OneNode.started(clock)
+    node = await HostedNode.started(clock)
     await node.call(put(b"z", b"1"))
     node.disk.runners["store"].gate.clear()
     node.parent.group.proposer.split(NEW, b"m")
@@ -144,7 +144,7 @@ async def test_repeated_split_leaves_the_child_unchanged(clock):
 @virtual_time
 async def test_child_is_not_started_from_a_state_older_than_its_log(clock):
     """Its store is lost and the entries after the split are truncated, so it needs a snapshot."""
-    node = await OneNode.started(clock)
+    node = await HostedNode.started(clock)
     await ends_with_a_split(node)
     (child_shard,) = node.parent.group.machine.key_range.children
     applier = node.child.group.applier
@@ -169,7 +169,7 @@ async def test_child_is_not_started_from_a_store_that_has_passed_the_split(clock
 
 @virtual_time
 async def test_parent_keeps_the_rows_of_the_child_while_it_may_have_to_recreate_it(clock):
-    node = await OneNode.started(clock)
+    node = await HostedNode.started(clock)
     await node.call(put(b"z", b"1"))
     await ends_with_a_split(node)
     await clock.sleep(5.0)
@@ -181,7 +181,7 @@ async def test_parent_keeps_the_rows_of_the_child_while_it_may_have_to_recreate_
 
 @virtual_time
 async def test_damage_found_while_starting_a_child_does_not_stop_the_node(clock):
-    node = await OneNode.started(clock)
+    node = await HostedNode.started(clock)
     node.parent.store.records = Mock(side_effect=DamagedStore("group 1", "a record is not what it was"))
     node.parent.group.proposer.split(NEW, b"m")
     await node.until(lambda: node.parent.group.lost)
@@ -193,7 +193,7 @@ async def test_damage_found_while_starting_a_child_does_not_stop_the_node(clock)
 @virtual_time
 async def test_frozen_flusher_does_not_block_the_event_loop(clock):
     """The flusher is in this state when a failed split is about to stop the node."""
-    node = await OneNode.started(clock)
+    node = await HostedNode.started(clock)
     flusher, flushes = node.parent.flusher, count()
     node.parent.group.applier.is_store_frozen, flusher._urgent_entries, flush = True, 1, flusher.flush
 
@@ -210,7 +210,7 @@ async def test_frozen_flusher_does_not_block_the_event_loop(clock):
 
 @virtual_time
 async def test_child_is_not_started_by_a_parent_that_has_lost_its_state(clock):
-    node = await OneNode.started(clock)
+    node = await HostedNode.started(clock)
     await ends_with_a_split(node)
     node.child.group.applier.lose()
     node.parent.group.applier.lose()

@@ -142,8 +142,8 @@ async def test_the_calls_of_a_deleted_replica_are_sent_to_the_leader(clock):
         former.group().replica._election_at = float("inf")
         reading = asyncio.create_task(former.call(get()))
         await nodes.move(sorted(nodes.keys() - {former.record.id}))
-        await nodes.until(lambda: former.remote.forwarded, within_s=1.0)
-        assert (former.shards, former.remote.forwarded[0].node) == ([], nodes.leader().record.name)
+        await nodes.until(lambda: former.others.forwarded, within_s=1.0)
+        assert (former.shards, former.others.forwarded[0].node) == ([], nodes.leader().record.name)
         reading.cancel()
 
 

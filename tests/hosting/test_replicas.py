@@ -5,60 +5,31 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 import threading
-from collections.abc import Sequence
 from pathlib import Path
-from random import Random
 
 import pytest
 
 from ostraka.clock import BootClock, Clock
-from ostraka_server.config import Limits
 from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.disk.directory.storage import FileStorage, Storage, open_log
 from ostraka_server.disk.store import MemoryFactory, Owner, Store, complete, take
 from ostraka_server.disk.store.verification import verify
-from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.routing import FIRST_GROUP, SHARDS
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.levels import HIGHEST
 from ostraka_server.machine import UnknownEntry
-from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.status.readiness import node_problems
 from ostraka_server.values import NO_BALLOT
 from ostraka_server.wire.entry_pb2 import Entry
-from tests.api.cluster import ManualClock
 from tests.disk.store.histories import some_delta
-from tests.rigs.clocks import turns
-from tests.rigs.node.metered import CONFIG, FORMED
-from tests.rosters import roster_of
-from tests.shard.script import StoppedWall
+from tests.rigs.clocks import ManualClock, turns
+from tests.rigs.node.base import CONFIG, FORMED
+from tests.rigs.node.hosted import HostedNode
 
 
-class NullTransport:
-    """A transport that discards every message."""
-
-    def send(self, node: str, messages: Sequence[bytes]) -> None: ...
-
-
-def new_gateway() -> Gateway:
-    clock = ManualClock()
-    return Gateway(node="n1", limits=Limits(), clock=clock)
-
-
-def replicas_of(storage: Storage, gateway: Gateway | None = None, clock: Clock | None = None) -> Replicas:
+def replicas_of(storage: Storage, clock: Clock | None = None) -> Replicas:
     """Return the replicas of the only node of a cluster."""
-    return Replicas(
-        CONFIG,
-        FORMED,
-        gateway or new_gateway(),
-        NullTransport(),
-        roster=roster_of(CONFIG, FORMED),
-        board=NoticeBoard(clock or ManualClock()),
-        storage=storage,
-        clock=clock or ManualClock(),
-        wall=StoppedWall(),
-        random=Random(1),
-    )
+    return HostedNode(clock or ManualClock(), storage, config=CONFIG).create_replicas()
 
 
 def test_stores_are_verified_once_and_off_the_event_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -87,12 +58,12 @@ def test_stores_are_verified_once_and_off_the_event_loop(tmp_path: Path, monkeyp
 
 def test_node_reports_that_it_is_loading_its_data(tmp_path: Path) -> None:
     async def start() -> None:
-        storage, gateway = FileStorage(tmp_path), new_gateway()
-        open_log(CONFIG, cluster_id(FORMED.members), storage, must_exist=False).close()
-        replicas = replicas_of(storage, gateway)
+        node = HostedNode(ManualClock(), FileStorage(tmp_path), config=CONFIG)
+        node.create_log()
+        replicas = node.create_replicas()
         loading = asyncio.create_task(replicas.open())
         await turns()
-        (missing,) = node_problems(gateway, tuple)
+        (missing,) = node_problems(node.gateway, tuple)
         assert "loading its data" in missing
         await loading
         await replicas.close()

@@ -23,11 +23,13 @@ from tests.hosting.test_splits_and_snapshots import lose, received
 from tests.machine.bases import DictBase
 from tests.machine.commands import puts
 from tests.rigs.clocks import turns, virtual_time
-from tests.rigs.node.hosted import CONFIG, FORMED, NEW, Disk, GatedRunner, OneNode
+from tests.rigs.node.base import FORMED
+from tests.rigs.node.disk import Disk, InlineRunner
+from tests.rigs.node.hosted import CONFIG, NEW, HostedNode
 from tests.shard.calls import get, put
 
 
-class Threadlike(GatedRunner):
+class Threadlike(InlineRunner):
     """A runner that delivers each result one iteration later, as a thread does."""
 
     async def run(self, work):
@@ -54,7 +56,7 @@ class Files(Disk):
 async def started_on_files(clock, directory):
     disk = Files(directory)
     open_log(CONFIG, cluster_id(FORMED.members), disk, must_exist=False).close()
-    return await OneNode.started(clock, disk)
+    return await HostedNode.started(clock, disk)
 
 
 def test_incoming_snapshot_does_not_corrupt_the_copy(tmp_path):
@@ -100,7 +102,7 @@ def test_node_stopped_during_the_copy_has_all_keys_after_a_restart(tmp_path):
         await node.call(put(b"z", b"after"))
         await node.kill()
         await node.replicas.close()
-        node = await OneNode.started(clock, node.disk)
+        node = await HostedNode.started(clock, node.disk)
         assert [(await node.call(get(key))).get.kv.value for key in (b"y", b"z")] == [b"before", b"after"]
         await node.kill()
 
@@ -109,7 +111,7 @@ def test_node_stopped_during_the_copy_has_all_keys_after_a_restart(tmp_path):
 
 @virtual_time
 async def test_earlier_snapshot_is_not_overwritten_by_the_state_at_the_split(clock):
-    node = await OneNode.started(clock)
+    node = await HostedNode.started(clock)
     storing = node.disk.runners["store"].gate
     storing.clear()
     node.parent.group.proposer.split(NEW, b"m")
@@ -127,7 +129,7 @@ async def test_earlier_snapshot_is_not_overwritten_by_the_state_at_the_split(clo
 
 @virtual_time
 async def test_child_snapshot_from_before_its_first_flush_is_installed(clock):
-    node = await OneNode.started(clock)
+    node = await HostedNode.started(clock)
     await node.split()
     await node.until(lambda: node.child.has_own_store)
     # The image still has the parent's records, which could make the child wait for its own store.
@@ -151,7 +153,7 @@ def test_split_without_disk_space_for_the_copy_is_rejected_and_writes_continue(m
 
     @virtual_time
     async def check(clock):
-        node = await OneNode.started(clock)
+        node = await HostedNode.started(clock)
         splitter = Splitter(CONFIG, node.replicas.hosted, node.replicas.local.table, lambda group: NEW, clock)
         rejection = await as_reply(splitter.split(FIRST_GROUP, b"m", clock.now() + 5))
         assert "free some space" in rejection.error.message
@@ -164,7 +166,7 @@ def test_split_without_disk_space_for_the_copy_is_rejected_and_writes_continue(m
 
 @virtual_time
 async def test_inherited_history_does_not_count_as_load_of_the_child(clock):
-    node = await OneNode.started(clock)
+    node = await HostedNode.started(clock)
     await node.call(puts(*((b"%04d" % number, b"") for number in range(4000))))
     await clock.sleep(60.0)
     storing = node.disk.runners["store"].gate

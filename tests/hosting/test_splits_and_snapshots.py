@@ -6,7 +6,7 @@ import asyncio
 
 from ostraka_server.disk.store import DamagedStore, complete, take
 from tests.rigs.clocks import virtual_time
-from tests.rigs.node.hosted import OneNode
+from tests.rigs.node.hosted import HostedNode
 from tests.shard.calls import get, put
 
 
@@ -30,7 +30,7 @@ def is_flushed(hosted):
 
 
 async def has_split(clock):
-    node = await OneNode.started(clock)
+    node = await HostedNode.started(clock)
     await node.call(put(b"a", b"1"))
     await node.call(put(b"z", b"1"))
     await node.split()
@@ -67,7 +67,7 @@ async def test_parent_snapshot_from_after_the_split_waits_for_the_store_of_the_c
 
 @virtual_time
 async def test_snapshot_from_before_the_split_is_installed_without_waiting(clock):
-    node = await OneNode.started(clock)
+    node = await HostedNode.started(clock)
     await node.call(put(b"z", b"1"))
     await node.until(lambda: is_flushed(node.parent))
     image, slot = received(node.parent)
@@ -81,12 +81,12 @@ async def test_snapshot_from_before_the_split_is_installed_without_waiting(clock
 
 @virtual_time
 async def test_child_whose_copy_found_damage_gets_a_store_from_a_snapshot(clock):
-    other = await OneNode.started(clock)
+    other = await HostedNode.started(clock)
     await other.split()
     await other.until(lambda: other.child.has_own_store)
     image, slot = received(other.child)
     await other.kill()
-    node = await OneNode.started(clock)
+    node = await HostedNode.started(clock)
     node.copying.gate.clear()
     await node.split()
     node.copying.failures = [DamagedStore("group 1", "a page is not what it was")]

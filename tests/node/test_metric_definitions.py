@@ -19,7 +19,8 @@ from ostraka_server.metrics.registry import Metric
 from ostraka_server.node import metric_definitions
 from ostraka_server.shard.divergence import Mismatch
 from tests.e2e.harness import tool
-from tests.rigs.node.metered import FREE, NEEDED, SYNC_S, MeteredNode
+from tests.rigs.node.disk import FREE
+from tests.rigs.node.metered import NEEDED, SYNC_S, MeteredNode
 
 DECLARED = [
     declared
@@ -40,7 +41,7 @@ def node() -> MeteredNode:
 
 
 def test_group_exposes_its_consensus_state(node: MeteredNode) -> None:
-    node.call(PUT, PUT, PUT)
+    node.execute(PUT, PUT, PUT)
     assert node.group_values("ostraka_group_", "leader", "has_leader", "epoch", "ballot_round") == {
         "leader": 1,
         "has_leader": 1,
@@ -60,8 +61,8 @@ def test_group_exposes_its_consensus_state(node: MeteredNode) -> None:
 
 
 def test_group_exposes_its_work(node: MeteredNode) -> None:
-    node.call(PUT, PUT, PUT)
-    node.call(GET)
+    node.execute(PUT, PUT, PUT)
+    node.execute(GET)
     assert node.group_values("ostraka_group_", "revision", "commands_applied_total", "reads_total") == {
         "revision": 4,
         "commands_applied_total": 3,
@@ -103,7 +104,7 @@ def test_store_damage_found_at_startup_is_exposed() -> None:
 
 
 def test_an_entry_falls_into_the_bucket_of_its_commands(node: MeteredNode) -> None:
-    node.call(PUT, PUT, PUT)
+    node.execute(PUT, PUT, PUT)
     name = "ostraka_group_entry_commands"
     assert node.value(f"{name}_bucket", group="1", le="1.0") == 0
     assert node.value(f"{name}_bucket", group="1", le="4.0") == 1
@@ -121,7 +122,7 @@ def test_syncs_of_the_log_are_counted_and_measured(node: MeteredNode) -> None:
         node.value(name) for name in ("ostraka_log_sync_seconds_count", "ostraka_driver_turn_seconds_count")
     )
     entries, size = (node.value(f"ostraka_log_sync_{what}_sum") for what in ("entries", "bytes"))
-    node.call(PUT, PUT)
+    node.execute(PUT, PUT)
     assert node.value("ostraka_log_sync_seconds_count") == count + 1
     assert node.value("ostraka_log_sync_entries_sum") == entries + 1
     assert node.value("ostraka_log_sync_bytes_sum") > size + 2 * len(PUT.SerializeToString())
@@ -131,7 +132,7 @@ def test_syncs_of_the_log_are_counted_and_measured(node: MeteredNode) -> None:
 
 def test_log_contents_are_exposed_until_they_are_truncated(node: MeteredNode) -> None:
     for _ in range(3):
-        node.call(PUT)
+        node.execute(PUT)
     held = node.group_values("ostraka_log_", "base_slot", "entries", "bytes")
     assert (held["base_slot"], held["entries"]) == (0, 4)  # The barrier and three entries.
     node.replicas.driver.truncate(1, 3)
@@ -152,7 +153,7 @@ def test_log_damage_found_at_startup_stays_counted(node: MeteredNode) -> None:
 
 
 def test_flushes_and_checkpoints_of_the_store_are_timed(node: MeteredNode) -> None:
-    node.call(PUT)
+    node.execute(PUT)
     unflushed = node.group_values("ostraka_group_", "applied_slot", "checkpoint_slot", "unflushed_bytes")
     assert (unflushed["applied_slot"], unflushed["checkpoint_slot"]) == (2, 0)
     assert unflushed["unflushed_bytes"] > 0
@@ -184,7 +185,7 @@ def test_free_and_reserved_disk_space_are_exposed(node: MeteredNode) -> None:
 
 
 def test_calls_are_counted_by_operation_and_outcome(node: MeteredNode) -> None:
-    node.call(PUT, GET, GET, NO_KEY)
+    node.execute(PUT, GET, GET, NO_KEY)
     assert node.value("ostraka_operations_total", operation="put", code="OK") == 1
     assert node.value("ostraka_operations_total", operation="get", code="OK") == 2
     assert node.value("ostraka_operations_total", operation="get", code="InvalidArgument") == 1
@@ -248,7 +249,7 @@ def exposed() -> str:
     """Return a node's exposition, with a sample of every declared metric."""
     node = MeteredNode()
     node.serve()
-    node.call(PUT, NO_KEY)
+    node.execute(PUT, NO_KEY)
     node.group.replica.ignored["late promise"] += 1
     node.rpcs.handled[0] += 1
     text = node.metrics.exposition().decode()

@@ -9,7 +9,7 @@ import pytest
 
 from ostraka_server.config import Address
 from ostraka_server.node.open_files import RESERVED_FILES, raise_open_files_limit, warn_about_open_files_limit
-from tests.rigs.node.metered import CONFIG
+from tests.rigs.node.base import CONFIG
 
 WANTED = CONFIG.limits.connections_max + RESERVED_FILES
 UNLIMITED = resource.RLIM_INFINITY

@@ -15,8 +15,8 @@ from ostraka_server.peers.admission.handshake import Handshake
 from ostraka_server.peers.admission.hellos import describe
 from ostraka_server.peers.admission.identities import first_directory, record_of
 from ostraka_server.wire.replica_pb2 import Hello
-from tests.api.cluster import ManualClock
 from tests.disk.log.memory import MemoryDirectory
+from tests.rigs.clocks import ManualClock
 
 
 def identity(number: int, name: str = "") -> Identity:

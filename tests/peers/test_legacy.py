@@ -20,7 +20,8 @@ from ostraka_server.peers.legacy import ERRAND_TIMEOUT_S, LegacyAdapter
 from ostraka_server.wire.replica_pb2 import Message
 from tests.client.calls.test_slow_connections import Distant
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
-from tests.rigs.transport.cluster import FakeCluster, silent
+from tests.rigs.transport.cluster import FakeCluster
+from tests.rigs.transport.replies import silent
 from tests.shard.calls import RecordedCall, put
 
 MEMBERS = tuple(Identity(f"n{i}", ((0, 10 * i), (1, 10 * i + 1))) for i in (1, 2, 3))

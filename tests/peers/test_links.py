@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from ostraka_server.peers.links import OLD_PEER_WAIT_S, REPORT_EXPIRY_S, Links
 from ostraka_server.wire.replica_pb2 import PeerState, Report
-from tests.api.cluster import ManualClock
+from tests.rigs.clocks import ManualClock
 
 
 @dataclass

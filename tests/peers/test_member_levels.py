@@ -8,7 +8,7 @@ from ostraka_server.levels import HIGHEST, UnknownLevel
 from ostraka_server.paxos.formation import PeerRejected
 from ostraka_server.peers.admission.member_levels import Known, MemberLevels
 from ostraka_server.wire.replica_pb2 import Hello
-from tests.api.cluster import ManualClock
+from tests.rigs.clocks import ManualClock
 
 OLD = Hello()
 """The Hello of a release that has no feature levels."""

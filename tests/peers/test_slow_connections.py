@@ -17,10 +17,9 @@ from ostraka_server.logging_setup import AGAIN_S
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.resolver import SLOW_LOOKUP_S, Resolver
 from ostraka_server.peers.sockets import CONNECT_TIMEOUT_S, TLS_TIMEOUT_S, TcpSockets
-from tests.api.cluster import ManualClock
 from tests.certificates import create_certs
 from tests.peers.test_connections import Handler, listening, no_requests
-from tests.rigs.clocks import VirtualClock, turns, virtual_time
+from tests.rigs.clocks import ManualClock, VirtualClock, turns, virtual_time
 from tests.tls.test_listening import LOOPS, certificates_of
 
 

@@ -1,32 +1,40 @@
-"""Tests on virtual time: when every task waits, the clock jumps to the next timer. A test that would hang, fails."""
+"""The fake clocks of all tests outside the simulator.
+
+Prefer `VirtualClock`, with the decorator `virtual_time`. Use `ManualClock` in a synchronous test, or if the event
+loop also serves real sockets or threads.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import inspect
 import selectors
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
+from functools import partial, wraps
+from types import SimpleNamespace
 from typing import Any
 
-from ostraka.clock import Timer, next_turn
+from ostraka.clock import BootClock, Timer, next_turn
 from tests.livelock import IterationCounter
 
-ROUNDS_MAX = 200_000
-"""In a moment; more than any test needs."""
+ITERATIONS_MAX = 200_000
+"""More iterations of the event loop than any test needs at one point in time."""
+EPOCH_MS = 1_700_000_000_000
 
 
 class _Selector(selectors.DefaultSelector):
-    """Never blocks: what would be waiting is a jump of the clock."""
+    """A selector that advances the time instead of blocking."""
 
     def __init__(self) -> None:
         super().__init__()
         self.now = 0.0
-        self._rounds = IterationCounter(ROUNDS_MAX)
+        self._iterations = IterationCounter(ITERATIONS_MAX)
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         if timeout is None:
-            raise AssertionError("every task waits and no timer is set: this would hang for ever")
+            raise AssertionError("every task waits and no timer is set: the test would hang")
         self.now += max(0.0, timeout)
-        self._rounds.count(self.now)
+        self._iterations.count(self.now)
         return super().select(0)
 
 
@@ -40,7 +48,7 @@ class _Loop(asyncio.SelectorEventLoop):
 
 
 class VirtualClock:
-    """An `ostraka.clock.Clock` that begins at 0.0 and passes only while nothing else is to do."""
+    """An `ostraka.clock.Clock` that starts at 0 and jumps to the next timer whenever every task is waiting."""
 
     def __init__(self, selector: _Selector, loop: asyncio.AbstractEventLoop) -> None:
         self._selector = selector
@@ -59,7 +67,7 @@ class VirtualClock:
 
 
 async def turns(count: int = 10) -> None:
-    """Let the other tasks run for so many turns of the loop; no time passes."""
+    """Let the other tasks run for `count` iterations of the event loop, without advancing the time."""
     for _ in range(count):
         await next_turn()
 
@@ -71,14 +79,85 @@ def virtual_runner() -> tuple[asyncio.Runner, VirtualClock]:
     return asyncio.Runner(loop_factory=lambda: loop), VirtualClock(selector, loop)
 
 
-def virtual_time(test: Callable[[VirtualClock], Coroutine[Any, Any, None]]) -> Callable[[], None]:
-    """Make a test of an async function that takes the clock."""
+def virtual_time(test: Callable[..., Any]) -> Callable[..., None]:
+    """Run an async test in virtual time. Its first parameter is the clock, and pytest supplies the others."""
 
-    def run() -> None:
+    @wraps(test)
+    def run(**arguments: Any) -> None:
         runner, clock = virtual_runner()
         with runner:
-            runner.run(test(clock))
+            runner.run(test(clock, **arguments))
 
-    run.__name__ = test.__name__
-    run.__doc__ = test.__doc__
+    run.__dict__["__signature__"] = inspect.signature(partial(test, None))
     return run
+
+
+class ManualClock:
+    """An `ostraka.clock.Clock` whose timers run only when the test calls `advance` or `run_timers`."""
+
+    def __init__(self, start: float | Callable[[], float] = 100.0) -> None:
+        """Start at the time `start`. If it is a function, the clock also follows the time that it returns."""
+        self._source, self._offset = (start, 0.0) if callable(start) else (lambda: 0.0, start)
+        self._forced: float | None = None
+        self._timers: dict[object, tuple[float, Callable[[], object]]] = {}
+        self.armed = asyncio.Event()
+        """Set whenever a timer is scheduled."""
+
+    def now(self) -> float:
+        return self._source() + self._offset if self._forced is None else self._forced
+
+    def call_at(self, when: float, callback: Callable[[], object]) -> Any:
+        self._timers[key := object()] = when, callback
+        self.armed.set()
+        return SimpleNamespace(cancel=lambda: self._timers.pop(key, None))
+
+    async def sleep(self, seconds: float) -> None:
+        raise AssertionError("code that sleeps needs a VirtualClock or a SkippingClock")
+
+    def advance(self, seconds: float) -> None:
+        """Advance the time, and run the timers that are due."""
+        self._offset += seconds
+        self.run_timers(self.now())
+
+    def run_timers(self, now: float) -> None:
+        """Run the timers that are due at `now`. Only their callbacks see that time."""
+        self._forced = now
+        try:
+            for key, (when, callback) in list(self._timers.items()):
+                if when <= now and self._timers.pop(key, None):
+                    callback()
+        finally:
+            self._forced = None
+
+
+class SkippingClock(ManualClock):
+    """A clock that starts at 0 and skips over each sleep. Each sleep then runs the next of `events`."""
+
+    def __init__(self, *events: Callable[[], object]) -> None:
+        super().__init__(0.0)
+        self._events = list(events)
+        self.slept: list[float] = []
+        """The duration of each sleep."""
+
+    async def sleep(self, seconds: float) -> None:
+        self.slept.append(seconds)
+        self.advance(seconds)
+        if self._events:
+            self._events.pop(0)()
+        await next_turn()
+
+
+class FrozenClock(BootClock):
+    """A clock that always shows `seconds`, while its timers run in real time, as real sockets require."""
+
+    seconds = 0.0
+
+    def now(self) -> float:
+        return self.seconds
+
+
+class StoppedWall:
+    """An `ostraka.clock.WallClock` that always returns the same time."""
+
+    def unix_ms(self) -> int:
+        return EPOCH_MS

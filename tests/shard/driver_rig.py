@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from ostraka_server.driver import codec
 from ostraka_server.driver.driver import Driver
@@ -16,10 +16,9 @@ from ostraka_server.shard.snapshots.messages import SnapshotMessage
 from ostraka_server.values import Ballot, Entry
 from tests.machine.bases import DictBase
 from tests.rigs.clocks import VirtualClock, turns
+from tests.rigs.node.disk import InlineRunner
 from tests.shard.calls import RecordedCall
 from tests.shard.script import new_group, peer
-
-T = TypeVar("T")
 
 LEADER = Ballot(1, 5, 2)
 """The ballot of replica 2, on n2."""
@@ -75,24 +74,6 @@ class RecordingHostedGroup:
         self._done.append(f"offer to {to}")
 
 
-class HeldRunner:
-    """A runner whose work completes only while its gate is open."""
-
-    def __init__(self, done: list[str]) -> None:
-        self._done = done
-        self.gate = asyncio.Event()
-        self.gate.set()
-
-    async def run(self, work: Callable[[], T]) -> T:
-        await self.gate.wait()
-        try:
-            return work()
-        finally:
-            self._done.append("synced")
-
-    def close(self) -> None: ...
-
-
 class RecordingTransport:
     """A transport that decodes and records the messages that are sent."""
 
@@ -115,7 +96,7 @@ class DriverRig:
     def __init__(self, clock: VirtualClock, *groups: Group) -> None:
         self.clock = clock
         self.done: list[str] = []
-        self.log, self.runner = RecordingLog(self.done), HeldRunner(self.done)
+        self.log, self.runner = RecordingLog(self.done), InlineRunner(lambda: self.done.append("synced"))
         self.transport = RecordingTransport(self.done)
         self.driver = Driver(log=self.log, log_runner=self.runner, transport=self.transport, clock=clock)
         self.groups = groups or (new_group(clock=clock),)

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from random import Random
-from types import SimpleNamespace
-from typing import Any, cast
+from typing import cast
 
 from ostraka.clock import Clock
 from ostraka_server.calls.call import Call
@@ -28,8 +27,9 @@ from ostraka_server.paxos.messages import (
 from ostraka_server.shard.budgets import ApplyBudget
 from ostraka_server.shard.group import Group, GroupHost
 from ostraka_server.shard.reads.read_index import ReadIndexMessage, ReadIndexRequest, ReadIndexResponse
-from ostraka_server.values import EMPTY_STATE, Ballot, Entry, ReplicaId
+from ostraka_server.values import EMPTY_STATE, Ballot, Entry, MachineState, ReplicaId
 from tests.machine.bases import DictBase
+from tests.rigs.clocks import ManualClock, StoppedWall
 
 CONFIG = PaxosConfig()
 FIRST_NONCE = 100
@@ -67,40 +67,6 @@ class RecordingHost:
         self.splits += 1
 
 
-class StoppedWall:
-    """An `ostraka.clock.WallClock` that always returns the same time."""
-
-    def unix_ms(self) -> int:
-        return 1_700_000_000_000
-
-
-class ScriptClock:
-    """A `Clock` that reads its time from a function, and runs its timers only when the test calls `run_timers`."""
-
-    def __init__(self, now: Callable[[], float] = lambda: 0.0) -> None:
-        self._now = now
-        self._forced: float | None = None
-        self._timers: dict[object, tuple[float, Callable[[], object]]] = {}
-
-    def now(self) -> float:
-        return self._now() if self._forced is None else self._forced
-
-    def call_at(self, when: float, callback: Callable[[], object]) -> Any:
-        self._timers[key := object()] = when, callback
-        return SimpleNamespace(cancel=lambda: self._timers.pop(key, None))
-
-    async def sleep(self, seconds: float) -> None:
-        raise AssertionError("a group never sleeps")
-
-    def run_timers(self, now: float) -> None:
-        """Run the timers that are due at `now`, and show that time to them."""
-        self._forced = now
-        for key, (when, callback) in list(self._timers.items()):
-            if when <= now and self._timers.pop(key, None):
-                callback()
-        self._forced = None
-
-
 def peer(number: int) -> NodeRecord:
     """Return the node whose replica has this ID in every group."""
     return NodeRecord(number, number, f"n{number}")
@@ -120,26 +86,31 @@ def new_group(
     clock: Clock | None = None,
     apply_budget: ApplyBudget | None = None,
     host: GroupHost | None = None,
+    state: MachineState = EMPTY_STATE,
+    replies: ReplyBuilder = REPLIES,
+    node: int = 1,
+    id_offset: int = 0,
+    created_at: float = 0.0,
 ) -> Group:
-    """Return replica 1 of a group with the replicas 1 to `members`, at time 0."""
-    nodes = {replica: f"n{replica}" for replica in range(1, members + 1)}
+    """Return the replica on node number `node` of a group with `members` nodes. Node N has the ID `id_offset` + N."""
+    nodes = {id_offset + each: f"n{each}" for each in range(1, members + 1)}
     replica = Replica(
-        replica=1,
+        replica=id_offset + node,
         configuration=Configuration(1, nodes),
         config=config,
-        random=Random(1),
+        random=Random(node),
         durable=durable or Durable(),
-        now=0.0,
+        now=created_at,
     )
     return Group(
         group=number,
         shard=number,
         replica=replica,
         names=nodes,
-        machine=Machine(base or DictBase(), EMPTY_STATE, group=number),
-        replies=REPLIES,
+        machine=Machine(base or DictBase(), state, group=number),
+        replies=replies,
         host=host or RecordingHost(),
-        clock=clock or ScriptClock(now),
+        clock=clock or ManualClock(now),
         apply_budget=apply_budget,
         first_nonce=FIRST_NONCE,
         wall=StoppedWall(),
@@ -181,7 +152,7 @@ class Script:
 
     def expire(self, now: float) -> None:
         """Time out the calls whose deadline is at or before `now`."""
-        cast(ScriptClock, self.group._clock).run_timers(now)
+        cast(ManualClock, self.group._clock).run_timers(now)
 
     def hear(self, sender: int, message: Message) -> None:
         """Queue a message from another replica for the next iteration."""

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from errno import EIO
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TypeVar
 
 from ostraka_server.disk.directory.disk_reserve import DiskReserve
 from ostraka_server.disk.store import FileFactory, Image, Owner
@@ -16,31 +13,8 @@ from ostraka_server.shard.snapshots.messages import SnapshotMessage
 from ostraka_server.shard.snapshots.sink import Delivery, SnapshotSink
 from ostraka_server.values import ReplicaId
 from tests.rigs.clocks import VirtualClock, turns
+from tests.rigs.node.disk import InlineRunner
 from tests.shard.script import new_group
-
-T = TypeVar("T")
-
-
-class InlineRunner:
-    """A runner that executes work inline."""
-
-    async def run(self, work: Callable[[], T]) -> T:
-        return work()
-
-    def close(self) -> None: ...
-
-
-class FailingRunner(InlineRunner):
-    """A runner whose `nth` job, counted from 1, fails with an I/O error."""
-
-    def __init__(self, nth: int) -> None:
-        self._left = nth
-
-    async def run(self, work: Callable[[], T]) -> T:
-        self._left -= 1
-        if self._left == 0:
-            raise OSError(EIO, "input/output error")
-        return work()
 
 
 async def _install(image: Image, slot: int) -> bool:

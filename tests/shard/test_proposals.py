@@ -13,8 +13,9 @@ from ostraka_server.shard.proposals import ENTRY_COMMANDS_MAX, REPLACED_BYTES_MA
 from ostraka_server.values import Ballot, Entry
 from ostraka_server.wire.entry_pb2 import Entry as EntryPayload
 from tests.machine.commands import puts
+from tests.rigs.clocks import ManualClock, StoppedWall
 from tests.shard.calls import RecordedCall, put
-from tests.shard.script import Script, ScriptClock, StoppedWall, new_group
+from tests.shard.script import Script, new_group
 
 
 def no_value(call: Call) -> Iterator[int]:
@@ -27,9 +28,9 @@ def replacing(size: int) -> Callable[[Call], list[int]]:
 
 
 def pending(
-    replaced: Callable[[Call], Iterable[int]] = no_value, clock: ScriptClock | None = None, **limit: int
+    replaced: Callable[[Call], Iterable[int]] = no_value, clock: ManualClock | None = None, **limit: int
 ) -> PendingWrites:
-    return PendingWrites(clock or ScriptClock(), replaced, **limit)
+    return PendingWrites(clock or ManualClock(0.0), replaced, **limit)
 
 
 def proposed(proposals: PendingWrites, slot: int, *calls: RecordedCall) -> bytes:
@@ -175,7 +176,7 @@ def test_of_two_entries_for_a_slot_either_may_be_decided() -> None:
 
 
 def test_queued_write_times_out_as_definitely_not_applied() -> None:
-    proposals = pending(clock=(clock := ScriptClock()))
+    proposals = pending(clock=(clock := ManualClock(0.0)))
     call = RecordedCall(put(), deadline=10.0)
     proposals.add(call)
     clock.run_timers(9.9)
@@ -186,7 +187,7 @@ def test_queued_write_times_out_as_definitely_not_applied() -> None:
 
 
 def test_a_proposed_write_expires_with_its_outcome_unknown() -> None:
-    proposals = pending(clock=(clock := ScriptClock()))
+    proposals = pending(clock=(clock := ManualClock(0.0)))
     first, second = RecordedCall(put(), deadline=10.0), RecordedCall(put(), deadline=10.0)
     proposed(proposals, 5, first)
     proposed(proposals, 5, second)
@@ -196,7 +197,7 @@ def test_a_proposed_write_expires_with_its_outcome_unknown() -> None:
 
 
 def test_finished_calls_do_not_accumulate_behind_a_waiting_one() -> None:
-    proposals = pending(clock=(clock := ScriptClock()))
+    proposals = pending(clock=(clock := ManualClock(0.0)))
     proposals.add(RecordedCall(put(), deadline=1000.0))
     for _ in range(100):
         proposals.add(RecordedCall(put(), deadline=1.0))
@@ -205,7 +206,7 @@ def test_finished_calls_do_not_accumulate_behind_a_waiting_one() -> None:
 
 
 def test_follower_returns_queued_writes_but_keeps_proposed_ones() -> None:
-    proposals = pending(clock=(clock := ScriptClock()))
+    proposals = pending(clock=(clock := ManualClock(0.0)))
     in_flight, queued, expired = RecordedCall(put()), RecordedCall(put()), RecordedCall(put(), deadline=1.0)
     proposed(proposals, 5, in_flight)
     proposals.add(expired)
@@ -217,7 +218,7 @@ def test_follower_returns_queued_writes_but_keeps_proposed_ones() -> None:
 
 
 def test_a_write_that_lost_its_slot_no_longer_times_out_here() -> None:
-    proposals = pending(clock=(clock := ScriptClock()))
+    proposals = pending(clock=(clock := ManualClock(0.0)))
     proposed(proposals, 5, call := RecordedCall(put(), deadline=10.0))
     proposals.settle(decided(5, b"another's"))
     clock.run_timers(10.0)

@@ -7,7 +7,7 @@ import pytest
 from ostraka.errors import Status
 from ostraka_server.gateway.admission import Tally
 from ostraka_server.status.call_samples import SAMPLES_MAX, CallSamples
-from tests.api.cluster import ManualClock
+from tests.rigs.clocks import ManualClock
 
 
 def test_sample_covers_the_interval_since_the_previous_one() -> None:

@@ -12,7 +12,7 @@ from ostraka_server.config import Limits
 from ostraka_server.gateway.admission import MIN_CALLS
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.status.node_load import MEASURE_INTERVAL_S, NodeLoad
-from tests.api.cluster import ManualClock
+from tests.rigs.clocks import ManualClock
 
 
 class Node:

@@ -17,8 +17,8 @@ from ostraka_server.levels import HIGHEST
 from ostraka_server.membership.directory import Contact, NodeRecord
 from ostraka_server.membership.roster import Applicant
 from ostraka_server.status.overview import POLL_SHARED_S, Overview, printable
-from tests.api.cluster import Wire
 from tests.rigs.node.metered import MeteredNode
+from tests.rigs.transport.recording import Wire
 
 HARMFUL = b"<script>alert(1)</script>\x1b[31m\n\xff"
 
@@ -134,7 +134,7 @@ def test_locks_are_shown_with_their_holders_and_queues_and_names_stay_text() -> 
         wanted = Command(acquire=lock_pb2.AcquireRequest(name=HARMFUL, owner=owner, ttl_ms=60_000, by=by))
         node.gateway.submit(wanted.SerializeToString(), 1000, lambda reply: None)
     node.iterate()
-    node.call(Command(put=kv_pb2.PutRequest(key=b"k")))
+    node.execute(Command(put=kv_pb2.PutRequest(key=b"k")))
     locks = document(node)["locks"]
     assert (locks["held"], locks["waiting"]) == (1, 2)
     assert [each.waiters for each in node.status.report(with_samples=True).locks] == [2]
@@ -156,7 +156,7 @@ def test_longest_held_lock_comes_first_among_those_without_waiters() -> None:
     node.group.proposer.raise_level(HIGHEST)
     node.iterate()
     for owner, name in enumerate((b"old", b"young"), 1):
-        node.call(Command(acquire=lock_pb2.AcquireRequest(name=name, owner=owner, ttl_ms=600_000)))
+        node.execute(Command(acquire=lock_pb2.AcquireRequest(name=name, owner=owner, ttl_ms=600_000)))
         node.clock.advance(5.0)
     (first,) = node.group.machine.lessor.locks.most_contended(1)
     assert first.name == b"old"

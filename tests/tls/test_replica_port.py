@@ -10,7 +10,7 @@ import pytest
 from ostraka_server.config import Address
 from ostraka_server.tls.certificates import replica_port_problem
 from tests.certificates import create_certs
-from tests.rigs.node.metered import CONFIG
+from tests.rigs.node.base import CONFIG
 from tests.tls.test_certificates import settings
 
 

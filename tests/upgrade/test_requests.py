@@ -18,7 +18,7 @@ from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.machine import Machine
 from ostraka_server.wire.entry_pb2 import Entry
 from tests.rigs.clocks import virtual_time
-from tests.rigs.node.stepped import LoneNode
+from tests.rigs.node.stepped import SteppedNode
 from tests.upgrade import releases, schema
 from tests.upgrade.generated import Generator, names, names_in, paths
 from tests.upgrade.replay import empty_machine, replay
@@ -130,7 +130,7 @@ def serve(level):
 
     @virtual_time
     async def run(clock):
-        node = LoneNode(clock, level=level)
+        node = SteppedNode(clock, level=level)
         group = node.groups[1]
         for command in commands(group.machine, seed=level):
             if group.machine.unflushed_entries > 500:  # The node stops applying entries at 1,000.

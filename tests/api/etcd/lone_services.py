@@ -15,7 +15,7 @@ from ostraka_server.api.etcd.keyspace import EtcdLimits, Keyspace, Rpc
 from ostraka_server.api.etcd.kv import KvService
 from ostraka_server.api.etcd.leases import LeaseService
 from ostraka_server.wire import etcd_pb2 as etcd
-from tests.rigs.node.stepped import LoneNode
+from tests.rigs.node.stepped import SteppedNode
 
 ALL = {"key": b"\0", "range_end": b"\0"}
 
@@ -23,8 +23,10 @@ ALL = {"key": b"\0", "range_end": b"\0"}
 class Services:
     """Calls the services with the fields of a request as keyword arguments, and records the native commands."""
 
-    def __init__(self, clock: Clock, prefix: bytes | None = b"a/", node: LoneNode | None = None, **limits: int) -> None:
-        self.node = node or LoneNode(clock)
+    def __init__(
+        self, clock: Clock, prefix: bytes | None = b"a/", node: SteppedNode | None = None, **limits: int
+    ) -> None:
+        self.node = node or SteppedNode(clock)
         self.keyspace = Keyspace(
             self.node.gateway,
             node="n1",

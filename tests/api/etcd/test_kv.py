@@ -11,9 +11,8 @@ import pytest
 
 from ostraka_server.api.etcd.errors import Known
 from ostraka_server.wire import etcd_pb2 as etcd
-from tests.access.guarded_node import virtual_time
 from tests.api.etcd.lone_services import ALL, Services, error_of
-from tests.rigs.clocks import VirtualClock
+from tests.rigs.clocks import VirtualClock, virtual_time
 
 
 def put(key: bytes = b"k", **fields: Any) -> dict[str, Any]:

@@ -15,9 +15,9 @@ from ostraka_server.api.etcd.leases import RENEWALS_QUEUED_MAX
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import acting_as
 from ostraka_server.wire import etcd_pb2 as etcd
-from tests.access.guarded_node import GuardedNode, virtual_time
+from tests.access.guarded_node import GuardedNode
 from tests.api.etcd.lone_services import ALL, Services, error_of, lease_ids
-from tests.rigs.clocks import VirtualClock
+from tests.rigs.clocks import VirtualClock, virtual_time
 
 LOST = errors.connection_lost("n2", surely_not_done=False)
 

@@ -18,10 +18,10 @@ from ostraka_server.api.etcd.ranges import RESPONSES_HELD_MAX
 from ostraka_server.calls.call import NODE, acting_as
 from ostraka_server.config import Limits
 from ostraka_server.wire import etcd_pb2 as etcd
-from tests.access.guarded_node import GuardedNode, virtual_time
+from tests.access.guarded_node import GuardedNode
 from tests.api.etcd.lone_services import ALL, Services, error_of
-from tests.rigs.clocks import VirtualClock
-from tests.rigs.node.stepped import LoneNode
+from tests.rigs.clocks import VirtualClock, virtual_time
+from tests.rigs.node.stepped import SteppedNode
 
 KEYS = 30
 MIB = 1 << 20
@@ -29,7 +29,7 @@ MIB = 1 << 20
 
 async def filled(clock: VirtualClock, page_bytes: int = 500, **limits: int) -> Services:
     """Return services with `KEYS` keys of about 100 bytes, whose order differs for each sort target."""
-    node = LoneNode(clock, Limits(key_bytes_max=100, value_bytes_max=100, range_response_bytes_max=page_bytes))
+    node = SteppedNode(clock, Limits(key_bytes_max=100, value_bytes_max=100, range_response_bytes_max=page_bytes))
     services = Services(clock, node=node, **limits)
     random = Random(1)
     for number in random.sample(range(KEYS), KEYS) + random.choices(range(KEYS), k=KEYS):

@@ -13,9 +13,9 @@ from grpc_health.v1.health_pb2_grpc import HealthStub
 
 from ostraka_server.api.grpc.health import NODE, NOT_SERVING, SERVING, UNKNOWN, Health
 from ostraka_server.gateway.routing import RoutingTable, Shard, ShardDescriptor
-from tests.api.cluster import Cluster
 from tests.api.serving import serving
 from tests.rigs.node.base import hosting
+from tests.rigs.node.stepped import Cluster
 
 KV = "ostraka.v1.KV"
 

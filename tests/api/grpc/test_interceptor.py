@@ -11,9 +11,9 @@ import grpc
 import pytest
 
 from ostraka_server.api.grpc.interceptor import MethodStats, RpcStats
-from tests.api.cluster import ManualClock
 from tests.api.loads import SteadyLoad
 from tests.api.serving import serving
+from tests.rigs.clocks import ManualClock
 
 Context = grpc.aio.ServicerContext[Any, Any]
 OK, CANCELLED, UNKNOWN, DEADLINE_EXCEEDED, NOT_FOUND = 0, 1, 2, 4, 5

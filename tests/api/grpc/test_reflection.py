@@ -20,11 +20,11 @@ from ostraka_server.api.grpc.services import add_services, service_names
 from ostraka_server.api.v1.services import Services
 from ostraka_server.config import Limits
 from ostraka_server.status.node_load import NodeLoad
-from tests.api.cluster import Cluster
 from tests.api.cluster_node import ClusterNode
 from tests.api.serving import serving
 from tests.e2e.harness import tool
 from tests.rigs.node.base import hosting
+from tests.rigs.node.stepped import Cluster
 
 V1 = "grpc.reflection.v1.ServerReflection"
 V1ALPHA = "grpc.reflection.v1alpha.ServerReflection"

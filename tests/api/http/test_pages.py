@@ -12,9 +12,8 @@ from ostraka_server.cluster.layout_publisher import LayoutPublisher
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.status.readiness import node_problems, replica_problems
-from tests.api.cluster import Cluster
 from tests.rigs.clocks import VirtualClock, virtual_time
-from tests.rigs.node.stepped import LoneNode
+from tests.rigs.node.stepped import Cluster, SteppedNode
 
 
 def page(gateway: Gateway, path: str) -> Page:
@@ -74,7 +73,7 @@ def test_metrics_declare_their_format() -> None:
 
 @virtual_time
 async def test_a_node_is_not_ready_while_it_lacks_a_shard_that_was_published(clock: VirtualClock) -> None:
-    node = LoneNode(clock)
+    node = SteppedNode(clock)
     node.split(b"m")
     LayoutPublisher(node.groups[SYSTEM_GROUP], node.local.table, clock).publish()
     assert missing(node.gateway) == []

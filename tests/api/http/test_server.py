@@ -18,8 +18,8 @@ from ostraka_server.api.http.server import Page
 from ostraka_server.config import Address
 from ostraka_server.peers.frames import encode, other_protocol
 from ostraka_server.wire.replica_pb2 import Frame, Hello
-from tests.api.cluster import ManualClock
 from tests.api.http.client import respond
+from tests.rigs.clocks import ManualClock
 
 PAGE = Page(HTTPStatus.SERVICE_UNAVAILABLE, "application/json", b'{"ready": false}\n')
 ANY_PORT = Address("127.0.0.1", 0)

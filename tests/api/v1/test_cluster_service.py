@@ -26,9 +26,9 @@ from ostraka_server.levels import HIGHEST
 from ostraka_server.membership.directory import Contact, NodeRecord, State
 from ostraka_server.membership.roster import Applicant
 from ostraka_server.paxos.formation import Identity
-from tests.api.cluster import CLUSTER, Cluster
 from tests.api.cluster_node import ClusterNode
 from tests.api.serving import serving
+from tests.rigs.node.stepped import CLUSTER, Cluster
 
 if TYPE_CHECKING:
     from ostraka.v1.cluster_pb2_grpc import ClusterAsyncStub

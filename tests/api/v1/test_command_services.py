@@ -12,8 +12,8 @@ from ostraka.transport import DETAIL_KEY
 from ostraka.v1.common_pb2 import SERIALIZABLE, ErrorDetail, Reason
 from ostraka.v1.kv_pb2 import DeleteRequest, GetRequest, PutRequest, RangeRequest
 from ostraka_server.api.v1.command_services import KvService
-from tests.gateway.test_gateway import LIMITS, GatewayRig
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
+from tests.rigs.node.stepped import LIMITS, ScriptedNode
 
 
 class Aborted(Exception):
@@ -40,13 +40,13 @@ class Context:
         raise Aborted
 
 
-def leading(clock: VirtualClock) -> tuple[GatewayRig, KvService]:
-    rig = GatewayRig(clock)
+def leading(clock: VirtualClock) -> tuple[ScriptedNode, KvService]:
+    rig = ScriptedNode(clock)
     rig.data.lead()
     return rig, KvService(rig.gateway, clock)
 
 
-async def write(rig: GatewayRig, call: Any) -> Any:
+async def write(rig: ScriptedNode, call: Any) -> Any:
     """Commit a write, and return its response."""
     task = asyncio.create_task(call)
     await turns()
@@ -55,7 +55,7 @@ async def write(rig: GatewayRig, call: Any) -> Any:
     return await task
 
 
-async def read(rig: GatewayRig, call: Any) -> Any:
+async def read(rig: ScriptedNode, call: Any) -> Any:
     """Complete a linearizable read, and return its response."""
     task = asyncio.create_task(call)
     await turns()
@@ -102,7 +102,7 @@ async def test_rejection_becomes_a_status_with_its_detail(clock: VirtualClock) -
 def test_call_uses_the_deadline_of_the_rpc(remaining_s: float | None, expected_s: float) -> None:
     @virtual_time
     async def check(clock: VirtualClock) -> None:
-        kv = KvService(GatewayRig(clock).gateway, clock)
+        kv = KvService(ScriptedNode(clock).gateway, clock)
         context = Context(remaining_s)
         with pytest.raises(Aborted):
             await kv.Put(PutRequest(key=b"k"), context)
@@ -116,7 +116,7 @@ def test_call_uses_the_deadline_of_the_rpc(remaining_s: float | None, expected_s
 def test_expired_deadline_is_treated_as_short_rather_than_absent(remaining_s: float) -> None:
     @virtual_time
     async def check(clock: VirtualClock) -> None:
-        kv = KvService(GatewayRig(clock).gateway, clock)
+        kv = KvService(ScriptedNode(clock).gateway, clock)
         with pytest.raises(Aborted):
             await kv.Put(PutRequest(key=b"k"), Context(remaining_s))
         assert clock.now() < 0.2

@@ -19,12 +19,12 @@ from ostraka_server.api.v1.exchange_service import ExchangeService
 from ostraka_server.config import Limits
 from tests.api.loads import SteadyLoad
 from tests.api.serving import serving
-from tests.gateway.test_gateway import GatewayRig
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
+from tests.rigs.node.stepped import ScriptedNode
 from tests.shard.calls import get, local_get, put
 
 
-def exchange_service(rig: GatewayRig, limits: Limits | None = None) -> ExchangeService:
+def exchange_service(rig: ScriptedNode, limits: Limits | None = None) -> ExchangeService:
     return ExchangeService(rig.gateway, limits or Limits(), rig.clock, Random(0), SteadyLoad())
 
 
@@ -35,7 +35,7 @@ class Aborted(Exception):
 class Stream:
     """Both the client's side of a stream and the service's context. It sends and receives the public messages."""
 
-    def __init__(self, rig: GatewayRig, service: ExchangeService | None = None) -> None:
+    def __init__(self, rig: ScriptedNode, service: ExchangeService | None = None) -> None:
         self.rig = rig
         self.frames: list[list[Reply]] = []
         self._inbox: asyncio.Queue[Any] = asyncio.Queue()
@@ -92,8 +92,8 @@ class Stream:
         await asyncio.gather(self.task, return_exceptions=True)
 
 
-def leading(clock: VirtualClock) -> GatewayRig:
-    rig = GatewayRig(clock)
+def leading(clock: VirtualClock) -> ScriptedNode:
+    rig = ScriptedNode(clock)
     rig.data.lead()
     return rig
 
@@ -167,7 +167,7 @@ async def test_call_id_in_use_is_rejected(clock: VirtualClock) -> None:
 
 @virtual_time
 async def test_forwarded_flag_reaches_the_gateway(clock: VirtualClock) -> None:
-    stream = Stream(GatewayRig(clock))
+    stream = Stream(ScriptedNode(clock))
     await stream.send(put(), forwarded=True)
     assert stream.replies[1].error.detail.reason == Reason.NO_LEADER
     await stream.stop()
@@ -186,7 +186,7 @@ async def test_a_cancelled_call_is_withdrawn(clock: VirtualClock) -> None:
 
 @virtual_time
 async def test_each_call_has_its_own_deadline(clock: VirtualClock) -> None:
-    stream = Stream(GatewayRig(clock))
+    stream = Stream(ScriptedNode(clock))
     await stream.send(put(), timeout_ms=100)
     await stream.send(put(), first_id=2, timeout_ms=3000)
     await clock.sleep(0.2)
@@ -296,7 +296,7 @@ SMALL_BUFFERS = Limits(unsent_bytes_per_stream_max=4000, unsent_bytes_max=2500)
 """Limits that allow one reply of 1000 bytes per stream, and two across all streams."""
 
 
-async def with_a_large_value(rig: GatewayRig) -> None:
+async def with_a_large_value(rig: ScriptedNode) -> None:
     stream = Stream(rig)
     await stream.send(put(b"k", bytes(1000)))
     rig.data.turn()
@@ -375,7 +375,7 @@ def test_real_stream_of_a_client_that_never_reads_is_terminated() -> None:
 
 async def send_and_never_read() -> None:
     clock = BootClock()
-    rig = GatewayRig(cast(VirtualClock, clock))
+    rig = ScriptedNode(cast(VirtualClock, clock))
     service = exchange_service(rig, Limits(unsent_bytes_per_stream_max=1 << 20))
 
     def add(server: grpc.aio.Server) -> None:

@@ -20,7 +20,7 @@ from ostraka.v1.lock_pb2 import AcquireRequest, FencedRequest, ReleaseRequest
 from ostraka_server.api.v1.command_services import KvService, LeaseService, LockService
 from tests.api.v1.test_command_services import Aborted, Context
 from tests.rigs.clocks import virtual_time
-from tests.rigs.node.stepped import LoneNode
+from tests.rigs.node.stepped import SteppedNode
 
 TTL_MS = 3000
 KEYS = [b"a", b"n", b"z"]
@@ -31,7 +31,7 @@ class Node:
     """The gRPC services of a node with three shards."""
 
     def __init__(self, clock):
-        self.clock, self.node = clock, LoneNode(clock)
+        self.clock, self.node = clock, SteppedNode(clock)
         self.node.split(b"m", b"t")
         gateway = self.node.gateway
         self.kv = KvService(gateway, clock)

@@ -7,7 +7,7 @@ from ostraka.cli.session import Failure, Session, exit_code_of
 from ostraka.errors import OstrakaError
 from tests.rigs.clocks import virtual_time
 from tests.rigs.transport.cluster import client_of
-from tests.rigs.transport.real_node import LoneCluster
+from tests.rigs.transport.real_node import NodeTransport
 
 NAME = "jobs:nightly:1"
 WRITES = [
@@ -27,7 +27,7 @@ class Holding(Session):
 
         @virtual_time
         async def connected(clock):
-            async with client_of(LoneCluster(clock), clock) as client, client.lock(NAME) as lock:
+            async with client_of(NodeTransport(clock), clock) as client, client.lock(NAME) as lock:
                 await client.put("k", "7")
                 before = await client.get("k")
                 self.token = lock.token

@@ -14,6 +14,7 @@ from ostraka.errors import ConnectionLost, InvalidRequest
 from ostraka.v1.cluster_pb2 import Node, NodesResponse, ReplicaStatus, StatusResponse
 from ostraka.v1.common_pb2 import ResponseHeader
 from tests.cli.fakes import FakeClient, Runner
+from tests.rigs.clocks import SkippingClock
 
 LEADERS = {0: "n1", 1: "n1", 2: "n2"}
 
@@ -138,54 +139,38 @@ def test_an_error_that_waiting_cannot_fix_ends_the_wait(ostraka: Runner, client:
     assert ostraka("health", "--wait", "1h").code == 4
 
 
-class SteppingClock:
-    """A clock that advances only by sleeping. Each sleep runs the next of `events`."""
-
-    def __init__(self, *events: Callable[[], object]) -> None:
-        self.time = 0.0
-        self._events = list(events)
-
-    def now(self) -> float:
-        return self.time
-
-    async def sleep(self, seconds: float) -> None:
-        self.time += seconds
-        if self._events:
-            self._events.pop(0)()
-
-
 def test_waiting_outlasts_an_outage_and_ends_at_the_first_healthy_check(client: FakeClient) -> None:
     stopped, reports = client.statuses.pop("n3:1"), []
     client.failures = [ConnectionLost("connection refused")] * 2
-    clock = SteppingClock(*[lambda: None] * 3, lambda: client.statuses.update({"n3:1": stopped}))
+    clock = SkippingClock(*[lambda: None] * 3, lambda: client.statuses.update({"n3:1": stopped}))
     assert asyncio.run(check(client, clock, 60, 5, reports.append)).health is Health.HEALTHY
-    assert clock.time == 4 * POLL_S
+    assert clock.now() == 4 * POLL_S
     assert [report.health for report in reports] == [Health.UNAVAILABLE, Health.DEGRADED]
 
 
 def test_a_leader_transfer_does_not_make_the_cluster_unavailable(client: FakeClient) -> None:
     forget_leader(client, 1)
-    assert asyncio.run(check(client, SteppingClock(), 0, 5, pytest.fail)).health is Health.UNAVAILABLE
-    clock = SteppingClock(lambda: setattr(client.statuses["n2:1"].replicas[1], "leader_node", "n2"))
+    assert asyncio.run(check(client, SkippingClock(), 0, 5, pytest.fail)).health is Health.UNAVAILABLE
+    clock = SkippingClock(lambda: setattr(client.statuses["n2:1"].replicas[1], "leader_node", "n2"))
     assert asyncio.run(check(client, clock, 0, 5, pytest.fail)).health is Health.HEALTHY
 
 
 def test_waiting_ends_at_the_deadline_with_the_last_verdict(client: FakeClient) -> None:
     del client.statuses["n3:1"]
-    clock = SteppingClock()
+    clock = SkippingClock()
     assert asyncio.run(check(client, clock, 10.25, 5, lambda _: None)).health is Health.DEGRADED
-    assert clock.time == 10.25
+    assert clock.now() == 10.25
 
 
 def test_a_lost_request_for_the_members_does_not_make_a_degraded_cluster_unavailable(client: FakeClient) -> None:
     del client.statuses["n3:1"]
-    clock = SteppingClock(lambda: client.failures.append(ConnectionLost("timed out")))
+    clock = SkippingClock(lambda: client.failures.append(ConnectionLost("timed out")))
     assert asyncio.run(check(client, clock, POLL_S, 5, lambda _: None)).health is Health.DEGRADED
     assert not client.failures
 
 
 def test_a_frozen_node_does_not_extend_the_wait_by_a_long_request_timeout(client: FakeClient) -> None:
-    clock, respond = SteppingClock(), client.status
+    clock, respond = SkippingClock(), client.status
 
     async def status(endpoint: str, *, timeout: float) -> StatusResponse:
         if endpoint == "n3:1":
@@ -195,13 +180,13 @@ def test_a_frozen_node_does_not_extend_the_wait_by_a_long_request_timeout(client
 
     client.status = status
     assert asyncio.run(check(client, clock, 10, 600, lambda _: None)).health is Health.DEGRADED
-    assert 10 <= clock.time <= 10 + LAST_REQUEST_S
+    assert 10 <= clock.now() <= 10 + LAST_REQUEST_S
 
 
 def test_waiting_reports_its_cause_without_a_terminal(
     ostraka: Runner, client: FakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ostraka.cli.commands.operations.status.BootClock", SteppingClock)
+    monkeypatch.setattr("ostraka.cli.commands.operations.status.BootClock", SkippingClock)
     client.failures = [ConnectionLost("the node does not use TLS")] * 3
     outcome = ostraka("health", "--wait", "60")
     assert outcome.code == 0 and outcome.out.startswith(b"healthy")

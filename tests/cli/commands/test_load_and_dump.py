@@ -18,23 +18,7 @@ from ostraka.cli.commands.load import ATTEMPTS, PENDING_BYTES_MAX, load_records
 from ostraka.cli.formats.records import encode_record
 from ostraka.errors import InvalidRequest, NoLeader, OutcomeUnknown
 from tests.cli.fakes import FakeClient, Runner
-
-
-class InstantClock:
-    """A clock whose sleeps are recorded and yield to other tasks, but take no time."""
-
-    def __init__(self) -> None:
-        self.slept: list[float] = []
-
-    def now(self) -> float:
-        return sum(self.slept)
-
-    def call_at(self, when: float, callback: object) -> asyncio.TimerHandle:
-        raise NotImplementedError("load only sleeps")
-
-    async def sleep(self, seconds: float) -> None:
-        self.slept.append(seconds)
-        await asyncio.get_running_loop().run_in_executor(None, int)
+from tests.rigs.clocks import SkippingClock
 
 
 def records(count: int) -> bytes:
@@ -137,7 +121,7 @@ def test_load_of_a_missing_file(ostraka: Runner) -> None:
 
 
 def test_a_put_is_retried_with_backoff_up_to_the_limit_of_attempts() -> None:
-    client, clock = FakeClient(), InstantClock()
+    client, clock = FakeClient(), SkippingClock()
     client.failures = [OutcomeUnknown("stream broke") for _ in range(ATTEMPTS)]
     with pytest.raises(OutcomeUnknown) as caught:
         asyncio.run(load_records(cast(Client, client), io.BytesIO(records(1)), 4, clock, lambda done: None))
@@ -147,7 +131,7 @@ def test_a_put_is_retried_with_backoff_up_to_the_limit_of_attempts() -> None:
 
 
 def test_repeated_puts_are_counted_and_progress_ends_at_the_size_of_the_file() -> None:
-    client, clock, done = FakeClient(), InstantClock(), [0]
+    client, clock, done = FakeClient(), SkippingClock(), [0]
     client.failures = [NoLeader("election"), OutcomeUnknown("stream broke")]
     source = records(2000)
 
@@ -183,7 +167,7 @@ def test_each_caller_has_one_put_in_flight() -> None:
 
     async def scenario() -> int:
         client = SlowClient(4)
-        await load_records(cast(Client, client), io.BytesIO(source), 4, InstantClock(), lambda done: None)
+        await load_records(cast(Client, client), io.BytesIO(source), 4, SkippingClock(), lambda done: None)
         return client.peak
 
     assert asyncio.run(scenario()) == 4
@@ -208,14 +192,18 @@ class HoldingClient(FakeClient):
 def test_large_values_are_limited_by_the_bytes_in_flight() -> None:
     source = b"".join(encode_record(b"%d" % i, b"x" * 1_000_000) for i in range(20))
     client = HoldingClient()
-    loaded = asyncio.run(load_records(cast(Client, client), io.BytesIO(source), 256, InstantClock(), lambda done: None))
+    loaded = asyncio.run(
+        load_records(cast(Client, client), io.BytesIO(source), 256, SkippingClock(), lambda done: None)
+    )
     assert (loaded.records, loaded.retries) == (20, 0)
     assert 2_000_000 <= client.peak <= PENDING_BYTES_MAX
 
 
 def test_a_value_above_the_limit_of_bytes_in_flight_is_still_loaded(client: FakeClient) -> None:
     source = b"".join(encode_record(b"%d" % i, b"x" * (PENDING_BYTES_MAX + 1)) for i in range(3))
-    loaded = asyncio.run(load_records(cast(Client, client), io.BytesIO(source), 256, InstantClock(), lambda done: None))
+    loaded = asyncio.run(
+        load_records(cast(Client, client), io.BytesIO(source), 256, SkippingClock(), lambda done: None)
+    )
     assert loaded.records == 3
 
 
@@ -271,7 +259,7 @@ def test_a_truncated_etcd_export_loads_with_a_warning(ostraka, tmp_path):
 
 def test_a_load_reports_an_outage_once_and_then_its_end(capfd: pytest.CaptureFixture[str]) -> None:
     client = FakeClient(failures=[NoLeader("election") for _ in range(3)])
-    asyncio.run(load_records(cast(Client, client), io.BytesIO(records(5)), 1, InstantClock(), lambda done: None))
+    asyncio.run(load_records(cast(Client, client), io.BytesIO(records(5)), 1, SkippingClock(), lambda done: None))
     assert capfd.readouterr().err.splitlines() == [
         "Waiting for the cluster: no leader: election. Retrying.",
         "The cluster is available again.",

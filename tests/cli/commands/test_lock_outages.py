@@ -14,8 +14,8 @@ from ostraka.cli.session import Failure, Session, exit_code_of
 from ostraka.errors import OstrakaError, Status
 from ostraka.v1.common_pb2 import OVERLOADED
 from tests.rigs.clocks import VirtualClock, virtual_time
-from tests.rigs.transport.cluster import client_of, failing
-from tests.rigs.transport.locks import LockCluster
+from tests.rigs.transport.cluster import FakeCluster, client_of
+from tests.rigs.transport.replies import failing
 
 HOLDERS = ["lock door", "elect door me"]
 
@@ -25,7 +25,7 @@ class Outage(Session):
 
     def __init__(self, seconds: float) -> None:
         super().__init__()
-        self.cluster, self.seconds, self.elapsed = LockCluster(), seconds, 0.0
+        self.cluster, self.seconds, self.elapsed = FakeCluster(1), seconds, 0.0
         self.cluster.is_down = seconds > 0
         self.events: dict[float, Callable[[], object]] = {}
 
@@ -74,7 +74,7 @@ def _no_real_command(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_the_command_runs_after_an_outage(holder: str, wait: str) -> None:
     session = Outage(60)
     assert run(f"{holder} {wait} -- job".split(), session) == 7
-    assert session.elapsed >= 60 and session.cluster.owners == []
+    assert session.elapsed >= 60 and session.cluster.locks.owners == []
 
 
 @pytest.mark.parametrize("holder", HOLDERS)
@@ -126,14 +126,14 @@ def lose_the_leader(session: Outage) -> str:
 
 
 def fill_the_disk(session: Outage) -> str:
-    serve, reject = session.cluster._serve, failing(Status.RESOURCE_EXHAUSTED, OVERLOADED)
+    serve, reject = session.cluster.nodes[0].serve, failing(Status.RESOURCE_EXHAUSTED, OVERLOADED)
     session.cluster.nodes[0].behaviour = lambda call: (reject if call.command.sequence else serve)(call)
     return "overloaded"
 
 
 def recover(session: Outage) -> None:
     node = session.cluster.nodes[0]
-    session.cluster.is_down, node.up, node.behaviour = False, True, session.cluster._serve
+    session.cluster.is_down, node.up, node.behaviour = False, True, session.cluster.nodes[0].serve
 
 
 @pytest.mark.parametrize("holder", HOLDERS)
@@ -152,12 +152,12 @@ def test_a_waiting_holder_reports_the_cause_once_and_then_the_recovery(
 @pytest.mark.parametrize("command", ["lock door -- job", "elect --listen door"])
 def test_each_outage_during_a_long_wait_is_reported(command: str, capfd: pytest.CaptureFixture[str]) -> None:
     session, seen = Outage(0), list[list[str]]()
-    session.cluster.queues[b"door"].append(1)
+    session.cluster.locks.queues[b"door"].append(1)
     node = session.cluster.nodes[0]
 
     def hold_long_polls(call: Any) -> Any:
         is_long_poll = call.command.HasField("wait") or call.command.locks.after_revision
-        return None if is_long_poll else session.cluster._serve(call)
+        return None if is_long_poll else session.cluster.nodes[0].serve(call)
 
     def stop() -> None:
         raise SystemExit(0)

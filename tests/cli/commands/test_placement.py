@@ -12,26 +12,26 @@ from ostraka.cli.output.placement import map_lines
 from ostraka.v1.cluster_pb2 import ConfigurePlacementRequest, ShardMove
 from tests.cli.commands.test_node import session_of
 from tests.cli.fakes import Outcome
-from tests.rigs.transport.membership import ChangingCluster
+from tests.rigs.transport.cluster import FakeCluster
 
 Command = Callable[..., Outcome]
 
 
 @pytest.fixture
-def cluster() -> ChangingCluster:
-    return ChangingCluster(4)
+def cluster() -> FakeCluster:
+    return FakeCluster(4, has_membership=True)
 
 
 @pytest.fixture
 def command(
-    cluster: ChangingCluster, capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch
+    cluster: FakeCluster, capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> Command:
     monkeypatch.setattr("ostraka._calls.changes.POLL_INTERVAL_S", 0.001)
     return lambda *arguments: Outcome(run(list(arguments), session_of(cluster)), *capfdbinary.readouterr())
 
 
-def test_the_map_shows_replicas_moves_and_why_a_shard_is_blocked(command: Command, cluster: ChangingCluster) -> None:
-    cluster.is_blocked, report = True, cluster.report
+def test_the_map_shows_replicas_moves_and_why_a_shard_is_blocked(command: Command, cluster: FakeCluster) -> None:
+    cluster.membership.is_blocked, report = True, cluster.membership.report
     for number in (2, 3):
         voters, live = ["n1", "n2", "n4"], ["n1", "n2"]
         report.shards.add(shard=number, voters=voters, live_voters=live, wanted_voters=3, leader_node="n2")
@@ -59,18 +59,18 @@ def test_the_map_shows_replicas_moves_and_why_a_shard_is_blocked(command: Comman
     assert [each["reason"] for each in moves] == ["unknown", "unknown", "balance", "zones"]
 
 
-def test_a_repair_that_has_not_started_is_explained(command: Command, cluster: ChangingCluster) -> None:
-    node = cluster.entry("n3")
+def test_a_repair_that_has_not_started_is_explained(command: Command, cluster: FakeCluster) -> None:
+    node = cluster.membership.entry("n3")
     node.reachable = False
     assert command("placement").out.endswith(b"until it has been unreachable for placement.dead_after_ms\n")
     node.drained = True
     assert command("placement").out.endswith(b"n3 are not rebuilt elsewhere until its drain has ended\n")
 
 
-def test_a_map_of_many_shards_fits_a_narrow_terminal(cluster: ChangingCluster) -> None:
+def test_a_map_of_many_shards_fits_a_narrow_terminal(cluster: FakeCluster) -> None:
     for number in range(2, 129):
-        cluster.report.shards.add(shard=number, voters=["n4"], live_voters=["n4"])
-    lines = list(map_lines(cluster.report, 60))
+        cluster.membership.report.shards.add(shard=number, voters=["n4"], live_voters=["n4"])
+    lines = list(map_lines(cluster.membership.report, 60))
     assert max(map(len, lines)) <= 60
     assert lines[:2] == [
         "                1 1111111112 2222222223 3333333334",
@@ -85,12 +85,12 @@ def test_a_move_is_displayed_until_the_new_node_votes(command: Command) -> None:
     assert command("move", "1", "n3", "n4").out == b"shard 1 has moved from n3 to n4; its replicas are on n1, n2, n4\n"
 
 
-def test_only_the_given_settings_are_sent(command: Command, cluster: ChangingCluster) -> None:
+def test_only_the_given_settings_are_sent(command: Command, cluster: FakeCluster) -> None:
     assert command("placement", "--resume").out == b"automatic placement is running\n"
     outcome = command("placement", "--replicas", "1", "--yes", "--pause")
     assert outcome.out == b"the replication factor is 1, and automatic placement is paused\n"
     assert command("placement", "--replicas", "3", "--no-wait").code == 0
-    assert cluster.requests == [
+    assert cluster.membership.requests == [
         ConfigurePlacementRequest(paused=False),
         ConfigurePlacementRequest(replication_factor=1, allow_lower=True, paused=True),
         ConfigurePlacementRequest(replication_factor=3),
@@ -101,6 +101,6 @@ def test_only_the_given_settings_are_sent(command: Command, cluster: ChangingClu
     "line",
     ["placement --replicas 2", "placement --pause --resume", "placement --yes", "placement --dry-run", "move 1 n1"],
 )
-def test_invalid_arguments_send_nothing(command: Command, cluster: ChangingCluster, line: str) -> None:
+def test_invalid_arguments_send_nothing(command: Command, cluster: FakeCluster, line: str) -> None:
     assert command(*line.split()).code == 2
-    assert not cluster.requests
+    assert not cluster.membership.requests

@@ -5,8 +5,8 @@ import pytest
 from ostraka.cli.formats.token_floor import MARGIN
 from ostraka.errors import NotUpgraded
 from ostraka.v1.lock_pb2 import LockInfo
-from tests.client.test_transactions import over_shards
 from tests.rigs.clocks import virtual_time
+from tests.rigs.transport.real_node import over_shards
 
 TOKEN = 151_000_000_000_000_007
 RECORD = b'{"key":"a","value":"1"}\n'

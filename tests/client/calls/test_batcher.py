@@ -17,7 +17,8 @@ from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Call, Reply
 from ostraka.values import KeyValue, PutResult
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
-from tests.rigs.transport.cluster import Behaviour, FakeCluster, FakeNode, client_of, failing, silent
+from tests.rigs.transport.cluster import FakeCluster, FakeNode, client_of
+from tests.rigs.transport.replies import Behaviour, failing, silent
 
 
 async def with_one_cancelled(

@@ -9,15 +9,14 @@ import pytest
 import ostraka
 from ostraka._calls.bulk import WINDOW_BYTES, WINDOW_KEYS, item_windows
 from ostraka.errors import InvalidRequest, NoLeader, OutcomeUnknown, TooLarge
-from tests.client.test_transactions import contents, over_shards
 from tests.rigs.clocks import virtual_time
 from tests.rigs.transport.cluster import FakeCluster, client_of
-from tests.rigs.transport.real_node import LoneCluster
+from tests.rigs.transport.real_node import NodeTransport, contents, over_shards
 
 
 @virtual_time
 async def test_many_keys_of_several_shards_are_written_and_read_in_few_commands(clock):
-    cluster, commands = LoneCluster(clock), []
+    cluster, commands = NodeTransport(clock), []
     cluster.node.split(b"1", b"2")
     receive = cluster.receive
     cluster.receive = lambda stream, frame: (commands.extend(frame.calls), receive(stream, frame))

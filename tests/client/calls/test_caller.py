@@ -14,7 +14,8 @@ from ostraka.transport.connection import CONNECT_TIMEOUT_S
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Reply
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
-from tests.rigs.transport.cluster import FakeCluster, client_of, failing, silent
+from tests.rigs.transport.cluster import FakeCluster, client_of
+from tests.rigs.transport.replies import failing, silent
 
 
 async def informed(cluster: FakeCluster, clock: VirtualClock, *endpoints: str) -> Client:

@@ -15,7 +15,8 @@ from ostraka.transport import TransportError
 from ostraka.v1 import cluster_pb2
 from ostraka.v1.exchange_pb2 import Call, Command, Reply
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
-from tests.rigs.transport.cluster import FakeCluster, client_of, silent
+from tests.rigs.transport.cluster import FakeCluster, client_of
+from tests.rigs.transport.replies import silent
 
 
 class Faulty(FakeCluster):

@@ -13,7 +13,8 @@ from ostraka.errors import Status, to_wire
 from ostraka.transport import TransportError
 from ostraka.v1.common_pb2 import NOT_READY
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
-from tests.rigs.transport.cluster import FakeCluster, FakeStream, silent
+from tests.rigs.transport.cluster import FakeCluster, FakeStream
+from tests.rigs.transport.replies import silent
 
 
 class Network:

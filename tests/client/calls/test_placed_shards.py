@@ -17,8 +17,9 @@ from ostraka.v1.exchange_pb2 import Call, Reply
 from ostraka.v1.load_pb2 import LoadReport
 from ostraka.v1.watch_pb2 import ChangesRequest
 from tests.rigs.clocks import VirtualClock, virtual_time
-from tests.rigs.transport.cluster import FakeCluster, client_of, silent
-from tests.rigs.transport.watches import WatchedCluster
+from tests.rigs.transport.cluster import FakeCluster, client_of
+from tests.rigs.transport.replies import silent
+from tests.rigs.transport.watches import Watches
 
 MEMBERS = [Member(node=f"n{number}", client_address=f"a{number}:1") for number in range(1, 7)]
 SHARDS = [
@@ -151,13 +152,14 @@ async def test_a_client_leaves_the_contacts_that_know_no_leader(clock: VirtualCl
 
 @virtual_time
 async def test_a_watch_leaves_a_node_that_has_lost_its_replica(clock: VirtualClock) -> None:
-    class Forwarding(WatchedCluster):
+    class Forwarding(Watches):
         def changes(self, request: ChangesRequest) -> Reply | None:
             if (reply := super().changes(request)) is not None:
                 reply.changes.header.node = "n1"
             return reply
 
-    cluster = Forwarding(4)
+    cluster = FakeCluster(4)
+    cluster.watches = Forwarding(cluster)
     for node in cluster.nodes:
         node.votes = node.name == "n2"
     async with client_of(cluster, clock) as client:

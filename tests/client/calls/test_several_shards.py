@@ -12,12 +12,12 @@ from ostraka.position import Position
 from ostraka.txn import Get, Put, value
 from tests.rigs.clocks import VirtualClock, virtual_time
 from tests.rigs.transport.cluster import client_of
-from tests.rigs.transport.real_node import LoneCluster
+from tests.rigs.transport.real_node import NodeTransport
 
 KEYS = [b"a", b"b", b"c", b"m", b"n", b"o", b"x", b"y"]
 
 
-async def filled(cluster: LoneCluster, clock: VirtualClock, *cuts: bytes) -> Client:
+async def filled(cluster: NodeTransport, clock: VirtualClock, *cuts: bytes) -> Client:
     """A client that has put `KEYS` and knows that shards begin at these."""
     client = client_of(cluster, clock)
     for key in KEYS:
@@ -30,7 +30,7 @@ async def filled(cluster: LoneCluster, clock: VirtualClock, *cuts: bytes) -> Cli
 def test_a_range_over_three_shards_is_one_scan_though_they_are_split_on_the_way(descending: bool) -> None:
     @virtual_time
     async def check(clock: VirtualClock) -> None:
-        cluster = LoneCluster(clock)
+        cluster = NodeTransport(clock)
         async with await filled(cluster, clock, b"m", b"x") as client:
             scan = client.range(page_size=2, descending=descending)
             found = await scan.page()
@@ -49,7 +49,7 @@ def test_a_range_over_three_shards_is_one_scan_though_they_are_split_on_the_way(
 
 @virtual_time
 async def test_ranges_and_counts_are_of_all_shards(clock: VirtualClock) -> None:
-    async with await filled(LoneCluster(clock), clock, b"m", b"x") as client:
+    async with await filled(NodeTransport(clock), clock, b"m", b"x") as client:
         assert [kv.key async for kv in client.range(limit=5, page_size=3)] == KEYS[:5]
         assert [kv.key async for kv in client.range("b", "o", descending=True, limit=4)] == [b"n", b"m", b"c", b"b"]
         assert [kv.key async for kv in client.range(sort_by="value", descending=True, limit=2)] == [b"y", b"x"]
@@ -63,7 +63,7 @@ async def test_ranges_and_counts_are_of_all_shards(clock: VirtualClock) -> None:
 
 @virtual_time
 async def test_a_position_shows_all_shards_as_they_were_and_a_bare_revision_none(clock: VirtualClock) -> None:
-    cluster = LoneCluster(clock)
+    cluster = NodeTransport(clock)
     async with await filled(cluster, clock, b"m", b"x") as client:
         await client.put("a", "second")
         position = Position.parse(str(await client.position()))
@@ -79,7 +79,7 @@ async def test_a_position_shows_all_shards_as_they_were_and_a_bare_revision_none
 
 @virtual_time
 async def test_history_is_given_up_before_a_position(clock: VirtualClock) -> None:
-    async with await filled(LoneCluster(clock), clock, b"m", b"x") as client:
+    async with await filled(NodeTransport(clock), clock, b"m", b"x") as client:
         before = await client.position()
         await client.delete("a", "y")
         now = await client.position()
@@ -94,7 +94,7 @@ async def test_history_is_given_up_before_a_position(clock: VirtualClock) -> Non
 
 @virtual_time
 async def test_before_there_are_several_shards_a_position_does_as_well(clock: VirtualClock) -> None:
-    cluster = LoneCluster(clock)
+    cluster = NodeTransport(clock)
     async with await filled(cluster, clock) as client:
         position = await client.position()
         await client.delete("b", "y")
@@ -106,7 +106,7 @@ async def test_before_there_are_several_shards_a_position_does_as_well(clock: Vi
 
 @virtual_time
 async def test_a_client_that_missed_a_split_is_served_all_the_same(clock: VirtualClock) -> None:
-    cluster = LoneCluster(clock)
+    cluster = NodeTransport(clock)
     async with await filled(cluster, clock) as client:
         await client.get("x")
         cluster.node.split(b"m", b"x")
@@ -127,7 +127,7 @@ async def test_a_client_that_missed_a_split_is_served_all_the_same(clock: Virtua
 
 @virtual_time
 async def test_many_calls_at_once_are_about_any_shard(clock: VirtualClock) -> None:
-    async with await filled(LoneCluster(clock), clock, b"m", b"x") as client:
+    async with await filled(NodeTransport(clock), clock, b"m", b"x") as client:
         await asyncio.gather(*(client.put(key, key * 2) for key in KEYS))
         found = await asyncio.gather(*map(client.get, KEYS))
         assert [kv.value for kv in found] == [key * 2 for key in KEYS]
@@ -137,7 +137,7 @@ async def test_many_calls_at_once_are_about_any_shard(clock: VirtualClock) -> No
 async def test_a_delete_goes_through_all_shards_also_those_that_the_client_has_not_heard_of(
     clock: VirtualClock,
 ) -> None:
-    cluster = LoneCluster(clock)
+    cluster = NodeTransport(clock)
     async with await filled(cluster, clock, b"x") as client:
         for _ in range(2):  # then it knows of the shard from x on
             await client.get("x")
@@ -153,7 +153,7 @@ async def test_a_delete_goes_through_all_shards_also_those_that_the_client_has_n
 
 @virtual_time
 async def test_transactions_and_fences_reach_over_two_shards(clock: VirtualClock) -> None:
-    async with await filled(LoneCluster(clock), clock, b"m") as client:
+    async with await filled(NodeTransport(clock), clock, b"m") as client:
         await client.txn(then=[Put("a", "2"), Put("x", "2")])
         async with client.lock("b") as lock:
             await client.put("a", "3", fence=lock)
@@ -164,7 +164,7 @@ async def test_transactions_and_fences_reach_over_two_shards(clock: VirtualClock
 
 @virtual_time
 async def test_calls_that_were_batched_by_an_old_layout_are_carried_out_each_in_its_shard(clock: VirtualClock) -> None:
-    cluster = LoneCluster(clock)
+    cluster = NodeTransport(clock)
     async with await filled(cluster, clock) as client:
         cluster.node.split(b"m", b"x")
         await asyncio.gather(*(client.put(key, key * 2) for key in KEYS))
@@ -179,7 +179,7 @@ async def test_calls_that_were_batched_by_an_old_layout_are_carried_out_each_in_
 
 @virtual_time
 async def test_a_lock_goes_on_to_who_waits_for_it_though_it_is_another_shards_by_then(clock: VirtualClock) -> None:
-    cluster = LoneCluster(clock)
+    cluster = NodeTransport(clock)
     async with await filled(cluster, clock) as holder, client_of(cluster, clock, seed=2) as other:
         async with holder.lock("y", timeout=3.0) as lock:
             waiting = asyncio.create_task(other.lock("y", timeout=3.0).acquire())
@@ -195,7 +195,7 @@ async def test_a_lock_goes_on_to_who_waits_for_it_though_it_is_another_shards_by
 
 @virtual_time
 async def test_a_new_client_that_has_missed_a_split_writes_to_the_new_shard(clock: VirtualClock) -> None:
-    cluster = LoneCluster(clock)
+    cluster = NodeTransport(clock)
     async with client_of(cluster, clock) as client:
         assert await client.get("z") is None, "it knows the layout, and has no session"
         cluster.node.split(b"m")

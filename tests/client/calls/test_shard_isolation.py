@@ -14,13 +14,14 @@ from ostraka.v1.common_pb2 import NO_LEADER
 from ostraka.v1.exchange_pb2 import ExchangeRequest
 from ostraka.v1.kv_pb2 import RangeResponse
 from tests.rigs.clocks import turns, virtual_time
-from tests.rigs.transport.cluster import client_of, failing
-from tests.rigs.transport.real_node import LoneCluster
+from tests.rigs.transport.cluster import client_of
+from tests.rigs.transport.real_node import NodeTransport
+from tests.rigs.transport.replies import failing
 
 KEYS = "z", "a", "middle", "z", "t", "l"
 
 
-class FaultyCluster(LoneCluster):
+class FaultyCluster(NodeTransport):
     """A cluster that records its frames, and passes every command with the key "middle" to `fault`."""
 
     def __init__(self, clock):
@@ -44,7 +45,7 @@ class FaultyCluster(LoneCluster):
 
     def leaderless(self, stream, call):
         reply = failing(Status.UNAVAILABLE, NO_LEADER)(call)
-        self.clock.call_at(self.clock.now() + 0.5, partial(self._answer, stream, call.id, reply))
+        self.clock.call_at(self.clock.now() + 0.5, partial(self._respond, stream, call.id, reply))
 
 
 @asynccontextmanager

@@ -11,7 +11,8 @@ from ostraka.transport import TransportError, statuses
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Command
 from tests.rigs.clocks import virtual_time
-from tests.rigs.transport.cluster import FakeCluster, client_of, failing, silent
+from tests.rigs.transport.cluster import FakeCluster, client_of
+from tests.rigs.transport.replies import failing, silent
 
 BALANCER = "balancer:1"
 

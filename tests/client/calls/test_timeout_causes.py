@@ -9,7 +9,8 @@ from ostraka import errors
 from ostraka.errors import Status
 from ostraka.v1 import common_pb2 as pb
 from tests.rigs.clocks import virtual_time
-from tests.rigs.transport.cluster import FakeCluster, client_of, failing, silent
+from tests.rigs.transport.cluster import FakeCluster, client_of
+from tests.rigs.transport.replies import failing, silent
 
 ENDPOINTS = ("a1:1", "a2:1", "a3:1")
 CALLS = (

@@ -16,9 +16,9 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 import ostraka
 from ostraka.errors import NotACounter
-from tests.client.test_transactions import over_shards
 from tests.rigs.clocks import virtual_time
 from tests.rigs.transport.grpc_servers import ServedCluster
+from tests.rigs.transport.real_node import over_shards
 
 
 @pytest.fixture

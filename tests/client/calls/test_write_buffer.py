@@ -7,8 +7,8 @@ import itertools
 import pytest
 
 from ostraka.errors import NotACounter
-from tests.client.test_transactions import over_shards
 from tests.rigs.clocks import virtual_time
+from tests.rigs.transport.real_node import over_shards
 
 STEPS = {
     "put": lambda to, key: to.put(key, "10"),

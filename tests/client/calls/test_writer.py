@@ -12,7 +12,8 @@ from ostraka.errors import Status, to_wire
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Call, Command, Reply
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
-from tests.rigs.transport.cluster import Behaviour, FakeCluster, FakeNode, client_of, failing, silent
+from tests.rigs.transport.cluster import FakeCluster, FakeNode, client_of
+from tests.rigs.transport.replies import Behaviour, failing, silent
 
 
 def script(node: FakeNode, *behaviours: Behaviour) -> None:

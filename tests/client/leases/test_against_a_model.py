@@ -12,7 +12,7 @@ from ostraka.errors import NoSuchLease
 from ostraka.txn import Put
 from tests.rigs.clocks import virtual_time
 from tests.rigs.transport.cluster import client_of
-from tests.rigs.transport.real_node import LoneCluster
+from tests.rigs.transport.real_node import NodeTransport
 
 TTL_S = 3.0
 STEPS = 30
@@ -83,7 +83,7 @@ class Model:
 def test_keys_live_as_long_as_their_lease_and_locks_as_long_as_their_holder(seed):
     @virtual_time
     async def check(clock):
-        random, cluster = Random(seed), LoneCluster(clock)
+        random, cluster = Random(seed), NodeTransport(clock)
         async with client_of(cluster, clock) as holder, client_of(cluster, clock, seed=2) as other:
             await clock.sleep(1.0)
             model = Model(random, clock, cluster.node, holder, other)

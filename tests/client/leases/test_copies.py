@@ -13,7 +13,7 @@ from ostraka.clock import next_turn
 from ostraka.errors import NoSuchLease, OstrakaError
 from tests.rigs.clocks import VirtualClock, virtual_time
 from tests.rigs.transport.cluster import client_of
-from tests.rigs.transport.real_node import LoneCluster
+from tests.rigs.transport.real_node import NodeTransport
 
 TTL_S = 3.0
 
@@ -21,7 +21,7 @@ TTL_S = 3.0
 class Holding:
     """A client of two shards: of what is before m, and the rest."""
 
-    def __init__(self, clock: VirtualClock, cluster: LoneCluster, client: Client) -> None:
+    def __init__(self, clock: VirtualClock, cluster: NodeTransport, client: Client) -> None:
         self.cluster = cluster
         self.client = client
         self._clock = clock
@@ -40,7 +40,7 @@ class Holding:
 
 @asynccontextmanager
 async def holding(clock: VirtualClock) -> AsyncIterator[Holding]:
-    cluster = LoneCluster(clock)
+    cluster = NodeTransport(clock)
     cluster.node.split(b"m")
     async with client_of(cluster, clock) as client:
         await clock.sleep(1.0)  # at 0 nothing has been renewed

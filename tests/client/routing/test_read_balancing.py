@@ -15,7 +15,8 @@ from ostraka.transport.connection import CONNECT_TIMEOUT_S
 from ostraka.v1.common_pb2 import COMPACTED, FUTURE_REVISION, INVALID, NO_LEADER, NOT_UPGRADED, TOO_LARGE
 from ostraka.v1.exchange_pb2 import Call, Reply
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
-from tests.rigs.transport.cluster import FakeCluster, failing, silent
+from tests.rigs.transport.cluster import FakeCluster
+from tests.rigs.transport.replies import failing, silent
 
 
 async def known(cluster: FakeCluster, clock: VirtualClock, **options: object) -> Client:

@@ -23,7 +23,7 @@ from ostraka.transport.http2 import Http2
 from ostraka.txn import Put, mod_revision
 from ostraka.v1.exchange_pb2 import Command
 from tests.rigs.transport.grpc_servers import WAIT_S, ServedCluster
-from tests.rigs.transport.locks import LockCluster
+from tests.rigs.transport.locks import Locks
 
 NEVER_S = 3600.0
 
@@ -200,10 +200,10 @@ def test_a_response_that_arrives_slowly_does_not_extend_the_deadline(client, clu
 @pytest.mark.parametrize("is_calling", [False, True])
 def test_a_lease_is_renewed_while_its_thread_is_busy(client, node, is_calling, monkeypatch):
     monkeypatch.setattr(validity, "RENEW_AFTER_SHARE", 0.1 / NEVER_S)
-    leases = LockCluster(left_s=NEVER_S)
+    leases = Locks(NEVER_S)
 
     def behave(call):
-        return node.serve(call) if call.command.HasField("put") else leases._serve(call)
+        return node.serve(call) if not leases.handles(call.command) else leases.serve(call)
 
     node.behaviour = behave
     lease = client.lease(NEVER_S)

@@ -21,7 +21,8 @@ from ostraka.errors import Status
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Call, Reply
 from tests.repo.sources import ROOT
-from tests.rigs.transport.cluster import FakeCluster, failing
+from tests.rigs.transport.cluster import FakeCluster
+from tests.rigs.transport.replies import failing
 
 WAIT_SECONDS_MAX = 10.0
 

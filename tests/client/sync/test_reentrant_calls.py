@@ -19,8 +19,6 @@ from ostraka._blocking.logs import LOGGERS
 from tests.client.sync.test_loop_thread import loop_threads, started
 from tests.rigs.transport.cluster import FakeCluster
 from tests.rigs.transport.grpc_servers import WAIT_S, ServedCluster
-from tests.rigs.transport.locks import LockCluster
-from tests.rigs.transport.watches import WatchedCluster
 
 
 @pytest.fixture
@@ -93,7 +91,7 @@ def test_a_write_that_blocks_the_loop_for_too_long_continues_even_if_the_client_
 
 
 def test_a_finalizer_leaves_time_to_renew_a_lock():
-    with Client("a1:1", _transport=LockCluster(left_s=3000.0)) as client:
+    with Client("a1:1", _transport=FakeCluster(1, lease_left_s=3000.0)) as client:
         client.put("key", "")
         thread = loop_thread._shared[loop_thread.THREAD_NAME]
         assert on_loop_thread(lambda: thread.time_to_spare(9000.0)) > 8000.0
@@ -116,16 +114,16 @@ def test_a_series_of_finalizers_is_limited_only_if_it_delays_another_call(client
 
 
 def test_a_release_on_the_background_thread_is_completed_afterwards():
-    cluster = LockCluster()
+    cluster = FakeCluster(1)
     with Client("a1:1", _transport=cluster) as client:
         (lock := client.lock("door", thread_local=False)).acquire()
         with pytest.raises(errors.OutcomeUnknown, match="continues in the background"):
             on_loop_thread(lock.release)
-        cluster.until(lambda: not cluster.owners)
+        cluster.locks.until(lambda: not cluster.locks.owners)
 
 
 def test_the_failure_of_a_call_in_the_background_is_logged(caplog):
-    with Client("a1:1", _transport=LockCluster()) as client:
+    with Client("a1:1", _transport=FakeCluster(1)) as client:
         client.put("key", "")
         with pytest.raises(errors.OutcomeUnknown):
             on_loop_thread(client.lock("door").release)
@@ -235,7 +233,7 @@ def test_close_can_interrupt_a_call_at_any_line(is_first):
 
 
 def test_a_call_that_interrupts_a_read_of_a_cache_does_not_block_its_updates():
-    with Client("a1:1", _transport=WatchedCluster()) as client, client.cache(prefix="") as cache:
+    with Client("a1:1", _transport=FakeCluster()) as client, client.cache(prefix="") as cache:
         with cache._mirror.lock:
             being_read = cache._mirror.entries
             started(lambda: (client.put("key", "value"), cache.sync())).result(WAIT_S)
@@ -243,7 +241,7 @@ def test_a_call_that_interrupts_a_read_of_a_cache_does_not_block_its_updates():
 
 
 def test_a_subscription_can_be_closed_on_the_background_thread():
-    with Client("a1:1", _transport=WatchedCluster()) as client:
+    with Client("a1:1", _transport=FakeCluster()) as client:
         called, may_call = threading.Event(), threading.Event()
         subscription = client.on_change("key")(lambda _: (called.set(), may_call.wait(WAIT_S), client.get("key")))
         client.put("key", "")
@@ -260,7 +258,7 @@ def test_the_loop_does_not_wait_for_the_thread_of_a_callback(monkeypatch):
             client.put("key", "")  # `start` waits for the new thread, on which the garbage collector can run.
         start(thread)
 
-    with Client("a1:1", _transport=LockCluster()) as client:
+    with Client("a1:1", _transport=FakeCluster(1)) as client:
         monkeypatch.setattr(threading.Thread, "start", start_with_finalizer)
         client.lock("door", on_lost=lambda _: lost.set()).acquire()
         keeper = client._inner._core.leasing.keeper

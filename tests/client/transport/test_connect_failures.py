@@ -16,7 +16,8 @@ from ostraka_server.tls.certificates import Certificates
 from tests.certificates import create_certs
 from tests.client.transport.name_server import NAME, NameServer
 from tests.client.transport.test_grpc import error_of
-from tests.client.transport.test_reaching_nodes import SetClock, started
+from tests.client.transport.test_reaching_nodes import started
+from tests.rigs.clocks import FrozenClock
 
 NODE, NOBODY = "127.0.0.41", "127.0.0.42"
 HTTP_1 = b"HTTP/1.1 400 Bad Request\r\n\r\n"
@@ -59,7 +60,7 @@ def test_an_ip_address_without_a_listener_does_not_hide_the_error_of_the_node(
     async def main():
         NameServer(monkeypatch, *[NODE, NOBODY][::order])
         files = config.Tls(ca=certs / "ca.crt", cert=certs / "n1.crt", key=certs / "n1.key")
-        clock, server = SetClock(), new_server(config.Limits(), lambda _: None)
+        clock, server = FrozenClock(), new_server(config.Limits(), lambda _: None)
         port = listen(server, config.Address(NODE, 0), certificates=Certificates(files) if node_has_tls else None).port
         await server.start()
         transport = GrpcTransport(clock, Tls(certs / "ca.crt") if client_has_tls else None)
@@ -77,7 +78,7 @@ def test_an_ip_address_without_a_listener_does_not_hide_the_error_of_the_node(
 @pytest.mark.parametrize("resets", [False, True])
 def test_a_close_during_the_handshake_suggests_a_client_certificate_and_backs_off(resets, certs):
     async def main():
-        transport = GrpcTransport(SetClock(), Tls(certs / "ca.crt"))
+        transport = GrpcTransport(FrozenClock(), Tls(certs / "ca.crt"))
         async with responding(b"", resets=resets) as (port, accepted):
             for _ in range(3):
                 assert "requires a client certificate" in await message_of(transport, f"{NODE}:{port}")
@@ -99,7 +100,7 @@ def test_another_protocol_is_recognized_by_its_first_bytes(response, expected):
 
 def test_failed_handshakes_back_off_and_the_pause_is_bounded(certs):
     async def main():
-        clock, times = SetClock(), []
+        clock, times = FrozenClock(), []
         transport = GrpcTransport(clock, Tls(certs / "ca.crt"))
         async with responding(HTTP_1) as (port, accepted):
             for step in range(72):
@@ -114,7 +115,7 @@ def test_failed_handshakes_back_off_and_the_pause_is_bounded(certs):
 
 def test_new_certificates_end_the_backoff(certs, tmp_path):
     async def main():
-        transport = GrpcTransport(SetClock(), Tls(certs / "ca.crt"))
+        transport = GrpcTransport(FrozenClock(), Tls(certs / "ca.crt"))
         async with responding(HTTP_1) as (port, accepted):
             await message_of(transport, f"{NODE}:{port}")
             (create_certs(tmp_path / "new", "n1") / "ca.crt").replace(certs / "ca.crt")
@@ -126,7 +127,7 @@ def test_new_certificates_end_the_backoff(certs, tmp_path):
 
 def test_nothing_keeps_connecting_to_a_plain_text_node(certs):
     async def main():
-        transport, (server, port) = GrpcTransport(SetClock(), Tls(certs / "ca.crt")), await started(NODE)
+        transport, (server, port) = GrpcTransport(FrozenClock(), Tls(certs / "ca.crt")), await started(NODE)
         assert "does not use TLS" in await message_of(transport, f"{NODE}:{port}")
         assert not transport._current
         assert not transport._open

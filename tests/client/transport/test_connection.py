@@ -22,7 +22,8 @@ from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import PutResponse
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
-from tests.rigs.transport.cluster import FakeCluster, FakeNode, silent
+from tests.rigs.transport.cluster import FakeCluster, FakeNode
+from tests.rigs.transport.replies import silent
 
 
 def put(key: bytes, size: int = 1) -> bytes:

@@ -10,7 +10,8 @@ from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.kv_pb2 import PutResponse
 from tests.client.transport.test_connection import calling, connect, put
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
-from tests.rigs.transport.cluster import FakeCluster, silent
+from tests.rigs.transport.cluster import FakeCluster
+from tests.rigs.transport.replies import silent
 
 
 @virtual_time

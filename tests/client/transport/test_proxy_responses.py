@@ -23,7 +23,8 @@ from tests.certificates import create_certs
 from tests.client.transport.name_server import NAME, NameServer
 from tests.client.transport.test_connect_failures import HTTP_1, NODE, message_of, responding
 from tests.client.transport.test_grpc import error_of
-from tests.client.transport.test_reaching_nodes import SetClock, answered, started
+from tests.client.transport.test_reaching_nodes import answered, started
+from tests.rigs.clocks import FrozenClock
 
 GRPC = {":status": "200", "content-type": "application/grpc"}
 RESPONSES = [
@@ -57,7 +58,7 @@ async def proxy(response, *, closes=False):
 
 def test_every_response_of_a_proxy_is_a_lost_connection_that_leaves_a_write_in_doubt():
     async def main():
-        transport, response = GrpcTransport(SetClock()), {}
+        transport, response = GrpcTransport(FrozenClock()), {}
         async with proxy(response) as (address, _):
             for each in RESPONSES:
                 response.clear()
@@ -75,7 +76,7 @@ def test_every_response_of_a_proxy_is_a_lost_connection_that_leaves_a_write_in_d
 @pytest.mark.parametrize("status", ["403", "404", "503"])
 def test_a_stream_that_the_proxy_has_rejected_is_not_handed_out(status):
     async def main():
-        transport = OneCluster(GrpcTransport(SetClock()))
+        transport = OneCluster(GrpcTransport(FrozenClock()))
         async with proxy({":status": status}) as (address, _):
             assert status in await message_of(transport, address)
             await transport.close()
@@ -86,7 +87,7 @@ def test_a_stream_that_the_proxy_has_rejected_is_not_handed_out(status):
 def test_the_errors_of_a_nodes_grpc_library_keep_their_status():
     async def main():
         server = new_server(config.Limits(), lambda _: None)
-        address, transport = f"{NODE}:{listen(server, config.Address(NODE, 0)).port}", GrpcTransport(SetClock())
+        address, transport = f"{NODE}:{listen(server, config.Address(NODE, 0)).port}", GrpcTransport(FrozenClock())
         await server.start()
         assert (await error_of(transport.unary(address, SPLIT.path, b"", 60.0))).code == Status.UNIMPLEMENTED
         await server.stop(None)
@@ -102,7 +103,7 @@ def test_the_errors_of_a_nodes_grpc_library_keep_their_status():
 
 async def times_of_attempts(address, count, tls=None):
     """Make a call every 1/16 s for 5 s, and return the times at which `count()` has increased."""
-    clock, times = SetClock(), []
+    clock, times = FrozenClock(), []
     transport = GrpcTransport(clock, tls)
     for step in range(80):
         clock.seconds, before = step / 16, count()
@@ -167,7 +168,7 @@ def test_a_certificate_without_the_ip_address_is_explained(tmp_path):
     async def main():
         certs = create_certs(tmp_path / "certs", "n1")
         async with tls_node(certs, NODE) as address:
-            message = await message_of(GrpcTransport(SetClock(), Tls(certs / "ca.crt")), address)
+            message = await message_of(GrpcTransport(FrozenClock(), Tls(certs / "ca.crt")), address)
         assert f"not valid for {NODE}" in message
         assert "listed as a DNS name" in message
         assert ":" not in message  # The text before a colon is dropped when the errors of several nodes are combined.
@@ -180,7 +181,7 @@ def test_reconnecting_moves_to_the_next_ip_address_and_lets_streams_continue(mon
         NameServer(monkeypatch, "127.0.0.35", "127.0.0.36")
         first, port = await started("127.0.0.35")
         second, _ = await started("127.0.0.36", port)
-        transport, address, peers = GrpcTransport(SetClock()), f"{NAME}:{port}", []
+        transport, address, peers = GrpcTransport(FrozenClock()), f"{NAME}:{port}", []
         stream = await transport.open(address)
         for _ in range(3):
             assert await answered(transport, address)

@@ -10,25 +10,16 @@ from typing import Any
 import grpc
 import pytest
 
-from ostraka.clock import BootClock
 from ostraka.transport import TransportError
 from ostraka.transport.connector import LOOKUP_REUSED_S
 from ostraka.transport.grpc import GrpcTransport
 from tests.client.transport.name_server import NAME, NameServer
+from tests.rigs.clocks import FrozenClock
 
 
 async def echo(frames: AsyncIterator[bytes], context: Any) -> AsyncIterator[bytes]:
     async for frame in frames:
         yield frame
-
-
-class SetClock(BootClock):
-    """Shows what it is set to."""
-
-    seconds = 0.0
-
-    def now(self) -> float:
-        return self.seconds
 
 
 async def started(host: str, port: int = 0) -> tuple[grpc.aio.Server, int]:
@@ -77,7 +68,7 @@ def test_a_node_with_a_new_address_is_found_by_its_name(monkeypatch: pytest.Monk
     """The name is unknown in between, and repeated calls share one lookup."""
 
     async def main() -> None:
-        clock, names = SetClock(), NameServer(monkeypatch, "127.0.0.31")
+        clock, names = FrozenClock(), NameServer(monkeypatch, "127.0.0.31")
         transport = GrpcTransport(clock)
         server, port = await started("127.0.0.31")
         address = f"{NAME}:{port}"
@@ -137,7 +128,7 @@ def test_a_stream_goes_on_while_its_node_takes_no_new_ones() -> None:
     """As a node does that stops: it answers what it was asked before."""
 
     async def main() -> None:
-        clock = SetClock()
+        clock = FrozenClock()
         transport = GrpcTransport(clock)
         server, port = await started("127.0.0.1")
         address = f"127.0.0.1:{port}"

@@ -20,24 +20,24 @@ from ostraka.v1.common_pb2 import KeyValue
 from ostraka.v1.watch_pb2 import Event
 from ostraka.watches import Delivery
 from tests.client.sync.test_loop_thread import SETTING, needs_fork, printed
-from tests.rigs.transport.watches import WatchedCluster
+from tests.rigs.transport.cluster import FakeCluster
 
 HANG_S = 30
 """A wait that takes this long has hung."""
 
 WATCHED_SETTING = f"""{SETTING}
-from tests.rigs.transport.watches import WatchedCluster
-client = Client("a1:1", _transport=(cluster := WatchedCluster()))
+from tests.rigs.transport.cluster import FakeCluster
+client = Client("a1:1", _transport=(cluster := FakeCluster()))
 """
 
 
 @pytest.fixture
-def cluster() -> WatchedCluster:
-    return WatchedCluster()
+def cluster() -> FakeCluster:
+    return FakeCluster()
 
 
 @pytest.fixture
-def client(cluster: WatchedCluster) -> Iterator[Client]:
+def client(cluster: FakeCluster) -> Iterator[Client]:
     with Client("a1:1", _transport=cluster, timeout=HANG_S) as client:
         yield client
 
@@ -64,24 +64,24 @@ def test_the_iteration_ends_at_the_end_position(client: Client) -> None:
     assert ([event.key for event in watch], watch.closed) == ([b"a", b"b"], True)
 
 
-def test_errors_of_the_start_are_raised_by_the_call(client: Client, cluster: WatchedCluster) -> None:
+def test_errors_of_the_start_are_raised_by_the_call(client: Client, cluster: FakeCluster) -> None:
     with pytest.raises(TypeError, match="on_change needs the keys"):
         client.on_change(print)
     with pytest.raises(ValueError, match="the key is empty"):
         client.on_change("")
-    cluster.compacted = 100
+    cluster.watches.compacted = 100
     for start in (client.watch, client.cache, lambda key: client.on_change(key)(print)):
         with pytest.raises(errors.Compacted):
             start("key")
 
 
-def test_another_thread_can_end_the_iteration(client: Client, cluster: WatchedCluster) -> None:
+def test_another_thread_can_end_the_iteration(client: Client, cluster: FakeCluster) -> None:
     with ThreadPoolExecutor() as pool, client.watch("key") as watch:
         iteration = pool.submit(list, watch)
-        assert cluster.holds.acquire(timeout=HANG_S)
+        assert cluster.watches.holds.acquire(timeout=HANG_S)
         watch.close()
         assert iteration.result(HANG_S) == []
-        assert cluster.withdrawals.acquire(timeout=HANG_S)
+        assert cluster.watches.withdrawals.acquire(timeout=HANG_S)
 
 
 def test_closing_the_client_ends_watches_subscriptions_and_caches(client: Client) -> None:
@@ -95,11 +95,11 @@ def test_closing_the_client_ends_watches_subscriptions_and_caches(client: Client
 
 
 @pytest.mark.parametrize("method", ["watch", "cache"])
-def test_dropping_it_withdraws_its_request(client: Client, cluster: WatchedCluster, method: str) -> None:
+def test_dropping_it_withdraws_its_request(client: Client, cluster: FakeCluster, method: str) -> None:
     follower = getattr(client, method)("key")
-    assert cluster.holds.acquire(timeout=HANG_S)
+    assert cluster.watches.holds.acquire(timeout=HANG_S)
     del follower
-    assert cluster.withdrawals.acquire(timeout=HANG_S)
+    assert cluster.watches.withdrawals.acquire(timeout=HANG_S)
 
 
 def test_a_cache_follows_the_changes_until_it_is_closed(client: Client) -> None:
@@ -145,10 +145,10 @@ def test_a_callback_can_close_its_subscription_or_the_client(client: Client, clo
     assert (keys, once.position.revisions) == ([b"a"], [2])
 
 
-def test_the_error_that_ends_a_subscription_is_reported(client: Client, cluster: WatchedCluster) -> None:
+def test_the_error_that_ends_a_subscription_is_reported(client: Client, cluster: FakeCluster) -> None:
     reported = []
     subscription = client.on_change("key", on_error=reported.append)(print)
-    cluster.compacted = 100
+    cluster.watches.compacted = 100
     client.put("key", "")
     with pytest.raises(errors.Compacted) as raised:
         subscription.wait()

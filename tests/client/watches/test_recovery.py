@@ -17,7 +17,7 @@ from tests.client.leases.test_copies import holding
 from tests.client.watches.test_in_threads import WATCHED_SETTING, needs_fork, printed
 from tests.client.watches.test_with_asyncio import SETTLED, put_all, set_behavior, with_client
 from tests.rigs.clocks import turns, virtual_time
-from tests.rigs.transport.cluster import failing
+from tests.rigs.transport.replies import failing
 
 OUTAGE = failing(Status.UNAVAILABLE, NO_LEADER)
 DENIAL = failing(Status.PERMISSION_DENIED, PERMISSION_DENIED)
@@ -26,10 +26,9 @@ DENIAL = failing(Status.PERMISSION_DENIED, PERMISSION_DENIED)
 def fail_requests(cluster, behavior) -> None:
     """Fail all further requests, and those that are waiting for a change."""
     set_behavior(cluster, behavior)
-    cluster.changes = lambda request: behavior(None)
-    for node in cluster.nodes:
-        node.wake()
-    del cluster.changes
+    cluster.watches.changes = lambda request: behavior(None)
+    cluster.watches.wake()
+    del cluster.watches.changes
 
 
 class Iterations:

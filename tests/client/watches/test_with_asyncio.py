@@ -20,8 +20,8 @@ from ostraka.transport import connection
 from ostraka.v1.common_pb2 import NO_LEADER, NOT_UPGRADED, OVERLOADED
 from tests.client.calls.test_other_cluster import Network
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
-from tests.rigs.transport.cluster import client_of, failing, silent
-from tests.rigs.transport.watches import WatchedCluster
+from tests.rigs.transport.cluster import FakeCluster, client_of
+from tests.rigs.transport.replies import failing, silent
 
 SETTLED = 50
 """More iterations of the event loop than a few requests and their responses take."""
@@ -34,7 +34,7 @@ def with_client(test):
     def run(**fixtures) -> None:
         @virtual_time
         async def check(clock: VirtualClock) -> None:
-            cluster, unhandled = WatchedCluster(), []
+            cluster, unhandled = FakeCluster(), []
             asyncio.get_running_loop().set_exception_handler(lambda loop, context: unhandled.append(context))
             async with client_of(cluster, clock) as client:
                 await test(cluster, client, clock, **fixtures)
@@ -47,7 +47,7 @@ def with_client(test):
     return run
 
 
-def set_behavior(cluster: WatchedCluster, behavior) -> None:
+def set_behavior(cluster: FakeCluster, behavior) -> None:
     for node in cluster.nodes:
         node.behaviour = behavior
 
@@ -91,7 +91,7 @@ async def put_all(client: Client, *keys: str) -> None:
 )
 @pytest.mark.parametrize("method", ["watch", "on_change", "cache"])
 def test_invalid_arguments_are_rejected_by_the_call_that_takes_them(method, arguments, kind, message) -> None:
-    client = Client("a1:1", _transport=WatchedCluster())
+    client = Client("a1:1", _transport=FakeCluster())
     if not arguments.keys() <= inspect.signature(getattr(client, method)).parameters.keys():
         kind, message = TypeError, "unexpected keyword argument"
     with pytest.raises(kind, match=message):
@@ -110,7 +110,7 @@ async def test_an_invalid_timeout_is_rejected_even_if_an_event_is_queued(cluster
 
 
 def test_on_change_needs_functions_and_a_running_loop() -> None:
-    client = Client("a1:1", _transport=WatchedCluster())
+    client = Client("a1:1", _transport=FakeCluster())
     with pytest.raises(TypeError, match="must decorate a function"):
         client.on_change("key")(None)
     with pytest.raises(TypeError, match="on_error must be a function"):
@@ -164,7 +164,7 @@ async def test_concurrent_tasks_start_it_once(cluster, client, clock, method) ->
     follower = getattr(client, method)("key")
     assert await asyncio.gather(follower.__aenter__(), follower.__aenter__()) == [follower, follower]
     await turns(SETTLED)
-    assert cluster.waiting == 1
+    assert cluster.watches.waiting == 1
 
 
 @pytest.mark.parametrize("method", ["watch", "cache"])
@@ -178,7 +178,7 @@ async def test_a_start_that_has_failed_can_be_repeated(cluster, client, clock, m
     set_behavior(cluster, None)
     await follower
     await turns(SETTLED)
-    assert cluster.waiting == 1
+    assert cluster.watches.waiting == 1
 
 
 @with_client
@@ -203,7 +203,7 @@ async def test_closing_ends_the_iteration_and_keeps_the_position(cluster, client
     await watch.close()
     assert (await waiting, [event async for event in watch], watch.closed) == (None, [], True)
     await turns()
-    assert (watch.position.revisions, cluster.waiting) == ([revision], 0)
+    assert (watch.position.revisions, cluster.watches.waiting) == ([revision], 0)
 
 
 @pytest.mark.parametrize("method", ["watch", "cache"])
@@ -211,16 +211,16 @@ async def test_closing_ends_the_iteration_and_keeps_the_position(cluster, client
 async def test_dropping_it_withdraws_its_request(cluster, client, clock, method) -> None:
     follower = await getattr(client, method)("key")
     await turns(SETTLED)
-    assert cluster.waiting == 1
+    assert cluster.watches.waiting == 1
     del follower
     await turns()
-    assert cluster.waiting == 0
+    assert cluster.watches.waiting == 0
 
 
 @with_client
 async def test_a_watch_that_has_raised_an_error_is_collected(cluster, client, clock) -> None:
     watch = await client.watch("key")
-    cluster.compacted = 100
+    cluster.watches.compacted = 100
     with pytest.raises(errors.Compacted):
         await watch.poll()
     reference = weakref.ref(watch)
@@ -252,7 +252,7 @@ def test_a_replaced_cluster_ends_a_watch_and_reloads_a_cache(new_revision: int) 
     @virtual_time
     async def check(clock: VirtualClock) -> None:
         network = Network(clock)
-        network.own, network.other = WatchedCluster(), WatchedCluster()
+        network.own, network.other = FakeCluster(), FakeCluster()
         network.other.id, network.other.revision = network.own.id + 1, new_revision
         async with await network.client("a1:1") as client:
             watch, cache = await client.watch(prefix=""), await client.cache(prefix="")
@@ -322,7 +322,7 @@ async def test_watches_leave_room_for_other_calls_and_share_their_timers(cluster
     timers, call_at = [], clock.call_at
     monkeypatch.setattr(clock, "call_at", lambda when, callback: timers.append(when) or call_at(when, callback))
     await clock.sleep(10)
-    assert cluster.waiting == 300
+    assert cluster.watches.waiting == 300
     assert len(timers) < 40
 
 
@@ -373,7 +373,7 @@ async def test_the_error_that_ends_a_subscription_is_reported(cluster, client, c
     subscription = client.on_change("key", on_error=reported.append)(lambda event: None)
     if has_started:
         await subscription.started()
-    cluster.compacted = 100
+    cluster.watches.compacted = 100
     await client.put("key", "")
     with pytest.raises(errors.Compacted) as raised:
         await (subscription.wait() if has_started else subscription.started())

@@ -8,7 +8,7 @@ from ostraka.errors import Fenced
 from ostraka.txn import Delete, Get, Put, Txn, exists
 from tests.rigs.clocks import virtual_time
 from tests.rigs.transport.cluster import client_of
-from tests.rigs.transport.real_node import LoneCluster
+from tests.rigs.transport.real_node import NodeTransport
 
 ONE_PER_SHARD = "a", "n", "z"
 
@@ -33,7 +33,7 @@ def test_a_fenced_write_finds_its_session_wherever_its_lock_and_its_keys_are(sha
     @virtual_time
     async def check(clock):
         for name, key in product(ONE_PER_SHARD, repeat=2):
-            cluster = LoneCluster(clock)
+            cluster = NodeTransport(clock)
             cluster.node.split(b"m", b"t")
             async with client_of(cluster, clock) as client:
                 async with client.lock(name) as lock:

@@ -23,7 +23,7 @@ from ostraka.v1.kv_pb2 import (
 )
 from tests.machine.commands import scan
 from tests.rigs.clocks import turns, virtual_time
-from tests.rigs.node.stepped import LoneNode
+from tests.rigs.node.stepped import SteppedNode
 
 KEYS = (b"a", b"b", b"bb", b"c", b"d", b"dd")
 CUTS = (b"b", b"c", b"d")
@@ -90,7 +90,7 @@ def comparable(message: Message) -> Any:
     return fields
 
 
-async def _execute(node: LoneNode, command: Command) -> Reply:
+async def _execute(node: SteppedNode, command: Command) -> Reply:
     replies = node.submit(command)
     while not replies:
         await turns(50)
@@ -103,7 +103,7 @@ def test_the_result_of_a_transaction_does_not_depend_on_the_layout(seed: int) ->
     @virtual_time
     async def check(clock) -> None:
         random = Random(seed)
-        one, multiple = LoneNode(clock), LoneNode(clock)
+        one, multiple = SteppedNode(clock), SteppedNode(clock)
         multiple.split(*CUTS)
         for _ in range(25):
             command = Command(txn=transaction(random))

@@ -14,7 +14,7 @@ from ostraka.v1.kv_pb2 import Operation, PutRequest, TxnRequest
 from ostraka_server.config import Limits
 from ostraka_server.gateway.shard_client import ShardClient
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
-from tests.rigs.node.stepped import LoneNode
+from tests.rigs.node.stepped import SteppedNode
 
 
 @pytest.mark.parametrize(("silent", "surely_not_done"), [("stage", True), ("commit", False)])
@@ -26,7 +26,7 @@ def test_a_transaction_gets_its_reply_at_its_deadline(silent: str, surely_not_do
 
     @virtual_time
     async def check(clock: VirtualClock) -> None:
-        node = LoneNode(clock)
+        node = SteppedNode(clock)
         node.split(b"m")
         puts = [Operation(put=PutRequest(key=key, value=b"v")) for key in (b"a", b"z")]
         with patch.object(ShardClient, "request", request_or_hang):

@@ -13,8 +13,9 @@ from ostraka_server.calls import errors
 from ostraka_server.commands.growth import Growth
 from ostraka_server.disk.directory.disk_reserve import CHECK_INTERVAL_S, DiskReserve, free_bytes
 from ostraka_server.gateway.local import Shortage
-from tests.gateway.test_gateway import GatewayRig, reason
 from tests.rigs.clocks import VirtualClock, virtual_time
+from tests.rigs.node.base import reason
+from tests.rigs.node.stepped import ScriptedNode
 from tests.shard.calls import get, put
 
 T = TypeVar("T")
@@ -98,7 +99,7 @@ def test_free_space_is_read_from_the_file_system(tmp_path: Path) -> None:
 
 @virtual_time
 async def test_leader_rejects_writes_and_serves_reads(clock: VirtualClock) -> None:
-    rig = GatewayRig(clock)
+    rig = ScriptedNode(clock)
     rig.data.lead()
     rig.shortage = Shortage(Growth.NONE, errors.disk_low("/data", 1, 2))
     assert reason(rig.submit(put())) == Reason.OVERLOADED
@@ -111,11 +112,11 @@ async def test_leader_rejects_writes_and_serves_reads(clock: VirtualClock) -> No
 
 @virtual_time
 async def test_follower_forwards_writes(clock: VirtualClock) -> None:
-    rig = GatewayRig(clock)
+    rig = ScriptedNode(clock)
     rig.led_by_2()
     rig.shortage = Shortage(Growth.NONE, errors.disk_low("/data", 1, 2))
     assert rig.submit(put()) == []
-    assert len(rig.forwarder.forwarded) == 1
+    assert len(rig.others.forwarded) == 1
 
 
 @virtual_time

@@ -1,22 +1,43 @@
-"""Opens a gateway in the same way as a node, but with a stand-in for the other nodes."""
+"""What every in-memory node has: a configuration, and a real gateway with a stand-in for the other nodes.
+
+The subclasses of `Node` differ in what runs the groups. See `stepped.py` and `hosted.py`.
+"""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from ostraka.clock import Clock
+from ostraka.v1.common_pb2 import Reason
+from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls.call import Call
-from ostraka_server.config import Address, Config, Member
+from ostraka_server.config import Address, Config, Limits, Member
 from ostraka_server.coordination.txn.coordinator import Coordinator
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.local import LocalReplicas
-from ostraka_server.gateway.routing import RoutingTable
+from ostraka_server.gateway.routing import SHARDS, RoutingTable
 from ostraka_server.gateway.shard_client import Cancel, OnReply
+from ostraka_server.membership.roster import Roster
 from ostraka_server.node.node import open_gateway
+from ostraka_server.paxos.formation import Announcement, Identity, Stage
+from ostraka_server.peers.admission.identities import first_directory, own_record
 from ostraka_server.shard.group import Group
 
+IDENTITY = Identity("n1", tuple((group, 10 * group + 1) for group in SHARDS))
+FORMED = Announcement(IDENTITY, Stage.STARTED, (IDENTITY,))
+CONFIG = Config(
+    cluster="metrics",
+    node="n1",
+    data_dir=Path("/nowhere"),
+    members=(Member("n1", Address("h", 1), Address("h", 2)),),
+    listen_replica=Address("h", 1),
+    listen_client=Address("h", 2),
+    listen_http=Address("h", 3),
+)
 MEMBERS = tuple(Member(f"n{i}", Address(f"n{i}", 7501), Address(f"n{i}", 7401)) for i in range(1, 6))
 
 
@@ -76,3 +97,53 @@ def connect(gateway: Gateway, local: LocalReplicas, clock: Clock, others: OtherN
     )
     addresses = {member.node: str(member.client_address) for member in MEMBERS}
     return open_gateway(gateway, local, config, others, others.relays, addresses, clock)
+
+
+def roster_of(config: Config, formed: Announcement | None = None) -> Roster:
+    """Return the roster of a founder. Without `formed`, the Nth member has the node ID N and the system ID 100 + N."""
+    if formed is None:
+        founders = {m.node: Identity(m.node, ((0, 100 + n), (1, n))) for n, m in enumerate(config.members, 1)}
+        formed = Announcement(founders[config.node], Stage.STARTED, tuple(founders.values()))
+    return Roster(own_record(formed.identity, config), first_directory(formed.members, config.members))
+
+
+def reason(replies: list[Reply]) -> Reason.ValueType:
+    """Return the reason of the error in the only reply."""
+    (reply,) = replies
+    assert reply.HasField("error"), reply
+    return reply.error.detail.reason
+
+
+class Node:
+    """A real gateway. It rejects all calls until it is opened in front of the node's replicas."""
+
+    def __init__(self, clock: Clock, limits: Limits | None = None) -> None:
+        self.clock, self.limits = clock, limits or Limits()
+        self.reset_gateway()
+
+    def reset_gateway(self) -> None:
+        """Create the gateway of a new process."""
+        self.gateway, self.others = Gateway(node="n1", limits=self.limits, clock=self.clock), OtherNodes()
+
+    def open_gateway(self, local: LocalReplicas) -> Coordinator:
+        """Open the gateway in front of these replicas, and return its coordinator."""
+        self.local = local
+        return connect(self.gateway, local, self.clock, self.others)
+
+    def submit(self, command: Command | bytes, timeout_ms: int = 0, **flags: Any) -> list[Reply]:
+        """Submit a command, and return the list that receives its reply."""
+        return self.submit_call(command, timeout_ms, **flags)[1]
+
+    def submit_call(
+        self, command: Command | bytes, timeout_ms: int = 0, **flags: Any
+    ) -> tuple[Call | None, list[Reply]]:
+        """Like `submit`, but also return the call, or None if the gateway rejected it."""
+        replies: list[Reply] = []
+        data = command if isinstance(command, bytes) else command.SerializeToString()
+        return self.gateway.submit(data, timeout_ms, replies.append, **flags), replies
+
+    async def call(self, command: Command) -> Reply:
+        """Submit a command, and wait for its reply."""
+        reply = asyncio.get_running_loop().create_future()
+        self.gateway.submit(command.SerializeToString(), 5000, reply.set_result)
+        return await reply

@@ -1,4 +1,4 @@
-"""A single-node cluster in virtual time that can split its shards. Its disk survives restarts."""
+"""A node with the real driver, log and stores, on a disk in memory that survives restarts."""
 
 from __future__ import annotations
 
@@ -6,21 +6,16 @@ import asyncio
 from dataclasses import replace
 from random import Random
 
-from ostraka_server.config import Limits
 from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.disk.directory.storage import open_log
-from ostraka_server.disk.store import MemoryFactory
-from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.routing import FIRST_GROUP
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.levels import Level
 from ostraka_server.membership.notices import NoticeBoard
-from tests.disk.log.memory import MemoryDirectory
-from tests.rigs.node.base import connect
-from tests.rigs.node.metered import CONFIG as DEFAULTS
-from tests.rigs.node.metered import FORMED, FREE
-from tests.rosters import roster_of
-from tests.shard.script import StoppedWall
+from tests.rigs.clocks import StoppedWall
+from tests.rigs.node.base import CONFIG as DEFAULTS
+from tests.rigs.node.base import FORMED, Node, roster_of
+from tests.rigs.node.disk import Disk
 
 CONFIG = replace(
     DEFAULTS,
@@ -33,55 +28,6 @@ CONFIG = replace(
 
 NEW = 5
 """The number of the shard that is split off."""
-
-
-class NullTransport:
-    """A transport that discards every message."""
-
-    def send(self, node, messages): ...
-
-
-class GatedRunner:
-    """Runs work inline once its gate is open. The next jobs raise the exceptions in `failures`."""
-
-    def __init__(self):
-        self.gate = asyncio.Event()
-        self.gate.set()
-        self.failures = []
-
-    async def run(self, work):
-        await self.gate.wait()
-        if self.failures:
-            raise self.failures.pop(0)
-        return work()
-
-    def close(self): ...
-
-
-class Disk:
-    """A `storage.Storage` in memory, whose contents remain available to the next process."""
-
-    path = CONFIG.data_dir
-
-    def __init__(self):
-        self._log = MemoryDirectory()
-        self.factories = {}
-        self.runners = {}
-
-    def log(self):
-        return self._log
-
-    def store(self, group):
-        before = self.factories.get(group)
-        self.factories[group] = MemoryFactory(before and before.serialize(), name=f"group {group}")
-        return self.factories[group]
-
-    def runner(self, name):
-        self.runners[name] = GatedRunner()
-        return self.runners[name]
-
-    def free_bytes(self):
-        return FREE
 
 
 async def run_all(*runs):
@@ -98,41 +44,79 @@ async def run_all(*runs):
             task.result()
 
 
-class OneNode:
-    """A node that is the only member of its cluster. Create it with `started`."""
+async def until(clock, condition, running, within_s):
+    """Advance the time until `condition` holds. Fail if one of the nodes that `running` returns has crashed."""
+    deadline = clock.now() + within_s
+    while not condition():
+        for node in running():
+            assert not node.running.done(), node.running.exception()
+        assert clock.now() < deadline, "the condition was not met in time"
+        await clock.sleep(0.01)
 
-    def __init__(self, clock, disk):
-        self.clock, self.disk = clock, disk
-        gateway = Gateway(node="n1", limits=Limits(), clock=clock)
-        self.replicas = Replicas(
-            CONFIG,
-            FORMED,
-            gateway,
-            NullTransport(),
-            roster=roster_of(CONFIG, FORMED),
-            board=NoticeBoard(clock),
-            storage=disk,
-            clock=clock,
-            wall=StoppedWall(),
-            random=Random(1),
-        )
-        self.gateway = gateway
+
+class HostedNode(Node):
+    """A node that hosts its replicas as the server does. By default, it is the only member of its cluster."""
+
+    def __init__(self, clock, disk=None, *, config=CONFIG, formed=FORMED):
+        super().__init__(clock)
+        self.config, self.formed, self.running = config, formed, None
+        self.disk = disk or Disk()
+        if disk is None:
+            self.create_log()
 
     @classmethod
     async def started(cls, clock, disk=None):
         """Return a node that leads all its groups, at the feature level for splits."""
-        if disk is None:
-            disk = Disk()
-            open_log(CONFIG, cluster_id(FORMED.members), disk, must_exist=False).close()
         node = cls(clock, disk)
-        await node.replicas.open()
-        transactions = connect(node.gateway, node.replicas.local, clock)
-        node.running = asyncio.create_task(run_all(node.replicas.run, transactions.run))
+        await node.start()
         await node.until(lambda: all(group.replica.serving for group in node.replicas.groups.values()))
         if node.parent.group.machine.level < Level.SHARDS:
             node.parent.group.proposer.raise_level(Level.SHARDS)
             await node.until(lambda: node.parent.group.machine.level == Level.SHARDS)
         return node
+
+    def create_log(self):
+        """Create the empty log of a new data directory."""
+        open_log(self.config, cluster_id(self.formed.members), self.disk, must_exist=False).close()
+
+    def create_replicas(self, roster=None, seed=1):
+        """Create and return the replicas of a new process, without opening them."""
+        self.roster, self.board = roster or roster_of(self.config, self.formed), NoticeBoard(self.clock)
+        self.replicas = Replicas(
+            self.config,
+            self.formed,
+            self.gateway,
+            self,
+            roster=self.roster,
+            board=self.board,
+            storage=self.disk,
+            clock=self.clock,
+            wall=StoppedWall(),
+            random=Random(seed),
+        )
+        return self.replicas
+
+    async def start(self, roster=None, seed=1):
+        """Start a process on the node's disk."""
+        self.reset_gateway()
+        await self.create_replicas(roster, seed).open()
+        transactions = self.open_gateway(self.replicas.local)
+        self.running = asyncio.create_task(run_all(self.replicas.run, transactions.run))
+
+    async def kill(self):
+        """Stop the process abruptly, and fail if it had crashed. The disk keeps the data that was written."""
+        running, self.running = self.running, None
+        running.cancel()
+        (result,) = await asyncio.gather(running, return_exceptions=True)
+        assert isinstance(result, asyncio.CancelledError), result
+
+    async def restarted(self):
+        """Kill the node, and return a new one that has started on the same disk."""
+        await self.kill()
+        return await self.started(self.clock, self.disk)
+
+    def send(self, node, messages):
+        """Discard the replicas' messages to other nodes."""
 
     @property
     def parent(self):
@@ -149,30 +133,9 @@ class OneNode:
 
     async def until(self, condition):
         """Advance the time until `condition` holds."""
-        for _ in range(1000):
-            if condition():
-                return
-            assert not self.running.done(), self.running.exception()
-            await self.clock.sleep(0.01)
-        raise AssertionError("the condition was not met in time")
+        await until(self.clock, condition, lambda: [self], within_s=10.0)
 
     async def split(self, at=b"m"):
         """Split the first shard, and wait until the child has a leader."""
         assert self.parent.group.proposer.split(NEW, at)
         await self.until(lambda: NEW in self.replicas.hosted and self.child.group.replica.serving)
-
-    async def call(self, command):
-        """Submit a command through the gateway, and return its reply."""
-        reply = asyncio.get_running_loop().create_future()
-        self.gateway.submit(command.SerializeToString(), 5000, reply.set_result)
-        return await reply
-
-    async def kill(self):
-        """Stop the node abruptly. Its disk keeps the data that was written."""
-        self.running.cancel()
-        await asyncio.gather(self.running, return_exceptions=True)
-
-    async def restarted(self):
-        """Kill the node, and start a new process on the same disk."""
-        await self.kill()
-        return await OneNode.started(self.clock, self.disk)

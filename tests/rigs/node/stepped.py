@@ -1,66 +1,57 @@
-"""A single-node cluster with its gateway. It executes calls immediately, and its shards can be split."""
+"""Nodes whose real groups run without a driver, log or network, so that a call needs no event loop.
+
+`SteppedNode` is the only member of its cluster, and executes each call immediately. In a `ScriptedNode`, the test
+plays the other replicas. A `Cluster` connects the replicas of several nodes to each other.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from copy import deepcopy
+from functools import partial
 from math import inf
-from random import Random
+
+import pytest
 
 from ostraka.clock import Clock
-from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.config import Limits
-from ostraka_server.epochs import Configuration
 from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.gateway.routing import SHARDS
+from ostraka_server.gateway.local import LocalReplicas, Shortage
+from ostraka_server.gateway.routing import SHARDS, RoutingTable
 from ostraka_server.levels import HIGHEST
-from ostraka_server.machine import Machine
-from ostraka_server.paxos import Durable, PaxosConfig, Replica
+from ostraka_server.paxos import Durable, PaxosConfig
+from ostraka_server.paxos.messages import Heartbeat
 from ostraka_server.shard.group import Group
+from ostraka_server.values import Ballot
 from tests.machine.bases import DictBase
-from tests.rigs.node.base import connect, hosting
-from tests.shard.script import RecordingHost, Script, ScriptClock, StoppedWall
+from tests.rigs.clocks import ManualClock, VirtualClock
+from tests.rigs.node.base import Node, connect, hosting
+from tests.shard.script import RecordingHost, Script, new_group
 
+LIMITS = Limits(calls_in_flight_max=3, default_timeout_ms=2000, timeout_ms_max=4000)
+"""The limits of a `ScriptedNode`, which are low enough for a test to reach."""
+CLUSTER = 0xC1
+PAXOS = PaxosConfig(heartbeat_s=0.1, election_timeout_s=1.0)
 ELECTED_S = 10.0
 """The groups' time when the test's clock starts. By then, a sole replica has started its election."""
 
 
-class _Host(RecordingHost):
-    """The `GroupHost` of one of the node's groups."""
-
-    def __init__(self, node: LoneNode) -> None:
-        super().__init__()
-        self.group: Group
-        self._node = node
-        self.on_wake = node.settle
-        self.on_reroute = lambda call: node.gateway.reroute(self.group.id, call)
-
-
-class LoneNode:
+class SteppedNode(Node):
     """A node that leads the system group and every shard. Initially, one shard has all keys."""
 
     def __init__(self, clock: Clock, limits: Limits | None = None, *, level: int = HIGHEST) -> None:
         """Create the groups at the feature level `level`."""
+        super().__init__(clock, limits)
         self.groups: dict[int, Group] = {}
         self.on_split: Callable[[Group], object] = lambda group: None
         """Called with the new shard's group, once it leads."""
-        self._clock = clock
         self._bases: dict[int, DictBase] = {}
         self._scripts: dict[int, Script] = {}
         self._is_settling = self._is_awake = False
-        self._limits = limits or Limits()
-        self.gateway = Gateway(node="n1", limits=self._limits, clock=clock)
         for number in SHARDS:
             self._add(number, DictBase(), level)
-        self.local = hosting(self.groups)
-        connect(self.gateway, self.local, clock)
-
-    def submit(self, command: Command, timeout_ms: int = 0, *, forwarded: bool = False) -> list[Reply]:
-        """Submit a command, and return the list that receives its reply."""
-        replies: list[Reply] = []
-        self.gateway.submit(command.SerializeToString(), timeout_ms, replies.append, forwarded=forwarded)
-        return replies
+        self.open_gateway(hosting(self.groups))
 
     def split(self, *keys: bytes) -> None:
         """Split off a shard at each of these keys. The new shards get consecutive numbers."""
@@ -69,7 +60,7 @@ class LoneNode:
             assert parent.proposer.split(max(self.groups) + 1, key)
 
     def _now(self) -> float:
-        return self._clock.now() + ELECTED_S
+        return self.clock.now() + ELECTED_S
 
     def flush(self, number: int) -> None:
         """Write all applied changes of a group to its store."""
@@ -86,11 +77,11 @@ class LoneNode:
         self._is_settling = True
         while self._is_awake:
             self._is_awake = False
-            while any(self._turn(number) for number in list(self.groups)):
+            while any(self._step(number) for number in list(self.groups)):
                 pass
         self._is_settling = False
 
-    def _turn(self, number: int) -> bool:
+    def _step(self, number: int) -> bool:
         """Step a group once, and return whether it had any work."""
         group = self.groups[number]
         script = self._scripts[number]
@@ -98,10 +89,10 @@ class LoneNode:
         script.now = self._now() if due == inf else max(self._now(), due)
         had_work = bool(script.turn()) or group.step_scans()
         if group.applier.is_paused_at_split:
-            self._begin(group)
+            self._start_child(group)
         return had_work
 
-    def _begin(self, parent: Group) -> None:
+    def _start_child(self, parent: Group) -> None:
         """Start the shard that was just split off, with its initial state."""
         self.flush(parent.id)
         number = parent.machine.key_range.children[-1].group
@@ -112,41 +103,134 @@ class LoneNode:
 
     def _add(self, number: int, base: DictBase, level: int) -> Group:
         """Create a group, and make its replica the leader."""
-        host, slot, shard = _Host(self), base.state.applied_slot, SHARDS.get(number, number)
-        replica = Replica(
-            replica=1,
-            configuration=Configuration(1, {1: "n1"}),
-            config=PaxosConfig(),
-            random=Random(1),
+        host, slot = RecordingHost(), base.state.applied_slot
+        host.on_wake, host.on_reroute = self.settle, partial(self.gateway.reroute, number)
+        range_bytes_max = self.limits.range_response_bytes_max
+        group = self.groups[number] = new_group(
+            members=1,
+            number=number,
+            base=base,
+            state=base.state,
             durable=Durable(decided_through=slot),
-            now=0.0,
-        )
-        group = Group(
-            group=number,
-            shard=shard,
-            replica=replica,
-            names={1: "n1"},
-            machine=Machine(base, base.state, group=number),
-            replies=ReplyBuilder(
-                cluster=77, shard=shard, node="n1", range_bytes_max=self._limits.range_response_bytes_max
-            ),
+            base_slot=slot,
+            now=self._now,
             host=host,
-            clock=ScriptClock(self._now),
-            first_nonce=1,
-            wall=StoppedWall(),
-            unflushed_max=1000,
-            step_rows=500,
-            base=slot,
+            replies=ReplyBuilder(cluster=77, shard=number, node="n1", range_bytes_max=range_bytes_max),
         )
-        host.group = self.groups[number] = group
         self._bases[number] = base
         script = self._scripts[number] = Script(group)
-        due = group.proposer.writes.due  # Skip the batching delay.
-        script.now = self._now() if due == inf else max(self._now(), due)
-        while not replica.serving:
+        script.now = self._now()
+        while not group.replica.serving:
             script.turn()
         if group.machine.level < level:
             group.proposer.raise_level(level)
             while script.turn():
                 pass
         return group
+
+
+class ScriptedNode(Node):
+    """A node with one of three replicas of the data shard. The test steps it, and plays the other two."""
+
+    def __init__(self, clock: VirtualClock, *, opened: bool = True) -> None:
+        super().__init__(clock, LIMITS)
+        self.system, self.data = new_group(number=0), Script(new_group(number=1))
+        self.shortage: Shortage | None = None
+        """The shortage that applies to writes, if any."""
+        self.data.host.on_reroute = partial(self.gateway.reroute, 1)
+        self.local = LocalReplicas(RoutingTable(), {0: self.system, 1: self.data.group}, lambda group: self.shortage)
+        if opened:
+            self.open_gateway(self.local)
+
+    wakes = property(lambda self: self.data.host.wakes)
+
+    def led_by_2(self) -> None:
+        """Deliver a heartbeat that makes n2 the leader."""
+        self.data.hear(2, Heartbeat(Ballot(1, self.data.ballot.round + 1, 2), 1, 0))
+        self.data.turn()
+
+
+class Cluster:
+    """The nodes n1, n2, ..., each with a replica of every group.
+
+    Messages from or to a node in `cut_off` are dropped.
+    """
+
+    def __init__(self, nodes: int = 3) -> None:
+        self.clock = ManualClock()
+        self.gateways: dict[str, Gateway] = {}
+        """The open gateways, by node."""
+        self._is_settling = False
+        self.cut_off: set[str] = set()
+        self.nodes = {
+            f"n{node}": {number: self._new_group(number, node, nodes) for number in SHARDS}
+            for node in range(1, nodes + 1)
+        }
+
+    def _new_group(self, number: int, node: int, nodes: int) -> Group:
+        name, host = f"n{node}", RecordingHost()
+        host.on_wake = self._wake
+        host.on_send = lambda to, message: pytest.fail("a Cluster does not deliver requests for a read index")
+        host.on_reroute = lambda call: self.gateways[name].reroute(number, call)
+        return new_group(
+            members=nodes,
+            number=number,
+            config=PAXOS,
+            clock=self.clock,
+            host=host,
+            replies=ReplyBuilder(cluster=CLUSTER, shard=number, node=name, range_bytes_max=1 << 20),
+            node=node,
+            id_offset=10 * number,
+            created_at=self.clock.now(),
+        )
+
+    def gateway(self, node: str) -> Gateway:
+        """Return a new gateway for a node, without opening it."""
+        return Gateway(node=node, limits=Limits(), clock=self.clock)
+
+    def open_gateway(self, node: str) -> Gateway:
+        """Open a gateway for a node. It executes calls immediately, as far as they can proceed."""
+        gateway = self.gateway(node)
+        self.gateways[node] = gateway
+        connect(gateway, hosting(self.nodes[node]), self.clock)
+        return gateway
+
+    def settle(self) -> None:
+        """Step every group and deliver its messages until all groups are idle."""
+        self._is_settling = True
+        while any(self._step(node, group) for node, groups in self.nodes.items() for group in groups.values()):
+            pass
+        self._is_settling = False
+
+    def _wake(self) -> None:
+        """Run the pending work of the groups immediately if a gateway is open."""
+        if self.gateways and not self._is_settling:
+            self.settle()
+
+    def _step(self, node: str, group: Group) -> bool:
+        """Step a node's group once, and return whether it had any work."""
+        ready = group.step(self.clock.now())
+        for send in (*ready.before_sync, *ready.after_sync):
+            to = group.names[send.to]
+            if to == node or not {to, node} & self.cut_off:
+                self.nodes[to][group.id].receive(group.replica.id, send.message)
+        group.finish(ready)
+        return group.step_scans() or bool(ready)
+
+    def elapse(self, seconds: float) -> None:
+        """Advance the time in steps of one heartbeat interval."""
+        for _ in range(round(seconds / PAXOS.heartbeat_s)):
+            self.clock.advance(PAXOS.heartbeat_s)
+            self.settle()
+
+    def elect(self, node: str) -> None:
+        """Make `node` the leader of every group."""
+        for group in self.nodes[node].values():
+            while group.leader_node is None:
+                self.elapse(PAXOS.heartbeat_s)
+            leader = self.nodes[group.leader_node][group.id]
+            if leader is not group:
+                assert leader.replica.transfer(group.replica.id, self.clock.now())
+            self.settle()
+            self.elapse(2 * PAXOS.heartbeat_s)
+            assert group.replica.serving

@@ -1,13 +1,12 @@
-"""A cluster in memory behind the `Transport` protocol: nodes that lead, forward, hint, hang, break and die on demand.
+"""The scripted transport: a fake cluster whose nodes lead, forward, redirect, hang and fail on demand.
 
-Messages are encoded and decoded for real. Data is one dict that the nodes share: agreement is not what is tested here.
+Messages are really encoded and decoded. The nodes share one dict of keys, because consensus is not under test.
 """
 
 from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from ostraka.aio import Client
@@ -16,38 +15,23 @@ from ostraka.errors import Status, to_wire
 from ostraka.transport import TransportError
 from ostraka.v1 import cluster_pb2, common_pb2, kv_pb2, session_pb2
 from ostraka.v1.exchange_pb2 import BatchResponse, Call, Command, Error, ExchangeRequest, ExchangeResponse, Reply
+from ostraka.v1.watch_pb2 import ChangesRequest, Event
+from tests.rigs.transport.locks import Locks
+from tests.rigs.transport.membership import Membership
+from tests.rigs.transport.replies import Behaviour, failing, refused
+from tests.rigs.transport.watches import Watches
 
-KEYS_LOOKED_AT_MAX = 30  # for many gets at once, likewise
-PAGE_BYTES_MAX = 300  # of a range response, so that small tests see pages cut by size
-
-
-Behaviour = Callable[[Call], Reply | None]
-"""What a node does with a call; None is silence."""
+KEYS_LOOKED_AT_MAX = 30  # Per `gets` request, so that small tests see several pages.
+PAGE_BYTES_MAX = 300  # Per range response, for the same reason.
 
 
 def client_of(cluster: FakeCluster, clock: Clock, *endpoints: str, seed: int = 1) -> Client:
-    """Its first node's, where no endpoint is given."""
+    """Return a client that uses this transport. The default endpoint is the first node's."""
     return Client(endpoints or "a1:1", _transport=cluster, _clock=clock, _random=random.Random(seed))
 
 
-def refused(message: str = "connection refused") -> TransportError:
-    return TransportError(to_wire(Status.UNAVAILABLE, message))
-
-
-def failing(
-    status: Status, reason: common_pb2.Reason.ValueType, *, surely_not_done: bool = True, retry_after_ms: int = 0
-) -> Callable[[Call], Reply]:
-    """A behaviour: answer every call with this error."""
-    error = to_wire(status, "as told", reason=reason, surely_not_done=surely_not_done, retry_after_ms=retry_after_ms)
-    return lambda call: Reply(error=error)
-
-
-def silent(call: Call) -> None:
-    """A behaviour: take calls and never answer."""
-
-
 class FakeStream:
-    """The client's end of a stream to a node, with the means to break it."""
+    """The client's end of a stream to a node, which a test can break."""
 
     def __init__(self, node: FakeNode) -> None:
         self._node = node
@@ -55,7 +39,7 @@ class FakeStream:
         self._over: Error | None = None
         self.closed = False
         self.pause: asyncio.Event | None = None
-        """While set to an event, a send ends only when that is set."""
+        """If present, each send waits for this event."""
 
     async def send(self, frame: bytes) -> None:
         if self._over is not None:
@@ -89,9 +73,10 @@ class FakeStream:
 
 @dataclass
 class FakeNode:
-    """One node. `behaviour` replaces what it would do with a call; a None from it means silence.
+    """One node. A test can replace its handling of calls with `behaviour`.
 
-    It is about requests for keys, as `calls` is: clients are registered and closed all the same, while `greets`."""
+    While `greets` is true, Register and Close bypass the behaviour.
+    """
 
     cluster: FakeCluster
     name: str
@@ -99,22 +84,24 @@ class FakeNode:
     up: bool = True
     votes: bool = True
     opened: int = 0
-    """How often somebody tried to reach it."""
+    """The number of connection attempts and unary calls."""
     hangs: bool = False
-    """Takes connections neither nor refuses them, like a host behind a lost link."""
+    """Whether connection attempts get no response, as with a broken link."""
     behaviour: Behaviour | None = None
     greets: bool = True
     frames: list[ExchangeRequest] = field(default_factory=list)
     streams: list[FakeStream] = field(default_factory=list)
+    held: dict[tuple[FakeStream, int], ChangesRequest] = field(default_factory=dict)
+    """The `changes` requests that wait for a change, by stream and call ID."""
 
     @property
     def calls(self) -> list[Call]:
-        """Every call about keys that ever reached this node."""
+        """Every call that has reached this node, except Register and Close."""
         return [call for frame in self.frames for call in frame.calls if not _greeting(call)]
 
     @property
     def greetings(self) -> list[Command]:
-        """Every Register and Close that ever reached it."""
+        """Every Register and Close that has reached this node."""
         return [call.command for frame in self.frames for call in frame.calls if _greeting(call)]
 
     @property
@@ -123,7 +110,9 @@ class FakeNode:
 
     def receive(self, stream: FakeStream, frame: ExchangeRequest) -> None:
         self.frames.append(frame)
-        answers = [(call, self._answer(call)) for call in frame.calls]
+        self._receiving = stream
+        self.cluster.watches.cancel(self, stream, frame.cancel)
+        answers = [(call, self._reply_to(call)) for call in frame.calls]
         for call, reply in answers:
             if reply is not None:
                 reply.id = call.id
@@ -131,15 +120,21 @@ class FakeNode:
         if replies:
             stream.deliver(*replies)
 
-    def _answer(self, call: Call) -> Reply | None:
-        if self.behaviour is None or (self.greets and _greeting(call)):
+    def _reply_to(self, call: Call) -> Reply | None:
+        if self.greets and _greeting(call):
             return self.serve(call)
-        return self.behaviour(call)
+        reply = (self.behaviour or self.serve)(call)
+        return None if self.cluster.loses_responses else reply
 
-    def serve(self, call: Call) -> Reply:
-        """Answer reads here, those that are linearizable only while there is a leader; all else as the leader, or in
-        its name as a gateway that forwards."""
+    def serve(self, call: Call) -> Reply | None:
+        """Handle a call as a real node would. Reads are served here, and other calls by the leader."""
         command, leader = call.command, self.cluster.leader
+        if self.cluster.is_down and not _greeting(call):
+            return failing(Status.UNAVAILABLE, common_pb2.NO_LEADER)(call)
+        if command.HasField("changes"):
+            return self.cluster.watches.serve(self, self._receiving, call)
+        if Locks.handles(command):
+            return self.cluster.locks.serve(call)
         alone = any(request.strength != common_pb2.LINEARIZABLE for request in (command.get, command.range))
         if not alone and (leader is None or not self.cluster.named(leader).up):
             return failing(Status.UNAVAILABLE, common_pb2.NO_LEADER)(call)
@@ -147,7 +142,7 @@ class FakeNode:
         return self.cluster.apply(command, self.name if here or leader is None else leader)
 
     def hint(self, call: Call) -> Reply:
-        """A behaviour: answer NOT_LEADER with the leader rather than forward."""
+        """Respond with NOT_LEADER and the leader, instead of forwarding the call."""
         reply = failing(Status.UNAVAILABLE, common_pb2.NOT_LEADER)(call)
         assert self.cluster.leader is not None
         reply.error.detail.leader_node = self.cluster.leader
@@ -155,7 +150,7 @@ class FakeNode:
         return reply
 
     def die(self) -> None:
-        """Refuse connections from now on and break those there are."""
+        """Refuse new connections, and break the open ones."""
         self.up = False
         for stream in self.streams:
             stream.break_off()
@@ -167,34 +162,50 @@ def _greeting(call: Call) -> bool:
 
 
 class FakeCluster:
-    """Nodes n1, n2, ... at a1:1, a2:1, ...; n1 leads shard 1, which holds every key. It is the Transport."""
+    """Nodes n1, n2, ... at a1:1, a2:1, ...; n1 leads shard 1, which holds every key. This is the `Transport`."""
 
-    def __init__(self, size: int = 3) -> None:
-        self.nodes = [FakeNode(self, f"n{i}", f"a{i}:1") for i in range(1, size + 1)]
+    def __init__(self, size: int = 3, *, lease_left_s: float = 3600.0, has_membership: bool = False) -> None:
+        """Without `has_membership`, the nodes reject the membership RPCs, as those of an older release do."""
+        self.nodes: list[FakeNode] = []
+        for number in range(1, size + 1):
+            self.add_node(f"n{number}")
+        self.locks, self.watches = Locks(lease_left_s), Watches(self)
+        self.membership = Membership(self) if has_membership else None
+        self.is_down = False
+        """Whether every call except Register and Close fails with NO_LEADER."""
+        self.loses_responses = False
+        """Whether those calls are executed without a response."""
+        self.shard = 1
+        """The shard that responses name."""
+        self._floors: dict[int, int] = {}
         self.leader: str | None = "n1"
         self.id = 77
         """The cluster id in the responses of the Cluster service."""
         self.data: dict[bytes, common_pb2.KeyValue] = {}
         self.revision = 1
         self.sessions: dict[int, dict[int, Reply]] = {}
-        """Of each client that is registered: the replies to its writes, by sequence."""
+        """The replies to the writes of each registered client, by sequence number."""
         self.fails: Error | None = None
-        """What becomes of TransferLeader."""
+        """The error with which TransferLeader fails."""
         self.feature_level: int | None = 5
-        """None: of a release that knows of none."""
+        """None imitates a release without feature levels."""
         self.refreshes = 0
         self.zones: dict[str, str] = {}
-        """Of nodes that say where they are."""
+        """The zones of the nodes that have one."""
         self.aliases: dict[str, str] = {}
-        """Other addresses, and whose they are."""
+        """Maps additional addresses to the nodes' own."""
         self.hidden = False
         """Whether nodes are reached by their aliases only."""
         self.closed = False
 
     @property
     def commands(self) -> list[Command]:
-        """Every command about keys that ever reached a node."""
+        """Every command that has reached a node, except Register and Close."""
         return [call.command for node in self.nodes for call in node.calls]
+
+    def add_node(self, name: str) -> FakeNode:
+        self.nodes.append(FakeNode(self, name, f"a{name[1:]}:1"))
+        return self.nodes[-1]
 
     def named(self, name: str) -> FakeNode:
         return next(node for node in self.nodes if node.name == name)
@@ -203,6 +214,10 @@ class FakeCluster:
         kept = self.sessions.get(command.client, {}) if command.client else {}
         if command.client and command.client not in self.sessions:
             return Reply(error=to_wire(Status.NOT_FOUND, "unknown", reason=common_pb2.EXPIRED, surely_not_done=True))
+        if command.client:
+            floor = self._floors[command.client] = max(command.answered_below, self._floors.get(command.client, 0))
+            if command.sequence < floor:
+                return Reply(error=to_wire(Status.ABORTED, "the sequence number has ended"))
         if command.sequence not in kept:
             kept[command.sequence] = self._execute(command, node)
         again = Reply()
@@ -210,11 +225,12 @@ class FakeCluster:
         return again
 
     def _execute(self, command: Command, node: str) -> Reply:
-        header = common_pb2.ResponseHeader(shard=1, node=node)
+        before, header = self.revision, common_pb2.ResponseHeader(cluster=self.id, shard=self.shard, node=node)
         reply = getattr(self, f"_{command.WhichOneof('request')}")(command, header)
         header.revision = self.revision
         getattr(reply, reply.WhichOneof("result")).header.CopyFrom(header)
-        assert isinstance(reply, Reply)
+        if self.revision != before:
+            self.watches.wake()
         return reply
 
     # -- the Transport
@@ -230,7 +246,9 @@ class FakeCluster:
     async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
         node = self._at(address)
         header = common_pb2.ResponseHeader(cluster=self.id, node=node.name)
-        match method.removeprefix("/ostraka.v1.Cluster/"):
+        match name := method.removeprefix("/ostraka.v1.Cluster/"):
+            case _ if self.membership and self.membership.handles(name):
+                return self.membership.serve(name, request, header)
             case "Status":
                 return cluster_pb2.StatusResponse(header=header, ready=True).SerializeToString()
             case "Members":
@@ -309,13 +327,29 @@ class FakeCluster:
             mod_revision=self.revision,
             version=before.version + 1 if before else 1,
         )
+        self.watches.events.append(Event(kv=self.data[request.key]))
         return Reply(put=kv_pb2.PutResponse(prev_kv=before if request.prev_kv else None))
 
     def _delete(self, command: Command, header: common_pb2.ResponseHeader) -> Reply:
         keys = self._keys_in(command.delete.key, command.delete.range_end)
         self.revision += bool(keys)
         gone = [self.data.pop(key) for key in keys]
+        self.watches.events += (
+            Event(kind=Event.DELETE, kv={"key": key, "mod_revision": self.revision}) for key in keys
+        )
         return Reply(delete=kv_pb2.DeleteResponse(deleted=len(keys), prev_kvs=gone if command.delete.prev_kv else ()))
+
+    def _txn(self, command: Command, header: common_pb2.ResponseHeader) -> Reply:
+        """Execute a transaction of puts, whose compares can only test a modification revision for equality."""
+        succeeded = all(
+            each.WhichOneof("target") == "mod_revision"
+            and self.data.get(each.key, common_pb2.KeyValue()).mod_revision == each.mod_revision
+            for each in command.txn.compares
+        )
+        response = kv_pb2.TxnResponse(succeeded=succeeded)
+        for operation in command.txn.then if succeeded else ():
+            response.responses.add(put=self._put(Command(put=operation.put), header).put)
+        return Reply(txn=response)
 
     def _range(self, command: Command, header: common_pb2.ResponseHeader) -> Reply:
         request = command.range

@@ -11,10 +11,8 @@ from typing import Any, TypeVar
 
 import grpc
 
-from ostraka.errors import Status, to_wire
 from ostraka.transport import EXCHANGE, TransportError
-from ostraka.v1 import common_pb2, kv_pb2
-from ostraka.v1.exchange_pb2 import Call, Command, Reply
+from ostraka.v1.exchange_pb2 import Call, Reply
 from tests.rigs.transport.cluster import FakeCluster, FakeNode
 
 Result = TypeVar("Result")
@@ -24,18 +22,12 @@ WAIT_S = 60.0
 
 
 class ServedCluster(FakeCluster):
-    """A fake cluster whose nodes are gRPC servers on one background thread.
-
-    Like real nodes, it rejects a write whose sequence number a later write has reported as ended.
-    """
+    """A fake cluster whose nodes are gRPC servers on one background thread."""
 
     def __init__(self, size: int) -> None:
         super().__init__(size)
         self.held: queue.SimpleQueue[Call] = queue.SimpleQueue()
         """The calls that `hold` has left without a response."""
-        self.shard = 1
-        """The shard that responses name."""
-        self._floors: dict[int, int] = {}
         self._servers: dict[str, grpc.aio.Server] = {}
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
@@ -82,28 +74,6 @@ class ServedCluster(FakeCluster):
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
-
-    def apply(self, command: Command, node: str) -> Reply:
-        if command.client in self.sessions:
-            floor = self._floors[command.client] = max(command.answered_below, self._floors.get(command.client, 0))
-            if command.sequence < floor:
-                return Reply(error=to_wire(Status.ABORTED, "the sequence number has ended"))
-        reply = super().apply(command, node)
-        if (result := reply.WhichOneof("result")) not in (None, "error"):
-            getattr(reply, result).header.shard = self.shard
-        return reply
-
-    def _txn(self, command: Command, header: common_pb2.ResponseHeader) -> Reply:
-        """Execute a transaction of puts, whose compares can only test a modification revision for equality."""
-        succeeded = all(
-            each.WhichOneof("target") == "mod_revision"
-            and self.data.get(each.key, common_pb2.KeyValue()).mod_revision == each.mod_revision
-            for each in command.txn.compares
-        )
-        response = kv_pb2.TxnResponse(succeeded=succeeded)
-        for operation in command.txn.then if succeeded else ():
-            response.responses.add(put=self._put(Command(put=operation.put), header).put)
-        return Reply(txn=response)
 
     def _run(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(WAIT_S)

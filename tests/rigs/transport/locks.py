@@ -1,4 +1,4 @@
-"""A fake cluster with just enough of a lock service to show who holds and who waits."""
+"""The locks and leases of a `FakeCluster`: just enough to show who holds and who waits."""
 
 from __future__ import annotations
 
@@ -8,29 +8,26 @@ from collections.abc import Callable
 
 from ostraka.errors import Status
 from ostraka.v1 import common_pb2 as pb
-from ostraka.v1.exchange_pb2 import BatchResponse, Call, Reply
+from ostraka.v1.exchange_pb2 import BatchResponse, Call, Command, Reply
 from ostraka.v1.lease_pb2 import GrantResponse, RenewResponse, RevokeResponse
 from ostraka.v1.lock_pb2 import AcquireResponse, LockInfo, LockOwner, LocksResponse, ReleaseResponse
-from tests.rigs.transport.cluster import FakeCluster, failing
+from tests.rigs.transport.replies import failing
 
 WAIT_SECONDS_MAX = 20.0
+REQUESTS = {"acquire", "wait", "release", "grant", "renew", "revoke", "locks"}
 
 _unavailable = failing(Status.UNAVAILABLE, pb.NO_LEADER)
 
 
-class LockCluster(FakeCluster):
-    """One node on which nothing expires. Responses promise `left_s`, so a slow machine loses no lock."""
+class Locks:
+    """Nothing expires here. Responses promise `left_s`, so a slow machine loses no lock."""
 
-    def __init__(self, left_s: float = 3600.0) -> None:
-        super().__init__(1)
-        self.nodes[0].behaviour = self._serve
+    def __init__(self, left_s: float) -> None:
         self.queues: defaultdict[bytes, list[int]] = defaultdict(list)
         """The holder of each lock, followed by its waiters."""
         self.leases: set[int] = set()
         self.labels: list[str] = []
         self.renewals = 0
-        self.is_down = False
-        self.loses_responses = False
         self._left_ms = int(left_s * 1000)
         self._changed = threading.Condition()
 
@@ -44,15 +41,17 @@ class LockCluster(FakeCluster):
         with self._changed:
             assert self._changed.wait_for(condition, WAIT_SECONDS_MAX)
 
-    def _serve(self, call: Call) -> Reply | None:
-        if self.is_down:
-            return _unavailable(call)
-        with self._changed:
-            reply = self._apply(call)
-            self._changed.notify_all()
-        return None if self.loses_responses else reply
+    @staticmethod
+    def handles(command: Command) -> bool:
+        """Return whether a command, or one in its batch, is about locks or leases."""
+        return any(each.WhichOneof("request") in REQUESTS for each in (command, *command.batch.commands))
 
-    def _apply(self, call: Call) -> Reply | None:
+    def serve(self, call: Call) -> Reply:
+        with self._changed:
+            self._changed.notify_all()
+            return self._apply(call)
+
+    def _apply(self, call: Call) -> Reply:
         command = call.command
         match command.WhichOneof("request"):
             case "batch":
@@ -82,7 +81,7 @@ class LockCluster(FakeCluster):
             case "locks":
                 holder = LockOwner(value=b"leader") if self.queues[command.locks.name] else None
                 return Reply(locks=LocksResponse(locks=[LockInfo(revision=2, holder=holder)]))
-        return self.nodes[0].serve(call)
+        raise AssertionError("a batch must not mix locks and keys")
 
     def _state(self, queue: list[int], owner: int) -> Reply:
         if queue[:1] == [owner]:

@@ -1,33 +1,35 @@
-"""An in-memory cluster whose nodes can be added, replaced and removed, one step at a time."""
+"""The membership RPCs of a `FakeCluster`, which add, replace and remove nodes one step at a time."""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ostraka.transport import TransportError
 from ostraka.v1 import cluster_pb2 as pb
 from ostraka.v1.common_pb2 import ResponseHeader
 from ostraka.v1.exchange_pb2 import Error
-from tests.rigs.transport.cluster import FakeCluster, FakeNode
+
+if TYPE_CHECKING:
+    from tests.rigs.transport.cluster import FakeCluster, FakeNode
 
 GROUPS = 2
 CHANGES = ("AddNode", "ReplaceNode", "RemoveNodes", "DrainNode", "MoveReplica", "ConfigurePlacement")
 REQUESTS = {name: getattr(pb, f"{name}Request") for name in CHANGES}
 
 
-class ChangingCluster(FakeCluster):
+class Membership:
     """Records changes like a real cluster. Each `Nodes` call advances a change by one step, unless `is_blocked`."""
 
-    def __init__(self, size: int = 3) -> None:
-        super().__init__(size)
+    def __init__(self, cluster: FakeCluster) -> None:
+        self._cluster = cluster
         self.report = pb.NodesResponse(version=1, groups=GROUPS, replication_factor=3)
         self.requests: list[Any] = []
         self.errors: list[Error] = []
         """The errors with which the next requests for a change fail."""
         self.is_blocked = False
-        for node in self.nodes:
+        for node in self._cluster.nodes:
             self._list(node).copies = GROUPS
-        voters = [node.name for node in self.nodes[:3]]
+        voters = [node.name for node in self._cluster.nodes[:3]]
         for shard in range(GROUPS):
             self.report.shards.add(
                 shard=shard, voters=voters, live_voters=voters, wanted_voters=len(voters), leader_node="n1"
@@ -37,11 +39,10 @@ class ChangingCluster(FakeCluster):
     def entry(self, name: str) -> pb.Node:
         return next(node for node in self.report.nodes if node.node == name)
 
-    async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
-        name = method.rpartition("/")[2]
-        if name != "Nodes" and name not in REQUESTS:
-            return await super().unary(address, method, request, timeout)
-        header = ResponseHeader(cluster=self.id, node=self._at(address).name)
+    def handles(self, name: str) -> bool:
+        return name == "Nodes" or name in REQUESTS
+
+    def serve(self, name: str, request: bytes, header: ResponseHeader) -> bytes:
         if name == "Nodes":
             self.report.header.CopyFrom(header)
             response = self.report.SerializeToString()
@@ -73,8 +74,7 @@ class ChangingCluster(FakeCluster):
             case pb.RemoveNodesRequest(nodes=names):
                 joining, leaving = [], list(names)
         for name in joining:
-            self.nodes.append(FakeNode(self, name, f"a{name[1:]}:1"))
-            change.joining.append(self._list(self.nodes[-1]).id)
+            change.joining.append(self._list(self._cluster.add_node(name)).id)
         for name in leaving:
             self.entry(name).state = pb.Node.LEAVING
             change.leaving.append(self.entry(name).id)
@@ -102,6 +102,6 @@ class ChangingCluster(FakeCluster):
         elif leaving := [node for node in self.report.nodes if node.state == pb.Node.LEAVING]:
             leaving[0].state = pb.Node.REMOVED
             self.report.version += 1
-            self.named(leaving[0].node).die()
-            self.nodes.remove(self.named(leaving[0].node))
-            self.leader = self.nodes[0].name
+            self._cluster.named(leaving[0].node).die()
+            self._cluster.nodes.remove(self._cluster.named(leaving[0].node))
+            self._cluster.leader = self._cluster.nodes[0].name

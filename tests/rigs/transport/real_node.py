@@ -1,38 +1,39 @@
-"""The SDK's transport to a cluster of one real node in memory, whose shards can be split."""
+"""The SDK's transport to a `SteppedNode`, for tests that need the server's real behavior."""
 
 from __future__ import annotations
 
 from functools import partial
 
+from ostraka.aio import Client
 from ostraka.clock import Clock
 from ostraka.errors import Status, to_wire
 from ostraka.transport import TransportError
 from ostraka.v1 import cluster_pb2
 from ostraka.v1.exchange_pb2 import ExchangeRequest, ExchangeResponse, Reply
 from ostraka_server.levels import HIGHEST
-from tests.rigs.node.stepped import LoneNode
-from tests.rigs.transport.cluster import FakeStream
+from tests.rigs.node.stepped import SteppedNode
+from tests.rigs.transport.cluster import FakeStream, client_of
 
 ADDRESS = "a1:1"
 
 
-class LoneCluster:
-    """An `ostraka.transport.Transport`."""
+class NodeTransport:
+    """An `ostraka.transport.Transport` to a cluster of one real node, whose shards can be split."""
 
     def __init__(self, clock: Clock, *, level: int = HIGHEST) -> None:
-        self.node = LoneNode(clock, level=level)
+        self.node = SteppedNode(clock, level=level)
         self.layouts_asked = 0
 
     async def open(self, address: str) -> FakeStream:
         return FakeStream(self)
 
     def receive(self, stream: FakeStream, frame: ExchangeRequest) -> None:
-        """What a client has sent."""
+        """Submit the calls of a frame that a client has sent."""
         for call in frame.calls:
             command = call.command.SerializeToString()
-            self.node.gateway.submit(command, call.timeout_ms, partial(self._answer, stream, call.id))
+            self.node.gateway.submit(command, call.timeout_ms, partial(self._respond, stream, call.id))
 
-    def _answer(self, stream: FakeStream, call: int, reply: Reply) -> None:
+    def _respond(self, stream: FakeStream, call: int, reply: Reply) -> None:
         numbered = Reply(id=call)
         numbered.MergeFrom(reply)
         stream.deliver_raw(ExchangeResponse(replies=[numbered]).SerializeToString())
@@ -59,3 +60,15 @@ class LoneCluster:
         return response
 
     async def close(self) -> None: ...
+
+
+def over_shards(clock: Clock, *split_keys: bytes) -> Client:
+    """Return a client of a real node whose shards are split at these keys."""
+    cluster = NodeTransport(clock)
+    cluster.node.split(*split_keys)
+    return client_of(cluster, clock)
+
+
+async def contents(client: Client) -> dict[bytes, bytes]:
+    """Return all keys with their values."""
+    return {kv.key: kv.value async for kv in client.range()}

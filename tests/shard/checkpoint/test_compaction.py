@@ -14,8 +14,8 @@ from ostraka_server.shard.checkpoint.compaction import CHECK_INTERVAL_S, Compact
 from ostraka_server.wire.entry_pb2 import Entry as EntryPayload
 from tests.machine.bases import apply, empty
 from tests.machine.commands import compact, entry, put
-from tests.rigs.clocks import VirtualClock, turns, virtual_time
-from tests.shard.script import Script, StoppedWall
+from tests.rigs.clocks import StoppedWall, VirtualClock, turns, virtual_time
+from tests.shard.script import Script
 
 NOW = StoppedWall().unix_ms()
 

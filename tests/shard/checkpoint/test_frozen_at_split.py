@@ -14,8 +14,8 @@ from tests.machine.bases import DictBase, apply, flush
 from tests.machine.commands import entry, put
 from tests.machine.splitting import split_entry
 from tests.rigs.clocks import virtual_time
+from tests.rigs.node.disk import InlineRunner, failing_runner
 from tests.shard.script import new_group
-from tests.shard.snapshot_sink import FailingRunner, InlineRunner
 
 SPLIT = 3
 LOG = [put(b"a"), put(b"z"), None, put(b"a", b"2"), None, put(b"a", b"3")]
@@ -115,7 +115,7 @@ async def test_damage_during_the_flush_is_reported(clock):
 
 @virtual_time
 async def test_disk_failure_during_the_flush_is_raised(clock):
-    rig = SplitGroup(clock, FailingRunner(1))
+    rig = SplitGroup(clock, failing_runner(1))
     with pytest.raises(OSError, match="input/output"):
         async with rig.flusher.frozen_at_split():
             raise AssertionError("there is nothing to copy")

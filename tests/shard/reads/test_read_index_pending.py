@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.shard.reads.read_index import PendingReads
+from tests.rigs.clocks import ManualClock
 from tests.shard.calls import RecordedCall, get
-from tests.shard.script import ScriptClock
 
 
-def queued_reads(count: int, clock: ScriptClock | None = None) -> tuple[PendingReads, list[RecordedCall]]:
-    reads = PendingReads(clock or ScriptClock())
+def queued_reads(count: int, clock: ManualClock | None = None) -> tuple[PendingReads, list[RecordedCall]]:
+    reads = PendingReads(clock or ManualClock(0.0))
     calls = [RecordedCall(get()) for _ in range(count)]
     for call in calls:
         reads.add(call)
@@ -63,7 +63,7 @@ def test_take_queued_returns_only_reads_without_a_request() -> None:
 
 
 def test_read_times_out_in_every_state() -> None:
-    reads, (confirmed,) = queued_reads(1, clock := ScriptClock())
+    reads, (confirmed,) = queued_reads(1, clock := ManualClock(0.0))
     reads.start_request(0.0)
     reads.confirm(1, 100)
     requested, queued, patient = RecordedCall(get()), RecordedCall(get()), RecordedCall(get(), deadline=99.0)

@@ -11,8 +11,8 @@ from ostraka_server.shard.snapshots.installer import Installer
 from ostraka_server.values import EMPTY_STATE
 from tests.disk.store.histories import some_delta
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
+from tests.rigs.node.disk import InlineRunner
 from tests.shard.script import new_group
-from tests.shard.snapshot_sink import InlineRunner
 
 OWNER = Owner("c", "n1", 1)
 

@@ -29,8 +29,9 @@ from ostraka_server.shard.snapshots.sink import (
 )
 from ostraka_server.values import NO_BALLOT, ReplicaId
 from tests.rigs.clocks import VirtualClock, virtual_time
+from tests.rigs.node.disk import InlineRunner, failing_runner
 from tests.shard.script import new_group
-from tests.shard.snapshot_sink import FailingRunner, InlineRunner, reserve_with_spare, sink_responses
+from tests.shard.snapshot_sink import reserve_with_spare, sink_responses
 
 
 def offer(data: bytes, size: int) -> OfferSnapshot:
@@ -82,7 +83,7 @@ async def test_unrequested_chunks_are_ignored(clock: VirtualClock) -> None:
 async def test_failed_chunk_write_ends_the_transfer_but_not_the_node(clock: VirtualClock) -> None:
     data = b"no database" * 100
     chunk = Chunk(NO_BALLOT, sha256(data).digest(), 0, data)
-    sent = await sink_responses(clock, offer(data, 5000), chunk, chunk, offer(data, 5000), runner=FailingRunner(2))
+    sent = await sink_responses(clock, offer(data, 5000), chunk, chunk, offer(data, 5000), runner=failing_runner(2))
     assert sent == [RequestChunk(NO_BALLOT, chunk.digest, 0)] * 2
 
 

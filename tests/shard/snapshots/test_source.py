@@ -18,9 +18,8 @@ from ostraka_server.shard.snapshots.source import KEPT_S, Request, SnapshotSourc
 from ostraka_server.values import NO_BALLOT, ReplicaId
 from tests.disk.store.histories import some_delta
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
-from tests.shard.driver_rig import HeldRunner
+from tests.rigs.node.disk import InlineRunner, failing_runner
 from tests.shard.script import new_group
-from tests.shard.snapshot_sink import FailingRunner, InlineRunner
 
 WANT = WantSnapshot(NO_BALLOT, 3)
 
@@ -99,7 +98,7 @@ async def test_a_pinned_store_is_released_before_its_changes_exhaust_the_disk(cl
 
 @virtual_time
 async def test_log_is_retained_from_before_the_snapshot_is_created(clock: VirtualClock) -> None:
-    runner = HeldRunner([])
+    runner = InlineRunner()
     source = Source(clock, runner)
     assert source.source.needed_from is None
     runner.gate.clear()
@@ -113,7 +112,7 @@ async def test_log_is_retained_from_before_the_snapshot_is_created(clock: Virtua
 
 @virtual_time
 async def test_unreadable_copy_is_replaced_without_stopping_the_node(clock: VirtualClock) -> None:
-    source = Source(clock, FailingRunner(2))
+    source = Source(clock, failing_runner(2))
     (offered,) = await source.responses_to(WANT)
     assert isinstance(offered, OfferSnapshot)
     request = RequestChunk(NO_BALLOT, offered.digest, 0)

@@ -11,13 +11,13 @@ from ostraka_server.machine import Machine
 from ostraka_server.shard.waits.lock_waits import ABSENT_S, LockWaits
 from tests.machine.bases import apply, empty
 from tests.machine.commands import entry
+from tests.rigs.clocks import ManualClock
 from tests.shard.calls import RecordedCall
-from tests.shard.script import ScriptClock
 
 
-def queued(clock: ScriptClock | None = None) -> tuple[Machine, LockWaits]:
+def queued(clock: ManualClock | None = None) -> tuple[Machine, LockWaits]:
     """Return a machine in which owner 3 holds the lock, and owner 4 joined the queue at time 0 but has no call yet."""
-    machine, waits = empty(), LockWaits(clock or ScriptClock(), lambda call: Reply())
+    machine, waits = empty(), LockWaits(clock or ManualClock(0.0), lambda call: Reply())
     door = [AcquireRequest(name=b"door", owner=owner, ttl_ms=60_000) for owner in (3, 4)]
     apply(machine, entry(*(Command(acquire=each) for each in door), level=Level.LEASES))
     waits.start(machine.lessor.locks, 0.0)
@@ -36,7 +36,7 @@ def test_waiter_without_a_call_is_evicted_after_the_grace_period() -> None:
 
 
 def test_grace_period_of_a_waiter_starts_when_its_call_ends() -> None:
-    machine, waits = queued(clock := ScriptClock())
+    machine, waits = queued(clock := ManualClock(0.0))
     assert waits.take(call(deadline=10.0), machine.lessor.locks)
     assert waits.next_eviction_at == inf and not waits.take_absent(9.0)
     clock.run_timers(10.0)
@@ -44,7 +44,7 @@ def test_grace_period_of_a_waiter_starts_when_its_call_ends() -> None:
 
 
 def test_a_waiter_is_absent_from_the_moment_its_call_is_cancelled() -> None:
-    machine, waits = queued(ScriptClock(lambda: 2.0))
+    machine, waits = queued(ManualClock(2.0))
     waits.take(cancelled := call(deadline=10.0), machine.lessor.locks)
     cancelled.respond(Reply())
     assert waits.next_eviction_at == 2.0 + ABSENT_S

@@ -66,5 +66,5 @@ class JsonNode(GuardedNode):
         self.server = self._new_server()
 
     def _new_server(self) -> HttpServer:
-        limits, clock = self._port_limits, self._clock
+        limits, clock = self._port_limits, self.clock
         return HttpServer(JsonGateway(self.api, self.guard, limits, clock, self.stats), limits, clock)

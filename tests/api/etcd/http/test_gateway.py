@@ -17,10 +17,10 @@ from ostraka_server.api.etcd.keyspace import Rpc
 from ostraka_server.calls.call import NODE, current_caller
 from ostraka_server.config import Limits
 from ostraka_server.wire import etcd_pb2 as etcd
-from tests.access.guarded_node import token_of, virtual_time
+from tests.access.guarded_node import token_of
 from tests.api.etcd.http.client import b64, chunk, request
 from tests.api.etcd.http.json_node import JsonNode
-from tests.rigs.clocks import VirtualClock, turns
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
 
 KEY = {"key": b64(b"a/1")}
 WATCH = {"create_request": KEY}

@@ -9,10 +9,9 @@ import pytest
 from ostraka_server.api.etcd.http.requests import BODY_TIMEOUT_MS
 from ostraka_server.api.http.server import HEADER_BYTES_MAX, HEADER_TIMEOUT_MS, PIECE_BYTES, WRITE_TIMEOUT_MS
 from ostraka_server.config import Limits
-from tests.access.guarded_node import virtual_time
 from tests.api.etcd.http.client import Client, b64, chunk, request
 from tests.api.etcd.http.json_node import JsonNode
-from tests.rigs.clocks import VirtualClock, turns
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
 
 KEY = b'{"key":"YQ=="}'
 VERSION = request("/version", method="GET")

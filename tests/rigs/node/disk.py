@@ -1,0 +1,97 @@
+"""A disk in memory, and runners that need no thread."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from errno import EIO
+from random import Random
+from typing import TypeVar
+
+from ostraka_server.disk.store import MemoryFactory
+from ostraka_server.paxos.formation import Announcement
+from tests.disk.log.memory import MemoryDirectory
+from tests.rigs.node.base import CONFIG, FORMED
+
+T = TypeVar("T")
+FREE = 5 << 30
+
+
+class InlineRunner:
+    """A runner that executes each job on the event loop once `gate` is open, and then calls `after_job`."""
+
+    def __init__(self, after_job: Callable[[], object] = lambda: None) -> None:
+        self._after_job = after_job
+        self.gate = asyncio.Event()
+        self.gate.set()
+        self.failures: list[Exception | None] = []
+        """The exceptions that the next jobs raise instead of running. None lets a job run."""
+
+    async def run(self, work: Callable[[], T]) -> T:
+        await self.gate.wait()
+        if self.failures and (failure := self.failures.pop(0)):
+            raise failure
+        try:
+            return work()
+        finally:
+            self._after_job()
+
+    def close(self) -> None: ...
+
+
+class FormedRecord:
+    """A `storage.Record` of a cluster that has finished forming."""
+
+    announcement = FORMED
+
+    def record(self, announcement: Announcement) -> None:
+        raise AssertionError("the announcement must not change after the cluster has formed")
+
+    def close(self) -> None: ...
+
+
+class Disk:
+    """A `storage.Storage` in memory, whose contents remain available to the next process."""
+
+    path = CONFIG.data_dir
+
+    def __init__(self, image: bytes | None = None, after_job: Callable[[], object] = lambda: None) -> None:
+        """`image` is the initial content of each store, and the runners call `after_job` after each job."""
+        self._log, self._image, self._after_job = MemoryDirectory(), image, after_job
+        self.factories: dict[int, MemoryFactory] = {}
+        self.runners: dict[str, InlineRunner] = {}
+
+    def log(self) -> MemoryDirectory:
+        return self._log
+
+    def store(self, group: int) -> MemoryFactory:
+        before = self.factories.get(group)
+        self.factories[group] = MemoryFactory(before.serialize() if before else self._image, name=f"group {group}")
+        return self.factories[group]
+
+    def runner(self, name: str) -> InlineRunner:
+        self.runners[name] = InlineRunner(self._after_job)
+        return self.runners[name]
+
+    def free_bytes(self) -> int:
+        return FREE
+
+    def record(self, cluster: str, node: str, groups: Sequence[int], random: Random) -> FormedRecord:
+        return FormedRecord()
+
+    def seen_logs(self) -> dict[str, int]:
+        return {}
+
+    def save_seen_logs(self, seen: Mapping[str, int]) -> None: ...
+
+    def known_peers(self) -> str:
+        return ""
+
+    def save_known_peers(self, text: str) -> None: ...
+
+
+def failing_runner(nth: int) -> InlineRunner:
+    """Return a runner whose `nth` job, counted from 1, fails with an I/O error."""
+    runner = InlineRunner()
+    runner.failures = [*[None] * (nth - 1), OSError(EIO, "input/output error")]
+    return runner
