@@ -104,10 +104,8 @@ class CommandSpec(Generic[R]):
     """Checks that the request is well-formed. This also runs when it is applied, so all releases must agree on it."""
     check_limits: Callable[[R, Limits], Rejected | None] = lambda request, limits: None
     """Checks a request against the configured size limits. Only the node that receives it from the client runs this."""
-    limits_first: bool = False
-    """Whether a request's size limits are checked before its structure, because the limits bound the cost of that
-    check.
-    """
+    custom_validate: Callable[[R, Limits], Rejected | None] | None = None
+    """Checks a client's request instead of `check` and `check_limits`, for speed or to check its sizes first."""
     level: Level = Level.FIRST
     """The lowest feature level at which a shard accepts the command."""
     feature: str = ""
@@ -149,8 +147,8 @@ class CommandSpec(Generic[R]):
         """Check a client's request for its structure and size limits before it is routed. Return an error or None."""
         if self.internal:
             return INTERNAL
-        if self.limits_first:
-            return self.check_limits(request, limits) or self.check(request)
+        if self.custom_validate is not None:
+            return self.custom_validate(request, limits)
         return self.check(request) or self.check_limits(request, limits)
 
     def bounds(self, request: R) -> Bounds | None:

@@ -152,8 +152,7 @@ TXN = CommandSpec(
     uses_leases=txn_validation.uses_leases,
     growth=lambda request: (growth.of_transaction(request),),
     check=validation.check_transaction,
-    check_limits=validation.limit_transaction,
-    limits_first=True,
+    custom_validate=validation.validate_transaction,
     cross_shard=CrossShard.TRANSACTION,
     read_only=txn_validation.is_read_only,
 )

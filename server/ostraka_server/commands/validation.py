@@ -152,8 +152,10 @@ def check_update(request: kv.UpdateRequest) -> Rejected | None:
 
 
 def check_transaction(request: kv.TxnRequest) -> Rejected | None:
-    if keys_if_simple(request) is not None:
-        return None
+    return _check_pieces(request) if keys_if_simple(request) is None else None
+
+
+def _check_pieces(request: kv.TxnRequest) -> Rejected | None:
     rejected = next(filter(None, map(_check_piece, pieces(request))), None)
     if rejected is None and (problem := problem_of(request)):
         rejected = invalid(problem)
@@ -332,13 +334,20 @@ def limit_compact(request: kv.CompactRequest, limits: Limits) -> Rejected | None
     )
 
 
-def limit_transaction(request: kv.TxnRequest, limits: Limits) -> Rejected | None:
+def validate_transaction(request: kv.TxnRequest, limits: Limits) -> Rejected | None:
+    """Check a client's transaction. Its sizes come first, because they bound the cost of checking its structure."""
+    if request.ByteSize() > _harmless_bytes(limits):
+        return _limit_transaction(request, limits) or check_transaction(request)
+    if keys_if_simple(request) is not None:
+        return None
+    return _limit_transaction(request, limits) or _check_pieces(request)
+
+
+def _limit_transaction(request: kv.TxnRequest, limits: Limits) -> Rejected | None:
     """Check the sizes in a transaction, and reject ranges that set `position` (one revision per shard).
 
     Existing log entries may contain such ranges, and replicas ignore the field when they apply them.
     """
-    if request.ByteSize() <= _harmless_bytes(limits) and keys_if_simple(request) is not None:
-        return None
     if (count := operations(request)) > limits.txn_operations_max:
         return _too_large(
             f"{count} compares or operations in one list exceed txn_operations_max "
@@ -358,7 +367,7 @@ def limit_transactions(request: TxnsRequest, limits: Limits) -> Rejected | None:
     """Check the sizes in a batch of transactions. Short ones are either harmless or skipped at apply."""
     harmless_bytes = _harmless_bytes(limits)
     longer = (each for each in request.txns[:] if each.ByteSize() > harmless_bytes)
-    return next(filter(None, (limit_transaction(each, limits) for each in longer)), None)
+    return next(filter(None, (_limit_transaction(each, limits) for each in longer)), None)
 
 
 def _harmless_bytes(limits: Limits) -> int:
