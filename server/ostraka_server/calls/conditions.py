@@ -135,6 +135,16 @@ def is_overloaded(reply: Reply) -> bool:
     return reply.error.detail.reason == Reason.OVERLOADED
 
 
+def is_temporary(reply: Reply) -> bool:
+    """Return whether an error is transient or an overload. A stream that is already running waits out both."""
+    return is_transient(reply) or is_overloaded(reply)
+
+
+def is_not_ready(reply: Reply) -> bool:
+    """Return whether the node cannot serve requests yet, for example because it is starting."""
+    return reply.error.detail.reason == Reason.NOT_READY
+
+
 def carries_rows(reply: Reply) -> bool:
     """Return whether a reply is the possibly large result of a read, which an overload error may replace."""
     return reply.WhichOneof("result") in ("get", "range", "changes")

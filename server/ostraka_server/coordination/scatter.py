@@ -15,6 +15,7 @@ from itertools import islice, pairwise
 from typing import Any, Final, NamedTuple, TypeVar
 
 from ostraka._shared.background import Background
+from ostraka._shared.waiting import Backoff, Retry
 from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls import errors
@@ -32,6 +33,8 @@ OVERLOAD_RETRY_S: Final = 0.5
 The other parts of the same call may be what fills that node, and they finish soon. The limit is short because calls
 that wait for each other's capacity would otherwise never release it.
 """
+
+RETRY_BACKOFF: Final = Backoff(0.05)
 
 READ_AHEAD_MAX: Final = 32
 """The maximum number of parts that a listing requests before it knows whether its page has room for their results."""
@@ -136,12 +139,8 @@ class Scatter:
         """
         call, command = self.call, Command(actor=actor_of(self.call.parsed), **{self.call.spec.name: request})
         retry_until = min(call.deadline, self.clock.now() + OVERLOAD_RETRY_S)
-        while True:
-            reply = await self.client.request(command, call.deadline, waits_until=call.waits_until, shared=not may_wait)
-            pause_s = reply.error.detail.retry_after_ms / 1000
-            if not is_overloaded(reply) or self.clock.now() + pause_s > retry_until:
-                return reply
-            await self.clock.sleep(pause_s)
+        send = partial(self.client.request, command, call.deadline, waits_until=call.waits_until, shared=not may_wait)
+        return await Retry(self.clock, RETRY_BACKOFF, retry_until, rng=self.client.random).repeat(send, is_overloaded)
 
     async def gather(self, requests: Iterable[Any]) -> list[Any]:
         """Send the shards' parts of the call concurrently, and return their responses in order.

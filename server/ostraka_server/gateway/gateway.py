@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from math import inf
+from random import Random
 from typing import NamedTuple, Protocol
 
 from google.protobuf.message import DecodeError
@@ -89,13 +90,21 @@ class Gateway:
     """The entry point for all calls of one node. It rejects every call before `open` and after `close`."""
 
     def __init__(
-        self, *, node: str, limits: CallLimits, clock: Clock, etcd_prefix: Callable[[], bytes | None] = lambda: None
+        self,
+        *,
+        node: str,
+        limits: CallLimits,
+        clock: Clock,
+        etcd_prefix: Callable[[], bytes | None] = lambda: None,
+        random: Random | None = None,
     ) -> None:
         self.rejection: Reply | None = errors.not_ready("the other nodes")
         """The reply to every new call, or None while the node accepts calls."""
         self.backend: Backend | None = None
         self.tally = Tally()
         self.watches_rejected = 0
+        self.random = random
+        """The source of jitter for the retries of the gateway's users."""
         self._node = node
         self._limits = limits
         self._etcd_prefix = etcd_prefix

@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import Any
 
 from ostraka._leases.protocol import FIRST_KEY, Copying, LeaseProtocol
+from ostraka._shared.waiting import Backoff, Retry, within
 from ostraka.clock import Clock, Timer, next_turn
 from ostraka.errors import OstrakaError, from_wire
 from ostraka.v1.exchange_pb2 import Command, Error, Reply
@@ -24,7 +25,7 @@ from ostraka_server.commands.table import GRANT, LEASES, RELEASE, RENEW, REVOKE,
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.unary import execute
 
-RETRY_PAUSE_S = 0.05
+RETRY_BACKOFF = Backoff(0.05)
 
 OVERLOAD_RETRY_S = 0.5
 """How long a command is retried after an overload, which the same request's commands to other shards may cause."""
@@ -221,12 +222,7 @@ class _GatewayShards:
         return await self._send(command, is_idempotent=command.HasField("renew") and not command.renew.ttl_ms)
 
     async def wait(self, future: asyncio.Future[bool]) -> None:
-        deadline: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        timer = self._clock.call_at(self._deadline, lambda: deadline.set_result(False))
-        try:
-            await asyncio.wait((future, deadline), return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            timer.cancel()
+        await within(self._clock, self._deadline, asyncio.wait([future]))  # Others may wait for the same future.
 
     async def send_once(self, command: Command) -> Reply:
         """Execute the client's own command, without retries."""
@@ -237,16 +233,18 @@ class _GatewayShards:
         is_write, is_unknown = not (command.HasField("leases") or command.HasField("locks")), False
         reply = errors.deadline(surely_not_done=True)
         overload_until = self._clock.now() + OVERLOAD_RETRY_S
+        retry = Retry(self._clock, RETRY_BACKOFF, self._deadline, rng=self._gateway.random)
         await next_turn()  # Replies from memory are immediate, so a series of them would block the event loop.
         while (left_s := self._deadline - self._clock.now()) > 0:
             reply = await execute(self._gateway, command, left_s)
             if not reply.HasField("error"):
                 return reply
             is_unknown |= is_write and not reply.error.detail.surely_not_done
-            is_temporary = is_transient(reply) or (is_overloaded(reply) and self._clock.now() < overload_until)
-            if not is_temporary or (is_unknown and not is_idempotent):
+            after_ms = reply.error.detail.retry_after_ms
+            is_brief_overload = is_overloaded(reply) and self._clock.now() + after_ms / 1000 < overload_until
+            may_retry = (is_transient(reply) or is_brief_overload) and (is_idempotent or not is_unknown)
+            if not may_retry or not await retry.pause(after_ms):
                 break
-            await self._clock.sleep(RETRY_PAUSE_S)
         failed = Reply(error=reply.error)
         failed.error.detail.surely_not_done = not is_unknown
         return self._checked(failed, is_write=is_write)

@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
+from random import Random
 from typing import NamedTuple, Protocol
 
 from ostraka.clock import Clock
@@ -100,6 +101,7 @@ class ShardClient:
         relays: Relays,
         addresses: Mapping[str, str],
         clock: Clock,
+        random: Random | None = None,
     ) -> None:
         """Create the client through which this node sends requests to shards.
 
@@ -107,6 +109,8 @@ class ShardClient:
         """
         self.local = local
         self.table = local.table
+        self.random = random
+        """The source of jitter for the retries of cross-shard calls."""
         self.forwarded_calls = 0
         """The number of requests forwarded, not counting two-phase commit steps. A retry counts again."""
         self._node = node

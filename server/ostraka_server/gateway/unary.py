@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator
 from functools import partial
 from math import inf
 
-from ostraka.clock import Clock
+from ostraka.clock import Clock, next_turn
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.lock_pb2 import (
     AcquireRequest,
@@ -40,6 +40,13 @@ async def execute(gateway: Gateway, command: Command, timeout_s: float | None, c
     A `timeout_s` of None means the node's default timeout. The default `caller` is that of the running RPC.
     """
     return await await_reply(partial(gateway.submit, command.SerializeToString(), timeout_ms(timeout_s), caller=caller))
+
+
+async def execute_for_stream(gateway: Gateway, command: Command, timeout_ms: int, caller: Caller) -> Reply:
+    """Like `execute`, for one of the many commands of a watch, whose client could also use another node."""
+    await next_turn()  # Replies from memory are immediate, so a series of them would block the event loop.
+    data = command.SerializeToString()
+    return await await_reply(partial(gateway.submit, data, timeout_ms, prefers_other_node=True, caller=caller))
 
 
 async def acquire(

@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 
+from ostraka._shared.waiting import until
 from ostraka.clock import Clock
 from ostraka_server.disk.store import DamagedStore, StoreError
 from ostraka_server.hosting.hosted_group import HostedGroup
@@ -71,9 +73,8 @@ class ChildShards:
     async def await_stores(self, splits: Iterable[ChildShard]) -> None:
         """Wait until none of these child shards could still need to be created from its parent on this node."""
         for split in splits:
-            child = await self._host(split)
-            while child is not None and not child.has_own_store and _can_start_from_parent(child, split):
-                await self._clock.sleep(POLL_S)
+            if (child := await self._host(split)) is not None:
+                await until(self._clock, partial(_is_independent, child, split), poll_s=POLL_S)
 
     async def _start_from(self, parent: HostedGroup, child: HostedGroup) -> None:
         try:
@@ -104,6 +105,10 @@ class ChildShards:
             await self._clock.sleep(COPY_RETRY_S)
         child.group.applier.lose()  # The parent's store is about to change.
         child.on_store_lost()
+
+
+def _is_independent(child: HostedGroup, split: ChildShard) -> bool:
+    return child.has_own_store or not _can_start_from_parent(child, split)
 
 
 def _can_start_from_parent(child: HostedGroup, split: ChildShard) -> bool:

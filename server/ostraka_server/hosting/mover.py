@@ -14,6 +14,7 @@ from math import inf
 from typing import NamedTuple, Protocol
 
 from ostraka._shared.releases import release_of_level
+from ostraka._shared.waiting import until
 from ostraka.clock import Clock
 from ostraka_server.epochs import Voters
 from ostraka_server.gateway.routing import SYSTEM_GROUP
@@ -179,10 +180,13 @@ class Mover:
         """Pause proposals, apply every earlier slot, and propose the seal if nothing prevents it even then."""
         leadership = group.replica.leadership
         assert leadership is not None
+
+        def is_drained() -> bool:
+            return group.replica.leadership is not leadership or group.machine.applied_slot + 1 >= leadership.next_slot
+
         group.proposer.pause()
         try:
-            while group.replica.leadership is leadership and group.machine.applied_slot + 1 < leadership.next_slot:
-                await self._clock.sleep(DRAIN_INTERVAL_S)
+            await until(self._clock, is_drained, poll_s=DRAIN_INTERVAL_S)
             voters = self._requested_voters(group) if group.replica.leadership is leadership else {}
             if voters and not self._obstacle(group, voters, decided) and group.proposer.seal(voters):
                 names = ", ".join(sorted(voters.values()))

@@ -8,7 +8,7 @@ import ssl
 from collections.abc import Mapping, Sequence
 from functools import partial
 
-from ostraka._shared.waiting import within
+from ostraka._shared.waiting import Backoff, Retry, within
 from ostraka_server.config import Address
 from ostraka_server.logging_setup import fields
 from ostraka_server.paxos.formation import PeerRejected
@@ -18,8 +18,8 @@ from ostraka_server.peers.sockets import Sockets
 from ostraka_server.tls.listening import reason
 from ostraka_server.wire.replica_pb2 import Frame
 
-RECONNECT_FIRST_S = 0.05
-RECONNECT_MAX_S = 1.0
+RECONNECT_BACKOFF = Backoff(0.05, 1.0)
+"""It is used without jitter, because a peer has only one dialer on each other node."""
 
 RESPONSE_TIMEOUT_S = 5.0
 """How long a node may take to respond to a Hello."""
@@ -53,12 +53,12 @@ class Dialer:
 
     async def run(self) -> None:
         """Connect, and reconnect with exponential backoff whenever that fails or the connection is lost."""
-        delay = RECONNECT_FIRST_S
+        retry = Retry(self._owner.clock, RECONNECT_BACKOFF)
         while True:
-            if await self._try_all(is_persistent=delay == RECONNECT_MAX_S):
-                delay = RECONNECT_FIRST_S
-            await self._owner.clock.sleep(delay)
-            delay = min(2 * delay, RECONNECT_MAX_S)
+            is_persistent = RECONNECT_BACKOFF.pause_s(retry.failures + 1) == RECONNECT_BACKOFF.max_s
+            if await self._try_all(is_persistent=is_persistent):
+                retry.reset()
+            await retry.pause()
 
     async def _try_all(self, *, is_persistent: bool) -> bool:
         """Try each address once, starting with the last one that worked. Return True after a connection was used."""
@@ -103,7 +103,7 @@ class Dialer:
                 del self._links[node]
             link.close()
             link.rpc.close()
-        is_brief = clock.now() - made <= RECONNECT_MAX_S
+        is_brief = clock.now() - made <= RECONNECT_BACKOFF.max_s
         if isinstance(link.error, PeerRejected) or (is_brief and isinstance(link.error, ssl.SSLError)):
             raise link.error
         if is_brief:

@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Any
 
 from ostraka._shared.background import Background
-from ostraka._shared.waiting import within
+from ostraka._shared.waiting import Backoff, Retry, within
 from ostraka.clock import Clock
 from ostraka_server.config import Address, Config
 from ostraka_server.disk.directory.storage import Storage
@@ -84,7 +84,7 @@ class Discovery:
 
     async def run(self) -> None:
         """Probe until cancelled."""
-        pause_s = FIRST_INTERVAL_S
+        retry = Retry(self._clock, Backoff(FIRST_INTERVAL_S, INTERVAL_S))
         try:
             while True:
                 self._news.clear()
@@ -93,8 +93,7 @@ class Discovery:
                     await self._clock.sleep(FIRST_INTERVAL_S)  # This limits the rate of rounds that applicants cause.
                     await within(self._clock, self._clock.now() + INTERVAL_S, self._news.wait())
                 else:
-                    await self._clock.sleep(pause_s)
-                    pause_s = min(2 * pause_s, INTERVAL_S)
+                    await retry.pause()
         finally:
             await self._background.cancel()
 

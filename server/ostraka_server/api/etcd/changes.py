@@ -2,22 +2,22 @@
 
 from __future__ import annotations
 
-from functools import partial
 from math import inf
 from typing import Final
 
-from ostraka.clock import next_turn
+from ostraka._shared.waiting import Backoff
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import RangeRequest
 from ostraka.v1.watch_pb2 import ChangesRequest, ChangesResponse
 from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply
 from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
-from ostraka_server.calls.call import NODE, Caller, await_reply, current_caller
+from ostraka_server.calls.call import NODE, Caller, current_caller
 from ostraka_server.calls.change_responses import required_revision
 from ostraka_server.calls.conditions import is_overloaded, is_transient
+from ostraka_server.gateway.unary import execute_for_stream
 from ostraka_server.wire import etcd_pb2 as etcd
 
-RETRY_DELAY_S: Final = 0.1
+RETRY_BACKOFF: Final = Backoff(0.1)
 
 LEADERLESS_S: Final = 3.0
 """How long an RPC that requires a leader waits for one. This outlasts an election."""
@@ -74,16 +74,13 @@ class ChangeReader:
                 raise outage_error(keyspace)
             if _is_long_poll(command):  # A retry must not wait for a change, or the failure would seem to continue.
                 command.changes.until = required_revision(command.changes)
-            delay_s = max(RETRY_DELAY_S, reply.error.detail.retry_after_ms / 1000)
-            await keyspace.clock.sleep(delay_s * keyspace.random.uniform(0.5, 1.5))
+            await keyspace.clock.sleep(RETRY_BACKOFF.pause_s(1, keyspace.random, reply.error.detail.retry_after_ms))
         return reply
 
     async def _send(self, command: Command, caller: Caller) -> Reply:
-        await next_turn()  # Replies from memory are immediate, so a series of them would block the event loop.
         gateway = self._keyspace.gateway
         timeout_ms = gateway.timeout_ms_max if command.HasField("changes") else gateway.default_timeout_ms
-        data = command.SerializeToString()
-        return await await_reply(partial(gateway.submit, data, timeout_ms, prefers_other_node=True, caller=caller))
+        return await execute_for_stream(gateway, command, timeout_ms, caller)
 
 
 def _is_long_poll(command: Command) -> bool:

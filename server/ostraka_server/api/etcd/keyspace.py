@@ -10,22 +10,21 @@ from math import inf
 from random import Random
 from typing import Any, NamedTuple, TypeVar
 
+from ostraka._shared.waiting import Backoff, Retry
 from ostraka.clock import Clock
-from ostraka.errors import Status
 from ostraka.v1 import common_pb2
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import RangeRequest
 from ostraka_server.api.etcd.errors import Known, from_reply, not_enabled
 from ostraka_server.calls.call import Caller, current_caller
-from ostraka_server.calls.conditions import Condition, is_overloaded, is_timeout
+from ostraka_server.calls.conditions import Condition, is_claimed, is_not_ready, is_overloaded, is_transient
 from ostraka_server.commands.bounds import FROM_KEY_ON, after_prefix
 from ostraka_server.commands.table import request_in
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.unary import execute
 from ostraka_server.wire import etcd_pb2 as etcd
 
-RETRY_DELAY_S = 0.05
-"""The mean delay before a retry, unless the error asks for a longer one."""
+RETRY_BACKOFF = Backoff(0.05)
 
 LOWEST_KEY = b"\0"
 
@@ -223,21 +222,14 @@ class Keyspace:
             if is_limited or detail.retry_after_ms != Condition.QUEUE_FULL.retry_after_ms:
                 await caller.push_back()
                 raise Known.TOO_MANY_REQUESTS.error(reply) if is_limited else from_reply(reply)
-        elif not _is_transient(reply) or not (detail.surely_not_done or idempotent):
+        else:
+            may_succeed = is_transient(reply) or is_claimed(reply) or is_not_ready(reply)
+            if not may_succeed or not (detail.surely_not_done or idempotent):
+                raise from_reply(reply)
+        if not await Retry(self.clock, RETRY_BACKOFF, deadline, rng=self.random).pause(detail.retry_after_ms):
             raise from_reply(reply)
-        delay_s = max(RETRY_DELAY_S, detail.retry_after_ms / 1000) * self.random.uniform(0.5, 1.5)
-        if self.clock.now() + delay_s >= deadline:
-            raise from_reply(reply)
-        await self.clock.sleep(delay_s)
 
 
 def _is_read(command: Command) -> bool:
     spec, request = request_in(command)
     return spec.read_only(request)
-
-
-def _is_transient(reply: Reply) -> bool:
-    """Return whether the same node may be able to serve the request later."""
-    if reply.error.detail.reason == common_pb2.SHUTTING_DOWN:
-        return False
-    return reply.error.code in (Status.UNAVAILABLE, Status.ABORTED) or is_timeout(reply)

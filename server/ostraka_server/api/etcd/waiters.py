@@ -12,10 +12,11 @@ from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple, TypeVar
 
 from ostraka._shared.background import Background, shielded
+from ostraka._shared.waiting import Retry
 from ostraka.errors import Status
 from ostraka.v1.common_pb2 import COMPACTED
 from ostraka.v1.watch_pb2 import ChangesRequest
-from ostraka_server.api.etcd.changes import RETRY_DELAY_S, ChangeReader
+from ostraka_server.api.etcd.changes import RETRY_BACKOFF, ChangeReader
 from ostraka_server.api.etcd.errors import EtcdError, RecipeFailure
 from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
 from ostraka_server.api.etcd.kv import KvService
@@ -160,13 +161,12 @@ class Waiters:
     async def retry(self, attempt: Callable[[Rpc], Awaitable[_T]], rpc: Rpc) -> _T:
         """Repeat an idempotent request during an outage. An RPC that waits may outlast any one request's timeout."""
         keyspace = self._keyspace
-        deadline = keyspace.clock.now() + OUTAGE_S_MAX
+        retry = Retry(keyspace.clock, RETRY_BACKOFF, keyspace.clock.now() + OUTAGE_S_MAX, rng=keyspace.random)
         while True:
             try:
                 return await attempt(Rpc(requires_leader=rpc.requires_leader))
             except EtcdError as error:
-                is_hopeless = keyspace.gateway.rejection is not None or keyspace.clock.now() >= deadline
+                is_outage = error.code == Status.UNAVAILABLE and keyspace.gateway.rejection is None
                 is_leaderless = rpc.requires_leader and not keyspace.has_leader
-                if error.code != Status.UNAVAILABLE or is_hopeless or is_leaderless:
+                if not is_outage or is_leaderless or not await retry.pause():
                     raise
-            await keyspace.clock.sleep(RETRY_DELAY_S)

@@ -9,21 +9,23 @@ from typing import Any
 from ostraka._feed.cursor import Cursor
 from ostraka._feed.feed import Batch, Feed, InitialPage
 from ostraka._shared.background import Background
-from ostraka.clock import Clock, next_turn
+from ostraka._shared.waiting import Backoff, Retry
+from ostraka.clock import Clock
 from ostraka.errors import OstrakaError, from_wire
 from ostraka.v1.exchange_pb2 import Command, Error, Reply
 from ostraka.v1.watch_pb2 import ChangesRequest, Event, WatchRequest, WatchResponse
 from ostraka.v1.watch_pb2_grpc import WatchServicer
 from ostraka_server.api.grpc.context import abort
 from ostraka_server.calls import errors
-from ostraka_server.calls.call import await_reply, current_caller
-from ostraka_server.calls.conditions import is_overloaded, is_transient
+from ostraka_server.calls.call import current_caller
+from ostraka_server.calls.conditions import is_temporary, is_transient
 from ostraka_server.commands.table import CHANGES
 from ostraka_server.config import Limits
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.routing import SHARDS_MAX
+from ostraka_server.gateway.unary import execute_for_stream
 
-RETRY_PAUSE_S = 0.1
+RETRY_BACKOFF = Backoff(0.1)
 
 
 class WatchService(WatchServicer):
@@ -82,8 +84,8 @@ class _GatewaySource:
     def __init__(self, gateway: Gateway, limits: Limits, clock: Clock) -> None:
         self.errors: dict[OstrakaError, Error] = {}
         """The error reply behind each exception that was raised."""
-        self._caller = current_caller()
-        self._gateway = gateway
+        self._send = partial(execute_for_stream, gateway, caller=current_caller())
+        self._random = gateway.random
         self._limits = limits
         self._clock = clock
 
@@ -92,41 +94,28 @@ class _GatewaySource:
 
     async def follow(self, command: Command) -> Reply:
         if not command.HasField("changes"):
-            return await self._retry(command, _is_temporary)
+            return await self._retry(command, is_temporary)
         while (reply := await self._send(command, self._limits.timeout_ms_max)).HasField("error"):
-            if not _is_temporary(reply):
+            if not is_temporary(reply):
                 raise self._failure(reply)
-            await self._clock.sleep(RETRY_PAUSE_S)
+            await self._clock.sleep(RETRY_BACKOFF.pause_s(1, self._random, reply.error.detail.retry_after_ms))
             probe = Command(changes=command.changes)
             probe.changes.until, probe.changes.from_key = probe.changes.after, b""
-            await self._retry(probe, _is_temporary)
+            await self._retry(probe, is_temporary)
         return reply
 
     async def _retry(self, command: Command, is_retryable: Callable[[Reply], bool]) -> Reply:
         """Send a request that does not wait for a change, until it succeeds or has failed for too long."""
         timeout_ms = self._limits.default_timeout_ms
-        deadline = self._clock.now() + timeout_ms / 1000
-        while (reply := await self._send(command, timeout_ms)).HasField("error"):
-            if not is_retryable(reply) or self._clock.now() >= deadline:
-                raise self._failure(reply)
-            await self._clock.sleep(RETRY_PAUSE_S)
+        retry = Retry(self._clock, RETRY_BACKOFF, self._clock.now() + timeout_ms / 1000, rng=self._random)
+        reply = await retry.repeat(partial(self._send, command, timeout_ms), is_retryable)
+        if reply.HasField("error"):
+            raise self._failure(reply)
         return reply
-
-    async def _send(self, command: Command, timeout_ms: int) -> Reply:
-        await next_turn()  # Replies from memory are immediate, so a series of them would block the event loop.
-        data = command.SerializeToString()
-        return await await_reply(
-            partial(self._gateway.submit, data, timeout_ms, prefers_other_node=True, caller=self._caller)
-        )
 
     def _failure(self, reply: Reply) -> OstrakaError:
         self.errors[failure := from_wire(reply.error, write=False, origin="this node")] = reply.error
         return failure
-
-
-def _is_temporary(reply: Reply) -> bool:
-    """Return whether a running watch should retry after an error. Unlike a new watch, it also waits out an overload."""
-    return is_transient(reply) or is_overloaded(reply)
 
 
 def _responses(batch: Batch | InitialPage, cursor: Cursor, bytes_max: int) -> Iterator[WatchResponse]:

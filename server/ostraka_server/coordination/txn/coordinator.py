@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from ostraka._shared.waiting import Backoff
 from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.lease_pb2 import GrantRequest
@@ -28,11 +29,11 @@ from ostraka_server.machine.txn.staging import name_of
 from ostraka_server.metrics.histogram import seconds
 from ostraka_server.shard.group import Group
 
-RETRY_PAUSE_S = 0.005
-"""The pause before a transaction's next attempt after a split or a change of leader."""
+RETRY_BACKOFF = Backoff(0.005, 0.1)
+"""The pauses of a transaction that yields to others of a higher priority.
 
-YIELD_PAUSE_MAX_S = 0.1
-"""The limit of the exponential backoff of a transaction that yields to others of a higher priority."""
+The first of them also precedes the next attempt after a split or a change of leader.
+"""
 
 YIELDS_MAX = 2
 """How often a transaction yields its claims to others before it gets a priority itself."""
@@ -121,7 +122,7 @@ class Coordinator:
         request, bounds = as_transaction(call.parsed), call.bounds
         assert bounds is not None, "a cross-shard transaction must access at least one key"
         guesses: Sequence[bool] = ()
-        waits, has_priorities, began_ms, yields, pause_s = False, True, 0, 0, RETRY_PAUSE_S
+        waits, has_priorities, began_ms, yields, pauses = False, True, 0, 0, 0
         while self._clock.now() < call.deadline:
             shards = self._shards.table.layout.within(*bounds)
             anchor = self._shards.local.groups.get(shards[0].group)
@@ -147,12 +148,12 @@ class Coordinator:
             has_yielded = waits and outcome is Retry.CLAIMED
             guesses, waits, has_priorities = run.guesses, waits or outcome is Retry.CLAIMED, run.has_priorities
             if outcome is Retry.MOVED:
-                await self._clock.sleep(RETRY_PAUSE_S)
+                await self._clock.sleep(RETRY_BACKOFF.pause_s(1, self._shards.random))
             elif aborting is not None:
                 await asyncio.shield(aborting)  # Otherwise the next attempt would conflict with this one's claims.
             if has_yielded:
-                await self._clock.sleep(pause_s)
-                yields, pause_s = yields + (not run.holds_nothing), min(2 * pause_s, YIELD_PAUSE_MAX_S)
+                yields, pauses = yields + (not run.holds_nothing), pauses + 1
+                await self._clock.sleep(RETRY_BACKOFF.pause_s(pauses, self._shards.random))
         return errors.deadline(surely_not_done=True)
 
     async def _run(self, call: Call, run: AttemptRun, anchor: Group) -> Reply | Retry:
