@@ -108,7 +108,13 @@ class Node:
         """The replica of the system group, while it is open."""
         self._running: Running | None = None
         self.etcd_setting = EtcdPrefix(lambda: self._system)
-        self.gateway = Gateway(node=config.node, limits=config.limits, clock=clock, etcd_prefix=self.etcd_setting.get)
+        self.gateway = Gateway(
+            node=config.node,
+            limits=config.limits,
+            clock=clock,
+            etcd_prefix=self.etcd_setting.get,
+            random=surroundings.random,
+        )
         self.handshake = Handshake(
             config,
             surroundings.storage,
@@ -443,7 +449,16 @@ def open_gateway(
 
     `addresses` is a live mapping of each node's client address.
     """
-    shards = ShardClient(config.node, local, gateway, remote=remote, relays=relays, addresses=addresses, clock=clock)
+    shards = ShardClient(
+        config.node,
+        local,
+        gateway,
+        remote=remote,
+        relays=relays,
+        addresses=addresses,
+        clock=clock,
+        random=gateway.random,
+    )
     transactions = Coordinator(shards, gateway.begin, clock)
     scatter = ScatterGather(MERGES, shards, gateway.begin, config.limits.range_response_bytes_max, clock)
     gateway.open(Backend(shards, transactions, scatter))
