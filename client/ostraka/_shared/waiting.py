@@ -66,7 +66,7 @@ class Interrupt:
             self._task.cancel()
 
     def fire_threadsafe(self) -> None:
-        """Like `fire`, but for any thread or signal handler. A forked process cannot interrupt its parent's block."""
+        """Interrupt the block from any thread or signal handler, unless it belongs to the parent of this process."""
         if self._pid == os.getpid():
             with suppress(RuntimeError):  # The loop has been closed.
                 self._loop.call_soon_threadsafe(self._cancel)
