@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from ostraka._shared.phrases import counted, numbers
 from ostraka.errors import OstrakaError
-from ostraka.v1.cluster_pb2 import Node, NodesResponse, ReplicaStatus, StatusResponse
+from ostraka.v1.cluster_pb2 import Node, NodesResponse, ReplicaStatus, ShardPlacement, StatusResponse
 
 
 class NodeStatus(NamedTuple):
@@ -45,11 +45,16 @@ def reported_leaders(replicas: Iterable[ReplicaStatus]) -> dict[int, str]:
     return {replica.shard: replica.leader_node for replica in ordered}
 
 
+def is_under_replicated(shard: ShardPlacement) -> bool:
+    """Return whether a group has fewer live voters than it should have."""
+    return len(shard.live_voters) < shard.wanted_voters
+
+
 def shortfalls(report: NodesResponse) -> dict[str, list[int]]:
     """Return the under-replicated groups by what they lack, such as "2 of 3 replicas available"."""
     found: dict[str, list[int]] = {}
     for shard in sorted(report.shards if report.version else (), key=lambda shard: len(shard.live_voters)):
-        if len(shard.live_voters) < shard.wanted_voters:
+        if is_under_replicated(shard):
             lack = f"{len(shard.live_voters)} of {counted(shard.wanted_voters, 'replica')} available"
             found.setdefault(lack, []).append(shard.shard)
     return found

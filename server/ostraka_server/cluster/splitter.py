@@ -163,8 +163,11 @@ class Splitter:
         if not group.proposer.split(number, at):
             raise RequestFailed(errors.no_leader(group.shard))
         log.info("splitting shard", extra=fields(group=group.id, new=number))
-        while group.leads and not (key_range.is_pinned or any(child.group == number for child in key_range.children)):
-            await self._clock.sleep(POLL_S)
+
+        def is_settled() -> bool:
+            return not group.leads or key_range.is_pinned or any(child.group == number for child in key_range.children)
+
+        await until(self._clock, is_settled, poll_s=POLL_S)
         child = next((child for child in key_range.children if child.group == number), None)
         if child is None:
             raise RequestFailed((errors.pinned if key_range.is_pinned else errors.split_interrupted)(group.shard))
@@ -177,12 +180,13 @@ class Splitter:
 
     async def _flush(self, hosted: HostedGroup) -> None:
         """Wait until all entries that have been applied so far are flushed, or the store has become unusable."""
-        slot = hosted.group.machine.applied_slot
+        group, slot = hosted.group, hosted.group.machine.applied_slot
+
+        def is_flushed() -> bool:
+            return group.lost or group.machine.applied_slot - group.machine.unflushed_entries >= slot
+
         hosted.flusher.hurry()
-        while (
-            not hosted.group.lost and (machine := hosted.group.machine).applied_slot - machine.unflushed_entries < slot
-        ):
-            await self._clock.sleep(POLL_S)
+        await until(self._clock, is_flushed, poll_s=POLL_S)
 
     async def _median(self, hosted: HostedGroup) -> bytes | None:
         """Return the approximate median key, or None if the shard has fewer than two keys or no usable store."""

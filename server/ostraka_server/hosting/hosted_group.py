@@ -11,6 +11,7 @@ from functools import partial
 from random import Random
 from typing import Protocol
 
+from ostraka._shared.waiting import until
 from ostraka.clock import Clock, WallClock
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.responses import ReplyBuilder
@@ -31,6 +32,7 @@ from ostraka_server.driver.driver import Driver
 from ostraka_server.epochs import FIRST_EPOCH, Configuration, Voters, ends_epoch
 from ostraka_server.logging_setup import fields
 from ostraka_server.machine import Caches, ChildShard, Machine, children_in
+from ostraka_server.membership.notices import FIRST_NOTICES_S
 from ostraka_server.paxos import Durable, PaxosConfig, Replica
 from ostraka_server.runner import Runner
 from ostraka_server.shard.budgets import MemoryBudget
@@ -52,9 +54,6 @@ from ostraka_server.values import EMPTY_STATE, Ballot, Faulty, ReplicaId
 
 KEPT_SUFFIX = "kept"
 """The suffix of the file that keeps a discarded store whose rows may differ from those of the other replicas."""
-
-FIRST_NOTICES_S = 1.2
-"""The time after a start within which the notices of every running node arrive."""
 
 log = logging.getLogger("ostraka.group")
 
@@ -260,7 +259,8 @@ class HostedGroup:
             return "it differs from other replicas"
         if self.group.replica.is_frozen:
             return "a recovery has replaced it without a comparison"
-        copies = [self._is_copy(node) for node in self._other_voters]
+        is_copy = self._node.services.is_copy(self.group.id)
+        copies = [is_copy.get(node, False) for node in self._other_voters]
         if not self.is_unconfirmed and any(copies) and copies.count(False) <= 1:
             return "the other voters are copies of one replica, and have not been compared with it"
         return ""
@@ -281,11 +281,11 @@ class HostedGroup:
 
     async def _await_first_notices(self) -> None:
         """Give the other voters time to report after a start, because `_why_keep` depends on their notices."""
-        node = self._node
-        while self.store.rows and node.clock.now() < self._opened_at + FIRST_NOTICES_S:
-            if self._other_voters <= node.services.is_copy(self.group.id).keys():
-                return
-            await node.clock.sleep(FIRST_NOTICES_S / 20)
+
+        def has_notices() -> bool:
+            return not self.store.rows or self._other_voters <= self._node.services.is_copy(self.group.id).keys()
+
+        await until(self._node.clock, has_notices, self._opened_at + FIRST_NOTICES_S, poll_s=FIRST_NOTICES_S / 40)
 
     async def confirm(self, store: Store) -> None:
         """Record that the other voters have confirmed all rows of `store`, unless it has been replaced."""

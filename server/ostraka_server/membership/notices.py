@@ -16,6 +16,9 @@ from ostraka_server.wire.membership_pb2 import Move, Notice, Notices, Observatio
 EXPIRY_S = 3.5
 """A node's notices are disregarded once they are this old. They are sent at least once per second."""
 
+FIRST_NOTICES_S = 2.0
+"""How long after opening its groups a node may still lack the first notices of a running node."""
+
 
 class _Posted(NamedTuple):
     notices: Notices

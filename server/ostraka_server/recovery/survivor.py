@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from ostraka._shared.waiting import until
 from ostraka.clock import Clock
 from ostraka.v1.recovery_pb2 import InspectedReplica, InspectResponse, LogPage, RecoveryPlan
 from ostraka_server.calls import errors
@@ -68,8 +69,11 @@ class Survivor:
                 group.watches.reset()
                 for call in group.proposer.writes.forget(group.replica.last_slot):  # Their entries may be adopted.
                     call.respond(errors.outcome_unknown(group.shard))
-        while any(replicas.log.state(planned.shard).promised.epoch < plan.epoch for planned in plan.groups):
-            await self._clock.sleep(POLL_S)
+
+        def is_promised() -> bool:
+            return all(replicas.log.state(planned.shard).promised.epoch >= plan.epoch for planned in plan.groups)
+
+        await until(self._clock, is_promised, poll_s=POLL_S)
         await replicas.driver.use_log(replicas.log.flush)
         self.frozen_for = plan.id
 

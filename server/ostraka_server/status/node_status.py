@@ -16,6 +16,7 @@ from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.gateway.routing import SHARDS, SYSTEM_GROUP
 from ostraka_server.levels import HIGHEST
 from ostraka_server.membership.directory import Contact, State
+from ostraka_server.membership.notices import FIRST_NOTICES_S
 from ostraka_server.membership.roster import Roster
 from ostraka_server.peers.admission.handshake import Handshake
 from ostraka_server.peers.connections import Peers
@@ -35,9 +36,6 @@ from ostraka_server.status.serving import Serving
 
 STARTUP_S = 60.0
 """How long after opening its groups a node waits for shards that only affect it while it is starting."""
-
-FIRST_NOTICES_S = 2.0
-"""How long after opening its groups a node may still lack the first notices of a running node."""
 
 TRANSACTIONS_MAX = 100
 """The number of unfinished transactions that a status report lists. The oldest come first."""

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ostraka._health.reports import blocked
+from ostraka._health.reports import blocked, is_under_replicated
 from ostraka.v1.cluster_pb2 import NodesResponse, ShardMove, ShardPlacement, StatusResponse
 
 
 def under_replicated(report: NodesResponse) -> list[int]:
     """Return the groups that have fewer live voters than they should have."""
-    return [each.shard for each in report.shards if _is_under_replicated(each)]
+    return [each.shard for each in report.shards if is_under_replicated(each)]
 
 
 def describe_placement(report: NodesResponse, statuses: Mapping[str, StatusResponse]) -> dict[str, object]:
@@ -50,11 +50,7 @@ def describe_move(move: ShardMove) -> dict[str, object]:
     }
 
 
-def _is_under_replicated(group: ShardPlacement) -> bool:
-    return len(group.live_voters) < group.wanted_voters
-
-
 def _state(group: ShardPlacement) -> str:
     if not group.leader_node or 2 * len(group.live_voters) <= len(group.voters):
         return "unavailable"
-    return "under-replicated" if _is_under_replicated(group) else "healthy"
+    return "under-replicated" if is_under_replicated(group) else "healthy"
