@@ -68,7 +68,7 @@ def _etcd_leader(rpc: Rpc[Any]) -> int:
 
 
 def _row(
-    name: str, audience: Audience, handler: Handler, at: Route = _this_node, timeout_s: float = TIMEOUT_S
+    name: str, audience: Audience, handler: Handler, *, at: Route = _this_node, timeout_s: float = TIMEOUT_S
 ) -> Method:
     """Describe an RPC of `ostraka.v1`. The types of its messages are taken from its `.proto` declaration."""
     declared = descriptor_pool.Default().FindMethodByName(f"ostraka.v1.{name.replace('/', '.')}")
@@ -108,7 +108,9 @@ _ROWS: Final = (
         )
         for name in ("AddNode", "ReplaceNode", "RemoveNodes", "DrainNode", "MoveReplica", "ConfigurePlacement")
     ),
-    _row("Cluster/EnableEtcd", _ADMINS, lambda rpc: rpc.running.etcd.enable(rpc.request, rpc.timeout_s), _etcd_leader),
+    _row(
+        "Cluster/EnableEtcd", _ADMINS, lambda rpc: rpc.running.etcd.enable(rpc.request, rpc.timeout_s), at=_etcd_leader
+    ),
     _row("Recovery/Recover", _ADMINS, lambda rpc: rpc.running.recovery.recover(rpc.request, rpc.timeout_s)),
     _row("Recovery/Inspect", _ADMINS, lambda rpc: rpc.running.recovery.survivor.inspect()),
     _row("Recovery/ReadLog", _ADMINS, lambda rpc: rpc.running.recovery.read_log(rpc.request)),
@@ -130,7 +132,9 @@ _ROWS: Final = (
         lambda rpc: rpc.running.backups.describe(rpc.request, rpc.timeout_s),
         at=_system_leader,
     ),
-    _row("Backup/Record", _ADMINS, lambda rpc: rpc.running.backups.record(rpc.request, rpc.timeout_s), _system_leader),
+    _row(
+        "Backup/Record", _ADMINS, lambda rpc: rpc.running.backups.record(rpc.request, rpc.timeout_s), at=_system_leader
+    ),
     _row("Backup/DescribeNode", _ADMINS, lambda rpc: rpc.running.backups.describe_node(rpc.request)),
     _row("Backup/ReadReplica", _ADMINS, lambda rpc: rpc.running.backups.read_replica(rpc.request)),
     _row("Backup/ReadReplicaLeases", _ADMINS, lambda rpc: rpc.running.backups.read_replica_leases(rpc.request)),
