@@ -9,7 +9,7 @@ import pytest
 
 from ostraka import Client, aio
 from ostraka.clock import BootClock, time_limit
-from tests.client.sync.test_loop_thread import started
+from tests.client.sync.threads import started
 from tests.rigs.transport.cluster import FakeCluster
 from tests.rigs.transport.grpc_servers import WAIT_S
 

@@ -17,7 +17,7 @@ from ostraka.errors import Fenced, TooLarge
 from ostraka.position import Position
 from ostraka.v1.common_pb2 import Position as Wire
 from ostraka.v1.common_pb2 import Reason
-from tests.client.leases.test_copies import TTL_S, holding
+from tests.client.leases.holding import TTL_S, holding
 from tests.machine.splitting import split_shard
 from tests.rigs.clocks import turns, virtual_time
 from tests.rigs.node.stepped import ScriptedNode

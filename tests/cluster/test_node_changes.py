@@ -14,9 +14,9 @@ from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.config.sections import Placement
 from ostraka_server.membership.directory import Directory
 from ostraka_server.shard.group import Group
+from tests.simulation.stack.helpers.upgrades import from_older_releases
 from tests.simulation.stack.simulator.cluster import Cluster, run
 from tests.simulation.stack.simulator.host import Host
-from tests.simulation.stack.tests.cluster.test_upgrade import from_older_releases
 
 pytestmark = pytest.mark.simulation
 

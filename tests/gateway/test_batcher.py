@@ -12,7 +12,7 @@ from ostraka.v1.kv_pb2 import GetRequest, PutRequest
 from ostraka_server.api.v1.command_services import KvService
 from ostraka_server.gateway.batcher import BATCH_REQUESTS_MAX, DEADLINE_SHARE, QUIET_ITERATIONS, STALLED_S
 from ostraka_server.machine.claims import of_key
-from tests.api.v1.test_command_services import Aborted, Context, leading
+from tests.api.v1.command_calls import Aborted, Context, leading
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.rigs.node.stepped import ScriptedNode, SteppedNode
 

@@ -13,7 +13,7 @@ from ostraka_server.paxos.messages import Heartbeat
 from ostraka_server.shard.snapshots.messages import WantSnapshot
 from ostraka_server.wire.membership_pb2 import Notices
 from tests.hosting.nodes import started
-from tests.hosting.test_learners import has_caught_up
+from tests.hosting.progress import has_caught_up
 from tests.rigs.clocks import virtual_time
 from tests.rigs.node.hosted import CONFIG
 from tests.shard.calls import get, put

@@ -9,18 +9,9 @@ from ostraka_server.shard.snapshots.messages import WantSnapshot
 from ostraka_server.shard.snapshots.sink import SnapshotSink
 from ostraka_server.shard.snapshots.source import KEPT_S
 from tests.hosting.nodes import started
+from tests.hosting.progress import has_caught_up
 from tests.rigs.clocks import virtual_time
 from tests.shard.calls import get, local_get, put
-
-
-def has_caught_up(nodes, node, shards):
-    """Return whether a node has exactly these shards, in the state of their leaders."""
-    return node.shards == shards and all(
-        (leader := nodes.leader(number))
-        and node.group(number).has_own_store
-        and node.group(number).machine.digest == leader.group(number).machine.digest
-        for number in (0, *shards)
-    )
 
 
 @virtual_time

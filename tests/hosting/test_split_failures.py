@@ -6,57 +6,23 @@ import asyncio
 
 import pytest
 
-from ostraka.clock import next_turn
 from ostraka_server.calls.errors import as_reply
 from ostraka_server.cluster.splitter import Splitter
-from ostraka_server.disk.directory.data_directory import cluster_id
-from ostraka_server.disk.directory.storage import open_log
-from ostraka_server.disk.store import FileFactory
 from ostraka_server.disk.store.factory import PAGE_BYTES
 from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
 from ostraka_server.machine import Machine
 from ostraka_server.shard.snapshots.messages import Chunk, OfferSnapshot
 from ostraka_server.values import EMPTY_STATE
 from tests.disk.store.test_splits import KEYS, delete_all_outside, filled, keys_in
-from tests.driver.test_heartbeats import IdleGroups
-from tests.hosting.test_splits_and_snapshots import lose, received
+from tests.driver.idle_groups import IdleGroups
+from tests.hosting.files import started_on_files
+from tests.hosting.progress import lose, received
 from tests.machine.bases import DictBase
 from tests.machine.commands import puts
 from tests.rigs.clocks import turns, virtual_time
-from tests.rigs.node.base import FORMED
-from tests.rigs.node.disk import Disk, InlineRunner
+from tests.rigs.node.disk import Disk
 from tests.rigs.node.hosted import CONFIG, NEW, HostedNode
 from tests.shard.calls import get, put
-
-
-class Threadlike(InlineRunner):
-    """A runner that delivers each result one iteration later, as a thread does."""
-
-    async def run(self, work):
-        result = await super().run(work)
-        await next_turn()
-        return result
-
-
-class Files(Disk):
-    """A disk whose stores are real files, so that each image has a file name."""
-
-    def __init__(self, directory):
-        super().__init__()
-        self.directory = directory
-
-    def store(self, group):
-        return FileFactory(self.directory / f"group-{group}.db")
-
-    def runner(self, name):
-        self.runners[name] = Threadlike()
-        return self.runners[name]
-
-
-async def started_on_files(clock, directory):
-    disk = Files(directory)
-    open_log(CONFIG, cluster_id(FORMED.members), disk, must_exist=False).close()
-    return await HostedNode.started(clock, disk)
 
 
 def test_incoming_snapshot_does_not_corrupt_the_copy(tmp_path):

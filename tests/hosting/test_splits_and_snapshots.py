@@ -4,25 +4,11 @@ from __future__ import annotations
 
 import asyncio
 
-from ostraka_server.disk.store import DamagedStore, complete, take
+from ostraka_server.disk.store import DamagedStore
+from tests.hosting.progress import lose, received
 from tests.rigs.clocks import virtual_time
 from tests.rigs.node.hosted import HostedNode
 from tests.shard.calls import get, put
-
-
-def received(hosted):
-    """Return the image and slot of a shard's last checkpoint, as if another node had sent it."""
-    slot, digest, copied = take(hosted._factory)
-    image = hosted._factory.receive()
-    image.write(0, copied.read(0, copied.size))
-    assert complete(image, digest, hosted._owner)
-    return image, slot
-
-
-async def lose(node, hosted):
-    """Discard the replica's state, and wait until it is no longer the leader."""
-    hosted.group.applier.lose()
-    await node.until(lambda: not hosted.group.leads)
 
 
 def is_flushed(hosted):

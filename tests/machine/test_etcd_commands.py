@@ -15,7 +15,7 @@ from ostraka_server.commands.table import request_in
 from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.wire.entry_pb2 import Entry
 from tests.machine.commands import batch, put, txn
-from tests.machine.txn.test_staging import Shard, leased
+from tests.machine.txn.staging import Shard, leased
 
 
 def pin(key=b"\0", end=b"", **fields):

@@ -17,7 +17,7 @@ from ostraka_server.machine.txn import evaluation
 from ostraka_server.machine.updates import COUNTER_MAX, COUNTER_MIN
 from tests import audit
 from tests.machine.commands import batch, delete, numbered, put, register
-from tests.machine.txn.test_staging import Shard, attempt, leased, resolve
+from tests.machine.txn.staging import Shard, attempt, leased, resolve
 
 KEEP, SET, SET_IF_NONE, REMOVE, ATTACH = UpdateRequest.Expiry.values()
 TTL_MS = 1000

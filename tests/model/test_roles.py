@@ -16,7 +16,7 @@ from ostraka.v1.lock_pb2 import AcquireRequest, ReleaseRequest
 from ostraka.v1.transaction_pb2 import Part, StageRequest
 from ostraka_server.commands.results import Rejected, StagedResult
 from tests.machine.commands import delete, put
-from tests.machine.txn.test_staging import Shard, attempt, leased, resolve
+from tests.machine.txn.staging import Shard, attempt, leased, resolve
 from tests.simulation.mutants.registry import MUTANTS
 
 KEY, GAP, LEASE, OWNER = b"k", b"ka", 7, 9

@@ -18,7 +18,7 @@ from ostraka_server.paxos.formation import Announcement, Identity, Stage
 from ostraka_server.peers.admission.member_levels import Known
 from ostraka_server.peers.legacy import ERRAND_TIMEOUT_S, LegacyAdapter
 from ostraka_server.wire.replica_pb2 import Message
-from tests.client.calls.test_slow_connections import Distant
+from tests.client.calls.networks import Distant
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.rigs.transport.cluster import FakeCluster
 from tests.rigs.transport.replies import silent

@@ -17,7 +17,7 @@ from ostraka_server.status.node_load import MEASURE_INTERVAL_S, OrcaLoad
 from tests.api.grpc.test_orca import METHOD, adding
 from tests.api.loads import SteadyLoad
 from tests.api.serving import serving
-from tests.status.test_node_load import Node
+from tests.status.measured_node import Node
 
 RATE = 3000
 UNARY_CPU_S, BATCHED_CPU_S = 300e-6, 10e-6

@@ -7,7 +7,7 @@ import asyncio
 import grpc
 
 from ostraka_server.config import Limits
-from tests.api.v1.test_exchange_service import Stream, exchange_service, leading
+from tests.api.v1.exchange_streams import Stream, exchange_service, leading
 from tests.rigs.clocks import VirtualClock, virtual_time
 from tests.shard.calls import local_get, put
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ostraka.v1.common_pb2 import Reason
 from ostraka_server.api.v1.exchange_service import OVERLOAD_PAUSE_S
-from tests.api.v1.test_exchange_service import Stream, leading
+from tests.api.v1.exchange_streams import Stream, leading
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.shard.calls import get, put
 

@@ -8,42 +8,12 @@ from typing import Any
 import grpc
 import pytest
 
-from ostraka.transport import DETAIL_KEY
-from ostraka.v1.common_pb2 import SERIALIZABLE, ErrorDetail, Reason
+from ostraka.v1.common_pb2 import SERIALIZABLE, Reason
 from ostraka.v1.kv_pb2 import DeleteRequest, GetRequest, PutRequest, RangeRequest
 from ostraka_server.api.v1.command_services import KvService
+from tests.api.v1.command_calls import Aborted, Context, leading
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.rigs.node.stepped import LIMITS, ScriptedNode
-
-
-class Aborted(Exception):
-    """Raised by `Context.abort`."""
-
-
-class Context:
-    """The part of a gRPC context that the service uses."""
-
-    def __init__(self, remaining_s: float | None = None) -> None:
-        self._remaining_s = remaining_s
-        self.status: grpc.StatusCode | None = None
-        self.message = ""
-        self.detail = ErrorDetail()
-
-    def time_remaining(self) -> float | None:
-        return self._remaining_s
-
-    async def abort(self, code: grpc.StatusCode, message: str, metadata: tuple[tuple[str, bytes], ...]) -> None:
-        self.status, self.message = code, message
-        ((key, value),) = metadata
-        assert key == DETAIL_KEY
-        self.detail = ErrorDetail.FromString(value)
-        raise Aborted
-
-
-def leading(clock: VirtualClock) -> tuple[ScriptedNode, KvService]:
-    rig = ScriptedNode(clock)
-    rig.data.lead()
-    return rig, KvService(rig.gateway, clock)
 
 
 async def write(rig: ScriptedNode, call: Any) -> Any:

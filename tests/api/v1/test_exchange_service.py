@@ -4,98 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from random import Random
-from typing import Any, cast
+from typing import cast
 
 import grpc
 import pytest
 
 from ostraka.clock import BootClock
 from ostraka.transport import frames_pb2 as frames
-from ostraka.v1.common_pb2 import ErrorDetail, Reason
+from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, ExchangeRequest, ExchangeResponse, Reply
 from ostraka_server.api.v1 import exchange_service as module
-from ostraka_server.api.v1.exchange_service import ExchangeService
 from ostraka_server.config import Limits
-from tests.api.loads import SteadyLoad
 from tests.api.serving import serving
+from tests.api.v1.exchange_streams import Stream, exchange_service, leading
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.rigs.node.stepped import ScriptedNode
 from tests.shard.calls import get, local_get, put
-
-
-def exchange_service(rig: ScriptedNode, limits: Limits | None = None) -> ExchangeService:
-    return ExchangeService(rig.gateway, limits or Limits(), rig.clock, Random(0), SteadyLoad())
-
-
-class Aborted(Exception):
-    """Raised by `Stream.abort`."""
-
-
-class Stream:
-    """Both the client's side of a stream and the service's context. It sends and receives the public messages."""
-
-    def __init__(self, rig: ScriptedNode, service: ExchangeService | None = None) -> None:
-        self.rig = rig
-        self.frames: list[list[Reply]] = []
-        self._inbox: asyncio.Queue[Any] = asyncio.Queue()
-        self.reads = asyncio.Event()
-        """Cleared while the client does not read, in which case flow control blocks the service's writes."""
-        self.reads.set()
-        self.asked_to_retire = 0
-        self.status: tuple[grpc.StatusCode, str] | None = None
-        self.detail = ErrorDetail()
-        service = service or exchange_service(rig)
-        self.task = asyncio.create_task(service.exchange(None, cast(Any, self)))
-
-    async def read(self) -> Any:
-        return await self._inbox.get()
-
-    async def abort(self, code: grpc.StatusCode, message: str, metadata: tuple[tuple[str, bytes], ...]) -> None:
-        self.status = (code, message)
-        self.detail = ErrorDetail.FromString(metadata[0][1])
-        raise Aborted
-
-    async def write(self, response: frames.ExchangeResponse) -> None:
-        await self.reads.wait()
-        self.asked_to_retire += response.retire
-        self.frames.append(list(ExchangeResponse.FromString(response.SerializeToString()).replies))
-
-    async def send(self, *commands: Command, first_id: int = 1, forwarded: bool = False, timeout_ms: int = 0) -> None:
-        """Send the commands in one frame."""
-        request = ExchangeRequest()
-        for call_id, command in enumerate(commands, first_id):
-            request.calls.add(id=call_id, command=command, forwarded=forwarded, timeout_ms=timeout_ms)
-        await self.send_raw(request.SerializeToString())
-
-    async def cancel(self, *ids: int) -> None:
-        await self.send_raw(ExchangeRequest(cancel=ids).SerializeToString())
-
-    async def send_raw(self, data: bytes) -> None:
-        self._inbox.put_nowait(frames.ExchangeRequest.FromString(data))
-        await turns()
-
-    async def half_close(self) -> None:
-        self._inbox.put_nowait(grpc.aio.EOF)
-        await turns()
-
-    @property
-    def replies(self) -> dict[int, Reply]:
-        """The replies by call id. Each id must occur only once."""
-        replies = [reply for frame in self.frames for reply in frame]
-        by_id = {reply.id: reply for reply in replies}
-        assert len(by_id) == len(replies), "a call got two replies"
-        return by_id
-
-    async def stop(self) -> None:
-        self.task.cancel()
-        await asyncio.gather(self.task, return_exceptions=True)
-
-
-def leading(clock: VirtualClock) -> ScriptedNode:
-    rig = ScriptedNode(clock)
-    rig.data.lead()
-    return rig
 
 
 @virtual_time

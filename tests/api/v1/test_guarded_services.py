@@ -29,8 +29,8 @@ from ostraka_server.calls import errors
 from ostraka_server.config import Limits
 from tests.access.guarded_node import GuardedNode, put, watch
 from tests.api.loads import SteadyLoad
-from tests.api.v1.test_command_services import Aborted, Context
-from tests.api.v1.test_exchange_service import Stream
+from tests.api.v1.command_calls import Aborted, Context
+from tests.api.v1.exchange_streams import Stream
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
 
 ACQUIRE = AcquireRequest(name=b"a/lock", owner=1, ttl_ms=60_000)

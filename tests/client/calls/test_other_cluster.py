@@ -3,57 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import random
 
 import pytest
 
 from ostraka import errors
-from ostraka.aio import Client
 from ostraka.errors import Status, to_wire
 from ostraka.transport import TransportError
 from ostraka.v1.common_pb2 import NOT_READY
+from tests.client.calls.networks import Network
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
-from tests.rigs.transport.cluster import FakeCluster, FakeStream
 from tests.rigs.transport.replies import silent
-
-
-class Network:
-    """A transport to two clusters whose nodes advertise the same addresses."""
-
-    def __init__(self, clock: VirtualClock) -> None:
-        self.clock = clock
-        self.own, self.other = FakeCluster(), FakeCluster()
-        self.other.id += 1
-        self.taken: set[str] = set()
-        self.shards_error: TransportError | None = None
-
-    async def client(self, *endpoints: str) -> Client:
-        """A client that has written to its own cluster."""
-        client = Client(endpoints, _transport=self, _clock=self.clock, _random=random.Random(1))
-        await client.put("first", "")
-        await turns()
-        return client
-
-    def take_over(self, *names: str) -> None:
-        """Stop these nodes, and let the other cluster's nodes listen at their addresses."""
-        for node in map(self.own.named, names):
-            node.die()
-            self.taken.add(node.address)
-
-    @property
-    def other_is_untouched(self) -> bool:
-        return not any(node.frames for node in self.other.nodes) and self.other.leader == "n1"
-
-    async def open(self, address: str) -> FakeStream:
-        return await (self.other if address in self.taken else self.own).open(address)
-
-    async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
-        if self.shards_error is not None and method.endswith("Shards"):
-            raise self.shards_error
-        return await (self.other if address in self.taken else self.own).unary(address, method, request, timeout)
-
-    async def close(self) -> None:
-        pass
 
 
 def test_another_cluster_at_advertised_addresses_gets_no_call(caplog: pytest.LogCaptureFixture) -> None:

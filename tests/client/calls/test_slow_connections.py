@@ -8,27 +8,9 @@ import pytest
 
 from ostraka import errors
 from ostraka.transport import CONNECT_ATTEMPT_S
+from tests.client.calls.networks import Distant
 from tests.rigs.clocks import VirtualClock, virtual_time
-from tests.rigs.transport.cluster import FakeCluster, FakeStream, client_of
-
-
-class Distant(FakeCluster):
-    """A cluster to which opening a stream takes `connect_s`, and a unary call a round trip of 0.4 s."""
-
-    def __init__(self, clock: VirtualClock, size: int, connect_s: float) -> None:
-        super().__init__(size)
-        self.clock = clock
-        self.connect_s = connect_s
-        self.attempts: list[str] = []
-
-    async def open(self, address: str) -> FakeStream:
-        self.attempts.append(address)
-        await self.clock.sleep(self.connect_s)
-        return await super().open(address)
-
-    async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
-        await self.clock.sleep(0.4)
-        return await super().unary(address, method, request, timeout)
+from tests.rigs.transport.cluster import client_of
 
 
 @pytest.mark.parametrize("size", [1, 3])

@@ -3,48 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 
 import pytest
 
-from ostraka.aio import Client
 from ostraka.clock import next_turn
 from ostraka.errors import NoSuchLease, OstrakaError
+from tests.client.leases.holding import TTL_S, Holding, holding
 from tests.rigs.clocks import VirtualClock, virtual_time
 from tests.rigs.transport.cluster import client_of
-from tests.rigs.transport.real_node import NodeTransport
-
-TTL_S = 3.0
-
-
-class Holding:
-    """A client of two shards: of what is before m, and the rest."""
-
-    def __init__(self, clock: VirtualClock, cluster: NodeTransport, client: Client) -> None:
-        self.cluster = cluster
-        self.client = client
-        self._clock = clock
-
-    async def keys(self) -> list[bytes]:
-        """Those that are there, in the shards that are."""
-        self.cluster.node.settle()  # leases end by the clock
-        machines = [group.machine for group in self.cluster.node.groups.values()]
-        return [key for key in (b"a", b"n", b"z") if any(m.key_range.has(key) and m.get(key) for m in machines)]
-
-    async def pass_time(self, seconds: float) -> None:
-        for _ in range(int(seconds * 10)):
-            await self._clock.sleep(0.1)
-            self.cluster.node.settle()
-
-
-@asynccontextmanager
-async def holding(clock: VirtualClock) -> AsyncIterator[Holding]:
-    cluster = NodeTransport(clock)
-    cluster.node.split(b"m")
-    async with client_of(cluster, clock) as client:
-        await clock.sleep(1.0)  # at 0 nothing has been renewed
-        yield Holding(clock, cluster, client)
 
 
 @virtual_time

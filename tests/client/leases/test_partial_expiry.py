@@ -11,9 +11,9 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.lock_pb2 import AcquireRequest
 from tests.api.etcd.lone_services import Services, lease_ids
 from tests.api.etcd.test_leases import renewed
-from tests.api.v1.test_command_services import Context
-from tests.api.v1.test_leases_by_id import TTL_MS, Node, failure, on_a_node
-from tests.client.leases.test_copies import TTL_S, holding
+from tests.api.v1.command_calls import Context
+from tests.api.v1.lease_services import TTL_MS, Node, failure, on_a_node
+from tests.client.leases.holding import TTL_S, holding
 from tests.rigs.clocks import virtual_time
 
 

@@ -1,34 +1,17 @@
 from __future__ import annotations
 
-import random
-
 import pytest
 
-from ostraka._routing.nodes import Nodes
-from ostraka._routing.policies import policy
 from ostraka._routing.retries import BACKOFF_MAX_S, BACKOFF_THROTTLED_S, BURST_MAX
 from ostraka._routing.router import IMMEDIATE_REDIRECTS_MAX, Router
 from ostraka.errors import DeadlineExceeded, InvalidRequest, OutcomeUnknown, Status, to_wire
 from ostraka.v1 import common_pb2 as pb
-from ostraka.v1.cluster_pb2 import Member, Shard
+from ostraka.v1.cluster_pb2 import Shard
 from ostraka.v1.exchange_pb2 import Error
+from tests.client.routing.layouts import MEMBERS, after, router_of, shard
 
-MEMBERS = [Member(node=f"n{i}", client_address=f"a{i}:1") for i in (1, 2, 3)]
 LOST = to_wire(Status.UNAVAILABLE, "connection reset")
 NO_LEADER = to_wire(Status.UNAVAILABLE, "", reason=pb.NO_LEADER, surely_not_done=True)
-
-
-def shard(number: int, start: bytes, end: bytes, leader: int | None) -> Shard:
-    return Shard(shard=number, start=start, end=end, leader_address=f"a{leader}:1" if leader else "")
-
-
-def nodes_of(*seeds: str) -> Nodes:
-    rng = random.Random(1)
-    return Nodes(seeds, policy("round_robin", rng), rng, weights={})
-
-
-def router_of(*seeds: str) -> Router:
-    return Router(nodes_of(*seeds), random.Random(1))
 
 
 def informed(*shards: Shard) -> Router:
@@ -42,12 +25,6 @@ def hint(leader: int) -> Error:
     error.detail.leader_node = f"n{leader}"
     error.detail.leader_address = f"a{leader}:1"
     return error
-
-
-def after(
-    router: Router, error: Error, address: str, *, write: bool = False, attempt: int = 1, now: float = 0.0
-) -> object:
-    return router.after_failure(error, address, b"k", write=write, attempt=attempt, now=now)
 
 
 def picks(router: Router, count: int, *, key: bytes | None = b"k", now: float = 0.0) -> list[str]:

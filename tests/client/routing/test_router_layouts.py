@@ -5,7 +5,7 @@ from __future__ import annotations
 from ostraka._routing.router import SYSTEM_SHARD, Router
 from ostraka.errors import Status, to_wire
 from ostraka.v1 import common_pb2 as pb
-from tests.client.routing.test_router import MEMBERS, after, router_of, shard
+from tests.client.routing.layouts import MEMBERS, after, router_of, shard
 
 WHOLE = [shard(1, b"", b"", 1)]
 SPLIT = [shard(2, b"m", b"", 2), shard(1, b"", b"m", 1)]

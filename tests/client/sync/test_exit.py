@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.client.sync.test_loop_thread import printed
 from tests.client.sync.test_reentrant_calls import cluster
+from tests.client.sync.threads import printed
 
 __all__ = ["cluster"]
 

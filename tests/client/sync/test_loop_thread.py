@@ -3,24 +3,21 @@
 from __future__ import annotations
 
 import gc
-import os
 import pickle
 import signal
-import subprocess
-import sys
 import threading
-from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from ostraka import Client, aio, errors
-from ostraka._blocking.loop_thread import THREAD_NAME, LoopThread
 from ostraka._blocking.loop_thread import Call as LoopCall
+from ostraka._blocking.loop_thread import LoopThread
 from ostraka.errors import Status
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Call, Reply
-from tests.repo.sources import ROOT
+from tests.client.sync.threads import SETTING, loop_threads, needs_fork, printed, started
 from tests.rigs.transport.cluster import FakeCluster
 from tests.rigs.transport.replies import failing
 
@@ -29,10 +26,6 @@ WAIT_SECONDS_MAX = 10.0
 
 def client_of(cluster: FakeCluster) -> Client:
     return Client("a1:1", _transport=cluster)
-
-
-def loop_threads() -> list[threading.Thread]:
-    return [thread for thread in threading.enumerate() if thread.name == THREAD_NAME]
 
 
 class Arrivals:
@@ -49,14 +42,6 @@ class Arrivals:
 
     def wait(self) -> None:
         assert self._all_here.wait(WAIT_SECONDS_MAX)
-
-
-def started(work: Callable[[], object]) -> Future[object]:
-    """A call in a thread of its own."""
-    pool = ThreadPoolExecutor(1)
-    future = pool.submit(work)
-    pool.shutdown(wait=False)
-    return future
 
 
 # -- threads
@@ -234,35 +219,6 @@ def test_a_client_that_is_garbage_collected_is_closed() -> None:
 
 # -- processes
 
-SETTING = """
-import os, sys, threading
-from ostraka import Client, errors
-from tests.rigs.transport.cluster import FakeCluster
-def child_of(work):
-    sys.stdout.flush()
-    child = os.fork()
-    if child == 0:
-        work()
-        sys.stdout.flush()
-        os._exit(0)
-    assert os.waitpid(child, 0)[1] == 0
-def attempt(client):
-    try:
-        print(client.put("k", "v").revision)
-    except errors.ClientClosed as error:
-        print(error.why)
-cluster = FakeCluster(1)
-client = Client("a1:1", _transport=cluster)
-"""
-
-
-def printed(program: str) -> list[str]:
-    """What a program of its own process prints. AssertionError where it fails, hangs, or complains."""
-    run = [sys.executable, "-W", "error", "-c", program]
-    answer = subprocess.run(run, cwd=ROOT, capture_output=True, text=True, timeout=30)
-    assert (answer.returncode, answer.stderr) == (0, "")
-    return answer.stdout.splitlines()
-
 
 def test_at_exit_an_open_client_is_closed_and_its_calls_end() -> None:
     before = """
@@ -286,9 +242,6 @@ caller.start()
 arrived.wait()
 """
     assert printed(before + SETTING + after) == ["['OutcomeUnknown'] True"]
-
-
-needs_fork = pytest.mark.skipif(not hasattr(os, "fork"), reason="there is no fork here")
 
 
 @needs_fork

@@ -16,7 +16,7 @@ import pytest
 from ostraka import Client, errors
 from ostraka._blocking import loop_thread
 from ostraka._blocking.logs import LOGGERS
-from tests.client.sync.test_loop_thread import loop_threads, started
+from tests.client.sync.threads import loop_threads, started
 from tests.rigs.transport.cluster import FakeCluster
 from tests.rigs.transport.grpc_servers import WAIT_S, ServedCluster
 

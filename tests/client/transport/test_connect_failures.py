@@ -2,8 +2,6 @@
 
 import asyncio
 import socket
-import struct
-from contextlib import asynccontextmanager
 
 import pytest
 
@@ -15,38 +13,13 @@ from ostraka_server.api.grpc.server import listen, new_server
 from ostraka_server.tls.certificates import Certificates
 from tests.certificates import create_certs
 from tests.client.transport.name_server import NAME, NameServer
-from tests.client.transport.test_grpc import error_of
-from tests.client.transport.test_reaching_nodes import started
+from tests.client.transport.servers import HTTP_1, NOBODY, NODE, message_of, responding, started
 from tests.rigs.clocks import FrozenClock
-
-NODE, NOBODY = "127.0.0.41", "127.0.0.42"
-HTTP_1 = b"HTTP/1.1 400 Bad Request\r\n\r\n"
 
 
 @pytest.fixture
 def certs(tmp_path):
     return create_certs(tmp_path / "certs", "n1")
-
-
-@asynccontextmanager
-async def responding(response, *, resets=False):
-    """Run a server that sends `response` and closes each connection. Yield its port and the list of connections."""
-    accepted = []
-
-    async def serve(reader, writer):
-        accepted.append(writer)
-        await reader.read(65536)
-        if resets:
-            writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-        writer.write(response)
-        writer.close()
-
-    async with await asyncio.start_server(serve, NODE, 0) as server:
-        yield server.sockets[0].getsockname()[1], accepted
-
-
-async def message_of(transport, address):
-    return (await error_of(transport.open(address))).message
 
 
 @pytest.mark.parametrize("order", [1, -1])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import socket
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import suppress
 from typing import Any
 
@@ -17,10 +17,11 @@ from hyperframe.frame import SettingsFrame
 from ostraka import errors
 from ostraka.aio import Client
 from ostraka.errors import Status
-from ostraka.transport import DETAIL_KEY, STATUS, TransportError, process
+from ostraka.transport import DETAIL_KEY, STATUS, process
 from ostraka.transport.grpc import GrpcTransport
 from ostraka.v1 import common_pb2 as pb
-from ostraka.v1.exchange_pb2 import Error, ExchangeRequest, ExchangeResponse
+from ostraka.v1.exchange_pb2 import ExchangeRequest, ExchangeResponse
+from tests.client.transport.servers import error_of
 from tests.rigs.clocks import turns
 from tests.rigs.transport.cluster import FakeCluster
 
@@ -68,12 +69,6 @@ def with_server(behaviour: Behaviour, test: Callable[[str, grpc.aio.Server], Cor
             await server.stop(None)
 
     asyncio.run(main())
-
-
-async def error_of(call: Awaitable[object]) -> Error:
-    with pytest.raises(TransportError) as caught:
-        await call
-    return caught.value.error
 
 
 async def until(event: asyncio.Event, call: asyncio.Task[Any]) -> None:

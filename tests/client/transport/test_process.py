@@ -11,7 +11,7 @@ import pytest
 
 import ostraka
 from ostraka import aio
-from tests.client.sync.test_loop_thread import printed
+from tests.client.sync.threads import printed
 from tests.rigs.transport.cluster import FakeCluster
 
 

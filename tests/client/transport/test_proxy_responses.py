@@ -21,9 +21,7 @@ from ostraka_server.api.grpc.server import listen, new_server
 from ostraka_server.tls.certificates import Certificates
 from tests.certificates import create_certs
 from tests.client.transport.name_server import NAME, NameServer
-from tests.client.transport.test_connect_failures import HTTP_1, NODE, message_of, responding
-from tests.client.transport.test_grpc import error_of
-from tests.client.transport.test_reaching_nodes import answered, started
+from tests.client.transport.servers import HTTP_1, NODE, answered, error_of, message_of, responding, started
 from tests.rigs.clocks import FrozenClock
 
 GRPC = {":status": "200", "content-type": "application/grpc"}

@@ -4,45 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import AsyncIterator
-from typing import Any
 
-import grpc
 import pytest
 
-from ostraka.transport import TransportError
 from ostraka.transport.connector import LOOKUP_REUSED_S
 from ostraka.transport.grpc import GrpcTransport
 from tests.client.transport.name_server import NAME, NameServer
+from tests.client.transport.servers import answered, started
 from tests.rigs.clocks import FrozenClock
-
-
-async def echo(frames: AsyncIterator[bytes], context: Any) -> AsyncIterator[bytes]:
-    async for frame in frames:
-        yield frame
-
-
-async def started(host: str, port: int = 0) -> tuple[grpc.aio.Server, int]:
-    """A node that echoes what it is sent, and its port."""
-    server = grpc.aio.server(options=[("grpc.so_reuseport", 0)])
-    exchange = grpc.stream_stream_rpc_method_handler(echo)
-    handlers = grpc.method_handlers_generic_handler("ostraka.v1.Exchange", {"Exchange": exchange})
-    server.add_generic_rpc_handlers((handlers,))
-    port = server.add_insecure_port(f"{host}:{port}")
-    await server.start()
-    return server, port
-
-
-async def answered(transport: GrpcTransport, address: str) -> bool:
-    """Whether a stream to the node carries a frame there and back."""
-    try:
-        stream = await transport.open(address)
-        await stream.send(b"frame")
-        frame = await stream.receive()
-    except TransportError:
-        return False
-    stream.close()
-    return frame == b"frame"
 
 
 @pytest.mark.parametrize("variable", ["http_proxy", "https_proxy", "grpc_proxy"])

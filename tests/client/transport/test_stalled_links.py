@@ -17,7 +17,7 @@ from ostraka.transport import link as link_module
 from ostraka.transport.grpc import GrpcTransport
 from ostraka_server.api.grpc import server as server_module
 from ostraka_server.config import Limits
-from tests.client.transport.test_reaching_nodes import answered, started
+from tests.client.transport.servers import answered, started
 
 BELOW_GRPC_DEFAULT_S = 45
 """Without the right option, gRPC waits 60 s for the acknowledgement of a ping."""

@@ -19,16 +19,12 @@ from ostraka._feed.feed import Batch
 from ostraka.v1.common_pb2 import KeyValue
 from ostraka.v1.watch_pb2 import Event
 from ostraka.watches import Delivery
-from tests.client.sync.test_loop_thread import SETTING, needs_fork, printed
+from tests.client.sync.threads import needs_fork, printed
+from tests.client.watches.watching import WATCHED_SETTING
 from tests.rigs.transport.cluster import FakeCluster
 
 HANG_S = 30
 """A wait that takes this long has hung."""
-
-WATCHED_SETTING = f"""{SETTING}
-from tests.rigs.transport.cluster import FakeCluster
-client = Client("a1:1", _transport=(cluster := FakeCluster()))
-"""
 
 
 @pytest.fixture

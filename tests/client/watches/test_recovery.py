@@ -13,9 +13,9 @@ from ostraka.errors import Status
 from ostraka.v1.common_pb2 import NO_LEADER, PERMISSION_DENIED
 from ostraka.v1.watch_pb2 import Event
 from ostraka.watches import BUSY_S_MAX
-from tests.client.leases.test_copies import holding
-from tests.client.watches.test_in_threads import WATCHED_SETTING, needs_fork, printed
-from tests.client.watches.test_with_asyncio import SETTLED, put_all, set_behavior, with_client
+from tests.client.leases.holding import holding
+from tests.client.sync.threads import needs_fork, printed
+from tests.client.watches.watching import SETTLED, WATCHED_SETTING, put_all, set_behavior, with_client
 from tests.rigs.clocks import turns, virtual_time
 from tests.rigs.transport.replies import failing
 

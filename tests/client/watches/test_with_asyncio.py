@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import functools
 import gc
 import inspect
 import itertools
@@ -18,47 +17,15 @@ from ostraka.errors import Status
 from ostraka.position import Position
 from ostraka.transport import connection
 from ostraka.v1.common_pb2 import NO_LEADER, NOT_UPGRADED, OVERLOADED
-from tests.client.calls.test_other_cluster import Network
+from tests.client.calls.networks import Network
+from tests.client.watches.watching import SETTLED, put_all, set_behavior, with_client
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
-from tests.rigs.transport.cluster import FakeCluster, client_of
+from tests.rigs.transport.cluster import FakeCluster
 from tests.rigs.transport.replies import failing, silent
-
-SETTLED = 50
-"""More iterations of the event loop than a few requests and their responses take."""
-
-
-def with_client(test):
-    """Run a test with a cluster, a client and a clock, and check that closing the client leaves nothing behind."""
-
-    @functools.wraps(test)
-    def run(**fixtures) -> None:
-        @virtual_time
-        async def check(clock: VirtualClock) -> None:
-            cluster, unhandled = FakeCluster(), []
-            asyncio.get_running_loop().set_exception_handler(lambda loop, context: unhandled.append(context))
-            async with client_of(cluster, clock) as client:
-                await test(cluster, client, clock, **fixtures)
-            await turns()
-            assert (asyncio.all_tasks(), unhandled) == ({asyncio.current_task()}, [])
-
-        check()
-
-    run.__signature__ = inspect.Signature(list(inspect.signature(test).parameters.values())[3:])
-    return run
-
-
-def set_behavior(cluster: FakeCluster, behavior) -> None:
-    for node in cluster.nodes:
-        node.behaviour = behavior
 
 
 async def queued_keys(watch) -> list[bytes]:
     return [event.key async for event in watch.events(1)]
-
-
-async def put_all(client: Client, *keys: str) -> None:
-    for key in keys:
-        await client.put(key, "")
 
 
 # Arguments

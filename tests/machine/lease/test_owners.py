@@ -19,7 +19,7 @@ from ostraka_server.machine.lease.leases import Leases
 from tests import audit
 from tests.machine.commands import batch, delete, get, operation, put, puts, txn
 from tests.machine.lease.test_lessor import acquire, release, renew
-from tests.machine.txn.test_staging import CHILD, Shard, commit, leased, resolve, stage
+from tests.machine.txn.staging import CHILD, Shard, commit, leased, resolve, stage
 
 ANN, BOB = Actor(user="ann", enforced=True), Actor(user="bob", enforced=True)
 ADMIN, AUDITED = Actor(user="root", admin=True, enforced=True), Actor(user="bob")

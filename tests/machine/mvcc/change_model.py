@@ -10,7 +10,7 @@ from ostraka_server.values import EMPTY_STATE, Row
 from ostraka_server.wire.entry_pb2 import Entry
 from tests.machine.bases import apply
 from tests.machine.commands import delete, put, puts, txn
-from tests.machine.txn.test_staging import GROUP, LEADER, attempt, leased, resolve, stage
+from tests.machine.txn.staging import GROUP, LEADER, attempt, leased, resolve, stage
 
 TTL_MS = 1000
 

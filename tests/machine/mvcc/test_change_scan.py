@@ -17,7 +17,7 @@ from ostraka_server.machine.mvcc.change_scan import ChangeScan
 from ostraka_server.values import Row
 from tests.machine.commands import compact, delete, put
 from tests.machine.mvcc.change_model import TTL_MS, Replica, Workload, all_changes, grant
-from tests.machine.txn.test_staging import leased
+from tests.machine.txn.staging import leased
 
 KEYS = [b"\0", b"a", b"a\0", b"a\0\0", b"ab", b"b", b"c", b"d", b"e", b"f", b"g", b"\xff"]
 LEASE = 2**64 - 1

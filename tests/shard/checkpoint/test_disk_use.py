@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ostraka_server.gateway.routing import FIRST_GROUP
-from tests.hosting.test_split_failures import started_on_files
+from tests.hosting.files import started_on_files
 from tests.machine.commands import compact, delete
 from tests.rigs.clocks import virtual_time
 from tests.rigs.node.hosted import NEW

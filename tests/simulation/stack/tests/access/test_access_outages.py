@@ -27,13 +27,13 @@ from tests.simulation.stack.helpers.access_setup import (
     token_of,
     turn_on,
 )
+from tests.simulation.stack.helpers.backups import create, create_stale
+from tests.simulation.stack.helpers.membership import replace_node
 from tests.simulation.stack.helpers.rpcs import call, execute
 from tests.simulation.stack.scenarios import recovery
 from tests.simulation.stack.simulator.cluster import Cluster, run
 from tests.simulation.stack.simulator.host import Host
 from tests.simulation.stack.simulator.streams import Credentials
-from tests.simulation.stack.tests.cluster.test_membership import replace_node
-from tests.simulation.stack.tests.storage.test_backup import create, create_stale
 
 pytestmark = pytest.mark.simulation
 

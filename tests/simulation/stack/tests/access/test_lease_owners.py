@@ -10,11 +10,11 @@ from ostraka.backup.create import create_backup
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.restore import restore
 from ostraka.errors import InvalidRequest, NoSuchLease, PermissionDenied
-from ostraka.transport import Method
 from ostraka.txn import Put
 from ostraka.v1 import lease_pb2 as pb
 from ostraka.v1.exchange_pb2 import Actor, Command
 from ostraka_server.access.leases import LeaseScreen
+from tests.simulation.stack.helpers.lease_owners import call, copies, execute, keys_of
 from tests.simulation.stack.simulator.cluster import run
 
 pytestmark = pytest.mark.simulation
@@ -35,28 +35,6 @@ async def start(cluster, mode="on"):
         clients.append(cluster.client(token=(await client.access.create_token(user)).token, timeout=10))
     await clients[-1].access.set_mode(mode)
     return clients
-
-
-async def execute(client, command, key=b"a"):
-    """Send a command to the leader of the key's shard, which forwards it if its keys are elsewhere."""
-    return await client._core.caller.call(command.SerializeToString(), key, write=True, timeout=5)
-
-
-async def call(client, host, method, request, response):
-    """Call a method of the Lease service, for which the node finds all copies itself."""
-    return await client._core.caller.call_node(
-        host.address, Method(f"/ostraka.v1.Lease/{method}", response), request, timeout=5
-    )
-
-
-def copies(cluster, lease):
-    """Return the owner of each shard's copy of a lease."""
-    leaders = {number: cluster.leader_of(number).up.replicas.groups[number] for number in cluster.group_numbers}
-    return {number: copy.owner for number, group in leaders.items() if (copy := group.machine.lessor.leases.get(lease))}
-
-
-async def keys_of(client):
-    return [kv.key async for kv in client.range()]
 
 
 @pytest.mark.long

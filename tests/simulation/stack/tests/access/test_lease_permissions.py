@@ -14,29 +14,14 @@ from ostraka_server.config import Placement
 from ostraka_server.gateway.routing import FIRST_GROUP
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.simulation.stack.helpers.etcd_rpcs import PREFIX, enable, etcd_call
+from tests.simulation.stack.helpers.lease_owners import call, copies, execute, keys_of, users
 from tests.simulation.stack.scenarios import recovery
 from tests.simulation.stack.simulator.cluster import run
 from tests.simulation.stack.simulator.streams import Credentials
-from tests.simulation.stack.tests.access.test_lease_owners import call, copies, execute, keys_of
 
 pytestmark = pytest.mark.simulation
 
 TTL = 2.0
-
-
-async def users(cluster, mode="on"):
-    """Return the clients of `ann`, who may do everything with keys, `bob`, who may write only `b`, and an admin."""
-    await cluster.sleep(2.0)
-    access, clients = cluster.client(timeout=10).access, []
-    await access.grant("ann", "read,write,lock", prefix="")
-    await access.grant("bob", "read", prefix="")
-    await access.grant("bob", "write,lock", prefix="b")
-    await access.grant("root", "admin")
-    for user in ("ann", "bob", "root"):
-        await access.add_user(user, roles=user)
-        clients.append(cluster.client(token=(await access.create_token(user)).token, timeout=10))
-    await clients[-1].access.set_mode(mode)
-    return clients
 
 
 def test_a_revocation_ends_the_locks_and_leases_that_it_concerns_and_no_others():

@@ -6,9 +6,8 @@ import pytest
 
 from ostraka._leases.protocol import SEARCHED_MAX
 from ostraka.v1 import lease_pb2 as pb
+from tests.simulation.stack.helpers.lease_owners import call, keys_of, users
 from tests.simulation.stack.simulator.cluster import run
-from tests.simulation.stack.tests.access.test_lease_owners import call, keys_of
-from tests.simulation.stack.tests.access.test_lease_permissions import users
 
 pytestmark = pytest.mark.simulation
 

@@ -27,12 +27,12 @@ from ostraka_server.config import Access
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.logging_setup import JsonFormatter
 from tests.simulation.stack.helpers.access_setup import CHANGE_POLICY, silence_the_system_group
+from tests.simulation.stack.helpers.backups import before_each_step, directly
 from tests.simulation.stack.helpers.rpcs import Rpc
 from tests.simulation.stack.scenarios import recovery
 from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient, run
 from tests.simulation.stack.simulator.host import Host
 from tests.simulation.stack.simulator.streams import Credentials
-from tests.simulation.stack.tests.storage.test_restore import before_each_step, directly
 
 pytestmark = pytest.mark.simulation
 

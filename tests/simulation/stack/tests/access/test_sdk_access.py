@@ -10,22 +10,10 @@ import pytest
 from ostraka import DeadlineExceeded, NoSuchLease, OutcomeUnknown, Overloaded, PermissionDenied, Unauthenticated
 from ostraka._shared import tokens
 from ostraka.backup.hold import held_cut
-from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient, run
+from tests.simulation.stack.helpers.lease_owners import secure
+from tests.simulation.stack.simulator.cluster import Cluster, run
 
 pytestmark = pytest.mark.simulation
-
-
-async def secure(cluster: Cluster, permissions: str = "read,write,lock") -> tuple[SimulatedClient, str]:
-    """Turn access control on, and return an admin and the token of a user who has permissions on "shop/"."""
-    await cluster.sleep(3.0)
-    access = cluster.client().access
-    await access.grant("admins", "admin")
-    await access.grant("shop", permissions, prefix="shop/")
-    await access.add_user("root", roles="admins")
-    await access.add_user("shop", roles="shop")
-    admin = cluster.client(token=(await access.create_token("root")).token)
-    await admin.access.set_mode("on")
-    return admin, (await admin.access.create_token("shop")).token
 
 
 def denials(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> list[tuple[object, ...]]:

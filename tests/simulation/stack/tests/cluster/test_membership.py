@@ -19,41 +19,20 @@ from ostraka_server.paxos import replica
 from ostraka_server.paxos.messages import TakeOver
 from ostraka_server.peers.admission.standing import NodeRemoved
 from tests.simulation.mutants.hunt import hunt
+from tests.simulation.stack.helpers.membership import WAIT_S, pending, ready, replace_node
+from tests.simulation.stack.helpers.upgrades import from_older_releases
+from tests.simulation.stack.helpers.upgrades import replace as install_release
 from tests.simulation.stack.scenarios import move_sweep, slow_child
 from tests.simulation.stack.simulator import older_release
-from tests.simulation.stack.simulator.cluster import LOG, Cluster, SimulatedClient, run
+from tests.simulation.stack.simulator.cluster import LOG, Cluster, run
 from tests.simulation.stack.simulator.host import Host
-from tests.simulation.stack.tests.cluster.test_upgrade import from_older_releases
-from tests.simulation.stack.tests.cluster.test_upgrade import replace as install_release
 from tests.simulation.stack.workloads.background import Load
 
 pytestmark = pytest.mark.simulation
 
 PAUSE_MAX_S = 0.5
-WAIT_S = 20.0
 SHORT_LOG: Log = replace(LOG, retain_entries=10)
 HASTY_STORE = Store(flush_interval_ms=100)
-
-
-async def pending(cluster: Cluster, host: Host) -> Host:
-    """Wait until every running node has been contacted by the host, and return the host."""
-
-    def is_known(node: Host) -> bool:
-        return any(each.record.id == host.id for each in node.up.node.roster.applicants.values())
-
-    await cluster.until(lambda: all(is_known(node) for node in cluster.admitted if node.serves), 5.0)
-    return host
-
-
-async def ready(cluster: Cluster) -> SimulatedClient:
-    """Wait until the first node directory is stored, and return a client."""
-    await cluster.until(lambda: cluster.watch.membership.directory.version > 0, 5.0)
-    return cluster.client()
-
-
-async def replace_node(cluster: Cluster, client: SimulatedClient, old: Host, new: Host) -> None:
-    await pending(cluster, new)
-    await client.replace_node(old.name, new.name, wait_timeout=WAIT_S)
 
 
 def voters(cluster: Cluster) -> set[frozenset[int]]:

@@ -23,12 +23,12 @@ from tests.simulation.stack.helpers.placement import (
     settled,
     sharded,
 )
+from tests.simulation.stack.helpers.upgrades import from_older_releases
+from tests.simulation.stack.helpers.upgrades import replace as install_release
 from tests.simulation.stack.scenarios import scale_out
 from tests.simulation.stack.scenarios.scale_out import THREE, has_live_voters
 from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient, run
 from tests.simulation.stack.simulator.disk import PLENTY
-from tests.simulation.stack.tests.cluster.test_upgrade import from_older_releases
-from tests.simulation.stack.tests.cluster.test_upgrade import replace as install_release
 from tests.simulation.stack.workloads.background import Load
 from tests.simulation.stack.workloads.leases import LeaseById
 

@@ -5,41 +5,12 @@ from __future__ import annotations
 import pytest
 
 from ostraka.errors import NotUpgraded
-from ostraka_server.config import Placement
 from ostraka_server.gateway.routing import SHARDS
 from ostraka_server.levels import HIGHEST, UnknownLevel
-from tests.simulation.stack.simulator import loop
-from tests.simulation.stack.simulator.cluster import LIMITS, LOG, PAXOS, STORE, Cluster, Scenario, configs, run
-from tests.simulation.stack.simulator.host import Host
-from tests.simulation.stack.simulator.process import adopt
-from tests.simulation.timeline import Timeline
-from tests.simulation.trace import Trace
+from tests.simulation.stack.helpers.upgrades import from_older_releases, replace
+from tests.simulation.stack.simulator.cluster import Cluster, run
 
 pytestmark = pytest.mark.simulation
-
-
-def from_older_releases(scenario: Scenario, *, size: int = 3, placement: Placement | None = None) -> None:
-    """Run the scenario with nodes that support only the first feature level."""
-    timeline = Timeline()
-
-    async def live() -> None:
-        of = configs(size, STORE, LIMITS, LOG, PAXOS, placement=placement)
-        cluster = Cluster(timeline, Trace(timeline), 1, of, older_releases=True)
-        try:
-            await cluster.until(lambda: cluster.leader is not None and all(cluster.serving), 20.0)
-            await scenario(cluster)
-        finally:
-            cluster.end()
-
-    loop.run(timeline, live(), adopt)
-
-
-async def replace(cluster: Cluster, host: Host, *, older: bool = False) -> None:
-    """Stop a node, and start it with another release."""
-    await host.stop()
-    host.older_release = older
-    host.start()
-    await cluster.until_serves(host)
 
 
 def levels(cluster: Cluster) -> set[int]:

@@ -4,8 +4,8 @@ import pytest
 
 from ostraka._leases.protocol import Renewal
 from ostraka.v1.exchange_pb2 import Command
+from tests.simulation.stack.helpers.lease_owners import execute
 from tests.simulation.stack.simulator.cluster import run
-from tests.simulation.stack.tests.access.test_lease_owners import execute
 from tests.simulation.stack.workloads.leases import LeaseById
 
 pytestmark = pytest.mark.simulation

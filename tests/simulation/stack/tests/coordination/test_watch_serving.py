@@ -17,12 +17,12 @@ from ostraka_server.gateway.routing import SHARDS_MAX
 from ostraka_server.node.metric_definitions import OF_GATEWAY, OF_GROUP
 from ostraka_server.peers.links import REPORT_EXPIRY_S
 from ostraka_server.shard.watches.watches import STALE_S, UNWATCHED_S, WAIT_S_MAX
+from tests.simulation.stack.helpers.membership import pending, ready
+from tests.simulation.stack.helpers.upgrades import from_older_releases
+from tests.simulation.stack.helpers.upgrades import replace as install_release
 from tests.simulation.stack.simulator.cluster import LIMITS, Cluster, run
 from tests.simulation.stack.simulator.host import Host
 from tests.simulation.stack.simulator.streams import Aborted
-from tests.simulation.stack.tests.cluster.test_membership import pending, ready
-from tests.simulation.stack.tests.cluster.test_upgrade import from_older_releases
-from tests.simulation.stack.tests.cluster.test_upgrade import replace as install_release
 
 pytestmark = pytest.mark.simulation
 

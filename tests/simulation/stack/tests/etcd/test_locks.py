@@ -11,9 +11,9 @@ from ostraka_server.api.etcd.errors import EtcdError
 from ostraka_server.config import Placement
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.simulation.stack.helpers.etcd_streams import Port, Stream, enabled
+from tests.simulation.stack.helpers.lease_owners import secure
 from tests.simulation.stack.helpers.placement import outsiders
 from tests.simulation.stack.simulator.cluster import Cluster, run
-from tests.simulation.stack.tests.access.test_sdk_access import secure
 
 pytestmark = pytest.mark.simulation
 

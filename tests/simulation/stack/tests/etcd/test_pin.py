@@ -15,9 +15,9 @@ from ostraka.backup.create import create_backup
 from ostraka.errors import ChangeRejected, InvalidRequest, RestoreRejected, TooLarge
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.config import Limits, Log, Paxos, Placement, Split
+from tests.simulation.stack.helpers.backups import KEYLESS, directly, restore_into, write_backup
 from tests.simulation.stack.scenarios import recovery
 from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient, run
-from tests.simulation.stack.tests.storage.test_restore import KEYLESS, directly, restore_into, write_backup
 
 pytestmark = pytest.mark.simulation
 

@@ -15,9 +15,9 @@ from ostraka_server.calls.errors import no_read_index
 from ostraka_server.config import Etcd, Placement
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.simulation.stack.helpers.etcd_streams import Port, WatchStream, enabled
+from tests.simulation.stack.helpers.lease_owners import secure
 from tests.simulation.stack.helpers.placement import move, outsiders
 from tests.simulation.stack.simulator.cluster import LIMITS, Cluster, SimulatedClient, run
-from tests.simulation.stack.tests.access.test_sdk_access import secure
 
 pytestmark = pytest.mark.simulation
 

@@ -11,9 +11,9 @@ from ostraka.errors import DeadlineExceeded, OutcomeUnknown
 from ostraka.txn import Get, Put, Range
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import PutRequest
+from tests.simulation.stack.helpers.transactions import nothing_is_left, three_shards
 from tests.simulation.stack.injectors.messages import Withholder
 from tests.simulation.stack.simulator.cluster import Cluster, run
-from tests.simulation.stack.tests.shards.test_cross_shard_transactions import nothing_is_left, three_shards
 
 pytestmark = pytest.mark.simulation
 

@@ -5,10 +5,10 @@ import pytest
 from ostraka.errors import NotACounter, NotUpgraded
 from ostraka.txn import Expire, Get, Increment
 from tests.simulation.mutants.registry import MUTANTS
+from tests.simulation.stack.helpers.transactions import nothing_is_left, three_shards
+from tests.simulation.stack.helpers.upgrades import from_older_releases
 from tests.simulation.stack.scenarios.resent_increments import resend_increments
 from tests.simulation.stack.simulator.cluster import run
-from tests.simulation.stack.tests.cluster.test_upgrade import from_older_releases
-from tests.simulation.stack.tests.shards.test_cross_shard_transactions import nothing_is_left, three_shards
 from tests.simulation.stack.workloads.counters import COUNT_BITS, Attempted, problems_of
 from tests.simulation.violation import Violation
 

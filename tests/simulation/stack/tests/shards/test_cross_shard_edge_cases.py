@@ -13,8 +13,8 @@ from ostraka_server.cluster.leader_balancer import LeaderBalancer
 from ostraka_server.coordination.txn.attempt import AttemptRun
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.gateway.shard_client import ShardClient
+from tests.simulation.stack.helpers.transactions import nothing_is_left, three_shards
 from tests.simulation.stack.simulator.cluster import Cluster, run
-from tests.simulation.stack.tests.shards.test_cross_shard_transactions import nothing_is_left, three_shards
 
 pytestmark = pytest.mark.simulation
 

@@ -9,17 +9,11 @@ import pytest
 
 from ostraka.errors import Compacted, DeadlineExceeded, Fenced, InvalidRequest, NoSuchLease, TooLarge
 from ostraka.txn import Count, Delete, Get, Put, Range, Txn, exists, held, mod_revision, value, version
+from tests.simulation.stack.helpers.transactions import nothing_is_left, three_shards
 from tests.simulation.stack.injectors.leaderless import without_a_leader
 from tests.simulation.stack.simulator.cluster import Cluster, run
 
 pytestmark = pytest.mark.simulation
-
-
-async def three_shards(cluster: Cluster):
-    client = cluster.client()
-    for key in ("h", "p"):
-        await client.split(key)
-    return client
 
 
 def test_every_operation_is_applied_in_its_shard() -> None:
@@ -149,20 +143,6 @@ def test_a_transaction_has_no_effect_if_one_of_its_shards_is_unavailable() -> No
         await nothing_is_left(cluster)
 
     run(scenario)
-
-
-async def nothing_is_left(cluster: Cluster) -> None:
-    """Wait until no node has any claim, staged part or commit record."""
-
-    def is_clean() -> bool:
-        return not any(
-            staging.claims or staging.stages or staging.commits
-            for node in cluster.nodes
-            for group in node.up.replicas.groups.values()
-            for staging in (group.machine.staging,)
-        )
-
-    await cluster.until(is_clean, 5.0)
 
 
 def test_any_replica_serves_a_fresh_commit_without_waiting_for_a_heartbeat() -> None:

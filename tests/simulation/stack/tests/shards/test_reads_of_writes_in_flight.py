@@ -12,9 +12,9 @@ import pytest
 from ostraka.clock import SystemWallClock
 from ostraka.txn import Count, Delete, Get, Put, Range, Txn, exists, held, value, version
 from tests.simulation.mutants.registry import MUTANTS
+from tests.simulation.stack.helpers.transactions import nothing_is_left, three_shards
 from tests.simulation.stack.injectors.messages import Withholder
 from tests.simulation.stack.simulator.cluster import Cluster, run
-from tests.simulation.stack.tests.shards.test_cross_shard_transactions import nothing_is_left, three_shards
 
 pytestmark = [pytest.mark.simulation, pytest.mark.long]
 

@@ -10,9 +10,9 @@ from ostraka.errors import DeadlineExceeded, OutcomeUnknown
 from ostraka.txn import Get, Put
 from tests.simulation.faults import Fault
 from tests.simulation.mutants.registry import MUTANTS
+from tests.simulation.stack.helpers.transactions import nothing_is_left, three_shards
 from tests.simulation.stack.injectors.messages import CLEANUP_S, Withholder
 from tests.simulation.stack.simulator.cluster import Cluster, run
-from tests.simulation.stack.tests.shards.test_cross_shard_transactions import nothing_is_left, three_shards
 from tests.simulation.subject import Subject
 
 pytestmark = [pytest.mark.simulation, pytest.mark.long]

@@ -16,7 +16,6 @@ from unittest.mock import patch
 import pytest
 
 from ostraka.backup import database, pages, source
-from ostraka.backup.create import create_backup, create_stale_backup
 from ostraka.backup.cuts import NewBackupNeeded, copy_leases
 from ostraka.backup.errors import BackupBusy, BackupDamaged, NoSuchCut
 from ostraka.backup.job import BackupRejected, Observer, Result
@@ -35,24 +34,16 @@ from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.shard.checkpoint.holds import Holds
 from tests.backup.files import shop, sql
 from tests.simulation.clock import BEGIN_MS
+from tests.simulation.stack.helpers.backups import create, create_stale, directly, update, values_of_cuts
+from tests.simulation.stack.helpers.upgrades import from_older_releases
 from tests.simulation.stack.scenarios import recovery
 from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient, run
-from tests.simulation.stack.tests.cluster.test_upgrade import from_older_releases
 
 pytestmark = pytest.mark.simulation
 
 ACCOUNTS = [b"account/%02d" % number for number in range(12)]
 BALANCE = 100
 SHORT_HISTORY = History(revisions=1000)
-
-
-async def directly(operation: Callable[[], Any]) -> Any:
-    return operation()
-
-
-create = partial(create_backup, run_blocking=directly)
-create_stale = partial(create_stale_backup, run_blocking=directly)
-update = partial(update_backup, run_blocking=directly)
 
 
 @pytest.fixture
@@ -100,12 +91,6 @@ def before_each_page(monkeypatch: pytest.MonkeyPatch, read: str, action: Callabl
 
 def directory_of(path: Path) -> dict[str, bytes]:
     return {each.name: each.read_bytes() for each in path.parent.iterdir()}
-
-
-def values_of_cuts(path: Path) -> list[dict[bytes, bytes]]:
-    with BackupReader(path) as backup:
-        verify(backup)
-        return [dict(row[:2] for row in backup.rows(cut)) for cut in backup.cuts()]
 
 
 async def check_cuts(client: SimulatedClient, path: Path) -> None:

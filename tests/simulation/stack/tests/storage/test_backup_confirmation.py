@@ -11,9 +11,9 @@ from ostraka.backup.errors import BackupDamaged
 from ostraka.backup.model import Confirmation
 from ostraka.backup.reader import BackupReader
 from tests.backup.files import contents, sql
+from tests.simulation.stack.helpers.backups import create, update
+from tests.simulation.stack.helpers.consistency_checks import ALERT_ONLY, KEYS, corrupt, run
 from tests.simulation.stack.simulator.cluster import Cluster
-from tests.simulation.stack.tests.storage.test_backup import create, update
-from tests.simulation.stack.tests.storage.test_consistency_checks import ALERT_ONLY, KEYS, corrupt, run
 
 pytestmark = pytest.mark.simulation
 

@@ -3,34 +3,38 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 
 import pytest
 
-from ostraka._client.check import ShardCheck, check_shards, hash_shard, hash_shards
+from ostraka._client.check import check_shards, hash_shard, hash_shards
 from ostraka._shared import row_hash
 from ostraka.backup.create import create_stale_backup
 from ostraka.errors import NoSuchNode, NoSuchShard, NotUpgraded
 from ostraka.v1.check_pb2 import ComparedReplica
-from ostraka_server.config import Check, History, Placement, Store
+from ostraka_server.config import Check, History
 from ostraka_server.consistency import checker, comparison, hashing, repair
 from ostraka_server.shard.checkpoint import compaction
 from ostraka_server.status import reporter
 from ostraka_server.values import Row
-from tests.simulation.stack.simulator import cluster as simulated
-from tests.simulation.stack.simulator.cluster import LIMITS, Cluster, Scenario
+from tests.simulation.stack.helpers.backups import directly, values_of_cuts
+from tests.simulation.stack.helpers.consistency_checks import (
+    ALERT_ONLY,
+    KEYS,
+    check,
+    corrupt,
+    findings,
+    flushed,
+    run,
+    state,
+    tamper,
+)
+from tests.simulation.stack.simulator.cluster import Cluster
 from tests.simulation.stack.simulator.host import Host
-from tests.simulation.stack.tests.storage.test_backup import directly, values_of_cuts
-from tests.simulation.trace import Trace
-from tests.stored_rows import overwrite
 
 pytestmark = pytest.mark.simulation
 
-KEYS = [b"key%02d" % number for number in range(40)]
 RANGE_KEYS = 10
 RECHECK_S = 1.0
-ON_DEMAND = Check(interval_ms=0)
-ALERT_ONLY = Check(interval_ms=0, repair=False)
 
 CORRUPTIONS = {
     "changed": (KEYS[25], lambda row: row._replace(value=b"wrong")),
@@ -47,58 +51,8 @@ def small_and_quick(monkeypatch):
     monkeypatch.setattr(reporter, "COMPARE_INTERVAL_S", 2.0)
 
 
-def run(scenario: Scenario, check: Check = ON_DEMAND, **options) -> Trace:
-    """Run a scenario on a cluster whose first shard has three voters, and `KEYS` in their stores."""
-
-    async def filled(cluster: Cluster) -> None:
-        client = cluster.client()
-        await cluster.until(lambda: len(cluster.voters(1)) == 3 and not cluster.misplaced(), 20.0)
-        await asyncio.gather(*(client.put(key, b"value") for key in KEYS))
-        await flushed(cluster)
-        await scenario(cluster)
-
-    store, limits = Store(flush_interval_ms=200), replace(LIMITS, bite_rows=4)
-    return simulated.run(filled, check=check, store=store, limits=limits, placement=Placement(replicas=3), **options)
-
-
-async def flushed(cluster: Cluster, group: int = 1) -> None:
-    await cluster.until(
-        lambda: (
-            cluster.is_caught_up(group) and not any(each.machine.unflushed_entries for each in cluster.groups(group))
-        ),
-        10,
-    )
-
-
-def corrupt(cluster: Cluster, host: Host, key: bytes = KEYS[25], value: bytes = b"wrong", group: int = 1) -> None:
-    tamper(cluster, host, key, lambda row: row._replace(value=value), group)
-
-
-def tamper(cluster: Cluster, host: Host, key: bytes, change, group: int = 1) -> None:
-    """Change a row in a store, with valid checksums. The row cache keeps the correct row."""
-    cluster.watch.expects_divergence = True
-    hosted = host.up.replicas.hosted[group]
-    overwrite(hosted.store._writer, key, change(hosted.group.machine.get(key)))
-    hosted.store.checkpoint()
-
-
-def state(host: Host, group: int = 1):
-    return host.up.replicas.digest_checks[group]
-
-
 def repairs(cluster: Cluster, group: int = 1) -> dict[str, int]:
     return {host.name: state(host, group).repairs for host in cluster.alive if state(host, group).repairs}
-
-
-def findings(check: ShardCheck) -> dict[str, str]:
-    """Return the finding of each replica that is not consistent."""
-    names = {node: ComparedReplica.Finding.Name(each.finding) for node, each in check.replicas.items()}
-    return {node: name for node, name in names.items() if name != "CONSISTENT"}
-
-
-async def check(cluster: Cluster, shard: int = 1) -> ShardCheck:
-    (result,) = await check_shards(cluster.client(), shard)
-    return result
 
 
 async def until_repaired(cluster: Cluster, host: Host, group: int = 1) -> None:

@@ -14,12 +14,12 @@ from ostraka_server.hosting import replicas
 from ostraka_server.shard import divergence
 from ostraka_server.status import reporter
 from ostraka_server.wire.membership_pb2 import Notice
+from tests.simulation.stack.helpers.consistency_checks import KEYS, check, corrupt, findings, flushed, state
 from tests.simulation.stack.helpers.placement import outsiders
 from tests.simulation.stack.scenarios import recovery
 from tests.simulation.stack.simulator import cluster as simulated
 from tests.simulation.stack.simulator.cluster import Cluster, Scenario
 from tests.simulation.stack.simulator.host import Host
-from tests.simulation.stack.tests.storage.test_consistency_checks import KEYS, check, corrupt, findings, flushed, state
 
 pytestmark = [pytest.mark.simulation, pytest.mark.long]
 

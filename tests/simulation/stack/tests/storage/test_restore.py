@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
@@ -17,9 +15,9 @@ from ostraka._shared.row_hash import RowFields
 from ostraka.backup import source
 from ostraka.backup.create import create_backup
 from ostraka.backup.errors import BackupDamaged
-from ostraka.backup.model import Lease, Shard
+from ostraka.backup.model import Lease
 from ostraka.backup.reader import BackupReader
-from ostraka.backup.restore import Restored, restore
+from ostraka.backup.restore import Restored
 from ostraka.backup.restore_steps import Steps
 from ostraka.backup.writer import BackupWriter
 from ostraka.errors import Compacted, ConnectionLost, InvalidRequest, NodeNotReady, RestoreIncomplete, RestoreRejected
@@ -30,41 +28,27 @@ from ostraka_server.commands.expiry import TTL_MS_MAX
 from ostraka_server.levels import Level
 from ostraka_server.machine.lease.lessor import Lessor
 from tests.simulation.clock import BEGIN_MS
+from tests.simulation.stack.helpers.backups import (
+    EXPIRY,
+    KEYLESS,
+    ROWS,
+    SETTINGS,
+    SHARDS,
+    SHARED,
+    before_each_step,
+    directly,
+    restore_into,
+    write_backup,
+)
 from tests.simulation.stack.scenarios import recovery
 from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient, run
 
 pytestmark = pytest.mark.simulation
 
-SHARED, EXPIRY, KEYLESS = (1 << 63) + 1, 2, 3
-LEASES = [Lease(SHARED, 60_000, 20_000), Lease(EXPIRY, 60_000, 8_000, True), Lease(KEYLESS, 60_000, 20_000)]
-ROWS: list[RowFields] = sorted(
-    [
-        *((b"%c%02d" % (letter, n), bytes(300), 10 + n, 500 + n, 1 + n, 0) for letter in b"an" for n in range(40)),
-        (b"b shared", b"1", 7, 8, 2, SHARED),
-        (b"o shared", b"2", 7, 8, 2, SHARED),
-        (b"p expiring", b"3", 9, 9, 1, EXPIRY),
-    ]
-)
-SHARDS = [Shard(b"", 1000), Shard(b"m", 2000)]
-SETTINGS = {b"settings/a": b"1", b"settings/b": b"2"}
-
-
-def write_backup(path: Path, rows: list[RowFields] = ROWS, **fields: Any) -> Path:
-    with BackupWriter(path) as writer:
-        writer.add_rows(rows)
-        writer.add_leases(LEASES)
-        writer.commit(**{"time_ms": BEGIN_MS - 1000, "shards": SHARDS, "settings": SETTINGS, **fields})
-    return path
-
 
 @pytest.fixture(scope="module")
 def file(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return write_backup(tmp_path_factory.mktemp("restore") / "backup.db")
-
-
-async def restore_into(cluster: Cluster, path: Path, **options: Any) -> Restored:
-    with BackupReader(path) as backup:
-        return await restore(cluster.client(), backup, **{"wall": cluster.nodes[0].wall, **options})
 
 
 def stored_rows(cluster: Cluster) -> list[RowFields]:
@@ -83,23 +67,6 @@ async def check_restored(cluster: Cluster) -> None:
     assert stored_rows(cluster) == ROWS
     assert {lease.lease for lease in await client.leases()} == {SHARED, EXPIRY, KEYLESS}
     assert dict((await source.describe(client)).settings) == SETTINGS
-
-
-@contextmanager
-def before_each_step(hook: Callable[[str], Awaitable[None]]) -> Iterator[None]:
-    """Call `hook` with the name of each step that writes, before the step is sent."""
-    write, write_settings = Steps.write, Steps.write_settings
-
-    async def hooked_write(steps: Steps, command: Command, key: bytes) -> Any:
-        await hook(command.WhichOneof("request"))
-        return await write(steps, command, key)
-
-    async def hooked_settings(steps: Steps, *arguments: Any) -> None:
-        await hook("settings")
-        await write_settings(steps, *arguments)
-
-    with patch.multiple(Steps, write=hooked_write, write_settings=hooked_settings):
-        yield
 
 
 async def interrupt(cluster: Cluster, path: Path, step: str, skipped: int = 0) -> None:
@@ -394,10 +361,6 @@ def test_a_restore_writes_only_settings_and_only_once() -> None:
 async def token(client: SimulatedClient, name: str) -> int:
     async with client.lock(name) as lock:
         return lock.token
-
-
-async def directly(operation: Callable[[], Any]) -> Any:
-    return operation()
 
 
 @pytest.mark.long

@@ -1,0 +1,26 @@
+"""Sets up shards for cross-shard transactions, and checks that none is left unfinished."""
+
+from __future__ import annotations
+
+from tests.simulation.stack.simulator.cluster import Cluster
+
+
+async def three_shards(cluster: Cluster):
+    client = cluster.client()
+    for key in ("h", "p"):
+        await client.split(key)
+    return client
+
+
+async def nothing_is_left(cluster: Cluster) -> None:
+    """Wait until no node has any claim, staged part or commit record."""
+
+    def is_clean() -> bool:
+        return not any(
+            staging.claims or staging.stages or staging.commits
+            for node in cluster.nodes
+            for group in node.up.replicas.groups.values()
+            for staging in (group.machine.staging,)
+        )
+
+    await cluster.until(is_clean, 5.0)
