@@ -1,37 +1,48 @@
 """Clients outlast node failures behind HAProxy, which runs with the configuration of docs/proxies.md."""
 
 import asyncio
+import csv
 import re
 import signal
 import socket
 import subprocess
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, chdir, contextmanager, suppress
 
 import pytest
 
 from ostraka._calls.discovery import probe_of
 from ostraka.aio import Client
-from tests.e2e.harness import configured, tool
+from tests.e2e.harness import configured, tool, until
 from tests.e2e.member import KILL_WITH_PARENT
 from tests.repo.sources import ROOT
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 TIMEOUT_S = 60.0
+STATISTICS = "unix@haproxy.sock"
+"""The address of the statistics. It is relative, because the path of a socket has a short length limit."""
 
 
 def configuration(cluster, listener, mode):
-    """Return the guide's configuration with the ports of `cluster`, and with the guide's changes for `mode http`."""
-    text = re.search(r"```haproxy\n(.*?)```", (ROOT / "docs" / "proxies.md").read_text(), re.DOTALL)[1]
+    """Return the guide's configuration for a mode, with the ports of `cluster`."""
+    examples = re.findall(r"```haproxy\n(.*?)```", (ROOT / "docs" / "proxies.md").read_text(), re.DOTALL)
+    (text,) = (example for example in examples if f"mode {mode}" in example)
     ports = {}
     for number, member in enumerate(cluster, 1):
         ports |= {f"740{number}": member.endpoint.rpartition(":")[2], f"940{number}": str(member.node.http_port)}
     text = re.sub(r"\b[79]40\d\b", lambda found: ports[found[0]], text)
     text = text.replace("bind 127.0.0.1:8401", f"bind fd@{listener.fileno()}")
-    if mode == "http":
-        text = re.sub(r"^ *(bind|server) .*", r"\g<0> proto h2", text, flags=re.MULTILINE)
-        text = text.replace("mode tcp", "mode http").replace("default-server", "default-server check-proto h1")
-    return text
+    return f"global\n    stats socket {STATISTICS}\n\n{text}"
+
+
+async def checks_pass(cluster):
+    """Return whether the latest health check of each node has received a successful HTTP response."""
+    with socket.socket(socket.AF_UNIX) as connection, chdir(cluster.directory), suppress(OSError):
+        connection.connect(STATISTICS.removeprefix("unix@"))
+        connection.sendall(b"show stat\n")
+        with connection.makefile() as table:
+            return sum(row["check_status"].endswith("L7OK") for row in csv.DictReader(table)) == len(list(cluster))
+    return False
 
 
 @contextmanager
@@ -41,9 +52,11 @@ def haproxy(cluster, mode):
         (file := cluster.directory / f"{mode}.cfg").write_text(configuration(cluster, listener, mode))
         subprocess.run([tool("haproxy"), "-c", "-f", file], pass_fds=[listener.fileno()], check=True)
         with subprocess.Popen(
-            [*KILL_WITH_PARENT, tool("haproxy"), "-f", file], pass_fds=[listener.fileno()]
+            [*KILL_WITH_PARENT, tool("haproxy"), "-f", file], pass_fds=[listener.fileno()], cwd=cluster.directory
         ) as process:
             try:
+                # The fallback backend would hide checks that never pass.
+                asyncio.run(until(lambda: checks_pass(cluster), "HAProxy's health checks pass"))
                 yield f"127.0.0.1:{listener.getsockname()[1]}"
             finally:
                 process.kill()
