@@ -14,6 +14,7 @@ from ostraka.v1.access_pb2 import ACCESS_AUDIT, ACCESS_OFF, ACCESS_ON, MONITOR, 
 from ostraka_server.access.audit import AuditLog
 from ostraka_server.access.guard import Guard
 from ostraka_server.access.policy import Policy
+from ostraka_server.admin.methods import AUDIENCES
 from ostraka_server.api.http.page_server import PageServer
 from ostraka_server.api.http.status_page import status_page
 from ostraka_server.calls.conditions import Condition
@@ -40,7 +41,8 @@ def get(
 
     clock = BootClock()
     source: Any = SimpleNamespace(policy=policy, rejection=rejection, listeners=[])
-    pages = status_page(document, Guard(source, AuditLog(clock), clock, SystemWallClock()), lambda: formed)
+    guard = Guard(source, AuditLog(clock), clock, SystemWallClock(), audiences=AUDIENCES)
+    pages = status_page(document, guard, lambda: formed)
     response = respond(PageServer(pages, clock), "\r\n".join((f"GET {path} HTTP/1.1", *headers)).encode(), **extra)
     status = int(response.split()[1])
     assert (b"secret" in response) == (status == 200 and path.startswith("/status.json"))
