@@ -84,6 +84,7 @@ class Witnesses:
 
 async def ask_replicas(client: Client, position: Position) -> Witnesses:
     """Let every voter hash its shard at a position. A replica that fails is left out."""
+    core = core_of(client)
     turns, nodes = asyncio.Semaphore(SHARDS_AT_ONCE), (await client.nodes()).nodes
     silent = {each.node for each in nodes} - {each.node for each in nodes if each.reachable}
 
@@ -91,12 +92,12 @@ async def ask_replicas(client: Client, position: Position) -> Witnesses:
         if node in silent:  # The node would otherwise cost a timeout for each shard.
             votes.problem = f"node {node} does not respond"
             return
-        began = core_of(client).clock.now()
+        began = core.clock.now()
         try:
             found = await hash_shard(client, shard.shard, node=node, revision=revision)
         except OstrakaError as error:
             votes.problem = f"node {node} could not hash it ({error.why})"
-            if isinstance(error, Retryable) and core_of(client).clock.now() - began >= core_of(client).timeout:
+            if isinstance(error, Retryable) and core.clock.now() - began >= core.timeout:
                 silent.add(node)
             return
         if (found.start, found.end) != (shard.start, shard.end):

@@ -115,7 +115,8 @@ class _Renewer:
         self.client = client
         self.position = position
         """The revisions to hold. While it is None, a request holds its shard's current revision."""
-        self._id = core_of(client).ids.getrandbits(64)
+        self._core = core_of(client)
+        self._id = self._core.ids.getrandbits(64)
         self._starts: dict[bytes, None] = {}
         """The first keys of the shards that may have the hold."""
         self._background = Background()
@@ -125,7 +126,7 @@ class _Renewer:
         revisions = dict[bytes, int]()
 
         async def hold(start: bytes) -> bytes:
-            response = await self._send(start, core_of(self.client).timeout)
+            response = await self._send(start, self._core.timeout)
             revisions[start], self._starts[start] = response.header.revision, None
             return response.end
 
@@ -144,7 +145,7 @@ class _Renewer:
         await asyncio.gather(*releases, return_exceptions=True)
 
     async def _renew(self, start: bytes, delay: float = 0.0) -> None:
-        caller, clock = core_of(self.client).caller, core_of(self.client).clock
+        caller, clock = self._core.caller, self._core.clock
         due = clock.now() + delay
         while not caller.is_closed:
             await caller.pause(due)
@@ -163,4 +164,4 @@ class _Renewer:
     async def _send(self, key: bytes, timeout: float, *, release: bool = False) -> HoldResponse:
         revision = 0 if self.position is None else self.position.revision_of(key)
         command = Command(hold=HoldRequest(key=key, hold=self._id, revision=revision, release=release))
-        return (await core_of(self.client).query(command, key, timeout)).hold
+        return (await self._core.query(command, key, timeout)).hold
