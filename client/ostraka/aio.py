@@ -18,7 +18,7 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
 from ostraka._calls.scan import Scan
 from ostraka._calls.tracing import span_of
 from ostraka._client.admin import AdminMethods
-from ostraka._client.core import Core, Options
+from ostraka._client.core import Core, Options, ReadRouting
 from ostraka._client.keys import KeyMethods
 from ostraka._client.leases import LeaseMethods
 from ostraka._client.transactional import decorate
@@ -145,23 +145,13 @@ class Client(KeyMethods, WatchMethods, LeaseMethods, AdminMethods, RecipeFactori
             ValueError: An argument or a file is invalid, or two arguments contradict each other.
         """
         endpoints = endpoints if endpoints is None or isinstance(endpoints, str) else tuple(endpoints)
-        seeds, (named, by_address) = endpoints_of(endpoints, host, port), with_weights(balancer, weights)
+        seeds = endpoints_of(endpoints, host, port)
+        reads = ReadRouting(*with_weights(balancer, weights), zone, stay_in_zone, hedge)
         token = Secret(token) if isinstance(token, str) else token
         transport = GrpcTransport(tls=tls_of(endpoints, ca, cert, key)) if _transport is None else _transport
-        options = Options(
-            seeds,
-            with_token(transport, token, token_file),
-            seconds_of(timeout),
-            has_certificate=bool(cert),
-            balancer=named,
-            weights=by_address,
-            zone=zone,
-            stay_in_zone=stay_in_zone,
-            hedge=hedge,
-            clock=BootClock() if _clock is None else _clock,
-            rng=_random,
-        )
-        super().__init__(Core(options))
+        transport = with_token(transport, token, token_file)
+        clock = BootClock() if _clock is None else _clock
+        super().__init__(Core(Options(seeds, transport, seconds_of(timeout), bool(cert), reads, clock, _random)))
         announce_if_ambient(self, seeds, is_default=(endpoints, host, port) == (None, None, None))
 
     def __repr__(self) -> str:

@@ -35,6 +35,17 @@ BACKOFF: Final = Backoff(0.1)
 
 
 @dataclass(frozen=True, slots=True)
+class ReadRouting:
+    """The arguments of a client that determine which nodes serve its reads."""
+
+    balancer: Name | Policy = "round_robin"
+    weights: Mapping[str, float] = field(default_factory=dict)
+    zone: str = ""
+    stay_in_zone: bool = False
+    hedge: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class Options:
     """The arguments of a client, from which each of its cores is built."""
 
@@ -42,11 +53,7 @@ class Options:
     transport: Transport
     timeout: float
     has_certificate: bool = False
-    balancer: Name | Policy = "round_robin"
-    weights: Mapping[str, float] = field(default_factory=dict)
-    zone: str = ""
-    stay_in_zone: bool = False
-    hedge: bool = False
+    reads: ReadRouting = field(default_factory=ReadRouting)
     clock: Clock = field(default_factory=BootClock)
     rng: random.Random | None = None
     """Replaces all sources of randomness, for simulations."""
@@ -177,14 +184,15 @@ def _checked_timeout(duration: Duration) -> float:
 
 
 def _new_caller(options: Options, rng: random.Random) -> Caller:
-    balancer, zone = policy(options.balancer, rng, options.zone), options.zone
-    nodes = Nodes(options.seeds, balancer, rng, weights=options.weights, zone=zone, stay_in_zone=options.stay_in_zone)
+    reads = options.reads
+    balancer = policy(reads.balancer, rng, reads.zone)
+    nodes = Nodes(options.seeds, balancer, rng, weights=reads.weights, zone=reads.zone, stay_in_zone=reads.stay_in_zone)
     return Caller(
         Router(nodes, rng),
         options.transport,
         options.clock,
-        hedge=options.hedge,
-        reads_directly=isinstance(options.balancer, str),
+        hedge=reads.hedge,
+        reads_directly=isinstance(reads.balancer, str),
         has_credentials=options.has_certificate or isinstance(options.transport, WithToken),
     )
 

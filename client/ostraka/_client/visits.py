@@ -23,7 +23,8 @@ _closing: Final = Background()
 def visiting(client: HasCore, endpoints: list[str], token: TokenSource) -> Iterator[None]:
     """Set a client's core aside, and give it a new one for these endpoints until the block ends."""
     pid, home, grpc = os.getpid(), core_of(client), GrpcTransport()
-    visit = Core(replace(home.options, seeds=endpoints, weights={}, transport=WithToken(grpc, token)))
+    reads = replace(home.options.reads, weights={})
+    visit = Core(replace(home.options, seeds=endpoints, reads=reads, transport=WithToken(grpc, token)))
     replace_core(client, visit)
     try:
         with ExitStack() as stack:
