@@ -108,23 +108,8 @@ class Node:
         """The replica of the system group, while it is open."""
         self._running: Running | None = None
         self.etcd_setting = EtcdPrefix(lambda: self._system)
-        self.gateway = Gateway(
-            node=config.node,
-            limits=config.limits,
-            clock=clock,
-            etcd_prefix=self.etcd_setting.get,
-            random=surroundings.random,
-        )
-        self.handshake = Handshake(
-            config,
-            surroundings.storage,
-            clock,
-            surroundings.random,
-            on_refused=self._fail,
-            on_waiting=self.gateway.waits_for,
-            say_hello=lambda: self.peers.say_hello(),
-            hears=lambda node: self.peers.hears(node),
-        )
+        self.gateway = self._gateway()
+        self.handshake = self._handshake()
         self.roster = self.handshake.roster
         self.board = NoticeBoard(clock)
         addresses, book, sockets = self.roster.client_addresses, self.handshake.book, surroundings.sockets
@@ -164,6 +149,27 @@ class Node:
     def etcd_prefix(self) -> bytes | None:
         """The key prefix of etcd's API, which may be empty, or None until the API is enabled."""
         return self.etcd_setting.get()
+
+    def _gateway(self) -> Gateway:
+        return Gateway(
+            node=self.config.node,
+            limits=self.config.limits,
+            clock=self.surroundings.clock,
+            etcd_prefix=self.etcd_setting.get,
+            random=self.surroundings.random,
+        )
+
+    def _handshake(self) -> Handshake:
+        return Handshake(
+            self.config,
+            self.surroundings.storage,
+            self.surroundings.clock,
+            self.surroundings.random,
+            on_refused=self._fail,
+            on_waiting=self.gateway.waits_for,
+            say_hello=lambda: self.peers.say_hello(),
+            hears=lambda node: self.peers.hears(node),
+        )
 
     def _policy_source(self) -> PolicySource:
         storage, clock = self.surroundings.storage, self.surroundings.clock
