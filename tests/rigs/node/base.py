@@ -1,4 +1,4 @@
-"""What every in-memory node has: a configuration, and a real gateway with a stand-in for the other nodes.
+"""The base of every in-memory node: a configuration, and a real gateway with a stand-in for the other nodes.
 
 The subclasses of `Node` differ in what runs the groups. See `stepped.py` and `hosted.py`.
 """
