@@ -6,6 +6,7 @@ Rule 2. The copy stays readable during an outage and during a reload. It is not 
 successful reload, because its user may no longer see the keys.
 Rule 3. After any interruption, the copy counts as current only once it has reached a position that was read later.
 Rule 4. Only closing the cache or its client ends the attempts to update it.
+Rule 5. The copy is not readable before its first load, because it would report existing keys as missing.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ _logger: Final = logging.getLogger("ostraka")
 class Mirror:
     """Holds the keys of a cache, and updates them on the client's event loop. Other threads read under `lock`."""
 
-    def __init__(self, watching: Watching, request: WatchRequest, timeout: float) -> None:
+    def __init__(self, watching: Watching, request: WatchRequest, timeout: float, *, in_background: bool) -> None:
         self.name = f"the cache of {describe_keys(request)}"
         self.lock = _thread.RLock()  # A signal handler can read the cache on a thread that is already reading it.
         self.entries: dict[bytes, KeyValue] = {}
@@ -69,6 +70,10 @@ class Mirror:
         self._watching = watching
         self._request = request
         self._timeout = timeout
+        self._in_background = in_background
+        """Whether the first load is treated like a reload, for which nothing waits and which is retried."""
+        self._failure: OstrakaError | None = None
+        """The error that has caused the latest attempt to load the keys."""
         self._feed = watching.feed(request, timeout, self.name)
         self._is_reloading = False
         self._startup = Startup(watching.background)
@@ -113,7 +118,7 @@ class Mirror:
         watching = self._watching
         while watching.successor is not None:
             watching = watching.successor
-        heir = (cache := Cache(watching, self._request, self._timeout))._mirror
+        heir = (cache := Cache(watching, self._request, self._timeout, in_background=self._in_background))._mirror
         if self._was_forked:
             heir.entries, heir.cursor, heir.denial, heir._is_reloading = self.entries, self.cursor, self.denial, True
         return cache
@@ -135,10 +140,29 @@ class Mirror:
 
     async def start(self) -> None:
         """Load the keys, unless they are loaded, and follow their changes from then on."""
+        if self._in_background and not self.is_closed:
+            if self._task is None:
+                self._watching.caller.check_loop()
+                self._is_reloading, self._task = True, self._watching.background.start(self._follow())
+            return
         if self.cursor is None and not self.is_closed:
             await self._startup.run(self._start)
-        if self.cursor is None:
+        self.check_loaded()
+
+    def check_started(self) -> None:
+        """Raise RuntimeError unless the keys are loaded, or are being loaded in the background."""
+        if self.cursor is None and self._task is None:
+            raise RuntimeError("the cache is not loaded yet: use `await client.cache(...)` or `async with`")
+
+    def check_loaded(self) -> None:
+        """Raise the reason why the keys have not been loaded yet, if they have not."""
+        if self.cursor is not None:
+            return
+        if self.is_closed:
             raise ClientClosed(f"{self.name} was closed before it was loaded")
+        if self._failure is not None:
+            raise self._failure.again()
+        raise Retryable(f"{self.name} is not loaded yet; `sync()` waits for that")
 
     async def sync(self, timeout: Duration | None) -> None:
         """Wait until the entries include every write that has been acknowledged."""
@@ -265,13 +289,15 @@ class Mirror:
                 self.close()
 
     async def _prepare_reload(self, error: OstrakaError) -> None:
+        self._failure = error.again()
         is_expected = isinstance(error, Compacted | FutureRevision) and not self._is_reloading
         if isinstance(error, Unauthenticated | PermissionDenied):
             if self.denial is None:
                 _logger.warning("%s cannot be read until access is restored: %s: %s", self.name, error.what, error.why)
             self.denial = error.again()
         elif not (self._is_reloading and self._interruptions):
-            _logger.warning("%s is being reloaded: %s: %s", self.name, error.what, error.why)
+            state = "could not be loaded, and keeps trying" if self.cursor is None else "is being reloaded"
+            _logger.warning("%s %s: %s: %s", self.name, state, error.what, error.why)
         self._is_reloading = True
         self._interruptions += 1
         self._notify()
@@ -411,14 +437,14 @@ class CacheView(_KeyContainer, Mapping[bytes, bytes]):
     def _loaded(self) -> Mirror:
         if (denial := (mirror := self._opened()).denial) is not None:
             raise denial.again()
+        mirror.check_loaded()
         return mirror
 
     def _opened(self) -> Mirror:
         process.check_fork()
         if self._mirror.is_inherited:
             self._reload_in_child()
-        if self._mirror.cursor is None:
-            raise RuntimeError("the cache is not loaded yet: use `await client.cache(...)` or `async with`")
+        self._mirror.check_started()
         return self._mirror
 
     def _reload_in_child(self) -> None:
@@ -440,9 +466,9 @@ class Cache(CacheView):
             assert flags["flags/dark-mode"] == b"on"
     """
 
-    def __init__(self, watching: Watching, request: WatchRequest, timeout: float) -> None:
+    def __init__(self, watching: Watching, request: WatchRequest, timeout: float, *, in_background: bool) -> None:
         """Create a cache. Applications use `Client.cache` instead."""
-        super().__init__(Mirror(watching, request, timeout))
+        super().__init__(Mirror(watching, request, timeout, in_background=in_background))
 
     def __await__(self) -> Generator[Any, None, Self]:
         return self.__aenter__().__await__()

@@ -322,6 +322,7 @@ class Client(Wrapper[aio.Client], ClientFactories):
         prev_kv: bool = False,
         only: Literal["put", "delete"] | None = None,
         on_error: Callable[[Exception], object] | None = None,
+        start_in_background: bool = False,
         timeout: Duration | None = None,
     ) -> Callable[[Callable[[Event], object]], Subscription]:
         self = self._here()
@@ -329,7 +330,9 @@ class Client(Wrapper[aio.Client], ClientFactories):
             self._inner.watch, key, end, prefix=prefix, after=after, initial=initial, prev_kv=prev_kv, only=only
         )
         watch(timeout=timeout)  # This validates the arguments now, and sends nothing.
-        return lambda function: Subscription(Watch(self._portal, watch(timeout=timeout)), function, on_error)
+        return lambda function: Subscription(
+            Watch(self._portal, watch(timeout=timeout), starts=not start_in_background), function, on_error
+        )
 
     get = blocking_method(aio.Client.get, is_short=True)
     read = blocking_method(aio.Client.read, is_short=True)

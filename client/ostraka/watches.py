@@ -361,6 +361,18 @@ class Watch(AsyncIterator[Event]):
             self._check_not_inherited()
             await self._startup.run(self._start_feed)
 
+    async def _keep_starting(self, gives_up: Callable[[], bool] = lambda: False) -> None:
+        """Start the watch, and try again after each transient error unless `gives_up` then returns True."""
+        for attempt in count():
+            try:
+                return await self._start()
+            except Retryable as error:
+                if gives_up():
+                    raise
+                if not attempt:
+                    _logger.warning("%s could not start, and keeps trying: %s", self._name, error)
+            await self._watching.caller.pause(self._watching.clock.now() + RETRY_PAUSE_S)
+
     async def _start_feed(self) -> None:
         self._delivery = Delivery(await self._feed.start(), initial=self._is_initial)
         close_when_dropped(self, self._feed.close)
@@ -420,6 +432,7 @@ class BaseSubscription:
         self._name = name
         self._function = function
         self._on_error = on_error
+        self._start_error: Exception | None = None
 
     def __repr__(self) -> str:
         ended = "" if self.error is None else f", ended by {type(self.error).__name__}"
@@ -446,11 +459,16 @@ class Subscription(BaseSubscription):
     references it. It starts in the background; await `started` before you make a change that it must see.
 
     If the cluster is unavailable at the start, `started`, `wait` or `on_error` gets the error. If there is no such
-    recipient, the subscription keeps trying to start.
+    recipient, or with `start_in_background`, the subscription keeps trying to start.
     """
 
     def __init__(
-        self, watch: Watch, function: Callable[[Event], object], on_error: Callable[[Exception], object] | None
+        self,
+        watch: Watch,
+        function: Callable[[Event], object],
+        on_error: Callable[[Exception], object] | None,
+        *,
+        keeps_trying: bool,
     ) -> None:
         """Start a subscription. Applications use `Client.on_change` instead."""
         super().__init__(watch._name, function, on_error)
@@ -462,7 +480,7 @@ class Subscription(BaseSubscription):
             ) from None
         self._watch = watch
         self._has_started = asyncio.Event()
-        self._start_error: Exception | None = None
+        self._keeps_trying = keeps_trying
         self._waiters = 0
         self._task = watch._watching.callbacks.start(self._run())
 
@@ -472,7 +490,10 @@ class Subscription(BaseSubscription):
         return self._watch.position
 
     async def started(self) -> None:
-        """Wait until the watch has started. Raises the exceptions of `Client.watch`."""
+        """Wait until the watch has started or is closed. Raises the exceptions of `Client.watch`.
+
+        With `start_in_background`, this waits through an outage of any length.
+        """
         self._watch._check_not_inherited()
         await self._attend(self._has_started.wait())
         if self._start_error is not None:
@@ -499,22 +520,13 @@ class Subscription(BaseSubscription):
         finally:
             self._waiters -= 1
 
-    async def _start(self) -> None:
-        watching = self._watch._watching
-        for attempt in count():
-            try:
-                return await self._watch._start()
-            except Retryable as error:
-                if self._waiters or self._on_error is not None:
-                    raise
-                if not attempt:
-                    _logger.warning("%s could not start, and keeps trying: %s", self._name, error)
-            await watching.caller.pause(watching.clock.now() + RETRY_PAUSE_S)
+    def _gives_up(self) -> bool:
+        return not self._keeps_trying and (self._waiters > 0 or self._on_error is not None)
 
     async def _run(self) -> None:
         _calling.set(self)
         try:
-            await self._start()
+            await self._watch._keep_starting(self._gives_up)
             async with self._watch as watch:
                 self._has_started.set()
                 async for event in watch:

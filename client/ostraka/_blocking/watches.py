@@ -41,10 +41,11 @@ class Watch(Wrapper[watches.Watch], Iterator[Event]):
                 saved = watch.position
     """
 
-    def __init__(self, portal: Portal, inner: watches.Watch) -> None:
+    def __init__(self, portal: Portal, inner: watches.Watch, *, starts: bool = True) -> None:
         """Start a watch. Applications use `Client.watch` instead."""
         super().__init__(portal, inner)
-        portal.run(inner._start())
+        if starts:
+            portal.run(inner._start())
 
     def __repr__(self) -> str:
         return repr(self._inner)
@@ -113,6 +114,9 @@ class Subscription(watches.BaseSubscription):
         """Start a subscription. Applications use `Client.on_change` instead."""
         super().__init__(watch._inner._name, function, on_error)
         self._watch = watch
+        self._has_started = threading.Event()
+        if watch._inner._delivery is not None:
+            self._has_started.set()
         self._thread = threading.Thread(target=self._run, name="ostraka-on-change", daemon=True)
         self._thread.start()
         watch._inner._watching.subscriptions.add(self)
@@ -121,6 +125,13 @@ class Subscription(watches.BaseSubscription):
     @documented_like(watches.Subscription.position)
     def position(self) -> Position | None:
         return self._watch.position
+
+    @documented_like(watches.Subscription.started)
+    def started(self) -> None:
+        self._watch._inner._check_not_inherited()
+        self._has_started.wait()
+        if self._start_error is not None:
+            raise self._start_error
 
     @documented_like(watches.Subscription.wait)
     def wait(self) -> None:
@@ -149,9 +160,20 @@ class Subscription(watches.BaseSubscription):
         finally:
             twin.close()
 
+    def _start(self) -> None:
+        try:
+            if not self._has_started.is_set():
+                self._watch._portal.run(self._watch._inner._keep_starting())
+        except Exception as error:
+            self._start_error = error
+            raise
+        finally:
+            self._has_started.set()
+
     def _run(self) -> None:
         try:
             with self._watch as watch:
+                self._start()
                 for event in watch:
                     if not watch._inner._is_inherited:  # A test must not see the events of the real cluster.
                         self._call(self._function, event)

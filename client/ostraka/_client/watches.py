@@ -78,6 +78,7 @@ class WatchMethods(BaseClient):
         prev_kv: bool = False,
         only: Literal["put", "delete"] | None = None,
         on_error: Callable[[Exception], object] | None = None,
+        start_in_background: bool = False,
         timeout: Duration | None = None,
     ) -> Callable[[Callable[[Event], object]], Subscription]:
         """Decorate a function so that it is called in the background with each event of a watch.
@@ -87,6 +88,9 @@ class WatchMethods(BaseClient):
 
         Args:
             on_error: Called with the error if the watch cannot continue, such as `Compacted`. The error is also logged.
+            start_in_background: If true, do not wait for the cluster, and keep trying to start during an outage instead
+                of reporting a `Retryable` error. Also pass `initial` or `after`, or the changes before the start are
+                missed. `Subscription.started` waits for the start.
 
         Returns:
             A decorator. It starts the watch, and replaces the function with a `Subscription` that can stop it.
@@ -98,7 +102,9 @@ class WatchMethods(BaseClient):
         """
         watch = partial(self.watch, key, end, prefix=prefix, after=after, initial=initial, prev_kv=prev_kv, only=only)
         watch(timeout=timeout)  # This validates the arguments now, and sends nothing.
-        return lambda function: Subscription(watch(timeout=timeout), function, on_error)
+        return lambda function: Subscription(
+            watch(timeout=timeout), function, on_error, keeps_trying=start_in_background
+        )
 
     def cache(
         self,
@@ -106,11 +112,16 @@ class WatchMethods(BaseClient):
         end: Bytes | None = None,
         *,
         prefix: Bytes | None = None,
+        start_in_background: bool = False,
         timeout: Duration | None = None,
     ) -> Cache:
         """Load one key, a range or a prefix into a read-only mapping that a watch keeps up to date.
 
-        The arguments are those of `watch`. `timeout` also applies to each page that is loaded.
+        The other arguments are those of `watch`. `timeout` also applies to each page that is loaded.
+
+        Args:
+            start_in_background: If true, do not wait for the cluster, and keep trying to load the keys during an
+                outage. Until they are loaded, every read raises a `Retryable` error. `Cache.sync` waits for the load.
 
         Returns:
             The mapping from keys to values. Reading it sends no request.
@@ -124,4 +135,4 @@ class WatchMethods(BaseClient):
                 print("dark mode is on")
         """
         request = watch_request(key, end, prefix, None, None, None, initial=True, prev_kv=False)
-        return Cache(self._core.watching, request, self._core.seconds(timeout))
+        return Cache(self._core.watching, request, self._core.seconds(timeout), in_background=start_in_background)
