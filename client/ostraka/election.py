@@ -10,7 +10,7 @@ from ostraka._codec import Bytes, Duration, as_bytes
 from ostraka._leases.call_site import CallSite
 from ostraka._leases.lease import RETRY_PAUSE_S, Leasing, describe, logging_failure
 from ostraka._leases.waits import Waits, limit_of
-from ostraka._shared.waiting import interruptible
+from ostraka.clock import interruptible
 from ostraka.errors import Retryable, WaitCancelled
 from ostraka.locks import Lock
 from ostraka.v1.exchange_pb2 import Command

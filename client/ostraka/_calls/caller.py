@@ -23,9 +23,8 @@ from ostraka._calls.reconnection import Reconnection
 from ostraka._routing.failures import Failures, TimeoutWithoutLeader, no_node
 from ostraka._routing.retries import BACKOFF_MAX_S
 from ostraka._routing.router import Router
-from ostraka._shared.waiting import interruptible
 from ostraka.balancing import Endpoint
-from ostraka.clock import Clock
+from ostraka.clock import Clock, interruptible
 from ostraka.errors import (
     ClientClosed,
     DeadlineExceeded,

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from ostraka._codec import Duration, seconds_of
-from ostraka._shared.waiting import Interrupt, interruptible
+from ostraka.clock import Interrupt, interruptible
 from ostraka.errors import WaitCancelled
 
 

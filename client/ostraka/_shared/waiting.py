@@ -1,6 +1,6 @@
 """Waiting on the injected clock: time limits, polling and retries. The SDK and the server share them.
 
-- `interruptible` and `within` cancel a block or an awaitable at a deadline.
+- `within` cancels an awaitable at a deadline, as `ostraka.clock.interruptible` cancels a block.
 - `until` polls a condition.
 - `Backoff` is a retry policy, and `Retry` applies one to the attempts of one operation.
 
@@ -9,75 +9,16 @@ Deadlines are times of the given clock. Jitter comes only from the given random 
 
 from __future__ import annotations
 
-import asyncio
-import os
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from math import inf
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
+
+from ostraka.clock import Clock, interruptible
 
 if TYPE_CHECKING:
     from random import Random
 
-    from ostraka.clock import Clock, Timer
     from ostraka.v1.exchange_pb2 import Reply
-
-
-class Interrupt:
-    """An `async with` block that can be ended early, without an exception. `interruptible` creates one.
-
-    It does not use `asyncio.timeout`, which before Python 3.11.3 fails in the cleanup code of a cancelled task.
-    """
-
-    def __init__(self, clock: Clock | None, deadline: float) -> None:
-        self.has_fired = False
-        """Whether the block was interrupted."""
-        self._clock, self._deadline = clock, deadline
-        self._loop = asyncio.get_running_loop()
-        self._pid = os.getpid()
-        self._timer: Timer | None = None
-        self._task: asyncio.Task[Any] | None = None
-        """The task that is running the block, or None outside the block."""
-        self._earlier_cancellations = 0
-
-    async def __aenter__(self) -> Interrupt:
-        self._task = asyncio.current_task()
-        assert self._task is not None
-        self._earlier_cancellations = self._task.cancelling()
-        if self._clock is not None and self._deadline < inf:
-            self._timer = self._clock.call_at(self._deadline, self.fire)
-        return self
-
-    async def __aexit__(self, kind: type[BaseException] | None, error: object, traceback: object) -> bool:
-        task, timer, self._task, self._timer = self._task, self._timer, None, None
-        assert task is not None
-        if timer is not None:
-            timer.cancel()
-        return self.has_fired and task.uncancel() <= self._earlier_cancellations and kind is asyncio.CancelledError
-
-    def fire(self) -> None:
-        """Interrupt the block if it is still running. Call this on the block's event loop."""
-        if self._task is not None:
-            self._loop.call_soon(self._cancel)  # The block itself may be the caller, and end without waiting again.
-
-    def _cancel(self) -> None:
-        if self._task is not None and not self.has_fired:
-            self.has_fired = True
-            self._task.cancel()
-
-    def fire_threadsafe(self) -> None:
-        """Interrupt the block from any thread or signal handler, unless it belongs to the parent of this process."""
-        if self._pid == os.getpid():
-            with suppress(RuntimeError):  # The loop has been closed.
-                self._loop.call_soon_threadsafe(self._cancel)
-
-
-def interruptible(clock: Clock | None = None, deadline: float = inf) -> Interrupt:
-    """Run an `async with` block that is cancelled when its `Interrupt` fires, or when `clock` reaches `deadline`.
-
-    Execution then continues after the block. `ostraka.clock.time_limit` raises TimeoutError instead.
-    """
-    return Interrupt(clock, deadline)
 
 
 async def within(clock: Clock, deadline: float, work: Awaitable[object]) -> bool:

@@ -14,7 +14,7 @@ from ostraka._codec import Bytes, as_bytes, owner_name
 from ostraka._leases.acquisition import Acquisition
 from ostraka._leases.lease import RETRY_PAUSE_S, Leasing, describe
 from ostraka._leases.validity import HeldLease
-from ostraka._shared.waiting import interruptible
+from ostraka.clock import interruptible
 from ostraka.errors import AnswerLost, Compacted, Fenced, LockError, NoSuchLease, Retryable
 from ostraka.recipes.keys import recipe_prefix
 from ostraka.recipes.store import Store

@@ -11,8 +11,8 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 
 from ostraka._shared.etcd_prefix import is_inside
-from ostraka._shared.waiting import interruptible, until
-from ostraka.clock import Clock, next_turn
+from ostraka._shared.waiting import until
+from ostraka.clock import Clock, interruptible, next_turn
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
 from ostraka_server.calls.errors import RequestFailed, as_reply

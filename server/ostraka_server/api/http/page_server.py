@@ -8,8 +8,7 @@ from typing import Final, NamedTuple
 
 import h11
 
-from ostraka._shared.waiting import interruptible
-from ostraka.clock import Clock
+from ostraka.clock import Clock, interruptible
 from ostraka_server.access.guard import Credentials
 from ostraka_server.api.http.server import Connection, Exchange, Headers, HttpError, HttpServer, InvalidHttp, Page, Peer
 from ostraka_server.calls.call import NODE, Caller
