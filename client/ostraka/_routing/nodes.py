@@ -272,9 +272,11 @@ class Nodes:
 
     @property
     def unreachable(self) -> dict[str, str]:
-        """The error for each address if no node can be reached. The result is empty while any node may be reachable."""
+        """The error for each address, with the seeds first. The result is empty while any node may be reachable."""
         reasons = {address: each.why for address, each in self._ejections.items() if not each.is_reachable}
-        return reasons if reasons.keys() >= self._all.keys() else {}
+        if not reasons.keys() >= self._all.keys():
+            return {}
+        return {address: reasons[address] for address in (*self._seeds, *reasons)}
 
     def reported(self, address: str, now: float, load: LoadReport) -> None:
         """Record a node's load report."""
