@@ -7,7 +7,7 @@ threads, but they could be processes on different machines.
 import json
 from concurrent.futures import ThreadPoolExecutor
 
-from ostraka import Client, Job, JobLost, Queue, QueueEmpty
+from ostraka import Client, Job, JobLost, OutcomeUnknown, Queue, QueueEmpty, Retryable
 from ostraka.txn import Increment, Put
 
 
@@ -33,6 +33,8 @@ def work(queue: Queue) -> None:
             print(f"the job will be retried: {error}")
         except QueueEmpty:
             return
+        except (Retryable, OutcomeUnknown) as error:  # A job that was not acknowledged is delivered again.
+            print(f"the cluster did not respond, so the worker tries again: {error}")
 
 
 with Client.from_env() as client, ThreadPoolExecutor() as threads:
