@@ -24,6 +24,7 @@ from ostraka.v1.session_pb2_grpc import SessionServicer
 from ostraka_server.api.grpc.context import abort, seconds_left
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import current_caller
+from ostraka_server.commands.table import RANGE
 from ostraka_server.gateway.batcher import Batcher
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.leases import Leases
@@ -80,7 +81,8 @@ class KvService(_LeasingService, KVServicer):
             try:
                 check_same_cluster([cluster], (await self._execute(context, Command(range=probe))).range.header.cluster)
             except Compacted as error:
-                await abort(context, errors.other_cluster(error.why).error)
+                denial = current_caller().recheck(RANGE, request)  # Any user may send the probe.
+                await abort(context, (denial or errors.other_cluster(error.why)).error)
         response = (await self._execute(context, Command(range=request))).range
         if response.HasField("position"):
             response.position.cluster = response.header.cluster
