@@ -113,7 +113,7 @@ def decoders(directory: Path) -> list[Decoder]:
         Decoder("position as text", ("ostraka.position:Position.parse",), _position, _POSITIONS, (ValueError,)),
         Decoder("settings as text", (), _settings, _SETTINGS, (ConfigError,), share=2),
         Decoder(
-            "record to load", (f"{_FORMATS}.records:bytes_of", f"{_FORMATS}.records:record_of"), _cli_record,
+            "record to load", (f"{_FORMATS}.records:bytes_of",), _cli_record,
             [encode_record(b"k", b"v"), encode_record(b"\xff", b"\xfe" * 9)], (BadRecord,),
         ),
         Decoder("file to load", (f"{_FORMATS}.json_reader:JsonReader.value",), _cli_file, _FILES_TO_LOAD, (BadFile,)),

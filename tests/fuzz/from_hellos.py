@@ -40,7 +40,7 @@ def decoders() -> list[Decoder]:
             [DIRECTORY.encode()], _ERRORS, membership_pb2.Directory, share=4,
         ),
         Decoder(
-            "known peers", ("peers.known_peers:restore",), _known_peers,
+            "known peers", ("peers.admission.known_peers:restore",), _known_peers,
             [saved.disk.peers.encode()], share=3,
         ),
     ]  # fmt: skip
