@@ -7,6 +7,8 @@ BIN := .venv/bin
 # Stamp files that record what is installed in .venv: the runtime dependencies, and the development dependencies.
 RUN := .venv/.run
 DEV := .venv/.dev
+# The site generator has an environment of its own, so that its dependencies do not affect the tests.
+DOCS_ENV := build/docs-env
 PIP := $(BIN)/python -m pip --disable-pip-version-check --no-input install --no-deps
 NO_PACKAGES := { echo 'Installation failed. Check that pip can reach its package index (see `pip config list`), or set PIP_INDEX_URL.' >&2; exit 1; }
 CORES := $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
@@ -20,7 +22,7 @@ unexport PYTHONDONTWRITEBYTECODE
 SIM := TIER SEEDS HOURS FIRST SEED KEEP WITHOUT SECONDS MEMBERS LOAD MUTANT
 
 .DELETE_ON_ERROR:
-.PHONY: help venv run check static unit test test-long interop soak sim mutants bench report tools proto format clean
+.PHONY: help venv run check static unit test test-long interop soak sim mutants bench report docs tools proto format clean
 
 help: ## List the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/\1|\2/p' $(MAKEFILE_LIST) | while IFS='|' read -r target what; do \
@@ -42,6 +44,12 @@ $(RUN): $(BIN)/python requirements/run.txt pyproject.toml
 $(DEV): $(BIN)/python requirements/dev.txt | $(RUN)
 	@echo 'Installing the development dependencies'
 	@$(PIP) --no-compile --require-hashes --requirement requirements/dev.txt || $(NO_PACKAGES)
+	@touch $@
+
+$(DOCS_ENV)/.installed: $(BIN)/python requirements/docs.txt
+	@echo 'Installing the site generator'
+	@$(BIN)/python -m venv --clear --without-pip $(DOCS_ENV)
+	@PIP_PYTHON=$(DOCS_ENV) $(PIP) --quiet --no-compile --require-hashes --requirement requirements/docs.txt || $(NO_PACKAGES)
 	@touch $@
 
 venv: $(DEV) ## Install all Python dependencies into .venv (other targets do this as needed)
@@ -99,6 +107,10 @@ bench: $(RUN) ## Benchmark a temporary cluster; LOAD=--help lists the options, a
 
 report: $(DEV) ## Run the benchmarks (about an hour) and update the figures in docs/; select with PARTS="cost tls"
 	$(BIN)/python -m scripts.report $(PARTS)
+
+docs: $(DOCS_ENV)/.installed ## Build the manual and the API reference as a site, in build/site
+	PATH="$(abspath $(DOCS_ENV))/bin:$$PATH" mkdocs build
+	@echo 'Open build/site/index.html'
 
 tools: $(BIN)/python ## Install the programs that the long tier needs: Debian packages, and grpcurl from conda-forge
 	@scripts/tools

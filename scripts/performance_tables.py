@@ -396,26 +396,13 @@ TABLES = {
 
 def headlines(results: Results) -> str:
     """Render the README's figures, and say what they compare."""
-    throughput = Measurements(
-        ("500 callers, 128-byte values", "Ostraka, Python SDK (batched):", "etcd 3.4, Go client (unbatched):"),
-        [
-            ("etcd-get-500", "Linearizable gets/s", "{ostraka/s}", "{etcd/s}"),
-            ("etcd-put-500", "Puts/s", "{ostraka/s}", "{etcd/s}"),
-        ],
-    )
     python = _python_clients(
         "Ostraka's throughput divided by etcd's",
         "ratio:.2f",
         "Both systems are called from Python: Ostraka through its SDK, and etcd 3.4 through python-etcd3 or aetcd.",
     )
-    unary, killed = results["single-calls"], results["kill-leader"]
-    cells = (unary.fill(f"{{{operation}, 100 callers, requests/s[1]}}") for operation in ("get", "put"))
-    gets, puts = (float(cell.partition("(")[2].rstrip(")")) for cell in cells)
-    comparison = (
-        "With many callers in one process, Ostraka's SDK combines concurrent calls into one message, while etcd's "
-        "clients send one RPC per call. With one RPC per call and 100 callers, Ostraka reaches "
-        f"{gets:.0%} of etcd's get rate and {puts:.0%} of its put rate ({unary.date})."
-    )
+    killed = results["kill-leader"]
+    comparison = "Ostraka's SDK combines concurrent calls into one message, while etcd's clients send one RPC per call."
     pause = "When the leader was killed {rounds} times under load, writes paused for at most {longest gap s} s"
     failover = f"{killed.fill(pause)} ({killed.date})."
-    return "\n\n".join((python.render(results), throughput.render(results), comparison, failover))
+    return "\n\n".join((python.render(results), comparison, failover))

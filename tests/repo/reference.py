@@ -40,7 +40,7 @@ def _default(setting: Setting) -> str:
 
 
 BLOCKS = (
-    Block("exits", "docs/clients.md", exits),
+    Block("exits", "docs/command-line.md", exits),
     Block("settings", "docs/configuration.md", settings),
     Block("commands", "docs/commands.md", commands),
 )

@@ -15,7 +15,9 @@ from tests.e2e.scenarios.membership import SETTINGS, Operator, exits_as_removed
 
 pytestmark = pytest.mark.e2e
 
-GUIDE = (Path(__file__).parents[3] / "docs" / "recovery.md").read_text()
+GUIDE = (
+    (Path(__file__).parents[3] / "docs" / "recovery.md").read_text().partition("\n## Recover from a lost quorum\n")[2]
+)
 EXAMPLE_ID = "3f9a1c07be"
 
 

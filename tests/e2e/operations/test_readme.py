@@ -39,9 +39,9 @@ from pathlib import Path
 from ostraka_server.config import Config
 text = sys.stdin.read()
 required = {"cluster": "c", "node": "n1", "data_dir": "d", "members": "n1=127.0.0.1:7501/127.0.0.1:7401"}
-Path("build/node.toml").write_text(text)
+Path("node.toml").write_text(text)
 missing = {key: value for key, value in required.items() if key not in tomllib.loads(text)}
-Config.from_sources(Path("build/node.toml"), {}, missing)
+Config.from_sources(Path("node.toml"), {}, missing)
 """
 """Validates a TOML block as a node's configuration, adding the required settings that the block omits."""
 INTERPRETER = {
@@ -167,21 +167,27 @@ def test_every_block_of_the_etcd_guide_runs_as_written(checkout: Path) -> None:
     start, *others = examples(ETCD_GUIDE.read_text())
     with (
         private_network() as within,
-        in_foreground([*within, *shlex.split(start.code)], checkout, environment()),
+        in_foreground([*within, *shlex.split(start.code)], checkout, _activated(checkout)),
     ):
         try:
             for example in others:
                 _run(example, checkout, within)
         finally:
-            if (pid_file := checkout / "build" / "old-etcd.pid").exists():  # The guide has not stopped its etcd.
+            if (pid_file := checkout / "old-etcd.pid").exists():  # The guide has not stopped its etcd.
                 os.kill(int(pid_file.read_text()), signal.SIGKILL)
+
+
+def _activated(checkout: Path) -> dict[str, str]:
+    """Return the environment of a reader who has activated the virtual environment that contains Ostraka."""
+    variables = environment()
+    return {**variables, "PATH": f"{checkout / '.venv' / 'bin'}{os.pathsep}{variables['PATH']}"}
 
 
 def _run(example: Example, checkout: Path, within: list[str]) -> None:
     result = subprocess.run(
         [*([] if INSTALLS in example.code else within), *INTERPRETER[example.language]],
         cwd=checkout,
-        env=environment(),
+        env=_activated(checkout),
         input=example.code,
         capture_output=True,
         text=True,
