@@ -55,10 +55,9 @@ plugins:
             extensions: [docs/_site/docstrings.py]
             docstring_section_style: list
             # A docstring may describe several parameters in one entry, such as "start, end".
-            docstring_options: { warn_unknown_params: false, warn_missing_types: false, returns_named_value: false, returns_multiple_items: false }
+            docstring_options: { warn_unknown_params: false, warn_missing_types: false, returns_multiple_items: false }
             filters: ["!^_"]
             inherited_members: true
-            merge_init_into_class: true
             separate_signature: true
             show_bases: false
             show_root_heading: true
