@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from ostraka._shared.etcd_prefix import VALUE_BYTES_MAX as ETCD_VALUE_BYTES_MAX
 from ostraka.v1.common_pb2 import TOO_LARGE
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import Compare
-from ostraka_server.commands.prefix_limits import ETCD_VALUE_BYTES_MAX, validate
+from ostraka_server.commands.prefix_limits import validate
 from ostraka_server.commands.table import request_in
 from ostraka_server.config import Limits
 from tests.machine.commands import batch, put, puts, txn

@@ -271,12 +271,9 @@ class Caller:
             self._discovery.poll()
         return key
 
-    async def refresh(self, until: float, *, if_stale: bool = False) -> bool:
-        """Refresh the client's copy of the shard layout, and return whether that has succeeded by the time `until`.
-
-        With `if_stale`, refresh it only if a response has contradicted it.
-        """
-        self.router.stale |= not if_stale
+    async def refresh(self, until: float) -> bool:
+        """Refresh the client's copy of the shard layout, and return whether that has succeeded by the time `until`."""
+        self.router.stale = True
         while self.router.stale and self._clock.now() < until and not self._closed:
             self._discovery.poll()
             await self.pause(min(until, self._clock.now() + REFRESH_POLL_S))

@@ -35,7 +35,6 @@ class LeaseCall:
     """One operation on leases, which may need requests to several shards. All of them share one deadline."""
 
     def __init__(self, caller: Caller, batcher: Batcher, keeper: LeaseKeeper, clock: Clock, timeout: float) -> None:
-        self._caller = caller
         self._keeper = keeper
         self._clock = clock
         self._shards = _ClientShards(caller, batcher, clock, timeout)

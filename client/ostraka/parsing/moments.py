@@ -38,9 +38,9 @@ _DATE_AND_TIME: Final = re.compile(
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _DIGITS: Final[dict[int, Callable[[str], datetime]]] = {
-    8: lambda text: _certain(datetime.strptime(text, "%Y%m%d"), None, text),
-    12: lambda text: _certain(datetime.strptime(text, "%Y%m%d%H%M"), None, text),
-    14: lambda text: _certain(datetime.strptime(text, "%Y%m%d%H%M%S"), None, text),
+    8: lambda text: _certain(datetime.strptime(text, "%Y%m%d"), None),
+    12: lambda text: _certain(datetime.strptime(text, "%Y%m%d%H%M"), None),
+    14: lambda text: _certain(datetime.strptime(text, "%Y%m%d%H%M%S"), None),
     10: lambda text: _EPOCH + timedelta(seconds=int(text)),
     13: lambda text: _EPOCH + timedelta(milliseconds=int(text)),
     16: lambda text: _EPOCH + timedelta(microseconds=int(text)),
@@ -101,7 +101,7 @@ def _absolute(text: str, now: datetime) -> datetime:
             text = f"{now.astimezone():%Y-%m-%d} {text}"
         text = re.sub(r"(?<=\d[T _-])(\d\d)(\d\d)(\d\d)?(?![\d:])", _with_colons, text)
         if match := _DATE_AND_TIME.fullmatch(text):
-            return _certain(_naive(match), match["zone"], text)
+            return _certain(_naive(match), match["zone"])
     except (ValueError, OverflowError) as error:
         raise ValueError(f"{text!r} is not a valid time ({error}): {_HOW}") from None
     raise ValueError(f"{text!r} {_problem(text)}: {_HOW}")
@@ -138,7 +138,7 @@ def _naive(match: re.Match[str]) -> datetime:
     )
 
 
-def _certain(naive: datetime, zone: str | None, text: str) -> datetime:
+def _certain(naive: datetime, zone: str | None) -> datetime:
     """Interpret `naive` in `zone`, by default the local time zone.
 
     Raises ValueError if the zone is unknown or ambiguous, or if a clock change skips or repeats that time.

@@ -13,8 +13,6 @@ from ostraka_server.commands.spec import CommandSpec
 from ostraka_server.commands.table import RESTORE_STATE
 from ostraka_server.commands.validation import Limits
 
-__all__ = ["ETCD_VALUE_BYTES_MAX", "validate"]
-
 
 class _PrefixLimits(NamedTuple):
     key_bytes_max: int

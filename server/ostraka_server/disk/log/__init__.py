@@ -5,7 +5,7 @@ From the rest of the server, this package imports only `values` and `file_system
 
 from ostraka_server.disk.log.acceptor import AcceptorLog, RecoveredGroup
 from ostraka_server.disk.log.errors import Damage, EntryDamaged, LogCorrupt, LogError, LogFailed, LogRefused
-from ostraka_server.disk.log.files import Directory, File, PosixDirectory
+from ostraka_server.disk.log.files import Directory, PosixDirectory
 from ostraka_server.disk.log.format import MAX_GROUPS
 from ostraka_server.disk.log.index import Held
 from ostraka_server.disk.log.reader import FaultySlot
@@ -18,7 +18,6 @@ __all__ = [
     "Directory",
     "EntryDamaged",
     "FaultySlot",
-    "File",
     "Held",
     "LogConfig",
     "LogCorrupt",
