@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from operator import eq, gt, lt, ne
 from typing import Any, Final
 
 from ostraka.cli.txn_syntax.tokens import BadLine, Token, tokenize_compare
@@ -16,13 +17,7 @@ _FIELDS: Final[Mapping[str, Callable[..., Any]]] = {
     "lease": lease,
 }  # fmt: skip
 _PREDICATES: Final[Mapping[str, Callable[..., Compare]]] = {"absent": absent, "exists": exists}
-_OPERATORS: Final[Mapping[str, Callable[[Any, Any], Compare]]] = {
-    "=": lambda field, operand: field == operand,
-    "==": lambda field, operand: field == operand,
-    "!=": lambda field, operand: field != operand,
-    ">": lambda field, operand: field > operand,
-    "<": lambda field, operand: field < operand,
-}
+_OPERATORS: Final[Mapping[str, Callable[[Any, Any], Compare]]] = {"=": eq, "==": eq, "!=": ne, ">": gt, "<": lt}
 
 EXAMPLES: Final = 'value("a") = "1", mod("a") > 41, version(prefix="a/") = 0, absent("a")'
 
