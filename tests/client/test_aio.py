@@ -1,4 +1,4 @@
-"""The client against a cluster in memory: what callers see."""
+"""The public behavior of the asyncio client, against an in-memory cluster."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ async def test_ranges_counts_and_range_deletes(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_a_range_goes_on_where_a_page_was_cut(clock: VirtualClock) -> None:
+async def test_a_range_continues_after_a_truncated_page(clock: VirtualClock) -> None:
     cluster = FakeCluster()
     async with client_of(cluster, clock) as client:
         for i in range(100):
@@ -69,11 +69,11 @@ async def test_a_range_goes_on_where_a_page_was_cut(clock: VirtualClock) -> None
         before = sum(len(node.calls) for node in cluster.nodes)
         found = [kv.key async for kv in client.range(prefix="key", limit=90)]
         assert found == [b"key%03d" % i for i in range(90)]
-        assert sum(len(node.calls) for node in cluster.nodes) - before > 5  # the fake cuts pages at a few hundred bytes
+        assert sum(len(node.calls) for node in cluster.nodes) - before > 5  # The fake node's pages are small.
 
 
 @virtual_time
-async def test_a_page_asks_for_no_more_than_is_wanted(clock: VirtualClock) -> None:
+async def test_a_page_request_does_not_exceed_the_limit(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     async with client_of(cluster, clock) as client:
         await client.put("a", "v")
@@ -83,7 +83,7 @@ async def test_a_page_asks_for_no_more_than_is_wanted(clock: VirtualClock) -> No
 
 
 @virtual_time
-async def test_a_page_that_promises_more_and_holds_nothing_is_a_fault(clock: VirtualClock) -> None:
+async def test_an_empty_page_that_is_not_the_last_is_a_server_fault(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     cluster.nodes[0].behaviour = lambda call: Reply(range=RangeResponse(more=True))
     async with client_of(cluster, clock) as client:
@@ -92,11 +92,11 @@ async def test_a_page_that_promises_more_and_holds_nothing_is_a_fault(clock: Vir
 
 
 @virtual_time
-async def test_serializable_reads_ask_any_node_and_say_so(clock: VirtualClock) -> None:
+async def test_serializable_reads_are_marked_and_go_to_any_node(clock: VirtualClock) -> None:
     cluster = FakeCluster()
     async with client_of(cluster, clock) as client:
         await client.put("k", "v")
-        await turns()  # it asks for members and layout
+        await turns()  # The client fetches the members and the layout.
         cluster.leader = None
         for _ in range(3):
             assert await client.get("k", serializable=True) is not None
@@ -108,7 +108,7 @@ async def test_serializable_reads_ask_any_node_and_say_so(clock: VirtualClock) -
 
 
 @virtual_time
-async def test_the_cluster_calls(clock: VirtualClock) -> None:
+async def test_administrative_calls(clock: VirtualClock) -> None:
     cluster = FakeCluster()
     async with client_of(cluster, clock) as client:
         assert (await client.status("a2:1")).header.node == "n2"
@@ -123,15 +123,15 @@ async def test_the_cluster_calls(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_what_changes_nothing_is_asked_without_making_sure_that_the_node_answers(clock: VirtualClock) -> None:
+async def test_read_only_administrative_calls_do_not_probe_the_node_first(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     async with client_of(cluster, clock) as client:
         await client.members()
-        asked = cluster.refreshes
+        refreshes = cluster.refreshes
         await client.members()
-        assert cluster.refreshes == asked + 1
+        assert cluster.refreshes == refreshes + 1
         await client.shards()
-        assert cluster.refreshes == asked + 1
+        assert cluster.refreshes == refreshes + 1
 
 
 @pytest.mark.parametrize(
@@ -147,9 +147,9 @@ async def test_what_changes_nothing_is_asked_without_making_sure_that_the_node_a
     ],
     ids=["get", "read", "count", "locks", "leases", "locked", "leader"],
 )
-def test_a_read_whose_answer_is_lost_is_made_again(read: Callable[[Client], Awaitable[object]]) -> None:
+def test_a_read_whose_response_is_lost_is_retried(read: Callable[[Client], Awaitable[object]]) -> None:
     @virtual_time
-    async def ask(clock: VirtualClock) -> None:
+    async def check(clock: VirtualClock) -> None:
         cluster = FakeCluster(1)
         (node,) = cluster.nodes
 
@@ -165,7 +165,7 @@ def test_a_read_whose_answer_is_lost_is_made_again(read: Callable[[Client], Awai
             await read(client)
         assert len(node.calls) == 2
 
-    ask()
+    check()
 
 
 @virtual_time
@@ -198,7 +198,7 @@ async def test_an_upgrade_is_finished_unless_the_node_runs_an_older_release(cloc
 
 
 @virtual_time
-async def test_arguments_that_make_no_sense_are_refused_here(clock: VirtualClock) -> None:
+async def test_invalid_arguments_are_rejected_locally(clock: VirtualClock) -> None:
     cluster = FakeCluster()
     async with client_of(cluster, clock) as client:
         for timeout in (0, -1, float("inf"), float("nan")):
@@ -236,7 +236,7 @@ def test_endpoints_are_checked(endpoints: str | list[str], message: str) -> None
 
 
 @pytest.mark.parametrize("endpoints", ["a:1,b:2,", "http://a:1/ b:2", ["grpc://a:1", "b:2/"]])
-def test_endpoints_may_be_one_text_and_urls(endpoints: str | list[str]) -> None:
+def test_endpoints_may_be_one_string_or_urls(endpoints: str | list[str]) -> None:
     assert repr(Client(endpoints, _transport=FakeCluster())) == "<ostraka.aio.Client of a:1, b:2>"
 
 
@@ -264,14 +264,14 @@ async def test_an_ipv6_address_is_a_host(clock: VirtualClock) -> None:
     assert len(cluster.nodes[0].calls) == 2
 
 
-def test_a_client_says_of_which_cluster_it_is() -> None:
+def test_repr_shows_the_endpoints() -> None:
     assert repr(Client(["a:1", "b:2"], _transport=FakeCluster())) == "<ostraka.aio.Client of a:1, b:2>"
 
 
-def test_a_client_of_another_event_loop_says_so() -> None:
+def test_use_from_another_event_loop_is_rejected() -> None:
     client = Client("a1:1", _transport=FakeCluster())
     asyncio.run(_put(client))
-    for use in (_put, _ask, Client.close):
+    for use in (_put, _status, Client.close):
         with pytest.raises(RuntimeError, match="another event loop"):
             asyncio.run(use(client))
 
@@ -280,11 +280,11 @@ async def _put(client: Client) -> None:
     await client.put("k", "v")
 
 
-async def _ask(client: Client) -> None:
+async def _status(client: Client) -> None:
     await client.status("a1:1")
 
 
-def test_endpoints_beside_a_host_are_refused() -> None:
+def test_endpoints_combined_with_a_host_are_rejected() -> None:
     with pytest.raises(ValueError, match="not both"):
         Client("a:1", host="b", _transport=FakeCluster())
 

@@ -1,4 +1,4 @@
-"""The real clock keeps its word, whatever the event loop's timers do."""
+"""The real clock never fires early, even if the event loop's timers do."""
 
 from __future__ import annotations
 
@@ -14,60 +14,60 @@ from ostraka.clock import BootClock
 EARLY_S = 0.001
 
 
-class HastyLoop(asyncio.SelectorEventLoop):
-    """Its timers fire a millisecond early, as uvloop's may."""
+class EarlyLoop(asyncio.SelectorEventLoop):
+    """An event loop whose timers fire 1 ms early, as uvloop's can."""
 
     def call_later(self, delay, callback, *arguments, context=None):
         return super().call_later(max(0.0, delay - EARLY_S), callback, *arguments, context=context)
 
 
-@pytest.mark.parametrize("new_loop", [HastyLoop, asyncio.SelectorEventLoop, uvloop.new_event_loop])
-def test_nothing_happens_before_its_time(new_loop):
+@pytest.mark.parametrize("new_loop", [EarlyLoop, asyncio.SelectorEventLoop, uvloop.new_event_loop])
+def test_no_timer_fires_early(new_loop):
     async def main():
-        clock, rang = BootClock(), []
+        clock, fired = BootClock(), []
         begun = clock.now()
-        moments = [begun + 0.0007 * number for number in range(40)]
-        for when in moments:
-            clock.call_at(when, partial(lambda when: rang.append((when, clock.now())), when))
+        times = [begun + 0.0007 * number for number in range(40)]
+        for when in times:
+            clock.call_at(when, partial(lambda when: fired.append((when, clock.now())), when))
         await clock.sleep(0.05)
         assert clock.now() >= begun + 0.05
-        assert sorted(when for when, _ in rang) == moments
-        assert all(at >= when for when, at in rang)
+        assert sorted(when for when, _ in fired) == times
+        assert all(at >= when for when, at in fired)
 
     with asyncio.Runner(loop_factory=new_loop) as runner:
         runner.run(main())
 
 
-def test_a_cancelled_call_does_not_come_after_it_was_put_off():
+def test_a_rescheduled_timer_can_be_cancelled():
     async def main():
-        clock, rang = BootClock(), []
-        timer = clock.call_at(clock.now() + 2 * EARLY_S, lambda: rang.append("late"))
+        clock, fired = BootClock(), []
+        timer = clock.call_at(clock.now() + 2 * EARLY_S, lambda: fired.append("late"))
         clock.call_at(clock.now() + 1.5 * EARLY_S, timer.cancel)
         await clock.sleep(10 * EARLY_S)
-        assert rang == []
+        assert fired == []
 
-    with asyncio.Runner(loop_factory=HastyLoop) as runner:
+    with asyncio.Runner(loop_factory=EarlyLoop) as runner:
         runner.run(main())
 
 
 @pytest.mark.parametrize("is_cancelled", [True, False])
-def test_an_alarm_that_is_over_does_not_keep_its_callback(is_cancelled):
+def test_a_finished_timer_releases_its_callback(is_cancelled):
     async def main():
-        clock, rang = BootClock(), asyncio.Event()
-        callback = partial(rang.set)
+        clock, fired = BootClock(), asyncio.Event()
+        callback = partial(fired.set)
         alarm, kept = clock.call_at(clock.now(), callback), weakref.ref(callback)
         del callback
         if is_cancelled:
             alarm.cancel()
         else:
-            await rang.wait()
+            await fired.wait()
         assert kept() is None
 
     asyncio.run(main())
 
 
-def test_a_timer_that_fires_early_is_not_waited_for_by_spinning():
-    """uvloop runs at once what is to be within half a millisecond."""
+def test_an_early_timer_does_not_cause_busy_waiting():
+    """uvloop immediately runs a timer that is due within 0.5 ms."""
     delays = []
 
     class Watched(asyncio.SelectorEventLoop):
@@ -76,8 +76,8 @@ def test_a_timer_that_fires_early_is_not_waited_for_by_spinning():
             return self.call_soon(callback, *arguments, context=context)
 
     async def main():
-        clock, moments = BootClock(), iter((0.0, 0.0, 0.0097, 0.0107))
-        clock.now = partial(next, moments)
+        clock, times = BootClock(), iter((0.0, 0.0, 0.0097, 0.0107))
+        clock.now = partial(next, times)
         await clock.sleep(0.01)
 
     with asyncio.Runner(loop_factory=Watched) as runner:

@@ -1,4 +1,4 @@
-"""What callers say and what the wire has: keys, ranges and options of reads; what answers tell."""
+"""The encoding of keys, ranges and read options in requests, and the decoding of responses."""
 
 from __future__ import annotations
 
@@ -48,26 +48,26 @@ def test_a_prefix_range_holds_exactly_the_keys_with_the_prefix(prefix: bytes, ke
     assert (first <= key and (end == END_OF_KEYS or key < end)) == key.startswith(prefix)
 
 
-def test_ranges_without_start_or_end_reach_to_the_edges() -> None:
+def test_a_range_without_start_or_end_is_unbounded() -> None:
     assert key_range(None, None, None) == (b"\0", b"\0")
     assert key_range("b", None, None) == (b"b", b"\0")
     assert key_range(None, "c", None) == (b"\0", b"c")
-    assert key_range(b"", b"", None) == (b"\0", b"\0")  # as a shard's start and end are written
+    assert key_range(b"", b"", None) == (b"\0", b"\0")  # Shard bounds use this notation.
 
 
-def test_a_prefix_beside_a_start_or_end_is_refused() -> None:
+def test_a_prefix_combined_with_a_start_or_end_is_rejected() -> None:
     with pytest.raises(ValueError, match="not both"):
         key_range("a", None, "b")
 
 
 @pytest.mark.parametrize("end", ["", b""])
-def test_what_is_to_be_deleted_or_compared_never_ends_at_an_empty_end(end: bytes | str) -> None:
-    """A variable that was not set must not mean every key from there on."""
+def test_an_empty_end_is_rejected_for_deletes_and_compares(end: bytes | str) -> None:
+    """An unset variable must not select every key from the start onward."""
     with pytest.raises(ValueError, match="end is empty"):
         key_or_range("a", end, None)
 
 
-def test_text_is_utf8_and_nothing_else_is_guessed() -> None:
+def test_text_is_encoded_as_utf8_and_other_types_are_rejected() -> None:
     assert as_bytes("ö") == b"\xc3\xb6"
     assert as_bytes(b"\xff") == b"\xff"
     with pytest.raises(TypeError, match="bytes or str, not int"):
@@ -81,12 +81,12 @@ def test_nothing_sorts_between_a_key_and_the_one_after(key: bytes, other: bytes)
 
 # Options of reads
 
-ASKED: list[tuple[dict[str, Any], dict[str, Any]]] = [
+ENCODED_OPTIONS: list[tuple[dict[str, Any], dict[str, Any]]] = [
     ({}, {}),
     ({"revision": 7}, {"revision": 7}),
     ({"at": NOON}, {"at_unix_ms": 1709294400000}),
     ({"at": datetime(2024, 3, 1, 12, 0, 0, 1999, tzinfo=UTC)}, {"at_unix_ms": 1709294400001}),
-    ({"at": datetime(1970, 1, 1, tzinfo=UTC)}, {"at_unix_ms": 1}),  # 0 would be the present
+    ({"at": datetime(1970, 1, 1, tzinfo=UTC)}, {"at_unix_ms": 1}),  # 0 would mean the present.
     ({"at": datetime.min}, {"at_unix_ms": 1}),
     ({"serializable": True}, {"strength": pb.SERIALIZABLE}),
     ({"max_staleness": 0}, {"strength": pb.BOUNDED}),
@@ -97,8 +97,8 @@ ASKED: list[tuple[dict[str, Any], dict[str, Any]]] = [
 
 
 @virtual_time
-async def test_every_read_asks_as_it_is_told(clock: VirtualClock) -> None:
-    for options, request_fields in ASKED:
+async def test_every_read_method_encodes_its_options(clock: VirtualClock) -> None:
+    for options, request_fields in ENCODED_OPTIONS:
         cluster = FakeCluster(1)
         async with client_of(cluster, clock) as client:
             await client.get("k", **options)
@@ -113,7 +113,7 @@ async def test_every_read_asks_as_it_is_told(clock: VirtualClock) -> None:
         assert scan.range == page
 
 
-SENSELESS: list[tuple[dict[str, Any], str]] = [
+INVALID_OPTIONS: list[tuple[dict[str, Any], str]] = [
     ({"revision": 7, "at": NOON}, "revision= or at="),
     ({"serializable": True, "max_staleness": 1.0}, "serializable= or max_staleness="),
     ({"revision": 0}, "revision must be between 1 and"),
@@ -124,10 +124,10 @@ SENSELESS: list[tuple[dict[str, Any], str]] = [
 
 
 @virtual_time
-async def test_what_makes_no_sense_is_refused_here(clock: VirtualClock) -> None:
+async def test_invalid_read_options_are_rejected_locally(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     async with client_of(cluster, clock) as client:
-        for options, message in SENSELESS:
+        for options, message in INVALID_OPTIONS:
             for read in (client.get, client.read, client.count):
                 with pytest.raises(ValueError, match=message):
                     await read("k", **options)
@@ -147,7 +147,7 @@ async def test_what_makes_no_sense_is_refused_here(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_a_read_tells_what_was_read(clock: VirtualClock) -> None:
+async def test_a_read_reports_its_revisions_and_staleness(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     header = pb.ResponseHeader(shard=1, node="n1", revision=9)
     response = kv_pb2.GetResponse(header=header, read_revision=7, staleness_ms=250)
@@ -159,30 +159,30 @@ async def test_a_read_tells_what_was_read(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_bounded_reads_ask_any_node(clock: VirtualClock) -> None:
+async def test_bounded_reads_go_to_any_node(clock: VirtualClock) -> None:
     cluster = FakeCluster()
     async with client_of(cluster, clock) as client:
         await client.put("k", "v")
-        await turns()  # it asks for members and layout
+        await turns()  # The client fetches the members and the layout.
         for _ in range(3):
             await client.get("k", max_staleness=1.0)
         assert all(node.calls for node in cluster.nodes)
 
 
 @virtual_time
-async def test_a_node_that_hears_no_leader_is_left_for_others(clock: VirtualClock) -> None:
-    for heavy in (1, 100):
+async def test_bounded_reads_avoid_a_node_without_a_leader(clock: VirtualClock) -> None:
+    for weight in (1, 100):
         cluster = FakeCluster()
-        away = cluster.nodes[2]
-        first, balancer = cluster.nodes[0].address, {away.address: heavy}
+        cut_off = cluster.nodes[2]
+        first, balancer = cluster.nodes[0].address, {cut_off.address: weight}
         async with Client(first, balancer=balancer, _transport=cluster, _clock=clock) as client:
             await client.put("k", "v")
-            await turns()  # it asks for members and layout
-            away.behaviour = failing(errors.Status.UNAVAILABLE, pb.NO_LEADER)
+            await turns()  # The client fetches the members and the layout.
+            cut_off.behaviour = failing(errors.Status.UNAVAILABLE, pb.NO_LEADER)
             began = clock.now()
             for _ in range(20):
                 assert await client.get("k", max_staleness=1.0) is not None
-            assert len(away.calls) == 1, "it is not asked again soon"
+            assert len(cut_off.calls) == 1, "the node must not be retried soon"
             assert clock.now() - began < 0.1
 
 
@@ -196,7 +196,7 @@ async def test_a_compaction_is_a_write(clock: VirtualClock) -> None:
     assert command.compact == kv_pb2.CompactRequest(revision=7)
 
 
-def test_a_moment_that_is_yet_to_come_is_refused_but_not_what_another_clock_calls_the_present() -> None:
+def test_a_future_time_is_rejected_unless_it_is_within_clock_skew() -> None:
     now = datetime.now(UTC)
     ReadOptions(at=now + timedelta(seconds=30))
     for at in (now + timedelta(minutes=2), datetime.now() + timedelta(hours=1)):

@@ -1,3 +1,5 @@
+"""The SDK's exceptions, and their mapping from the errors on the wire."""
+
 from __future__ import annotations
 
 import pickle
@@ -22,11 +24,11 @@ def test_every_reason_of_the_proto_has_one_row(reason: pb.Reason.ValueType) -> N
 
 
 @pytest.mark.parametrize("kind", CONCRETE)
-def test_every_exception_says_what_and_the_remedy(kind: type[OstrakaError]) -> None:
+def test_every_exception_states_the_problem_and_the_remedy(kind: type[OstrakaError]) -> None:
     assert kind.__doc__
     text = str(kind("the disk is full (a1:1)"))
     assert text == f"{kind.what}: the disk is full (a1:1). {kind.remedy}"
-    assert "what" in vars(kind) and "remedy" in vars(kind)  # its own, not its parent's
+    assert "what" in vars(kind) and "remedy" in vars(kind)  # Neither is inherited.
 
 
 def test_no_exception_shows_a_private_name() -> None:
@@ -47,7 +49,7 @@ def test_a_private_combination_appears_as_a_public_base_class_and_survives_pickl
     assert (type(copy), copy.args, copy.detail) == (type(error), error.args, error.detail)
 
 
-def test_the_reason_outweighs_the_status() -> None:
+def test_the_reason_takes_precedence_over_the_status() -> None:
     error = to_wire(Status.UNAVAILABLE, "no such node: n9", reason=pb.NO_SUCH_NODE)
     assert isinstance(from_wire(error, write=False, origin="a1:1"), errors.NoSuchNode)
 
@@ -61,19 +63,19 @@ def test_without_a_reason_the_status_decides() -> None:
     assert kind(Status.INTERNAL) is errors.ServerFault
 
 
-def test_a_status_nobody_knows_is_a_fault() -> None:
+def test_an_unknown_status_is_a_server_fault() -> None:
     error = Error(code=99)
     assert isinstance(from_wire(error, write=False, origin="a1:1"), errors.ServerFault)
 
 
 @pytest.mark.parametrize("reason", REASONS, ids=pb.Reason.Name)
-def test_a_write_surely_not_done_never_has_an_unknown_outcome(reason: pb.Reason.ValueType) -> None:
+def test_a_write_that_was_definitely_not_applied_never_has_an_unknown_outcome(reason: pb.Reason.ValueType) -> None:
     error = to_wire(Status.UNAVAILABLE, "", reason=reason, surely_not_done=True)
     assert not isinstance(from_wire(error, write=True, origin="a1:1"), OutcomeUnknown)
 
 
 @pytest.mark.parametrize("reason", [pb.NO_LEADER, pb.DEADLINE, pb.SHUTTING_DOWN, pb.REASON_UNSPECIFIED])
-def test_a_write_that_may_be_done_has_an_unknown_outcome_and_the_same_read_has_not(
+def test_an_ambiguous_error_is_an_unknown_outcome_for_a_write_but_retryable_for_a_read(
     reason: pb.Reason.ValueType,
 ) -> None:
     error = to_wire(Status.UNAVAILABLE, "stepped down", reason=reason)
@@ -83,12 +85,12 @@ def test_a_write_that_may_be_done_has_an_unknown_outcome_and_the_same_read_has_n
     assert isinstance(from_wire(error, write=False, origin="a1:1"), Retryable)
 
 
-def test_a_malformed_write_is_refused_whatever_the_server_forgot_to_say() -> None:
+def test_an_invalid_write_is_rejected_even_without_the_not_applied_flag() -> None:
     error = to_wire(Status.INVALID_ARGUMENT, "key is empty", reason=pb.INVALID)
     assert isinstance(from_wire(error, write=True, origin="a1:1"), errors.InvalidRequest)
 
 
-def test_overload_says_for_how_long_to_wait() -> None:
+def test_overloaded_carries_the_retry_delay() -> None:
     error = to_wire(Status.RESOURCE_EXHAUSTED, "", reason=pb.OVERLOADED, retry_after_ms=250, surely_not_done=True)
     overloaded = from_wire(error, write=True, origin="a1:1")
     assert isinstance(overloaded, errors.Overloaded)

@@ -1,4 +1,4 @@
-"""docs/errors.md says what `ostraka.errors` does: what follows its mark is written by `--rewrite`."""
+"""docs/errors.md matches `ostraka.errors`. The option `--rewrite` generates the part after its marker."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ status. Any other response raises `ServerFault`. A [proxy's own response](proxie
 
 
 def described() -> Iterator[str]:
-    """The part that follows from the code."""
+    """Yield the generated part of the document."""
     for branch in BRANCHES:
         leaves = branch.__subclasses__()
         yield f"\n## {branch.__name__}\n\n{inspect.getdoc(branch)}"
@@ -42,7 +42,7 @@ def described() -> Iterator[str]:
         yield f"| {name} | {code} | `{kind.__name__}` | `{unknown.__name__}` |\n"
 
 
-def test_the_document_says_what_the_code_does(request: pytest.FixtureRequest) -> None:
+def test_the_document_matches_the_code(request: pytest.FixtureRequest) -> None:
     prose, mark, rest = DOCUMENT.read_text().partition(MARK)
     expected = "".join(described())
     if request.config.getoption("--rewrite"):
@@ -52,7 +52,7 @@ def test_the_document_says_what_the_code_does(request: pytest.FixtureRequest) ->
         assert rest == expected
 
 
-def test_every_exception_has_its_place() -> None:
+def test_every_exception_is_documented() -> None:
     assert set(OstrakaError.__subclasses__()) == set(BRANCHES)
     named = "".join(described())
     assert all(kind.__name__ in named for branch in BRANCHES for kind in branch.__subclasses__())

@@ -1,4 +1,4 @@
-"""What a holder does and can tell by itself of its leases and locks. How locks pass on is seen between whole nodes."""
+"""The holder's side of leases and locks. Tests with complete nodes cover how a lock passes to the next holder."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ TTL_S = 3.0
 
 
 class Granting(FakeCluster):
-    """One node that grants whatever it is asked for, under token 7, and ends what is in `ended`."""
+    """A single node that grants every request with token 7, and reports the leases in `ended` as expired."""
 
     def __init__(self) -> None:
         super().__init__(1)
@@ -56,7 +56,7 @@ async def test_a_lock_that_was_not_renewed_in_time_fences_nothing(clock: Virtual
 
 
 @virtual_time
-async def test_leases_are_renewed_together_each_once_until_they_are_revoked_or_lost(clock: VirtualClock) -> None:
+async def test_leases_are_renewed_in_one_request_until_they_are_revoked_or_lost(clock: VirtualClock) -> None:
     cluster, lost = Granting(), list[object]()
     async with client_of(cluster, clock) as client:
         leases = [client.lease(ttl=TTL_S, on_lost=lost.append) for _ in range(3)]
@@ -74,7 +74,7 @@ async def test_leases_are_renewed_together_each_once_until_they_are_revoked_or_l
         assert lost == [leases[1]] and leases[1].lost and not leases[2].lost
 
 
-def test_the_synchronous_client_gives_what_is_entered() -> None:
+def test_synchronous_context_managers_return_the_held_object() -> None:
     cluster = Granting()
     with ostraka.Client("a1:1", _transport=cluster) as client:
         with client.lock("door") as lock, client.election("scheduler", value="here") as leadership:
@@ -86,8 +86,8 @@ def test_the_synchronous_client_gives_what_is_entered() -> None:
     assert [command.revoke.lease for command in cluster.sent("revoke")] == [lease.id]
 
 
-def test_tasks_are_owners_of_their_own_also_in_a_thread_that_has_used_the_synchronous_client() -> None:
-    """Also within a running loop, as in a notebook, where the thread that makes the calls runs a task."""
+def test_each_task_is_a_separate_owner_even_after_its_thread_used_the_synchronous_client() -> None:
+    """This also holds inside a running loop, as in a notebook, where the calling thread runs a task."""
 
     async def scenario() -> None:
         with ostraka.Client("a1:1", _transport=Granting()) as blocking, blocking.lock("door") as door:

@@ -31,7 +31,7 @@ async def test_a_failed_release_never_replaces_the_exception_of_the_block(clock)
 
 
 @virtual_time
-async def test_a_failed_release_is_not_raised_if_the_lock_says_so(clock):
+async def test_a_failed_release_is_not_raised_if_raise_on_release_error_is_false(clock):
     cluster = FakeCluster(1)
     async with client_of(cluster, clock) as client:
         async with client.lock("door", raise_on_release_error=False) as lock:

@@ -1,4 +1,4 @@
-"""Who keeps a lock of the synchronous client alive, and who can release it."""
+"""The lifetime of the synchronous client's locks, and their ownership by threads."""
 
 import gc
 import itertools
@@ -68,7 +68,7 @@ def test_an_object_keeps_its_client_open_until_it_is_collected(cluster, make, us
         lambda client: client.election("door").campaign(),
     ],
 )
-def test_what_was_deliberately_taken_stays_held_without_any_reference(cluster, take):
+def test_an_explicit_acquisition_stays_held_without_any_reference(cluster, take):
     client = Client("a1:1", _transport=cluster)
     link, inner = client._portal.run.__self__, client._inner
     take(client)
@@ -111,7 +111,7 @@ def test_a_closed_client_does_not_replace_the_exception_of_the_block(client, mak
 
 
 class TimeIsUp(Exception):
-    """What a signal handler raises."""
+    """The exception that a signal handler raises."""
 
 
 def interrupted_at(step, work, *, spares=lambda frame: False):

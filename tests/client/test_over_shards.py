@@ -1,4 +1,4 @@
-"""What the SDK and the command line do where there are several shards."""
+"""The SDK and the command line in a cluster with several shards."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_no_shard_begins_with_a_key_over_key_bytes_max():
 
 
 @virtual_time
-async def test_a_range_that_waits_for_its_read_point_outlives_a_split(clock):
+async def test_a_range_that_waits_for_its_read_index_survives_a_split(clock):
     rig = ScriptedNode(clock)
     rig.data.lead()
     replies = rig.submit(whole_range())
@@ -49,7 +49,7 @@ async def test_a_range_that_waits_for_its_read_point_outlives_a_split(clock):
 
 
 @virtual_time
-async def test_a_shard_out_of_reach_costs_no_lease_of_another_shard(clock):
+async def test_an_unreachable_shard_does_not_affect_the_leases_of_another_shard(clock):
     async with holding(clock) as here:
         one, other = here.client.lease(ttl=TTL_S, near="a"), here.client.lease(ttl=TTL_S, near="z")
         await one.grant()
@@ -67,7 +67,7 @@ async def test_leases_and_locks_of_all_shards_are_listed(clock):
 
 
 @virtual_time
-async def test_history_is_given_up_though_a_shard_has_had_no_write_since(clock):
+async def test_compaction_succeeds_if_a_shard_has_had_no_new_write(clock):
     async with holding(clock) as here:
         await here.client.put("a", "1")
         await here.client.compact(await here.client.position())
@@ -90,7 +90,7 @@ async def test_a_fenced_delete_over_two_shards_deletes_all_while_the_lock_is_hel
 
 
 @pytest.mark.parametrize("end", ["renew", "revoke"])
-def test_a_lease_that_is_renewed_by_hand_is_one_in_all_shards(end):
+def test_a_manual_renewal_or_revocation_applies_to_all_shards(end):
     @virtual_time
     async def check(clock):
         async with holding(clock) as here:
@@ -112,26 +112,26 @@ async def test_keys_of_any_shard_are_put_with_the_id_of_a_lease(clock):
         await other.put("z", "1", lease=lease.id)
 
 
-def test_a_text_that_was_cut_off_or_changed_is_no_position():
+def test_a_truncated_or_altered_position_is_rejected():
     parts = [Wire.Part(start=start, revision=9) for start in (b"\0", b"m", b"t", b"x")]
     for text in (str(Position(Wire(parts=parts)))[:29], "@CgcKAQAQ4d0KCgcKAW0Q4NA1".upper()):
         with pytest.raises(ValueError, match="is not a valid position"):
             Position.parse(text)
 
 
-def test_an_option_goes_before_the_environment():
+def test_an_option_overrides_the_environment():
     assert environment({"OSTRAKA_SPLIT_AT": "z"}, plan(1, Path("x"), 7400), ["a"]) == {}
     assert environment({"OSTRAKA_SPLIT_AT": "z"}, plan(1, Path("x"), 7400)) == {"OSTRAKA_SPLIT_AT": "z"}
 
 
 @pytest.mark.parametrize("command", [("split", "--shard"), ("transfer-leader",)])
-def test_a_shard_with_too_large_a_number_is_a_wrong_argument(command):
+def test_an_oversized_shard_number_is_not_an_internal_error(command):
     session = Session(connect=lambda *_: Client(ADDRESS, _transport=NodeTransport(BootClock())))
     assert ostraka((*command, str(1 << 64), *["n1"][: len(command) % 2]), session) != 70
 
 
 @virtual_time
-async def test_a_position_of_some_keys_compacts_nothing(clock):
+async def test_compaction_rejects_a_position_that_covers_only_some_keys(clock):
     async with holding(clock) as here:
         old = (await here.client.put("a", "1")).revision
         new = (await here.client.put("a", "2")).revision
@@ -149,7 +149,7 @@ async def test_keys_are_sorted_by_version_however_large_their_values(clock):
 
 
 @pytest.mark.parametrize("how", ["plain", "with a ttl", "fenced"])
-def test_first_writes_of_a_client_are_done_on_both_sides_of_a_split_that_it_has_not_heard_of(how):
+def test_the_first_writes_of_a_client_succeed_on_both_sides_of_an_unknown_split(how):
     @virtual_time
     async def check(clock):
         async with (

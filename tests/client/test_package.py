@@ -1,4 +1,4 @@
-"""`import ostraka` is free, and offers what it names."""
+"""`import ostraka` is cheap, and provides every name that it exports."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ import ostraka
 
 
 @pytest.mark.parametrize("name", ostraka.__all__)
-def test_every_name_is_there(name: str) -> None:
+def test_every_exported_name_exists(name: str) -> None:
     assert getattr(ostraka, name) is not None
     assert name in dir(ostraka)
 
 
-def test_every_exception_is_named() -> None:
+def test_every_exception_is_exported() -> None:
     named = {value for name in ostraka.__all__ if isinstance(value := getattr(ostraka, name), type)}
     kinds = [ostraka.OstrakaError]
     for kind in kinds:

@@ -1,4 +1,4 @@
-"""Positions as text: what one writes down and gives back later."""
+"""The text form of positions, and the revisions that they contain."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ TWO = position((b"\0", 4), (b"m", 7), end=b"x")
 
 
 @given(positions)
-def test_a_position_is_read_back_as_it_was_written(it: Position) -> None:
-    again = Position.parse(str(it))
-    assert again == it and hash(again) == hash(it)
-    assert again.wire == it.wire
-    assert repr(it) == f"Position.parse({str(it)!r})"
+def test_a_position_round_trips_through_text(original: Position) -> None:
+    again = Position.parse(str(original))
+    assert again == original and hash(again) == hash(original)
+    assert again.wire == original.wire
+    assert repr(original) == f"Position.parse({str(original)!r})"
 
 
 @given(positions)
-def test_its_text_is_one_word_that_shells_and_urls_leave_alone(it: Position) -> None:
-    text = str(it)
+def test_the_text_needs_no_quoting_in_shells_or_urls(original: Position) -> None:
+    text = str(original)
     assert text.startswith("@")
     assert text.isascii() and not set(text) & set(" /+&?#'\"\\$*")
 
@@ -44,25 +44,25 @@ def test_its_text_is_one_word_that_shells_and_urls_leave_alone(it: Position) -> 
     ["", "@", "7", "@7", "@é", "@@", str(TWO)[1:], " " + str(TWO), "\ufeff" + str(TWO), str(TWO).lower(),
      str(TWO).upper(), str(TWO)[:-1], str(TWO)[:9], "@AAAA"],
 )  # fmt: skip
-def test_what_is_no_position_is_refused_and_shown(text: str) -> None:
-    with pytest.raises(ValueError, match="is not a valid position: use the exact text") as refused:
+def test_invalid_text_is_rejected_and_quoted(text: str) -> None:
+    with pytest.raises(ValueError, match="is not a valid position: use the exact text") as raised:
         Position.parse(text)
-    assert repr(text) in str(refused.value)
+    assert repr(text) in str(raised.value)
 
 
-def test_a_key_was_read_at_the_revision_of_its_shard() -> None:
+def test_a_key_has_the_revision_of_its_shard() -> None:
     found = {key: TWO.revision_of(key) for key in (b"\0", b"a", b"lzz", b"m", b"m\0", b"wz")}
     assert found == {b"\0": 4, b"a": 4, b"lzz": 4, b"m": 7, b"m\0": 7, b"wz": 7}
     assert TWO.revisions == [4, 7]
 
 
 @pytest.mark.parametrize("key", [b"", b"x", b"z"])
-def test_of_other_keys_a_position_tells_nothing(key: bytes) -> None:
+def test_a_key_outside_the_position_is_rejected(key: bytes) -> None:
     with pytest.raises(ValueError, match=f"the position does not cover the key {key!r}"):
         TWO.revision_of(key)
 
 
-def test_a_range_has_a_revision_where_it_is_in_one_shard() -> None:
+def test_a_range_has_a_revision_only_within_one_shard() -> None:
     ranges = [(b"a", b"m"), (b"m", b"x"), (b"a", b"m\0")]
     assert [TWO.revision_of_range(*each) for each in ranges] == [4, 7, None]
     assert Position.at(5, b"b", b"").revision_of_range(b"c", b"") == 5
@@ -71,10 +71,10 @@ def test_a_range_has_a_revision_where_it_is_in_one_shard() -> None:
             TWO.revision_of_range(b"m", beyond)
 
 
-def test_without_an_end_it_is_that_of_all_keys_behind() -> None:
+def test_a_position_without_an_end_covers_all_later_keys() -> None:
     assert Position.at(5, b"b", b"").revision_of(b"\xff" * 9) == 5
 
 
-def test_positions_are_equal_where_they_stand_for_the_same() -> None:
+def test_positions_are_compared_by_value() -> None:
     assert Position.at(4, b"a", b"x") == position((b"a", 4), end=b"x") != Position.at(4, b"a", b"y")
     assert Position.at(4, b"a", b"x") != str(Position.at(4, b"a", b"x"))

@@ -1,4 +1,4 @@
-"""What a client's balancer sees, as Prometheus reads it."""
+"""The Prometheus metrics of a client's balancer."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.rigs.transport.cluster import FakeCluster
 def test_each_node_has_its_metrics() -> None:
     registry, cluster = CollectorRegistry(), FakeCluster()
     with ostraka.Client("a1:1", _transport=cluster) as client:
-        forget = register(client, "orders", registry)
+        unregister = register(client, "orders", registry)
         register(client, "again", registry)
         with pytest.raises(ValueError, match="'orders' is already registered"):
             register(client, "orders", registry)
@@ -27,7 +27,7 @@ def test_each_node_has_its_metrics() -> None:
         assert f"ostraka_client_reads_total{{{labels}}} 2.0" in text
         assert f"ostraka_client_ejected{{{labels}}} 0.0" in text
         assert f"ostraka_client_weight{{{labels}}} 1.0" in text
-        assert "ostraka_client_node_utilization{" not in text, "these nodes do not tell"
+        assert "ostraka_client_node_utilization{" not in text, "the fake nodes do not report their load"
         assert f"ostraka_client_reads_total{{{labels.replace('orders', 'again')}}} 2.0" in text
-        forget()
+        unregister()
         assert b"orders" not in generate_latest(registry)

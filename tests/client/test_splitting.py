@@ -11,7 +11,7 @@ from tests.rigs.transport.cluster import client_of
 from tests.rigs.transport.real_node import ADDRESS, NodeTransport
 
 
-def test_a_program_without_asyncio_splits_and_reads_positions() -> None:
+def test_the_synchronous_client_splits_and_reads_positions() -> None:
     with ostraka.Client(ADDRESS, _transport=NodeTransport(BootClock())) as client:
         for key in ("a", "m", "z"):
             client.put(key, "1")
@@ -25,7 +25,7 @@ def test_a_program_without_asyncio_splits_and_reads_positions() -> None:
 
 
 @virtual_time
-async def test_one_says_where_to_split_in_one_way(clock: VirtualClock) -> None:
+async def test_split_needs_exactly_one_of_key_and_shard(clock: VirtualClock) -> None:
     cluster = NodeTransport(clock)
     async with client_of(cluster, clock) as client:
         for how in ({}, {"key": "m", "shard": 1}, {"key": "", "shard": 1}):

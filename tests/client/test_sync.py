@@ -1,4 +1,4 @@
-"""The synchronous client against a cluster in memory: what its callers see. How it persists is tested with asyncio."""
+"""The public behavior of the synchronous client. Retries are tested with the asyncio client."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ def calls(cluster: FakeCluster) -> int:
     return sum(len(node.calls) for node in cluster.nodes)
 
 
-def test_it_offers_what_the_asyncio_client_offers() -> None:
+def test_both_clients_have_the_same_methods() -> None:
     ours = {name for name in dir(Client) if not name.startswith("_")}
     assert ours == set(PUBLIC)
     assert set(ASYNC.values()) <= vars(Client).keys()
 
 
 @pytest.mark.parametrize("name", [*PUBLIC, "__init__"])
-def test_its_methods_take_and_say_the_same(name: str) -> None:
+def test_both_clients_have_the_same_signatures_and_docstrings(name: str) -> None:
     ours, theirs = getattr(Client, name), getattr(aio.Client, name)
     if isinstance(theirs, property):
         assert isinstance(ours, property) and ours.__doc__ == theirs.__doc__
@@ -51,7 +51,7 @@ def test_its_methods_take_and_say_the_same(name: str) -> None:
     signature = inspect.signature(theirs)
     if name == "range":
         signature = signature.replace(return_annotation="Iterator[KeyValue]")
-    if name in ("transact", "transactional"):  # which take functions that are not coroutines
+    if name in ("transact", "transactional"):  # These take functions that are not coroutines.
         assert list(inspect.signature(ours).parameters) == list(signature.parameters)
     else:
         assert inspect.signature(ours) == signature
@@ -61,7 +61,7 @@ def test_its_methods_take_and_say_the_same(name: str) -> None:
     assert not inspect.iscoroutinefunction(ours)
 
 
-def test_a_client_says_of_which_cluster_it_is(client: Client) -> None:
+def test_repr_shows_the_endpoints(client: Client) -> None:
     assert repr(client) == "<ostraka.Client of a1:1>"
 
 
@@ -75,7 +75,7 @@ def test_put_get_delete_count(client: Client) -> None:
     assert client.delete(prefix="k").deleted == 0
 
 
-def test_the_cluster_calls(client: Client) -> None:
+def test_administrative_calls(client: Client) -> None:
     assert client.status("a2:1").header.node == "n2"
     assert [member.node for member in client.members().members] == ["n1", "n2", "n3"]
     client.transfer_leader(1, "n3")
@@ -92,7 +92,7 @@ def test_a_range_reads_a_page_when_it_is_needed(client: Client, cluster: FakeClu
     assert next(found).key == b"key000"
     assert calls(cluster) == before + 1
     assert [kv.key for kv in found] == [b"key%03d" % i for i in range(1, 40)]
-    assert calls(cluster) > before + 5  # the fake cuts pages at a few hundred bytes
+    assert calls(cluster) > before + 5  # The fake node's pages are small.
     assert list(found) == []
 
 
@@ -111,10 +111,10 @@ def test_a_range_may_be_left_early(client: Client, cluster: FakeCluster) -> None
         break
     seen = calls(cluster)
     assert client.count() == 20
-    assert calls(cluster) == seen + 1  # no page was read that nobody asked for
+    assert calls(cluster) == seen + 1  # No page was prefetched.
 
 
-def test_a_write_without_an_answer_is_unknown_and_a_read_is_not(client: Client, cluster: FakeCluster) -> None:
+def test_no_response_is_an_unknown_outcome_for_a_write_but_not_for_a_read(client: Client, cluster: FakeCluster) -> None:
     for node in cluster.nodes:
         node.behaviour = silent
     with pytest.raises(errors.OutcomeUnknown):
@@ -137,7 +137,7 @@ def test_a_write_on_a_connection_that_breaks_takes_effect_once(client: Client, c
     assert found is not None and (found.value, found.version) == (b"w", 2)
 
 
-def test_a_write_that_was_surely_not_done_is_tried_again() -> None:
+def test_a_write_that_was_definitely_not_applied_is_retried() -> None:
     cluster = FakeCluster(1)
     node = cluster.nodes[0]
     failures = iter([failing(Status.UNAVAILABLE, pb.NO_LEADER)] * 2)
@@ -147,7 +147,7 @@ def test_a_write_that_was_surely_not_done_is_tried_again() -> None:
     assert len(node.calls) == 3
 
 
-def test_arguments_that_make_no_sense_are_refused(client: Client, cluster: FakeCluster) -> None:
+def test_invalid_arguments_are_rejected(client: Client, cluster: FakeCluster) -> None:
     with pytest.raises(TypeError, match="not int"):
         client.put("k", 1)  # type: ignore[arg-type]
     with pytest.raises(TypeError, match="missing 1 required positional argument"):
@@ -159,16 +159,16 @@ def test_arguments_that_make_no_sense_are_refused(client: Client, cluster: FakeC
     assert calls(cluster) == 0
 
 
-def test_an_exception_leaves_no_cycle_behind(client: Client, cluster: FakeCluster) -> None:
-    """Else what its frames hold, values of a megabyte for example, would wait for the garbage collector."""
+def test_an_exception_leaves_no_reference_cycle(client: Client, cluster: FakeCluster) -> None:
+    """Otherwise, large values in the exception's frames would stay in memory until a garbage collection."""
     cluster.nodes[0].behaviour = failing(Status.INVALID_ARGUMENT, pb.INVALID)
     gc.disable()
     try:
         try:
             client.get("k")
         except errors.InvalidRequest as error:
-            refused = weakref.ref(error)
-        client.status("a2:1")  # the loop thread has then left the turn in which it answered
-        assert refused() is None
+            error_ref = weakref.ref(error)
+        client.status("a2:1")  # After this, the loop thread has finished the iteration of the failed call.
+        assert error_ref() is None
     finally:
         gc.enable()

@@ -1,4 +1,4 @@
-"""A client's certificates: which files it needs, what is said of them, and that new ones are taken up."""
+"""A client's certificate files: validation, error messages and reloading."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def certs(tmp_path: Path) -> Path:
     return create_certs(tmp_path / "certs", "n1", "n2", clients=("shop",))
 
 
-def test_what_is_in_the_files_is_read(certs: Path) -> None:
+def test_the_pem_files_are_read(certs: Path) -> None:
     pem = Tls(certs / "client-ca.crt", certs / "shop.crt", certs / "shop.key").read()
     assert pem == (
         (certs / "client-ca.crt").read_bytes(),
@@ -36,7 +36,7 @@ def test_what_is_in_the_files_is_read(certs: Path) -> None:
     assert Tls().read() == (b"", b"", b"")
 
 
-def test_files_that_cannot_be_used_are_refused_by_name(certs: Path) -> None:
+def test_an_unusable_file_is_named_in_the_error(certs: Path) -> None:
     with pytest.raises(CertificateError, match=r"n2\.key is not the key of the certificate in .*n1\.crt"):
         Tls(cert=certs / "n1.crt", key=certs / "n2.key").read()
     with pytest.raises(CertificateError, match=r"cannot read .*gone\.crt: No such file"):
@@ -51,9 +51,7 @@ def test_files_that_cannot_be_used_are_refused_by_name(certs: Path) -> None:
         Tls(cert=certs / "n1.crt")
 
 
-def test_what_is_made_of_files_is_made_anew_when_they_have_changed_and_fit(
-    certs: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_changed_files_are_reloaded_once_they_match(certs: Path, caplog: pytest.LogCaptureFixture) -> None:
     cert, key = certs / "n1.crt", certs / "n1.key"
     present = MadeOfFiles([cert, key], Tls(cert=cert, key=key).read)
     before = present.get()
@@ -62,22 +60,22 @@ def test_what_is_made_of_files_is_made_anew_when_they_have_changed_and_fit(
     with caplog.at_level(logging.WARNING, "ostraka"):
         (certs.with_name("new") / "n1.key").replace(key)
         assert present.get() is before and present.get() is before
-        assert len(caplog.records) == 1 and "continuing to use the previous certificates" in caplog.text, "said once"
+        assert len(caplog.records) == 1 and "continuing to use the previous certificates" in caplog.text, "one warning"
         (certs.with_name("new") / "n1.crt").replace(cert)
         assert present.get() != before and present.get() is present.get()
         cert.unlink()
-        assert present.get().cert, "a file that is gone takes nothing away"
+        assert present.get().cert, "a deleted file must leave the previous certificate in use"
 
 
 @pytest.mark.parametrize("kind", [ostraka.Client, aio.Client])
-def test_a_client_is_told_at_once_of_files_that_make_no_sense(kind: type[ostraka.Client], certs: Path) -> None:
+def test_invalid_files_are_rejected_by_the_constructor(kind: type[ostraka.Client], certs: Path) -> None:
     with pytest.raises(ValueError, match="must be used together"):
         kind("db1", cert=certs / "shop.crt")
     with pytest.raises(ValueError, match="cannot read"):
         kind("db1", ca=certs / "gone")
 
 
-def test_tls_is_asked_for_by_a_file_or_a_scheme() -> None:
+def test_tls_is_enabled_by_a_file_or_a_scheme() -> None:
     assert tls_of("db1", None, None, None) is None
     assert tls_of(["http://db1:7401"], None, None, None) is None
     assert tls_of(None, None, None, None) is None
@@ -135,13 +133,13 @@ def test_other_failures_are_not_attributed_to_tls(cause: Exception) -> None:
     assert why_not_connected(cause, OWN) is None
 
 
-def test_files_are_taken_as_people_save_them(certs: Path) -> None:
+def test_a_byte_order_mark_and_crlf_are_accepted(certs: Path) -> None:
     plain = (certs / "n1.crt").read_bytes()
     (certs / "n1.crt").write_bytes(b"\xef\xbb\xbf" + plain.replace(b"\n", b"\r\n"))
     assert Tls(cert=certs / "n1.crt", key=certs / "n1.key").read().cert == plain.replace(b"\n", b"\r\n")
 
 
-def test_a_key_with_a_password_is_refused_with_the_remedy(certs: Path) -> None:
+def test_a_key_with_a_password_is_rejected_with_the_remedy(certs: Path) -> None:
     key = load_pem_private_key((certs / "n1.key").read_bytes(), None)
     secret = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"secret"))
     (certs / "n1.key").write_bytes(secret)
@@ -149,7 +147,7 @@ def test_a_key_with_a_password_is_refused_with_the_remedy(certs: Path) -> None:
         Tls(cert=certs / "n1.crt", key=certs / "n1.key").read()
 
 
-def test_a_certificate_that_nobody_takes_is_known_by_its_flaw(certs: Path, tmp_path: Path) -> None:
+def test_an_expired_certificate_is_diagnosed(certs: Path, tmp_path: Path) -> None:
     assert flaw_of(certs / "shop.crt", certs / "shop.key") is None
     late = create_certs(tmp_path / "late", clients=("late",), days=EXPIRED)
     assert flaw_of(late / "late.crt", late / "late.key") == "certificate has expired"

@@ -1,4 +1,4 @@
-"""Token files are accepted as people have them, and no message or repr contains a token."""
+"""Token files are accepted in common encodings, and no message or repr contains a token."""
 
 from __future__ import annotations
 

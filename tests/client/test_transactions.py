@@ -1,4 +1,4 @@
-"""Transactions that read first: what they see, when they commit, and when they are run again."""
+"""Interactive transactions: visibility of writes, validation at commit, and retries."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ CHANGES = {
 
 @pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
 @pytest.mark.parametrize("cuts", [(), (b"c", b"x")])
-def test_what_was_read_has_to_hold_at_the_end(change, cuts):
+def test_a_transaction_aborts_if_its_reads_have_changed(change, cuts):
     @virtual_time
     async def check(clock):
         async with over_shards(clock, *cuts) as client:
@@ -88,7 +88,7 @@ def test_what_was_read_has_to_hold_at_the_end(change, cuts):
 
 
 @virtual_time
-async def test_a_function_is_run_again_until_nobody_came_between(clock):
+async def test_a_function_is_retried_until_it_commits_without_a_conflict(clock):
     async with over_shards(clock, b"m") as client:
         await client.put("a", "0")
         await client.put("z", "0")
@@ -109,7 +109,7 @@ async def test_a_function_is_run_again_until_nobody_came_between(clock):
 
 
 @virtual_time
-async def test_an_error_that_comes_of_reads_of_two_moments_is_not_told(clock):
+async def test_an_error_caused_by_inconsistent_reads_is_retried_and_not_raised(clock):
     async with over_shards(clock) as client:
         await client.put("a", "1")
         await client.put("z", "1")
@@ -133,7 +133,7 @@ async def test_an_error_that_comes_of_reads_of_two_moments_is_not_told(clock):
 
 
 @virtual_time
-async def test_it_gives_up_when_its_time_is_over(clock):
+async def test_retries_end_at_the_timeout(clock):
     async with over_shards(clock) as client:
 
         async def never(tx):
@@ -182,7 +182,7 @@ async def test_a_transaction_ends_once(clock):
 
 
 @virtual_time
-async def test_a_range_holds_though_its_shard_was_split_before_the_commit(clock):
+async def test_a_range_read_stays_valid_if_its_shard_splits_before_the_commit(clock):
     cluster = NodeTransport(clock)
     async with client_of(cluster, clock) as client:
         for key in "abyz":
@@ -195,26 +195,26 @@ async def test_a_range_holds_though_its_shard_was_split_before_the_commit(clock)
 
 
 @virtual_time
-async def test_leases_of_another_shard_and_positions_of_one_moment(clock):
+async def test_a_cross_shard_transaction_supports_leases_and_consistent_positions(clock):
     async with over_shards(clock, b"m") as client:
         async with client.lease(ttl=9) as lease:
             done = await client.txn(then=[Put("a", "1", lease=lease), there := Put("z", "1", lease=lease)])
-            assert done[there].revision == 0, "nobody knows it yet"
+            assert done[there].revision == 0, "the revision in the second shard is not known yet"
             position = await client.position()
             await client.txn(then=[Put("a", "2"), Put("z", "2")])
             assert [kv.value async for kv in client.range(revision=position)] == [b"1", b"1"]
-        assert await client.count() == 2, "the later puts have kept them"
+        assert await client.count() == 2, "the later puts must have detached the keys from the lease"
 
 
 @virtual_time
-async def test_functions_of_the_other_kind_are_refused_by_name(clock):
+async def test_the_asyncio_client_rejects_a_synchronous_function(clock):
     async with over_shards(clock) as client:
         with pytest.raises(TypeError, match="async def"):
             await client.transact(lambda tx: None)
 
 
 @virtual_time
-async def test_gets_of_one_key_that_overlap_agree_and_the_commit_checks_what_they_said(clock):
+async def test_concurrent_gets_of_a_key_agree_and_are_validated_at_commit(clock):
     async with over_shards(clock) as client:
         await client.put("a", "1")
         tx, get, changed = client.transaction(), client.get, asyncio.Event()
@@ -235,7 +235,7 @@ async def test_gets_of_one_key_that_overlap_agree_and_the_commit_checks_what_the
 
 
 @pytest.mark.parametrize("error", [OutcomeUnknown("no answer"), asyncio.CancelledError()], ids=repr)
-def test_a_commit_of_unknown_outcome_stays_so(error):
+def test_an_unknown_commit_outcome_stays_unknown(error):
     @virtual_time
     async def check(clock):
         async with over_shards(clock) as client:
@@ -267,7 +267,7 @@ async def test_a_function_that_fails_after_its_own_commit_is_not_run_again(clock
 
 
 @virtual_time
-async def test_what_has_committed_is_not_called_aborted_for_a_late_read(clock):
+async def test_a_late_read_does_not_abort_a_committed_transaction(clock):
     async with over_shards(clock) as client:
 
         async def read_late(tx):
@@ -280,7 +280,7 @@ async def test_what_has_committed_is_not_called_aborted_for_a_late_read(clock):
 
 
 @virtual_time
-async def test_nothing_is_committed_once_the_time_is_over(clock):
+async def test_nothing_is_committed_after_the_timeout(clock):
     async with over_shards(clock) as client:
 
         async def slow(tx):
@@ -311,7 +311,7 @@ def test_a_fence_holds_for_a_function_that_only_reads(keys):
 
 
 @virtual_time
-async def test_fences_of_a_generator_hold_for_every_try(clock):
+async def test_fences_from_an_iterator_apply_to_every_attempt(clock):
     async with over_shards(clock) as client:
         lock = client.lock("lock")
         await lock.acquire()
@@ -325,7 +325,7 @@ async def test_fences_of_a_generator_hold_for_every_try(clock):
 
 
 @virtual_time
-async def test_what_is_required_because_of_an_outdated_read_is_tried_again(clock):
+async def test_a_requirement_that_fails_because_of_a_stale_read_is_retried(clock):
     async with over_shards(clock, b"m") as client:
         await client.txn(then=[Put("a", "y"), Put("y", "")])
 
@@ -340,7 +340,7 @@ async def test_what_is_required_because_of_an_outdated_read_is_tried_again(clock
 
 
 @virtual_time
-async def test_no_revision_is_told_that_a_key_will_never_have(clock):
+async def test_a_cross_shard_write_never_reports_a_wrong_revision(clock):
     async with over_shards(clock, b"m") as client:
         await client.put("x", "")
         created = (await client.put("y", "")).revision

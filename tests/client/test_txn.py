@@ -1,4 +1,4 @@
-"""Transactions as the SDK's users write them, against the real machine behind nodes in memory."""
+"""The SDK's conditional transactions, against the real state machine behind in-memory nodes."""
 
 from __future__ import annotations
 
@@ -37,22 +37,22 @@ from tests.shard.script import REPLIES
 
 
 class Shard:
-    """One for all nodes of a cluster: what each of them answers for its leader."""
+    """A real state machine that serves the calls of all fake nodes."""
 
     def __init__(self) -> None:
         self.machine: Machine = empty()
         self.entries = 0
 
     def serve(self, call: Call) -> Reply:
-        asked = RecordedCall(call.command)
-        problem = asked.spec.validate(asked.request, Limits())
+        recorded = RecordedCall(call.command)
+        problem = recorded.spec.validate(recorded.request, Limits())
         if problem is not None:
             return rejected(problem)
-        if asked.is_read:
-            return REPLIES.to_read(asked, self.machine, 1)
+        if recorded.is_read:
+            return REPLIES.to_read(recorded, self.machine, 1)
         self.entries += 1
         (result,) = apply(self.machine, entry(call.command))
-        return REPLIES.to_write(asked, result, self.machine, 1)
+        return REPLIES.to_write(recorded, result, self.machine, 1)
 
 
 @pytest.fixture
@@ -62,7 +62,7 @@ def shard() -> Shard:
 
 @pytest.fixture
 def client(shard: Shard) -> Iterator[Client]:
-    """a=1 (created 2, modified 4, version 2), b=2 (3, 3, 1) at revision 4."""
+    """A client of a shard at revision 4, with a=1 (created 2, modified 4, version 2) and b=2 (3, 3, 1)."""
     cluster = FakeCluster()
     for node in cluster.nodes:
         node.behaviour, node.greets = shard.serve, False
@@ -96,7 +96,7 @@ def client(shard: Shard) -> Iterator[Client]:
         ([absent("b", "z")], False),
     ],
 )
-def test_compares_read_as_they_are_written(client: Client, compares: list[Compare], holds: bool) -> None:
+def test_compares_are_evaluated_as_written(client: Client, compares: list[Compare], holds: bool) -> None:
     assert client.txn(compares).succeeded is holds
 
 
@@ -150,7 +150,7 @@ def test_an_empty_transaction_succeeds(client: Client) -> None:
     assert client.txn(then=[Txn()]).results == (TxnResult(4, True, ()),)
 
 
-def test_one_that_only_reads_makes_no_entry(client: Client, shard: Shard) -> None:
+def test_a_read_only_transaction_creates_no_log_entry(client: Client, shard: Shard) -> None:
     before = shard.entries
     client.txn([exists("a")], then=[Get("a"), Txn(otherwise=[Range()])])
     assert shard.entries == before
@@ -159,7 +159,7 @@ def test_one_that_only_reads_makes_no_entry(client: Client, shard: Shard) -> Non
 
 
 def test_optimistic_change_of_a_key(client: Client) -> None:
-    """The use of mod_revision: nobody has touched it since it was read."""
+    """A compare of mod_revision detects that the key has changed since it was read."""
     kv = client.get("a")
     assert kv is not None
     client.put("a", "meanwhile")
@@ -178,7 +178,7 @@ def test_optimistic_change_of_a_key(client: Client) -> None:
         ([Get("a")] * 129, TooLarge, "txn_operations_max \\(128\\)"),
     ],
 )
-def test_what_the_cluster_refuses(
+def test_the_cluster_rejects_invalid_transactions(
     client: Client, operations: list[Operation[Any]], error: type[Exception], says: str
 ) -> None:
     with pytest.raises(error, match=says):
@@ -204,13 +204,15 @@ def test_what_the_cluster_refuses(
         (lambda: {value("a"): 1}, TypeError, "unhashable"),
     ],
 )
-def test_what_makes_no_sense_is_told_at_once(make: Callable[[], object], error: type[Exception], says: str) -> None:
+def test_invalid_compares_and_operations_raise_immediately(
+    make: Callable[[], object], error: type[Exception], says: str
+) -> None:
     with pytest.raises(error, match=says):
         make()
 
 
 @pytest.mark.parametrize("operation", [Delete(), Range(limit=0), Get("a", revision=0), Range("a", prefix="b")])
-def test_operations_that_make_no_sense_are_not_sent(client: Client, operation: Operation[Any], shard: Shard) -> None:
+def test_invalid_operations_are_not_sent(client: Client, operation: Operation[Any], shard: Shard) -> None:
     with pytest.raises(
         ValueError, match=r"no keys were specified|limit must be at least 1|must be .*between 1 and|not both"
     ):

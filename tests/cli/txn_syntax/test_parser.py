@@ -26,7 +26,7 @@ from ostraka.v1 import kv_pb2
         ("# to start with\n\nput a 1", ["put a 1"], []),
         ("ABSENT(a)\n\nPUT a 1 --prev", ["PUT a 1 --prev"], []),
         ("exists(a)\n\notherwise:\nput a 1", [], ["put a 1"]),
-        ("if:\n\nexists(a)\n\n\nTHEN\n\nget a\n\n# tell\n\nelse:\n\nput a 1\n\n", ["get a"], ["put a 1"]),
+        ("if:\n\nexists(a)\n\n\nTHEN\n\nget a\n\n# note\n\nelse:\n\nput a 1\n\n", ["get a"], ["put a 1"]),
         ("exists(a)\n\nget a\n\n\notherwise:\nput a 1", ["get a"], ["put a 1"]),
     ],
 )

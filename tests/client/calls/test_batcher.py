@@ -1,4 +1,4 @@
-"""Batches of puts, gets and other small writes: which calls share one, and what becomes of each where one fails."""
+"""Batches of puts, gets and other small writes: which calls share a batch, and how a failure affects each call."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.rigs.transport.replies import Behaviour, failing, silent
 async def with_one_cancelled(
     client: Client, node: FakeNode, trouble: Behaviour, *, timeout: float | None = None
 ) -> asyncio.Task[PutResult]:
-    """In `trouble` a put of "k" shares a batch with another and is cancelled; the other one's task."""
+    """Batch two puts while the node behaves as `trouble`, cancel the put of "k", and return the other's task."""
     await client.put("k", "before")
     node.behaviour = trouble
     cancelled, other = (asyncio.create_task(client.put(key, "old", timeout=timeout)) for key in ("k", "other"))
@@ -35,13 +35,13 @@ async def with_one_cancelled(
 
 
 def batch_sizes(cluster: FakeCluster) -> list[int]:
-    """How many puts or gets each command carried."""
+    """Return the number of calls that each command carried."""
     commands = [call.command for call in cluster.nodes[0].calls]
     return [len(command.puts.keys or command.gets.keys or command.batch.commands) or 1 for command in commands]
 
 
 @virtual_time
-async def test_puts_made_at_once_share_a_command_and_each_has_its_own_revision(clock: VirtualClock) -> None:
+async def test_concurrent_puts_share_a_command_and_each_has_its_own_revision(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     async with client_of(cluster, clock) as client:
         done = await asyncio.gather(*(client.put(f"k{i % 3}", f"{i}") for i in range(5)))
@@ -51,18 +51,18 @@ async def test_puts_made_at_once_share_a_command_and_each_has_its_own_revision(c
 
 
 @virtual_time
-async def test_gets_made_at_once_share_commands_until_all_are_answered(clock: VirtualClock) -> None:
+async def test_concurrent_gets_share_commands_until_all_have_results(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     async with client_of(cluster, clock) as client:
         await client.put("there", "v")
-        asked = [f"k{i}" for i in range(45)] + ["there", "k0", "there"]
-        found = await asyncio.gather(*map(client.get, asked))
-        assert [kv and kv.value for kv in found] == [b"v" if key == "there" else None for key in asked]
+        keys = [f"k{i}" for i in range(45)] + ["there", "k0", "there"]
+        found = await asyncio.gather(*map(client.get, keys))
+        assert [kv and kv.value for kv in found] == [b"v" if key == "there" else None for key in keys]
         assert batch_sizes(cluster) == [
             1,
             46,
             17,
-        ]  # no key is asked for twice in one command; one answer was full
+        ]  # No command requests a key twice, and one response was full.
 
 
 @virtual_time
@@ -81,7 +81,7 @@ async def test_a_lone_or_large_call_or_one_with_options_or_another_timeout_is_no
 
 
 @virtual_time
-async def test_other_small_writes_share_a_command_too_and_each_has_its_own_answer(clock: VirtualClock) -> None:
+async def test_other_small_writes_share_a_command_and_each_has_its_own_result(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     async with client_of(cluster, clock) as client:
         await client.put("a", "v")
@@ -91,16 +91,16 @@ async def test_other_small_writes_share_a_command_too_and_each_has_its_own_answe
 
 
 @virtual_time
-async def test_a_refusal_within_a_batch_is_one_callers(clock: VirtualClock) -> None:
+async def test_a_rejection_within_a_batch_affects_only_its_caller(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     node = cluster.nodes[0]
 
-    def refuse_b(call: Call) -> Reply:
+    def reject_b(call: Call) -> Reply:
         reply = node.serve(call)
         reply.batch.replies[1].CopyFrom(failing(Status.FAILED_PRECONDITION, pb.FENCED)(call))
         return reply
 
-    node.behaviour = refuse_b
+    node.behaviour = reject_b
     async with client_of(cluster, clock) as client:
         results = await asyncio.gather(*map(client.delete, "abc"), return_exceptions=True)
     assert [type(result).__name__ for result in results] == ["DeleteResult", "Fenced", "DeleteResult"]
@@ -124,7 +124,7 @@ async def test_a_member_of_a_batch_that_meets_a_claim_is_sent_again_alone(clock:
 
 
 @virtual_time
-async def test_a_put_without_a_key_has_no_others_in_doubt(clock: VirtualClock) -> None:
+async def test_a_put_with_an_empty_key_is_not_batched_with_others(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     async with client_of(cluster, clock) as client:
         await asyncio.gather(client.put("a", "v"), client.put("", "v"), client.put("b", "v"))
@@ -132,14 +132,14 @@ async def test_a_put_without_a_key_has_no_others_in_doubt(clock: VirtualClock) -
 
 
 @virtual_time
-async def test_where_batches_are_not_known_each_call_goes_alone(clock: VirtualClock) -> None:
+async def test_calls_are_sent_separately_if_the_node_does_not_support_batches(clock: VirtualClock) -> None:
     not_upgraded = failing(Status.FAILED_PRECONDITION, pb.NOT_UPGRADED)
     older_release = failing(Status.INVALID_ARGUMENT, pb.INVALID)
     cluster = FakeCluster(1)
     node = cluster.nodes[0]
     async with client_of(cluster, clock) as client:
-        for refuse in (not_upgraded, older_release):
-            node.behaviour = lambda call, refuse=refuse: (refuse if call.command.HasField("batch") else node.serve)(
+        for reject in (not_upgraded, older_release):
+            node.behaviour = lambda call, reject=reject: (reject if call.command.HasField("batch") else node.serve)(
                 call
             )
             await client.put("a", "v")
@@ -148,17 +148,17 @@ async def test_where_batches_are_not_known_each_call_goes_alone(clock: VirtualCl
 
 
 @virtual_time
-async def test_a_refusal_meant_for_one_is_not_told_to_the_others(clock: VirtualClock) -> None:
+async def test_the_rejection_of_one_key_does_not_fail_the_other_calls(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     node = cluster.nodes[0]
 
-    def refuse_long_keys(call: Call) -> Reply:
+    def reject_long_keys(call: Call) -> Reply:
         keys = (*call.command.puts.keys, *call.command.gets.keys, call.command.put.key, call.command.get.key)
         if max(map(len, keys)) > 5:
             return failing(Status.INVALID_ARGUMENT, pb.TOO_LARGE)(call)
         return node.serve(call)
 
-    node.behaviour = refuse_long_keys
+    node.behaviour = reject_long_keys
     async with client_of(cluster, clock) as client:
         puts = [client.put(key, "v") for key in ("a", "too long", "b")]
         for calls in (puts, [client.get("too long"), client.get("a")]):
@@ -169,7 +169,7 @@ async def test_a_refusal_meant_for_one_is_not_told_to_the_others(clock: VirtualC
 
 
 @virtual_time
-async def test_an_error_is_raised_by_every_call_each_its_own(clock: VirtualClock) -> None:
+async def test_each_call_of_a_failed_batch_raises_its_own_exception(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     async with client_of(cluster, clock) as client:
         await client.put("k", "v")
@@ -180,7 +180,7 @@ async def test_an_error_is_raised_by_every_call_each_its_own(clock: VirtualClock
 
 
 @virtual_time
-async def test_who_is_cancelled_leaves_the_others_and_the_last_one_withdraws_the_command(clock: VirtualClock) -> None:
+async def test_a_batch_is_withdrawn_only_when_its_last_caller_is_cancelled(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     (node,) = cluster.nodes
     async with client_of(cluster, clock) as client:
@@ -210,7 +210,7 @@ async def test_a_batch_is_bounded(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_callers_that_were_answered_together_come_to_take_turns(clock: VirtualClock) -> None:
+async def test_callers_of_one_large_batch_are_split_into_two_alternating_batches(clock: VirtualClock) -> None:
     cluster, callers = FakeCluster(1), 4 * HALF_MIN
 
     async def call(client: Client) -> None:
@@ -236,7 +236,7 @@ async def test_a_few_callers_beyond_a_half_get_no_batch_of_their_own(clock: Virt
 
 
 @virtual_time
-async def test_any_number_of_calls_may_be_made_at_once(clock: VirtualClock) -> None:
+async def test_the_number_of_concurrent_calls_is_not_limited(clock: VirtualClock) -> None:
     async with client_of(FakeCluster(1), clock) as client:
         assert len(await asyncio.gather(*(client.put(f"k{i}", "") for i in range(12_000)))) == 12_000
 
@@ -248,7 +248,7 @@ IN_DOUBT = failing(Status.UNAVAILABLE, pb.REASON_UNSPECIFIED, surely_not_done=Fa
 @pytest.mark.parametrize("trouble", [OVERLOADED, IN_DOUBT])
 @pytest.mark.parametrize("later", ["put", "large put", "delete"])
 def test_a_cancelled_put_never_takes_effect_after_a_later_write(trouble: Behaviour, later: str) -> None:
-    """The batch that it was in is sent again for the other call."""
+    """The cancelled put's batch is resent on behalf of the other call."""
 
     @virtual_time
     async def run(clock: VirtualClock) -> None:
@@ -271,10 +271,10 @@ def test_a_cancelled_put_never_takes_effect_after_a_later_write(trouble: Behavio
 async def test_a_put_that_was_taken_out_of_its_batch_is_withdrawn_when_it_is_cancelled(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     (node,) = cluster.nodes
-    refuse = failing(Status.INVALID_ARGUMENT, pb.TOO_LARGE)
+    reject = failing(Status.INVALID_ARGUMENT, pb.TOO_LARGE)
     async with client_of(cluster, clock) as client:
         other = await with_one_cancelled(
-            client, node, lambda call: refuse(call) if call.command.HasField("puts") else IN_DOUBT(call)
+            client, node, lambda call: reject(call) if call.command.HasField("puts") else IN_DOUBT(call)
         )
         node.behaviour = None
         await client.put("k", "new")
@@ -297,7 +297,7 @@ async def test_a_write_that_waited_for_another_still_ends_in_time(clock: Virtual
 
 
 @virtual_time
-async def test_calls_leave_no_cycles_behind(clock: VirtualClock) -> None:
+async def test_calls_leave_no_reference_cycles(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     async with client_of(cluster, clock) as client:
         await client.put("k", "v")
@@ -317,7 +317,7 @@ async def test_calls_leave_no_cycles_behind(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_a_write_waits_for_one_that_was_abandoned_no_longer_than_it_has_time(clock: VirtualClock) -> None:
+async def test_a_write_waits_for_an_abandoned_write_only_until_its_own_deadline(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     async with client_of(cluster, clock) as client:
         other = await with_one_cancelled(client, cluster.nodes[0], silent)
@@ -330,7 +330,7 @@ async def test_a_write_waits_for_one_that_was_abandoned_no_longer_than_it_has_ti
 
 
 @virtual_time
-async def test_who_cancels_the_tasks_inside_is_told(clock: VirtualClock) -> None:
+async def test_cancelling_the_internal_tasks_fails_the_calls(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     async with client_of(cluster, clock) as client:
         await client.put("k", "v")
@@ -348,15 +348,15 @@ async def test_a_call_ends_if_the_task_of_its_batch_is_cancelled_before_it_has_s
     async with client_of(FakeCluster(1), clock) as client:
         get = asyncio.create_task(client.get("k"))
         await turns(1)
-        (carrier,) = asyncio.all_tasks() - {asyncio.current_task(), get}
-        carrier.cancel()
+        (batch_task,) = asyncio.all_tasks() - {asyncio.current_task(), get}
+        batch_task.cancel()
         with pytest.raises(errors.ConnectionLost):
             await get
         assert await client.get("k") is None
 
 
 @virtual_time
-async def test_the_first_call_of_a_turn_is_left_out_where_it_is_cancelled_in_that_turn(clock):
+async def test_the_first_call_of_a_batch_is_omitted_if_cancelled_in_the_same_iteration(clock):
     async with client_of(FakeCluster(1), clock) as client:
         for others in ([], ["b"], ["c", "d"]):
             first, *rest = [asyncio.create_task(client.put(key, "v")) for key in ("a", *others)]
@@ -366,7 +366,7 @@ async def test_the_first_call_of_a_turn_is_left_out_where_it_is_cancelled_in_tha
             assert [await client.get(key) is not None for key in ("a", *others)] == [False] + [True] * len(others)
 
 
-def test_another_event_loop_is_refused_though_a_call_waits_for_its_turn() -> None:
+def test_another_event_loop_is_rejected_while_a_call_is_queued() -> None:
     client = Client("a1:1", _transport=FakeCluster(1))
 
     async def leave_behind() -> None:

@@ -1,4 +1,4 @@
-"""Calls that persist: failures of nodes, as the callers of a client live through them."""
+"""Retries and errors of client calls when nodes fail."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from tests.rigs.transport.cluster import FakeCluster, client_of
 from tests.rigs.transport.replies import failing, silent
 
 
-async def informed(cluster: FakeCluster, clock: VirtualClock, *endpoints: str) -> Client:
-    """A client that has made a call and then looked at the cluster."""
+async def connected_client(cluster: FakeCluster, clock: VirtualClock, *endpoints: str) -> Client:
+    """Return a client that has made a call and then discovered the cluster."""
     client = client_of(cluster, clock, *endpoints)
     await client.put("first", "")
     await turns()
@@ -31,20 +31,20 @@ def keys(cluster: FakeCluster, node: str) -> list[bytes]:
 
 
 @virtual_time
-async def test_a_hundred_puts_are_few_frames(clock: VirtualClock) -> None:
+async def test_a_hundred_puts_need_few_frames(clock: VirtualClock) -> None:
     cluster = FakeCluster()
-    async with await informed(cluster, clock) as client:
+    async with await connected_client(cluster, clock) as client:
         await asyncio.gather(*(client.put(f"k{i}", "v") for i in range(100)))
         assert len(cluster.data) == 101
-        assert len(cluster.named("n1").frames) == 3  # the first of them registered the client
+        assert len(cluster.named("n1").frames) == 3  # The first frame registered the client.
 
 
 @virtual_time
-async def test_from_one_endpoint_the_leader_is_found(clock: VirtualClock) -> None:
+async def test_the_leader_is_found_from_one_endpoint(clock: VirtualClock) -> None:
     cluster = FakeCluster()
-    async with await informed(cluster, clock, "a2:1") as client:
+    async with await connected_client(cluster, clock, "a2:1") as client:
         await client.put("k", "v")
-    assert not cluster.named("n2").greetings, "it was asked for the layout before"
+    assert not cluster.named("n2").greetings, "the client had already fetched the layout from n2"
     assert (keys(cluster, "n2"), keys(cluster, "n1")) == ([], [b"first", b"k"])
     assert cluster.refreshes == 1
 
@@ -52,7 +52,7 @@ async def test_from_one_endpoint_the_leader_is_found(clock: VirtualClock) -> Non
 @virtual_time
 async def test_the_seed_may_die_once_the_others_are_known(clock: VirtualClock) -> None:
     cluster = FakeCluster()
-    async with await informed(cluster, clock) as client:
+    async with await connected_client(cluster, clock) as client:
         cluster.leader = "n2"
         cluster.named("n1").die()
         await turns()
@@ -61,7 +61,7 @@ async def test_the_seed_may_die_once_the_others_are_known(clock: VirtualClock) -
 
 
 @virtual_time
-async def test_a_dead_seed_among_others_is_passed_over(clock: VirtualClock) -> None:
+async def test_a_dead_seed_is_skipped(clock: VirtualClock) -> None:
     cluster = FakeCluster()
     cluster.leader = "n3"
     cluster.named("n1").up = False
@@ -72,9 +72,9 @@ async def test_a_dead_seed_among_others_is_passed_over(clock: VirtualClock) -> N
 
 
 @virtual_time
-async def test_a_new_leader_is_learned_from_forwarded_answers(clock: VirtualClock) -> None:
+async def test_a_new_leader_is_learned_from_forwarded_responses(clock: VirtualClock) -> None:
     cluster = FakeCluster()
-    async with await informed(cluster, clock) as client:
+    async with await connected_client(cluster, clock) as client:
         cluster.leader = "n3"
         await client.put("forwarded", "v")
         await client.put("direct", "v")
@@ -86,7 +86,7 @@ async def test_a_new_leader_is_learned_from_forwarded_answers(clock: VirtualCloc
 @virtual_time
 async def test_a_hint_is_followed_without_delay(clock: VirtualClock) -> None:
     cluster = FakeCluster()
-    async with await informed(cluster, clock) as client:
+    async with await connected_client(cluster, clock) as client:
         cluster.leader = "n2"
         cluster.named("n1").behaviour = cluster.named("n1").hint
         await client.put("k", "v")
@@ -97,7 +97,7 @@ async def test_a_hint_is_followed_without_delay(clock: VirtualClock) -> None:
 @virtual_time
 async def test_a_leader_only_others_can_reach_is_reached_through_them(clock: VirtualClock) -> None:
     cluster = FakeCluster()
-    async with await informed(cluster, clock) as client:
+    async with await connected_client(cluster, clock) as client:
         unreachable = cluster.named("n1")
         unreachable.address = "elsewhere:1"
         for stream in unreachable.streams:
@@ -111,7 +111,7 @@ async def test_a_leader_only_others_can_reach_is_reached_through_them(clock: Vir
 @virtual_time
 async def test_calls_wait_for_an_election(clock: VirtualClock) -> None:
     cluster = FakeCluster()
-    async with await informed(cluster, clock) as client:
+    async with await connected_client(cluster, clock) as client:
         cluster.leader = None
         waiting = [asyncio.create_task(client.put(f"k{i}", "v")) for i in range(10)]
         await clock.sleep(1.5)
@@ -122,14 +122,14 @@ async def test_calls_wait_for_an_election(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_what_was_in_flight_on_a_broken_stream_is_asked_again_elsewhere(clock: VirtualClock) -> None:
+async def test_calls_in_flight_on_a_broken_stream_are_retried_on_another_node(clock: VirtualClock) -> None:
     cluster = FakeCluster()
-    async with await informed(cluster, clock) as client:
+    async with await connected_client(cluster, clock) as client:
         node = cluster.named("n1")
         node.behaviour = silent
         write = asyncio.create_task(client.put("k", "v"))
         reads = []
-        for _ in cluster.nodes:  # which are asked in turn
+        for _ in cluster.nodes:  # Reads go to each node in turn.
             reads.append(asyncio.create_task(client.get("k")))
             await turns()
         assert [call.command.WhichOneof("request") for call in node.calls[-2:]] == ["put", "get"]
@@ -146,7 +146,7 @@ async def test_what_was_in_flight_on_a_broken_stream_is_asked_again_elsewhere(cl
 @virtual_time
 async def test_a_write_never_sent_is_tried_elsewhere(clock: VirtualClock) -> None:
     cluster = FakeCluster()
-    async with await informed(cluster, clock) as client:
+    async with await connected_client(cluster, clock) as client:
         node = cluster.named("n1")
         node.streams[0].pause = asyncio.Event()
         node.behaviour = silent
@@ -163,7 +163,7 @@ async def test_a_write_never_sent_is_tried_elsewhere(clock: VirtualClock) -> Non
 
 
 @virtual_time
-async def test_a_write_that_the_server_surely_did_not_do_is_tried_again(clock: VirtualClock) -> None:
+async def test_a_write_that_was_definitely_not_applied_is_retried(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     node = cluster.named("n1")
     failures = iter([failing(Status.UNAVAILABLE, pb.NO_LEADER)] * 3)
@@ -174,7 +174,7 @@ async def test_a_write_that_the_server_surely_did_not_do_is_tried_again(clock: V
 
 
 @virtual_time
-async def test_an_overloaded_server_gets_the_time_it_asks_for(clock: VirtualClock) -> None:
+async def test_the_retry_delay_of_an_overloaded_server_is_respected(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     busy = failing(Status.RESOURCE_EXHAUSTED, pb.OVERLOADED, retry_after_ms=400)
     cluster.named("n1").behaviour = busy
@@ -182,15 +182,15 @@ async def test_an_overloaded_server_gets_the_time_it_asks_for(clock: VirtualCloc
         with pytest.raises(errors.Overloaded, match=r"tried [34] times in 1\.5 s") as caught:
             await client.put("k", "v", timeout=1.5)
     assert caught.value.retry_after == 0.4
-    assert len(cluster.named("n1").calls) in (3, 4)  # 0.4 s and up to half as much again for jitter
+    assert len(cluster.named("n1").calls) in (3, 4)  # Each pause is 0.4 s plus up to 50 % jitter.
 
 
 @virtual_time
-async def test_a_refusal_is_final(clock: VirtualClock) -> None:
+async def test_a_rejection_is_not_retried(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     cluster.named("n1").behaviour = failing(Status.INVALID_ARGUMENT, pb.INVALID)
     async with client_of(cluster, clock) as client:
-        with pytest.raises(errors.InvalidRequest, match=r"as told \(a1:1\)"):
+        with pytest.raises(errors.InvalidRequest, match=r"as scripted \(a1:1\)"):
             await client.get("")
     assert len(cluster.named("n1").calls) == 1
 
@@ -211,13 +211,13 @@ def test_a_deadline_ends_the_call_whatever_the_nodes_do(state: str) -> None:
                 with pytest.raises((errors.Retryable, errors.OutcomeUnknown)):
                     await call
                 assert clock.now() - began <= 5.0 + 0.01
-                assert clock.now() - began >= 4.7  # it did not give up early either
+                assert clock.now() - began >= 4.7  # The call did not end early either.
 
     in_this_state()
 
 
 @virtual_time
-async def test_what_stood_in_the_way_is_what_is_raised(clock: VirtualClock) -> None:
+async def test_a_timeout_raises_the_error_of_the_failed_attempts(clock: VirtualClock) -> None:
     cluster = FakeCluster()
     cluster.leader = None
     async with client_of(cluster, clock) as client:
@@ -230,7 +230,7 @@ async def test_what_stood_in_the_way_is_what_is_raised(clock: VirtualClock) -> N
             await client.put("k", "v", timeout=1.0)
 
 
-def test_a_cluster_that_is_not_there_is_told_of_soon_and_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_an_unreachable_cluster_is_logged_promptly_and_once(caplog: pytest.LogCaptureFixture) -> None:
     @virtual_time
     async def main(clock: VirtualClock) -> None:
         cluster = FakeCluster()
@@ -262,7 +262,7 @@ def test_a_cluster_that_is_not_there_is_told_of_soon_and_once(caplog: pytest.Log
 
 
 @virtual_time
-async def test_what_stood_in_the_way_is_raised_also_when_time_runs_out_in_a_try(clock: VirtualClock) -> None:
+async def test_a_timeout_during_an_attempt_raises_the_previous_error(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     cluster.leader = None
     node = cluster.named("n1")
@@ -275,7 +275,7 @@ async def test_what_stood_in_the_way_is_raised_also_when_time_runs_out_in_a_try(
 
 
 @virtual_time
-async def test_silence_is_a_missed_deadline_for_a_read_and_unknown_for_a_write(clock: VirtualClock) -> None:
+async def test_no_response_is_a_timeout_for_a_read_and_an_unknown_outcome_for_a_write(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     cluster.named("n1").behaviour = silent
     async with client_of(cluster, clock) as client:
@@ -286,7 +286,7 @@ async def test_silence_is_a_missed_deadline_for_a_read_and_unknown_for_a_write(c
 
 
 @virtual_time
-async def test_a_node_that_does_not_take_connections_costs_one_wait(clock: VirtualClock) -> None:
+async def test_a_hung_node_costs_one_connect_timeout(clock: VirtualClock) -> None:
     cluster = FakeCluster()
     cluster.named("n1").hangs = True
     async with client_of(cluster, clock, "a1:1", "a2:1", "a3:1") as client:
@@ -331,7 +331,7 @@ async def test_closing_ends_the_calls_in_flight(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_closing_ends_calls_that_wait_between_two_tries(clock: VirtualClock) -> None:
+async def test_closing_ends_calls_that_wait_between_attempts(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     cluster.leader = None
     client = client_of(cluster, clock)
@@ -346,7 +346,7 @@ async def test_closing_ends_calls_that_wait_between_two_tries(clock: VirtualCloc
 @virtual_time
 async def test_calls_that_succeed_add_nothing_to_the_periodic_refresh(clock: VirtualClock) -> None:
     cluster = FakeCluster()
-    async with await informed(cluster, clock) as client:
+    async with await connected_client(cluster, clock) as client:
         await clock.sleep(6.5 * REFRESH_INTERVAL_S)
         await client.put("k", "v")
         assert cluster.refreshes == 7
@@ -360,7 +360,7 @@ async def test_calls_that_succeed_add_nothing_to_the_periodic_refresh(clock: Vir
 @virtual_time
 async def test_a_refresh_that_becomes_due_during_the_pause_follows_it_without_another_call(clock: VirtualClock) -> None:
     cluster = FakeCluster()
-    async with await informed(cluster, clock) as client:
+    async with await connected_client(cluster, clock) as client:
         assert client._core.caller.key_in(99) is None
         await clock.sleep(REFRESH_PAUSE_S / 2)
         assert cluster.refreshes == 1

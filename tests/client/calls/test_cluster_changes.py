@@ -1,4 +1,4 @@
-"""Calls that change the cluster: made once, of a node that answers, in the time that there is."""
+"""Calls that change the cluster are sent once, to a responsive node, within their timeout."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.rigs.transport.cluster import FakeCluster, client_of
 
 
 @virtual_time
-async def test_what_changes_the_cluster_is_asked_of_a_node_that_answers(clock: VirtualClock) -> None:
+async def test_a_cluster_change_is_sent_to_a_responsive_node(clock: VirtualClock) -> None:
     cluster = FakeCluster()
     for name in ("n1", "n2"):
         cluster.named(name).die()
@@ -27,7 +27,7 @@ async def test_what_changes_the_cluster_is_asked_of_a_node_that_answers(clock: V
 
 
 @virtual_time
-async def test_a_node_that_never_answers_leaves_time_to_ask_another(clock: VirtualClock) -> None:
+async def test_a_hung_node_leaves_time_to_try_another(clock: VirtualClock) -> None:
     class OneHangs(FakeCluster):
         async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
             if address == "a1:1":
@@ -38,29 +38,29 @@ async def test_a_node_that_never_answers_leaves_time_to_ask_another(clock: Virtu
     for endpoints in (("a1:1", "a2:1"), ("a2:1", "a1:1")):
         async with client_of(OneHangs(), clock, *endpoints) as client:
             await client.transfer_leader(1, "n3", timeout=1.0)
-    assert 0.5 <= clock.now() < 1.0, "one of the two began with the node that hangs"
+    assert 0.5 <= clock.now() < 1.0, "one of the two clients must have tried the hung node first"
 
 
 @virtual_time
-async def test_what_it_takes_to_reach_a_node_is_taken_off_the_time_for_the_call(clock: VirtualClock) -> None:
-    given = list[float]()
+async def test_the_time_to_reach_a_node_counts_toward_the_timeout(clock: VirtualClock) -> None:
+    timeouts = list[float]()
 
     class Slow(FakeCluster):
         async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
-            given.append(timeout)
+            timeouts.append(timeout)
             await clock.sleep(0.2)
             return await super().unary(address, method, request, timeout)
 
     async with client_of(Slow(), clock) as client:
         await client.transfer_leader(1, "n3", timeout=1.0)
-    assert given == [0.5, pytest.approx(0.8)]
+    assert timeouts == [0.5, pytest.approx(0.8)]
 
 
 @virtual_time
-async def test_what_changes_the_cluster_and_may_have_been_done_is_unknown(clock: VirtualClock) -> None:
+async def test_a_cluster_change_that_may_have_been_applied_has_an_unknown_outcome(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
-    cluster.fails = to_wire(Status.UNAVAILABLE, "as told", reason=pb.NO_LEADER)
+    cluster.fails = to_wire(Status.UNAVAILABLE, "as scripted", reason=pb.NO_LEADER)
     async with client_of(cluster, clock) as client:
-        with pytest.raises(errors.OutcomeUnknown, match="no leader: as told"):
+        with pytest.raises(errors.OutcomeUnknown, match="no leader: as scripted"):
             await client.transfer_leader(1, "n1")
     assert clock.now() == 0.0

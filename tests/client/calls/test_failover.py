@@ -239,7 +239,7 @@ async def test_a_write_leaves_a_cut_off_follower_although_the_leader_has_not_cha
 
 
 @virtual_time
-async def test_a_leader_that_only_the_client_cannot_hear_is_reached_through_a_follower(clock: VirtualClock) -> None:
+async def test_a_leader_that_only_the_client_cannot_reach_is_used_through_a_follower(clock: VirtualClock) -> None:
     cluster = Faulty(clock)
     async with await cluster.client() as client:
         cluster.freeze("n1")  # The other nodes keep serving in its name.
@@ -257,7 +257,7 @@ async def test_a_large_write_has_time_to_cross_a_slow_link(clock: VirtualClock) 
 
 
 @pytest.mark.parametrize("size", [1, 3])
-def test_a_node_is_told_whether_the_client_can_go_elsewhere(size: int) -> None:
+def test_a_call_states_whether_the_client_can_try_another_node(size: int) -> None:
     @virtual_time
     async def check(clock: VirtualClock) -> None:
         cluster = FakeCluster(size)

@@ -150,7 +150,7 @@ def test_the_synchronous_client_reports_progress_on_the_calling_thread() -> None
 
 @virtual_time
 async def test_a_node_that_knows_no_groups_does_not_end_the_wait(clock: VirtualClock) -> None:
-    """A removed node reports no groups while it lingers, so it cannot tell whether a new node has the data."""
+    """A removed node reports no groups while it lingers, so it cannot know whether a new node has the data."""
     cluster = FakeCluster(has_membership=True)
     cluster.membership.is_blocked = True
     async with client_of(cluster, clock) as client:

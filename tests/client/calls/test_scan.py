@@ -1,4 +1,4 @@
-"""Scans: ranges read by pages, all as of one revision."""
+"""Scans read a range page by page, at one revision."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.rigs.transport.cluster import FakeCluster, client_of
 from tests.rigs.transport.replies import failing
 
 
-async def filled(client: Client, count: int = 40) -> None:
+async def fill(client: Client, count: int = 40) -> None:
     for i in range(count):
         await client.put(f"key{i:03}", "v" * 50)
 
@@ -28,10 +28,10 @@ def pages_of(cluster: FakeCluster) -> list[kv_pb2.RangeRequest]:
 
 
 @virtual_time
-async def test_later_pages_ask_for_the_revision_of_the_first(clock: VirtualClock) -> None:
+async def test_later_pages_request_the_revision_of_the_first(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     async with client_of(cluster, clock) as client:
-        await filled(client)
+        await fill(client)
         scan = client.range(max_staleness=5.0, min_revision=3)
         assert scan.revision == 0
         await anext(scan)
@@ -51,13 +51,13 @@ async def test_later_pages_ask_for_the_revision_of_the_first(clock: VirtualClock
 async def test_later_pages_come_from_any_node(clock: VirtualClock) -> None:
     cluster = FakeCluster()
     async with client_of(cluster, clock) as client:
-        await filled(client)
+        await fill(client)
         _ = [kv async for kv in client.range()]
         assert all(any(call.command.HasField("range") for call in node.calls) for node in cluster.nodes)
 
 
 @virtual_time
-async def test_a_descending_scan_goes_on_before_the_last_key(clock: VirtualClock) -> None:
+async def test_a_descending_scan_continues_before_the_last_key(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     keys = [b"c", b"b", b"a"]
 
@@ -76,10 +76,10 @@ async def test_a_descending_scan_goes_on_before_the_last_key(clock: VirtualClock
 
 
 @virtual_time
-async def test_another_order_is_one_page(clock: VirtualClock) -> None:
+async def test_a_scan_that_is_not_sorted_by_key_is_limited_to_one_page(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     async with client_of(cluster, clock) as client:
-        await filled(client, 20)
+        await fill(client, 20)
         assert len([kv async for kv in client.range(sort_by="mod", limit=3)]) == 3
         assert pages_of(cluster)[-1].limit == 3
         assert pages_of(cluster)[-1].sort_target == kv_pb2.BY_MOD_REVISION
@@ -99,10 +99,10 @@ async def test_filters_are_passed_on(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_a_scan_that_outlives_the_history_says_so(clock: VirtualClock) -> None:
+async def test_a_scan_whose_revision_is_compacted_raises_compacted(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     async with client_of(cluster, clock) as client:
-        await filled(client)
+        await fill(client)
         scan = client.range()
         await anext(scan)
         cluster.nodes[0].behaviour = failing(errors.Status.OUT_OF_RANGE, pb.COMPACTED)
@@ -111,45 +111,47 @@ async def test_a_scan_that_outlives_the_history_says_so(clock: VirtualClock) -> 
 
 
 class Pages:
-    """Answers pages of one key each, once they are let through; counts those asked for."""
+    """Returns pages of one key each while `open` is set, and counts the requests."""
 
     def __init__(self) -> None:
-        self.asked = 0
+        self.requested = 0
         self.open = asyncio.Event()
         self.open.set()
         self.failure: Exception | None = None
 
     async def read(self, request: kv_pb2.RangeRequest) -> kv_pb2.RangeResponse:
-        self.asked += 1
+        self.requested += 1
         await self.open.wait()
         if self.failure is not None:
             raise self.failure
-        return kv_pb2.RangeResponse(kvs=[pb.KeyValue(key=b"%d" % self.asked)], more=self.asked < 5, read_revision=4)
+        return kv_pb2.RangeResponse(
+            kvs=[pb.KeyValue(key=b"%d" % self.requested)], more=self.requested < 5, read_revision=4
+        )
 
     def scan(self, limit: int | None = None) -> Scan:
         return Scan(self.read, kv_pb2.RangeRequest(), limit)
 
 
 @virtual_time
-async def test_from_the_second_page_on_one_is_asked_for_ahead(clock: VirtualClock) -> None:
+async def test_one_page_is_prefetched_from_the_second_page_on(clock: VirtualClock) -> None:
     pages = Pages()
     scan = pages.scan()
-    asked = []
+    requested = []
     while not scan.ended:
         (kv,) = await scan.page()
-        asked.append((kv.key, pages.asked))
-    assert asked == [(b"1", 1), (b"2", 3), (b"3", 4), (b"4", 5), (b"5", 5)]
+        requested.append((kv.key, pages.requested))
+    assert requested == [(b"1", 1), (b"2", 3), (b"3", 4), (b"4", 5), (b"5", 5)]
 
 
 @virtual_time
-async def test_no_more_is_asked_for_ahead_than_is_wanted(clock: VirtualClock) -> None:
+async def test_no_page_is_prefetched_beyond_the_limit(clock: VirtualClock) -> None:
     pages = Pages()
     assert len([kv async for kv in pages.scan(limit=2)]) == 2
-    assert pages.asked == 2
+    assert pages.requested == 2
 
 
 @virtual_time
-async def test_a_page_that_failed_may_be_asked_for_again(clock: VirtualClock) -> None:
+async def test_a_failed_page_can_be_requested_again(clock: VirtualClock) -> None:
     pages = Pages()
     scan = pages.scan()
     await scan.page()
@@ -161,7 +163,7 @@ async def test_a_page_that_failed_may_be_asked_for_again(clock: VirtualClock) ->
     pages.open.clear()
     pages.failure = errors.DeadlineExceeded("slow")
     pages.open.set()
-    assert [kv.key for kv in await scan.page()] == [b"4"], "it had come already"
+    assert [kv.key for kv in await scan.page()] == [b"4"], "this page was already prefetched"
     with pytest.raises(errors.DeadlineExceeded):
         await scan.page()
 
@@ -176,25 +178,25 @@ async def test_a_page_whose_reader_was_cancelled_is_not_lost(clock: VirtualClock
         return kv_pb2.RangeResponse(kvs=[pb.KeyValue(key=left[0])], more=len(left) > 1, read_revision=4)
 
     cancelled = 0
-    for patience in range(10):
+    for iterations in range(10):
         scan = Scan(read, kv_pb2.RangeRequest(), None)
         keys = [kv.key for kv in await scan.page()]
         reader = asyncio.create_task(scan.page())
-        for _ in range(patience):
+        for _ in range(iterations):
             await next_turn()
         reader.cancel()
         await asyncio.wait([reader])
         cancelled += reader.cancelled()
         keys += [] if reader.cancelled() else [kv.key for kv in reader.result()]
-        assert keys + [kv.key async for kv in scan] == wanted, patience
+        assert keys + [kv.key async for kv in scan] == wanted, iterations
     assert 0 < cancelled < 10
 
 
 @virtual_time
-async def test_a_scan_that_is_left_asks_for_nothing_more(clock: VirtualClock) -> None:
+async def test_an_abandoned_scan_requests_no_more_pages(clock: VirtualClock) -> None:
     pages = Pages()
     scan = pages.scan()
     await scan.page()
     await scan.page()
     await turns()
-    assert pages.asked == 3
+    assert pages.requested == 3

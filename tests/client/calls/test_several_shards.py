@@ -1,4 +1,4 @@
-"""The SDK where there are several shards, which its callers need not know of."""
+"""The SDK hides from its callers that a cluster has several shards."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ KEYS = [b"a", b"b", b"c", b"m", b"n", b"o", b"x", b"y"]
 
 
 async def filled(cluster: NodeTransport, clock: VirtualClock, *cuts: bytes) -> Client:
-    """A client that has put `KEYS` and knows that shards begin at these."""
+    """Return a client that has put `KEYS`, after splitting the shards at `cuts`."""
     client = client_of(cluster, clock)
     for key in KEYS:
         await client.put(key, key.upper())
@@ -27,7 +27,7 @@ async def filled(cluster: NodeTransport, clock: VirtualClock, *cuts: bytes) -> C
 
 
 @pytest.mark.parametrize("descending", [False, True])
-def test_a_range_over_three_shards_is_one_scan_though_they_are_split_on_the_way(descending: bool) -> None:
+def test_a_scan_of_three_shards_stays_consistent_across_splits(descending: bool) -> None:
     @virtual_time
     async def check(clock: VirtualClock) -> None:
         cluster = NodeTransport(clock)
@@ -48,7 +48,7 @@ def test_a_range_over_three_shards_is_one_scan_though_they_are_split_on_the_way(
 
 
 @virtual_time
-async def test_ranges_and_counts_are_of_all_shards(clock: VirtualClock) -> None:
+async def test_ranges_and_counts_cover_all_shards(clock: VirtualClock) -> None:
     async with await filled(NodeTransport(clock), clock, b"m", b"x") as client:
         assert [kv.key async for kv in client.range(limit=5, page_size=3)] == KEYS[:5]
         assert [kv.key async for kv in client.range("b", "o", descending=True, limit=4)] == [b"n", b"m", b"c", b"b"]
@@ -62,7 +62,7 @@ async def test_ranges_and_counts_are_of_all_shards(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_a_position_shows_all_shards_as_they_were_and_a_bare_revision_none(clock: VirtualClock) -> None:
+async def test_a_position_reads_a_snapshot_of_all_shards_and_a_bare_revision_is_rejected(clock: VirtualClock) -> None:
     cluster = NodeTransport(clock)
     async with await filled(cluster, clock, b"m", b"x") as client:
         await client.put("a", "second")
@@ -78,7 +78,7 @@ async def test_a_position_shows_all_shards_as_they_were_and_a_bare_revision_none
 
 
 @virtual_time
-async def test_history_is_given_up_before_a_position(clock: VirtualClock) -> None:
+async def test_compaction_discards_the_history_before_a_position(clock: VirtualClock) -> None:
     async with await filled(NodeTransport(clock), clock, b"m", b"x") as client:
         before = await client.position()
         await client.delete("a", "y")
@@ -93,7 +93,7 @@ async def test_history_is_given_up_before_a_position(clock: VirtualClock) -> Non
 
 
 @virtual_time
-async def test_before_there_are_several_shards_a_position_does_as_well(clock: VirtualClock) -> None:
+async def test_a_position_of_a_single_shard_works_before_and_after_a_split(clock: VirtualClock) -> None:
     cluster = NodeTransport(clock)
     async with await filled(cluster, clock) as client:
         position = await client.position()
@@ -105,7 +105,7 @@ async def test_before_there_are_several_shards_a_position_does_as_well(clock: Vi
 
 
 @virtual_time
-async def test_a_client_that_missed_a_split_is_served_all_the_same(clock: VirtualClock) -> None:
+async def test_a_client_that_missed_a_split_is_still_served(clock: VirtualClock) -> None:
     cluster = NodeTransport(clock)
     async with await filled(cluster, clock) as client:
         await client.get("x")
@@ -116,17 +116,17 @@ async def test_a_client_that_missed_a_split_is_served_all_the_same(clock: Virtua
         result = await client.txn([value("n") == "N"], then=[Put("o", "2"), Get("m")])
         assert result.succeeded
         await clock.sleep(1.0)
-        await client.get("y")  # it is at rest between calls, and asks for the layout with one
+        await client.get("y")  # The idle client refreshes the layout with its next call.
         await clock.sleep(1.0)
-        asked = cluster.layouts_asked
+        layout_requests = cluster.layouts_asked
         for key in KEYS:
             await client.put(key, "3")
         await clock.sleep(1.0)
-        assert cluster.layouts_asked == asked, "it knows by now"
+        assert cluster.layouts_asked == layout_requests, "the client must already know the new layout"
 
 
 @virtual_time
-async def test_many_calls_at_once_are_about_any_shard(clock: VirtualClock) -> None:
+async def test_concurrent_calls_can_address_different_shards(clock: VirtualClock) -> None:
     async with await filled(NodeTransport(clock), clock, b"m", b"x") as client:
         await asyncio.gather(*(client.put(key, key * 2) for key in KEYS))
         found = await asyncio.gather(*map(client.get, KEYS))
@@ -134,12 +134,12 @@ async def test_many_calls_at_once_are_about_any_shard(clock: VirtualClock) -> No
 
 
 @virtual_time
-async def test_a_delete_goes_through_all_shards_also_those_that_the_client_has_not_heard_of(
+async def test_a_range_delete_covers_shards_that_the_client_does_not_know(
     clock: VirtualClock,
 ) -> None:
     cluster = NodeTransport(clock)
     async with await filled(cluster, clock, b"x") as client:
-        for _ in range(2):  # then it knows of the shard from x on
+        for _ in range(2):  # The client learns of the shard that starts at x.
             await client.get("x")
             await clock.sleep(1.0)
         cluster.node.split(b"c", b"n")
@@ -152,7 +152,7 @@ async def test_a_delete_goes_through_all_shards_also_those_that_the_client_has_n
 
 
 @virtual_time
-async def test_transactions_and_fences_reach_over_two_shards(clock: VirtualClock) -> None:
+async def test_transactions_and_fences_span_two_shards(clock: VirtualClock) -> None:
     async with await filled(NodeTransport(clock), clock, b"m") as client:
         await client.txn(then=[Put("a", "2"), Put("x", "2")])
         async with client.lock("b") as lock:
@@ -163,7 +163,7 @@ async def test_transactions_and_fences_reach_over_two_shards(clock: VirtualClock
 
 
 @virtual_time
-async def test_calls_that_were_batched_by_an_old_layout_are_carried_out_each_in_its_shard(clock: VirtualClock) -> None:
+async def test_calls_batched_under_a_stale_layout_are_executed_in_their_own_shards(clock: VirtualClock) -> None:
     cluster = NodeTransport(clock)
     async with await filled(cluster, clock) as client:
         cluster.node.split(b"m", b"x")
@@ -178,7 +178,7 @@ async def test_calls_that_were_batched_by_an_old_layout_are_carried_out_each_in_
 
 
 @virtual_time
-async def test_a_lock_goes_on_to_who_waits_for_it_though_it_is_another_shards_by_then(clock: VirtualClock) -> None:
+async def test_a_lock_passes_to_its_waiter_after_a_split_has_moved_it(clock: VirtualClock) -> None:
     cluster = NodeTransport(clock)
     async with await filled(cluster, clock) as holder, client_of(cluster, clock, seed=2) as other:
         async with holder.lock("y", timeout=3.0) as lock:
@@ -197,7 +197,7 @@ async def test_a_lock_goes_on_to_who_waits_for_it_though_it_is_another_shards_by
 async def test_a_new_client_that_has_missed_a_split_writes_to_the_new_shard(clock: VirtualClock) -> None:
     cluster = NodeTransport(clock)
     async with client_of(cluster, clock) as client:
-        assert await client.get("z") is None, "it knows the layout, and has no session"
+        assert await client.get("z") is None, "the client now knows the layout, but has no session"
         cluster.node.split(b"m")
         began = clock.now()
         await client.put("z", "1")

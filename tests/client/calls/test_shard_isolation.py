@@ -161,7 +161,7 @@ async def test_an_invalid_key_fails_only_its_own_get(clock):
 
 
 @virtual_time
-async def test_each_get_of_a_batch_finds_what_it_finds_alone(clock):
+async def test_a_batched_get_returns_the_same_result_as_a_single_get(clock):
     async with three_shards(clock) as (_, client):
         await client.put("middle", "")
         alone = [await client.get(key) for key in (*KEYS, "none")]

@@ -1,4 +1,4 @@
-"""Writes are sent until their fate is known, take effect once, and what is told of them is true."""
+"""Writes are resent until their outcome is known, are applied once, and are reported truthfully."""
 
 from __future__ import annotations
 
@@ -17,27 +17,27 @@ from tests.rigs.transport.replies import Behaviour, failing, silent
 
 
 def script(node: FakeNode, *behaviours: Behaviour) -> None:
-    """One after the other, then as a node does."""
+    """Make the node use each behaviour for one call, and then serve calls normally."""
     left = iter(behaviours)
     node.behaviour = lambda call: next(left, node.serve)(call)
 
 
 def lost(node: FakeNode) -> Behaviour:
-    """The write is done, and its answer is not."""
+    """Return a behaviour that applies the write but reports an unknown outcome."""
 
     def behaviour(call: Call) -> Reply:
         node.serve(call)
-        return doubtful(call)
+        return in_doubt(call)
 
     return behaviour
 
 
-doubtful = failing(Status.UNAVAILABLE, pb.NO_LEADER, surely_not_done=False)
+in_doubt = failing(Status.UNAVAILABLE, pb.NO_LEADER, surely_not_done=False)
 expired = failing(Status.NOT_FOUND, pb.EXPIRED)
 
 
 def answer_lost(call: Call) -> Reply:
-    return Reply(error=to_wire(Status.UNKNOWN, "as told", reason=pb.ANSWER_LOST))
+    return Reply(error=to_wire(Status.UNKNOWN, "as scripted", reason=pb.ANSWER_LOST))
 
 
 def numbers(node: FakeNode) -> list[tuple[int, int]]:
@@ -45,7 +45,7 @@ def numbers(node: FakeNode) -> list[tuple[int, int]]:
 
 
 @virtual_time
-async def test_writes_made_at_once_wait_for_one_registration(clock: VirtualClock) -> None:
+async def test_concurrent_writes_wait_for_one_registration(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     (node,) = cluster.nodes
     async with client_of(cluster, clock) as client:
@@ -58,7 +58,7 @@ async def test_writes_made_at_once_wait_for_one_registration(clock: VirtualClock
 
 
 @virtual_time
-async def test_reads_register_nobody(clock: VirtualClock) -> None:
+async def test_reads_do_not_register_a_session(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     async with client_of(cluster, clock) as client:
         await client.get("k")
@@ -74,10 +74,10 @@ async def test_closing_a_client_closes_its_session(clock: VirtualClock) -> None:
     assert cluster.sessions == {}
 
 
-@pytest.mark.parametrize("greets", [True, False], ids=["a write under way", "nobody there"])
-def test_closing_is_not_held_up(greets: bool) -> None:
+@pytest.mark.parametrize("greets", [True, False], ids=["write in flight", "silent node"])
+def test_closing_is_not_delayed_by_a_silent_node(greets: bool) -> None:
     @virtual_time
-    async def in_this_case(clock: VirtualClock) -> None:
+    async def check(clock: VirtualClock) -> None:
         cluster = FakeCluster(1)
         client = client_of(cluster, clock)
         await client.put("k", "v")
@@ -91,26 +91,26 @@ def test_closing_is_not_held_up(greets: bool) -> None:
             with pytest.raises(errors.OutcomeUnknown):
                 await write
 
-    in_this_case()
+    check()
 
 
 @virtual_time
-async def test_after_a_lost_answer_the_write_comes_again_in_the_same_bytes(clock: VirtualClock) -> None:
+async def test_a_write_is_resent_unchanged_after_a_lost_response(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     (node,) = cluster.nodes
     async with client_of(cluster, clock) as client:
-        script(node, lost(node), doubtful)
+        script(node, lost(node), in_doubt)
         assert (await client.put("k", "v")).revision == 2
         assert cluster.revision == 2
     assert len({call.command.SerializeToString() for call in node.calls}) == 1 and len(node.calls) == 3
 
 
 @virtual_time
-async def test_a_doubt_that_lasts_is_unknown_at_the_deadline(clock: VirtualClock) -> None:
+async def test_a_write_still_in_doubt_at_its_deadline_has_an_unknown_outcome(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     async with client_of(cluster, clock) as client:
-        cluster.nodes[0].behaviour = doubtful
-        with pytest.raises(errors.OutcomeUnknown, match="no leader: as told"):
+        cluster.nodes[0].behaviour = in_doubt
+        with pytest.raises(errors.OutcomeUnknown, match="no leader: as scripted"):
             await client.put("k", "v", timeout=2.0)
         assert 1.5 < clock.now() <= 2.0
 
@@ -127,9 +127,9 @@ async def test_a_doubt_that_lasts_is_unknown_at_the_deadline(clock: VirtualClock
     ],
     ids=["expired", "invalid", "overloaded", "no leader", "deadline", "silent"],
 )
-def test_what_later_tries_are_told_clears_up_nothing(later: Behaviour) -> None:
+def test_errors_of_later_attempts_do_not_resolve_a_write_in_doubt(later: Behaviour) -> None:
     @virtual_time
-    async def after_a_doubt(clock: VirtualClock) -> None:
+    async def check(clock: VirtualClock) -> None:
         cluster = FakeCluster(1)
         (node,) = cluster.nodes
         async with client_of(cluster, clock) as client:
@@ -139,7 +139,7 @@ def test_what_later_tries_are_told_clears_up_nothing(later: Behaviour) -> None:
             assert clock.now() <= 5.0
         assert cluster.revision == 2
 
-    after_a_doubt()
+    check()
 
 
 @virtual_time
@@ -152,17 +152,17 @@ async def test_a_write_in_doubt_is_repeated_after_a_node_has_reported_a_lower_fe
 
 
 @virtual_time
-async def test_that_the_answer_is_lost_ends_the_doubt(clock: VirtualClock) -> None:
+async def test_answer_lost_resolves_a_write_in_doubt(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     (node,) = cluster.nodes
     async with client_of(cluster, clock) as client:
         script(node, lost(node), answer_lost)
-        with pytest.raises(errors.AnswerLost, match="as told"):
+        with pytest.raises(errors.AnswerLost, match="as scripted"):
             await client.put("k", "v")
 
 
 @virtual_time
-async def test_an_evicted_client_registers_again_and_goes_on(clock: VirtualClock) -> None:
+async def test_an_evicted_client_registers_again_and_continues(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     (node,) = cluster.nodes
     async with client_of(cluster, clock) as client:
@@ -184,12 +184,12 @@ async def test_an_id_whose_registration_is_in_doubt_is_never_used(clock: Virtual
     async with client_of(cluster, clock) as client:
         await client.put("k", "v")
         ids = [command.register.client for command in node.greetings]
-        assert ids[0] != ids[1] == ids[2]  # what was surely not done may come again
+        assert ids[0] != ids[1] == ids[2]  # An ID whose registration was definitely not applied may be reused.
         assert node.calls[-1].command.client == ids[2]
 
 
 @virtual_time
-async def test_a_write_that_could_not_be_registered_was_surely_not_done(clock: VirtualClock) -> None:
+async def test_a_write_whose_registration_fails_is_definitely_not_applied(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     cluster.nodes[0].behaviour, cluster.nodes[0].greets = silent, False
     async with client_of(cluster, clock) as client:
@@ -201,30 +201,30 @@ async def test_a_write_that_could_not_be_registered_was_surely_not_done(clock: V
 
 
 @virtual_time
-async def test_registrations_in_doubt_are_tried_again_at_a_pace(clock: VirtualClock) -> None:
+async def test_retries_of_registrations_in_doubt_are_rate_limited(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
-    cluster.nodes[0].behaviour, cluster.nodes[0].greets = doubtful, False
+    cluster.nodes[0].behaviour, cluster.nodes[0].greets = in_doubt, False
     async with client_of(cluster, clock) as client:
         with pytest.raises(errors.DeadlineExceeded, match="could not be registered"):
             await client.put("k", "v", timeout=1.0)
-    tries = len(cluster.nodes[0].greetings)
-    assert 1 < tries <= 1.0 / _writer.REGISTER_PAUSE_S + 1
+    attempts = len(cluster.nodes[0].greetings)
+    assert 1 < attempts <= 1.0 / _writer.REGISTER_PAUSE_S + 1
 
 
 @virtual_time
-async def test_numbers_of_calls_that_were_cancelled_or_abandoned_are_over(clock: VirtualClock) -> None:
+async def test_sequence_numbers_of_cancelled_and_timed_out_calls_are_released(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     (node,) = cluster.nodes
     async with client_of(cluster, clock) as client:
-        script(node, silent, doubtful, silent)
+        script(node, silent, in_doubt, silent)
         cancelled = asyncio.create_task(client.put("1", "v"))
-        given_up = asyncio.create_task(client.put("2", "v", timeout=0.5))
+        timed_out = asyncio.create_task(client.put("2", "v", timeout=0.5))
         await turns(20)
         cancelled.cancel()
         with pytest.raises(asyncio.CancelledError):
             await cancelled
         with pytest.raises(errors.OutcomeUnknown):
-            await given_up
+            await timed_out
         await client.put("3", "v")
     assert numbers(node)[-1] == (3, 3)
 
@@ -247,7 +247,7 @@ async def test_a_call_that_hangs_does_not_hold_up_the_others(clock: VirtualClock
 
 
 class TestNumbers:
-    """Of one session."""
+    """The sequence numbers of one session."""
 
     def numbered(self, session: _writer.Session) -> tuple[int, int]:
         command = Command()
@@ -255,7 +255,7 @@ class TestNumbers:
         assert command.client == session.client
         return command.sequence, command.answered_below
 
-    def test_what_is_below_the_lowest_in_use_is_answered(self) -> None:
+    def test_answered_below_is_the_lowest_sequence_number_in_use(self) -> None:
         session = _writer.Session(7, 1, b"k")
         assert [self.numbered(session) for _ in range(4)] == [(1, 1), (2, 1), (3, 1), (4, 1)]
         session.end(3)

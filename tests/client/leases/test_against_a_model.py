@@ -1,4 +1,4 @@
-"""Leases and locks behave as in one shard, wherever their keys are, whoever puts them, and whenever shards split."""
+"""Leases and locks behave as in a single shard, for any placement of keys, any writer and any timing of splits."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ STEPS = 30
 
 
 class Model:
-    """What one client holds, while another one uses its leases by their ids. Neither is told of splits."""
+    """Models one client's leases and locks. Another client uses the lease IDs, and neither is notified of splits."""
 
     def __init__(self, random, clock, node, holder, other):
         self._random, self._clock, self._node = random, clock, node

@@ -1,4 +1,4 @@
-"""What leases and locks refuse before anything is sent."""
+"""Leases and locks reject invalid arguments before anything is sent."""
 
 from __future__ import annotations
 
@@ -25,12 +25,14 @@ from ostraka.aio import Client
         ({"fence": []}, ValueError, "fence is empty"),
     ],
 )
-def test_a_put(arguments: Any, error: type[Exception], why: str) -> None:
+def test_invalid_lease_and_fence_arguments_of_a_put_are_rejected(
+    arguments: Any, error: type[Exception], why: str
+) -> None:
     with pytest.raises(error, match=why):
         asyncio.run(Client("127.0.0.1:1").put("k", "v", **arguments))
 
 
-def test_a_lock() -> None:
+def test_invalid_lock_arguments_are_rejected() -> None:
     client = Client("127.0.0.1:1")
     with pytest.raises(TypeError, match="timeout must be a number of seconds or a timedelta; got '5s'"):
         client.lock("door", "5s")

@@ -1,4 +1,4 @@
-"""A lease whose keys are in several shards: it lives and ends in all of them."""
+"""A lease whose keys are in several shards is renewed and ended in all of them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.rigs.transport.cluster import client_of
 
 
 @virtual_time
-async def test_it_is_kept_alive_in_both_and_revoked_in_both(clock: VirtualClock) -> None:
+async def test_a_lease_is_renewed_and_revoked_in_both_shards(clock: VirtualClock) -> None:
     async with holding(clock) as here:
         async with here.client.lease(ttl=TTL_S) as lease:
             await here.client.put("z", "1", lease=lease)
@@ -26,7 +26,7 @@ async def test_it_is_kept_alive_in_both_and_revoked_in_both(clock: VirtualClock)
 
 
 @pytest.mark.parametrize("shard", [1, 2])
-def test_with_a_shard_out_of_reach_it_is_lost_in_time_and_ends_everywhere(shard: int) -> None:
+def test_a_lease_is_lost_in_time_and_ends_everywhere_if_a_shard_is_unreachable(shard: int) -> None:
     @virtual_time
     async def check(clock: VirtualClock) -> None:
         async with holding(clock) as here:
@@ -36,7 +36,7 @@ def test_with_a_shard_out_of_reach_it_is_lost_in_time_and_ends_everywhere(shard:
 
 
 async def lose(here: Holding, shard: int) -> None:
-    """A lease of both shards, as this one cannot be reached."""
+    """Check that a lease with keys in both shards is lost when `shard` becomes unreachable."""
     lost = list[object]()
     lease = here.client.lease(ttl=TTL_S, on_lost=lost.append)
     await lease.grant()
@@ -50,11 +50,11 @@ async def lose(here: Holding, shard: int) -> None:
     await here.pass_time(TTL_S)
     here.cluster.node.groups[shard] = away
     assert await here.keys() == []
-    assert lost == [lease], "told once"
+    assert lost == [lease], "the loss must be reported once"
 
 
 @virtual_time
-async def test_revoked_with_a_shard_out_of_reach_it_ends_in_the_others_at_once(clock: VirtualClock) -> None:
+async def test_revoking_ends_a_lease_immediately_in_the_reachable_shards(clock: VirtualClock) -> None:
     async with holding(clock) as here:
         lease = here.client.lease(ttl=TTL_S)
         await lease.grant()
@@ -67,11 +67,11 @@ async def test_revoked_with_a_shard_out_of_reach_it_ends_in_the_others_at_once(c
         with pytest.raises(OstrakaError):
             await revoking
         here.cluster.node.groups[2] = away
-        assert await here.keys() == [], "it is not renewed any more"
+        assert await here.keys() == [], "the lease must no longer be renewed"
 
 
 @virtual_time
-async def test_it_outlives_a_split_between_its_keys_that_its_holder_has_not_heard_of(clock: VirtualClock) -> None:
+async def test_a_lease_survives_a_split_that_its_holder_does_not_know(clock: VirtualClock) -> None:
     async with holding(clock) as here, here.client.lease(ttl=TTL_S, near="n") as lease:
         for key in ("n", "z"):
             await here.client.put(key, "1", lease=lease)
@@ -83,7 +83,7 @@ async def test_it_outlives_a_split_between_its_keys_that_its_holder_has_not_hear
 
 
 @virtual_time
-async def test_a_key_can_be_put_with_it_into_a_shard_that_its_holder_has_not_heard_of(clock: VirtualClock) -> None:
+async def test_a_leased_key_can_be_put_into_a_shard_that_the_holder_does_not_know(clock: VirtualClock) -> None:
     async with holding(clock) as here, here.client.lease(ttl=TTL_S, near="n") as lease:
         await here.client.put("n", "1", lease=lease)
         here.cluster.node.split(b"t")
@@ -94,7 +94,7 @@ async def test_a_key_can_be_put_with_it_into_a_shard_that_its_holder_has_not_hea
 
 
 @virtual_time
-async def test_a_key_with_a_time_of_its_own_goes_after_it_in_any_shard(clock: VirtualClock) -> None:
+async def test_a_key_with_a_ttl_expires_in_any_shard(clock: VirtualClock) -> None:
     async with holding(clock) as here:
         for key in ("a", "z"):
             await here.client.put(key, "1", ttl=TTL_S)
@@ -111,9 +111,9 @@ async def after_turns(turns, function, *arguments, **options):
 
 
 @virtual_time
-async def test_once_it_is_revoked_no_put_takes_effect_however_they_overlap(clock):
+async def test_no_concurrent_put_succeeds_with_a_revoked_lease(clock):
     async with holding(clock) as here:
-        await here.client.put("z", "for good")
+        await here.client.put("z", "permanent")
         async with here.client.lease(ttl=TTL_S) as lease:
             pass
         await here.pass_time(1.0)
@@ -123,7 +123,7 @@ async def test_once_it_is_revoked_no_put_takes_effect_however_they_overlap(clock
 
 
 @virtual_time
-async def test_keys_go_together_though_one_came_late(clock):
+async def test_keys_expire_together_even_if_one_was_attached_late(clock):
     async with holding(clock) as here:
         lease = here.client.lease(ttl=TTL_S)
         await lease.grant(renew=False)
@@ -137,7 +137,7 @@ async def test_keys_go_together_though_one_came_late(clock):
 
 
 @virtual_time
-async def test_it_can_be_entered_again_and_is_not_lost_in_between(clock):
+async def test_a_lease_can_be_entered_again_and_is_not_lost_in_between(clock):
     async with holding(clock) as here:
         lease = here.client.lease(ttl=TTL_S)
         for _ in range(2):
@@ -150,7 +150,7 @@ async def test_it_can_be_entered_again_and_is_not_lost_in_between(clock):
 
 
 @pytest.mark.parametrize("keys", [[b"z"], [b"a", b"z"]])
-def test_another_client_takes_it_over_by_its_id(keys):
+def test_another_client_takes_over_a_lease_by_its_id(keys):
     @virtual_time
     async def check(clock):
         async with holding(clock) as here, client_of(here.cluster, clock, seed=2) as other:
@@ -168,7 +168,7 @@ def test_another_client_takes_it_over_by_its_id(keys):
 
 
 @pytest.mark.parametrize("turns", range(5, 120, 8))
-def test_wherever_a_put_is_given_up_later_keys_of_that_shard_are_kept_alive(turns):
+def test_later_keys_of_a_shard_are_renewed_after_a_put_is_cancelled_at_any_point(turns):
     @virtual_time
     async def check(clock):
         async with holding(clock) as here, here.client.lease(ttl=TTL_S) as lease:

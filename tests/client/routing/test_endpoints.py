@@ -16,19 +16,19 @@ def empty_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("OSTRAKA_TIMEOUT", raising=False)
 
 
-def about(client: ostraka.Client | aio.Client) -> tuple[str, float]:
-    """Its endpoints and its timeout."""
+def settings_of(client: ostraka.Client | aio.Client) -> tuple[str, float]:
+    """Return the client's endpoints and timeout."""
     asynchronous = client._inner if isinstance(client, ostraka.Client) else client
     return repr(client).partition(" of ")[2].rstrip(">"), asynchronous._core.timeout
 
 
 @KINDS
 def test_the_environment_names_the_cluster(kind: type[ostraka.Client], monkeypatch: pytest.MonkeyPatch) -> None:
-    assert about(kind.from_env()) == ("127.0.0.1:7401, 127.0.0.1:7402, 127.0.0.1:7403", 5.0)
+    assert settings_of(kind.from_env()) == ("127.0.0.1:7401, 127.0.0.1:7402, 127.0.0.1:7403", 5.0)
     monkeypatch.setenv("OSTRAKA_ENDPOINTS", "db1, http://db2:7402/")
     monkeypatch.setenv("OSTRAKA_TIMEOUT", "500ms")
-    assert about(kind.from_env()) == ("db1:7401, db2:7402", 0.5)
-    assert about(kind.from_env(timeout=3)) == ("db1:7401, db2:7402", 3)
+    assert settings_of(kind.from_env()) == ("db1:7401, db2:7402", 0.5)
+    assert settings_of(kind.from_env(timeout=3)) == ("db1:7401, db2:7402", 3)
 
 
 @pytest.mark.parametrize(("name", "value"), [("OSTRAKA_ENDPOINTS", "a:b"), ("OSTRAKA_TIMEOUT", "soon")])
@@ -40,9 +40,9 @@ def test_an_error_names_the_variable(name: str, value: str, monkeypatch: pytest.
 
 @KINDS
 def test_a_url_names_the_cluster(kind: type[ostraka.Client]) -> None:
-    assert about(kind.from_url("ostraka://a,b:7402/?timeout=2")) == ("a:7401, b:7402", 2.0)
-    assert about(kind.from_url("ostraka://[::1],b?timeout=1min", timeout=3)) == ("[::1]:7401, b:7401", 3)
-    assert about(kind.from_url("OSTRAKA://a")) == ("a:7401", 5.0)
+    assert settings_of(kind.from_url("ostraka://a,b:7402/?timeout=2")) == ("a:7401, b:7402", 2.0)
+    assert settings_of(kind.from_url("ostraka://[::1],b?timeout=1min", timeout=3)) == ("[::1]:7401, b:7401", 3)
+    assert settings_of(kind.from_url("OSTRAKA://a")) == ("a:7401", 5.0)
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Which nodes a client asks, and how it treats those that fail."""
+"""Node selection in the client, and the ejection and probing of failed nodes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def nodes_of(*seeds: str, members: int = 3, seed: int = 1, **options: object) ->
     return nodes
 
 
-def asked(nodes: Nodes, count: int = 30) -> Counter[str]:
+def picks(nodes: Nodes, count: int = 30) -> Counter[str]:
     return Counter(nodes.pick(0.0).address for _ in range(count))
 
 
@@ -30,42 +30,42 @@ def refuse(nodes: Nodes, *addresses: str, now: float = 0.0) -> None:
 
 
 def until_probed(nodes: Nodes, now: float) -> float:
-    """When the next probe is due, from `now` on."""
+    """Return the time of the first probe at or after `now`."""
     while nodes.next_probe(now) is None:
         now += 0.01
     return now
 
 
-def test_members_take_the_place_of_the_addresses_that_were_given() -> None:
+def test_members_replace_the_configured_addresses() -> None:
     nodes = nodes_of("name:1", "a1:1", members=0)
-    assert asked(nodes) == {"name:1": 15, "a1:1": 15}
+    assert picks(nodes) == {"name:1": 15, "a1:1": 15}
     nodes.learn(MEMBERS[:3])
-    assert asked(nodes) == {"a1:1": 10, "a2:1": 10, "a3:1": 10}
+    assert picks(nodes) == {"a1:1": 10, "a2:1": 10, "a3:1": 10}
 
 
-def test_the_addresses_that_were_given_are_asked_when_no_member_can_be_reached() -> None:
+def test_the_configured_addresses_are_used_when_no_member_is_reachable() -> None:
     nodes = nodes_of("name:1")
     refuse(nodes, "a1:1", "a2:1")
-    assert asked(nodes) == {"a3:1": 30}
+    assert picks(nodes) == {"a3:1": 30}
     refuse(nodes, "a3:1")
-    assert asked(nodes) == {"name:1": 30}
+    assert picks(nodes) == {"name:1": 30}
     refuse(nodes, "name:1")
-    assert len(asked(nodes)) == 4, "all of them, where none is well"
+    assert len(picks(nodes)) == 4, "all addresses are used if none is healthy"
 
 
-def test_an_ejected_node_gets_nothing_until_it_has_answered() -> None:
+def test_an_ejected_node_gets_no_calls_until_it_responds() -> None:
     nodes = nodes_of()
     refuse(nodes, "a2:1")
-    assert "a2:1" not in asked(nodes) and not nodes.all_healthy
+    assert "a2:1" not in picks(nodes) and not nodes.all_healthy
     assert nodes.next_probe(0.0) is None
     now = until_probed(nodes, 0.0)
     assert nodes.next_probe(now) is None, "one probe at a time"
-    assert "a2:1" not in asked(nodes)
+    assert "a2:1" not in picks(nodes)
     nodes.reached("a2:1")
-    assert nodes.all_healthy and asked(nodes)["a2:1"] == 10
+    assert nodes.all_healthy and picks(nodes)["a2:1"] == 10
 
 
-def test_probes_come_ever_later_and_calls_that_fail_together_count_once() -> None:
+def test_probes_back_off_and_concurrent_failures_count_once() -> None:
     nodes, now, waits = nodes_of(), 0.0, []
     for _ in range(8):
         refuse(nodes, *["a2:1"] * 100, now=now)
@@ -78,7 +78,7 @@ def test_probes_come_ever_later_and_calls_that_fail_together_count_once() -> Non
     assert until_probed(nodes, now) - now <= (1 + EJECTION.jitter) * EJECTION.first_s + 0.02
 
 
-def test_a_node_that_is_down_for_years_is_probed_all_the_time() -> None:
+def test_probing_continues_during_a_very_long_outage() -> None:
     nodes, now = nodes_of(), 0.0
     for _ in range(2000):
         refuse(nodes, "a2:1", now=now)
@@ -86,7 +86,7 @@ def test_a_node_that_is_down_for_years_is_probed_all_the_time() -> None:
         assert nodes.next_probe(now) == "a2:1"
 
 
-def test_clients_do_not_come_back_together() -> None:
+def test_probe_times_have_jitter() -> None:
     times = set()
     for seed in range(20):
         nodes = nodes_of(seed=seed)
@@ -102,22 +102,22 @@ def test_silent_nodes_are_ejected_but_never_half_of_them() -> None:
             endpoint = nodes.at(member.client_address)
             endpoint.asked(0.0)
             nodes.eject_if_silent(endpoint, 0.5 * SILENT_S)
-            assert not nodes.is_ejected(endpoint.address), "not for so short a silence"
+            assert not nodes.is_ejected(endpoint.address), "a short silence must not eject the node"
             nodes.eject_if_silent(endpoint, SILENT_S)
         assert sum(each.state == "ejected" for each in nodes.snapshot(0.0)) == most
 
 
-def test_another_is_asked_where_there_is_one_also_outside_of_the_zone() -> None:
+def test_an_alternative_node_may_be_outside_the_zone() -> None:
     nodes = nodes_of(zone="z0", stay_in_zone=True)
     first = nodes.at("a2:1")
-    assert set(asked(nodes)) == {"a2:1"}
+    assert set(picks(nodes)) == {"a2:1"}
     assert {nodes.another({first}).address for _ in range(20)} == {"a1:1", "a3:1"}
     refuse(nodes, "a1:1")
     assert nodes.another({first}).address == "a3:1"
     assert nodes.another({first, nodes.at("a3:1")}) is None
 
 
-def test_what_was_learned_goes_with_the_node_not_with_its_address() -> None:
+def test_a_weight_follows_its_node_to_a_new_address() -> None:
     nodes = Nodes(["name:1"], policy("round_robin", random.Random(1)), random.Random(1), weights={"name:1": 4})
     nodes.learn(MEMBERS[:3])
     assert nodes.unidentified == ["name:1"]
@@ -128,24 +128,24 @@ def test_what_was_learned_goes_with_the_node_not_with_its_address() -> None:
     assert nodes.at("new:1").weight == 4 and nodes.all_healthy
 
 
-def test_the_zone_is_left_only_when_nobody_there_is_well() -> None:
+def test_the_zone_is_left_only_when_it_has_no_healthy_node() -> None:
     nodes = nodes_of(members=5, zone="z1", stay_in_zone=True)
-    assert set(asked(nodes)) == {"a1:1", "a3:1", "a5:1"}
+    assert set(picks(nodes)) == {"a1:1", "a3:1", "a5:1"}
     refuse(nodes, "a1:1", "a3:1")
-    assert set(asked(nodes)) == {"a5:1"}
+    assert set(picks(nodes)) == {"a5:1"}
     refuse(nodes, "a5:1")
-    assert set(asked(nodes)) == {"a2:1", "a4:1"}
-    assert len(asked(nodes_of(members=3, zone="elsewhere", stay_in_zone=True))) == 3
+    assert set(picks(nodes)) == {"a2:1", "a4:1"}
+    assert len(picks(nodes_of(members=3, zone="elsewhere", stay_in_zone=True))) == 3
 
 
-def test_every_address_is_tried_for_news_those_that_are_well_first() -> None:
+def test_discovery_tries_every_address_starting_with_the_healthy_ones() -> None:
     nodes = nodes_of("name:1")
     refuse(nodes, "a2:1")
     order = list(nodes.each())
     assert sorted(order) == ["a1:1", "a2:1", "a3:1", "name:1"] and set(order[:2]) == {"a1:1", "a3:1"}
 
 
-def test_why_no_node_can_be_reached() -> None:
+def test_unreachable_nodes_are_reported_only_after_all_have_failed() -> None:
     nodes = nodes_of("a1:1", "a2:1", members=0)
     refuse(nodes, "a1:1")
     assert nodes.unreachable == {}, "the other has not been tried"

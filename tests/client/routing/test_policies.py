@@ -1,4 +1,4 @@
-"""Which endpoint a policy picks, by what it sees of them."""
+"""Balancing policies pick endpoints by weight, latency and load."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ def picks(balancer: str, count: int, candidates: list[Endpoint] | None = None, *
     return [chosen.pick(candidates, 0.0).address[0] for _ in range(count)]
 
 
-def answering(candidates: list[Endpoint], *latencies: float, until: float = 2.0, of: float = 0.0) -> float:
-    """Have each answer reads with its latency for a while; the time then."""
-    now = of
+def record_reads(candidates: list[Endpoint], *latencies: float, until: float = 2.0, start: float = 0.0) -> float:
+    """Record reads with these latencies from the time `start` to `until`, and return the final time."""
+    now = start
     while now < until:
         now += 0.1
         for endpoint, latency in zip(candidates, latencies, strict=True):
@@ -43,7 +43,7 @@ def shares(chosen: object, candidates: list[Endpoint], now: float, count: int = 
     return [found[each.address] / count for each in candidates]
 
 
-def test_round_robin_gives_each_its_turn() -> None:
+def test_round_robin_picks_each_endpoint_in_turn() -> None:
     found = picks("round_robin", 300)
     assert all(set(found[i : i + 3]) == set("abc") for i in range(298))
 
@@ -53,14 +53,14 @@ def test_clients_begin_at_different_endpoints() -> None:
     assert all(first[address] > 70 for address in "abc")
 
 
-def test_random_is_even_and_in_no_order() -> None:
+def test_random_picks_are_uniform_and_independent() -> None:
     found = picks("random", 9000)
     assert all(abs(count - 3000) < 3 * (9000 * 2 / 9) ** 0.5 for count in Counter(found).values()), "3 sigma"
     pairs = Counter(itertools.pairwise(found))
     assert len(pairs) == 9 and min(pairs.values()) > 850
 
 
-def test_weights_are_met_and_spread_out() -> None:
+def test_weighted_picks_are_proportional_and_interleaved() -> None:
     found = picks("round_robin", 600, endpoints(3, 2, 1))
     assert Counter(found) == {"a": 300, "b": 200, "c": 100}
     assert "aaa" not in "".join(found)
@@ -78,13 +78,13 @@ def test_no_share_is_ever_off_by_more_than_two_picks(weights: list[float], seed:
         assert abs(found[endpoint.address[0]] - count * endpoint.weight / sum(weights)) < 2
 
 
-def test_random_meets_weights_too() -> None:
+def test_random_picks_follow_the_weights() -> None:
     found = Counter(picks("random", 6000, endpoints(4, 1, 1)))
     assert found["a"] == pytest.approx(4000, rel=0.05)
 
 
-def test_weights_that_change_are_met_as_well() -> None:
-    """Each run of picks meets the weights of its time, within 2 %."""
+def test_picks_follow_changing_weights() -> None:
+    """The picks follow the weights that are current at the time, within 2 %."""
     chosen, candidates, rng = policy("round_robin", random.Random(1)), endpoints(), random.Random(2)
     expected, found = Counter[str](), Counter[str]()
     for _ in range(100):
@@ -105,50 +105,50 @@ def test_an_endpoint_that_was_no_candidate_is_not_flooded_afterwards() -> None:
 
 
 @pytest.mark.parametrize("balancer", ["weighted", "least_loaded"])
-def test_equals_get_equal_shares_by_load_too(balancer: str) -> None:
+def test_endpoints_with_similar_latencies_get_similar_shares(balancer: str) -> None:
     candidates = endpoints()
-    now = answering(candidates, 0.002, 0.0022, 0.0018)
+    now = record_reads(candidates, 0.002, 0.0022, 0.0018)
     assert all(0.25 < share < 0.42 for share in shares(policy(balancer, random.Random(1)), candidates, now))
 
 
 @pytest.mark.parametrize("balancer", ["weighted", "least_loaded"])
-def test_who_is_ten_times_as_slow_gets_less_than_a_tenth_of_its_share_until_it_is_quick_again(balancer: str) -> None:
+def test_a_slow_endpoint_gets_a_small_share_until_it_recovers(balancer: str) -> None:
     candidates, chosen = endpoints(), policy(balancer, random.Random(1))
-    now = answering(candidates, 0.002, 0.002, 0.02)
+    now = record_reads(candidates, 0.002, 0.002, 0.02)
     slow = shares(chosen, candidates, now)
     assert slow[2] < 1 / 30 and max(slow) < 0.55
-    now = answering(candidates, 0.002, 0.002, 0.002, of=now, until=now + 5)
+    now = record_reads(candidates, 0.002, 0.002, 0.002, start=now, until=now + 5)
     assert shares(chosen, candidates, now)[2] > 0.25
 
 
 @pytest.mark.parametrize("balancer", ["weighted", "least_loaded"])
-def test_who_falls_silent_is_passed_over_before_any_read_of_it_has_ended(balancer: str) -> None:
+def test_a_silent_endpoint_is_avoided_before_its_reads_time_out(balancer: str) -> None:
     candidates, chosen = endpoints(), policy(balancer, random.Random(1))
-    now = answering(candidates, 0.002, 0.002, 0.002)
+    now = record_reads(candidates, 0.002, 0.002, 0.002)
     candidates[2].asked(now)
-    answering(candidates[:2], 0.002, 0.002, of=now, until=now + 1)
+    record_reads(candidates[:2], 0.002, 0.002, start=now, until=now + 1)
     assert shares(chosen, candidates, now + 1)[2] < 1 / 30
 
 
 @pytest.mark.parametrize("balancer", ["weighted", "least_loaded"])
-def test_who_has_not_been_tried_for_long_is_as_good_as_the_others(balancer: str) -> None:
+def test_an_old_latency_measurement_expires(balancer: str) -> None:
     candidates, chosen = endpoints(), policy(balancer, random.Random(1))
-    now = answering(candidates, 0.002, 0.002, 0.2)
-    answering(candidates[:2], 0.002, 0.002, of=now, until=now + EXPIRY_S + 1)
+    now = record_reads(candidates, 0.002, 0.002, 0.2)
+    record_reads(candidates[:2], 0.002, 0.002, start=now, until=now + EXPIRY_S + 1)
     assert shares(chosen, candidates, now + EXPIRY_S + 1)[2] > 0.25
 
 
-def test_the_first_answers_say_nothing_since_connections_are_slow_to_begin_with() -> None:
+def test_the_latencies_of_a_new_connection_are_ignored() -> None:
     endpoint = Endpoint("a:1")
     endpoint.asked(0.0)
     endpoint.answered(0.5, 0.5)
     assert endpoint.latency(0.5) is None
-    now = answering([endpoint], 0.002, of=0.5, until=5.0)
+    now = record_reads([endpoint], 0.002, start=0.5, until=5.0)
     latency = endpoint.latency(now)
     assert latency is not None and 0.002 <= latency < 0.003 and endpoint.latency(0.5 + BLACKOUT_S) is not None
 
 
-def test_weights_follow_what_nodes_have_left() -> None:
+def test_weights_follow_the_spare_capacity_of_nodes() -> None:
     candidates, chosen = endpoints(), policy("weighted", random.Random(1))
     for endpoint, load in zip(candidates, (0.2, 0.2, 0.8), strict=True):
         endpoint.reported(0.0, LoadReport(application_utilization=load))
@@ -159,19 +159,19 @@ def test_weights_follow_what_nodes_have_left() -> None:
 
 def test_a_slow_node_gains_nothing_by_being_idle() -> None:
     candidates = endpoints()
-    now = answering(candidates, 0.002, 0.002, 0.02)
+    now = record_reads(candidates, 0.002, 0.002, 0.02)
     for endpoint, load in zip(candidates, (0.8, 0.8, 0.0), strict=True):
         endpoint.reported(now, LoadReport(application_utilization=load))
     assert shares(policy("weighted", random.Random(1)), candidates, now)[2] < 0.01
 
 
-def test_the_users_weights_count_with_what_is_seen() -> None:
+def test_configured_weights_apply_to_adaptive_policies() -> None:
     for balancer in ("weighted", "least_loaded"):
         found = shares(policy(balancer, random.Random(1)), endpoints(4, 1, 1), 0.0)
         assert found[0] > 0.6
 
 
-def test_of_two_alike_the_one_in_the_clients_zone_is_asked() -> None:
+def test_a_tie_is_broken_in_favor_of_the_clients_zone() -> None:
     candidates = endpoints()
     candidates[1].zone = "here"
     found = shares(policy("least_loaded", random.Random(1), "here"), candidates, 0.0)
@@ -200,6 +200,6 @@ def test_one_endpoint_is_enough_for_any_policy() -> None:
         ({"a:": 1}, "endpoint 'a:' is not of the form host:port"),
     ],
 )
-def test_a_balancer_that_makes_no_sense_is_refused(balancer: object, message: str) -> None:
+def test_an_invalid_balancer_is_rejected(balancer: object, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         Client("a:1", balancer=balancer, _transport=FakeCluster())

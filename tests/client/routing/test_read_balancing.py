@@ -1,4 +1,4 @@
-"""Where a client's calls go: reads to all nodes, as the balancer says; writes to the leader."""
+"""The balancer distributes reads over all nodes, and writes go to the leader."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.rigs.transport.cluster import FakeCluster
 from tests.rigs.transport.replies import failing, silent
 
 
-async def known(cluster: FakeCluster, clock: VirtualClock, **options: object) -> Client:
+async def connected_client(cluster: FakeCluster, clock: VirtualClock, **options: object) -> Client:
     """A client that knows all nodes."""
     client = Client("a1:1", _transport=cluster, _clock=clock, _random=random.Random(1), **options)
     await client.put("k", "v")
@@ -29,7 +29,7 @@ async def known(cluster: FakeCluster, clock: VirtualClock, **options: object) ->
     return client
 
 
-def asked(cluster: FakeCluster) -> list[int]:
+def call_counts(cluster: FakeCluster) -> list[int]:
     return [len(node.calls) for node in cluster.nodes]
 
 
@@ -42,16 +42,16 @@ async def read(client: Client, count: int = 60, **options: object) -> None:
 @pytest.mark.parametrize(
     ("balancer", "expected"), [("round_robin", [20, 20, 20]), ({"a1:1": 4}, [40, 10, 10]), ("weighted", [20, 20, 20])]
 )
-def test_reads_are_shared_out(options: dict, balancer: object, expected: list[int]) -> None:
+def test_reads_are_distributed(options: dict, balancer: object, expected: list[int]) -> None:
     @virtual_time
     async def scenario(clock: VirtualClock) -> None:
         cluster = FakeCluster()
-        async with await known(cluster, clock, balancer=balancer) as client:
+        async with await connected_client(cluster, clock, balancer=balancer) as client:
             await read(client, **options)
-            assert asked(cluster) == expected
+            assert call_counts(cluster) == expected
             async for _ in client.range("a", "z"):
                 pass
-            assert sum(asked(cluster)) == 61
+            assert sum(call_counts(cluster)) == 61
 
     scenario()
 
@@ -59,39 +59,39 @@ def test_reads_are_shared_out(options: dict, balancer: object, expected: list[in
 @virtual_time
 async def test_writes_go_to_the_leader_whatever_the_balancer(clock: VirtualClock) -> None:
     cluster = FakeCluster()
-    async with await known(cluster, clock, balancer={"a2:1": 100}) as client:
+    async with await connected_client(cluster, clock, balancer={"a2:1": 100}) as client:
         for _ in range(10):
             await client.put("k", "v")
-        assert asked(cluster) == [10, 0, 0]
+        assert call_counts(cluster) == [10, 0, 0]
 
 
 @virtual_time
-async def test_a_policy_may_be_the_users(clock: VirtualClock) -> None:
+async def test_a_custom_policy_is_used(clock: VirtualClock) -> None:
     class Last:
         def pick(self, endpoints: Sequence[Endpoint], now: float) -> Endpoint:
             return max(endpoints, key=lambda each: each.node)
 
     cluster = FakeCluster()
-    async with await known(cluster, clock, balancer=Last()) as client:
+    async with await connected_client(cluster, clock, balancer=Last()) as client:
         await read(client, 5)
-        assert asked(cluster) == [0, 0, 5]
+        assert call_counts(cluster) == [0, 0, 5]
         assert repr(client.balancer) == "<balancing a1:1: 0, a2:1: 0, a3:1: 5>"
 
 
 @virtual_time
-async def test_weights_count_also_where_nodes_advertise_other_addresses(clock: VirtualClock) -> None:
+async def test_weights_apply_to_nodes_that_advertise_other_addresses(clock: VirtualClock) -> None:
     cluster = FakeCluster()
     cluster.aliases = {"here:1": "a2:1"}
-    async with await known(cluster, clock, weights={"here:1": 4}) as client:
+    async with await connected_client(cluster, clock, weights={"here:1": 4}) as client:
         await read(client)
-        assert asked(cluster) == [10, 40, 10]
+        assert call_counts(cluster) == [10, 40, 10]
 
 
 @virtual_time
-async def test_a_dead_node_gets_nothing_but_probes_and_its_share_once_it_is_back(clock: VirtualClock) -> None:
+async def test_a_dead_node_gets_only_probes_until_it_recovers(clock: VirtualClock) -> None:
     cluster = FakeCluster()
     third = cluster.named("n3")
-    async with await known(cluster, clock) as client:
+    async with await connected_client(cluster, clock) as client:
         third.die()
         await read(client, 10)
         (state,) = [each for each in client.balancer.snapshot() if each.node == "n3"]
@@ -100,7 +100,7 @@ async def test_a_dead_node_gets_nothing_but_probes_and_its_share_once_it_is_back
         for _ in range(300):
             await read(client, 1)
             await clock.sleep(0.1)
-        assert 2 <= third.opened - tried <= 8, "in 30 s, ever less often"
+        assert 2 <= third.opened - tried <= 8, "probes must back off over the 30 s"
         third.up = True
         for _ in range(130):
             await read(client, 1)
@@ -111,18 +111,18 @@ async def test_a_dead_node_gets_nothing_but_probes_and_its_share_once_it_is_back
 
 
 @virtual_time
-async def test_a_node_that_hears_of_no_leader_is_left_out(clock: VirtualClock) -> None:
+async def test_a_node_without_a_leader_is_avoided(clock: VirtualClock) -> None:
     cluster = FakeCluster()
     cluster.named("n2").behaviour = failing(errors.Status.UNAVAILABLE, NO_LEADER)
-    async with await known(cluster, clock) as client:
+    async with await connected_client(cluster, clock) as client:
         await read(client, 30)
         assert len(cluster.named("n2").calls) == 1
 
 
 @virtual_time
-async def test_a_read_that_hangs_is_asked_of_another_node_and_the_silent_one_left_out(clock: VirtualClock) -> None:
+async def test_a_hung_read_is_retried_on_another_node_and_the_silent_node_is_avoided(clock: VirtualClock) -> None:
     cluster = FakeCluster()
-    async with await known(cluster, clock) as client:
+    async with await connected_client(cluster, clock) as client:
         second = cluster.named("n2")
         second.behaviour = silent
         began = clock.now()
@@ -132,9 +132,9 @@ async def test_a_read_that_hangs_is_asked_of_another_node_and_the_silent_one_lef
 
 
 @virtual_time
-async def test_with_hedge_a_second_node_is_asked_as_soon_as_a_read_takes_longer_than_most(clock: VirtualClock) -> None:
+async def test_an_unusually_slow_read_is_hedged_on_a_second_node(clock: VirtualClock) -> None:
     cluster = FakeCluster()
-    async with await known(cluster, clock, hedge=True) as client:
+    async with await connected_client(cluster, clock, hedge=True) as client:
         await read(client, 300)
         await clock.sleep(2)
         await read(client, 3)
@@ -159,7 +159,7 @@ def test_the_rejection_of_a_hedged_read_ends_it_and_leaves_the_frozen_node_eject
     @virtual_time
     async def scenario(clock: VirtualClock) -> None:
         cluster = FakeCluster()
-        async with await known(cluster, clock) as client:
+        async with await connected_client(cluster, clock) as client:
             for node in cluster.nodes:
                 node.behaviour = silent if node.name == "n2" else failing(errors.Status.INVALID_ARGUMENT, reason)
             began = clock.now()
@@ -175,7 +175,7 @@ def test_the_rejection_of_a_hedged_read_ends_it_and_leaves_the_frozen_node_eject
 @virtual_time
 async def test_a_hedged_read_that_fails_temporarily_is_hedged_again(clock: VirtualClock) -> None:
     cluster = FakeCluster()
-    async with await known(cluster, clock, balancer={"a2:1": 1000}) as client:
+    async with await connected_client(cluster, clock, balancer={"a2:1": 1000}) as client:
         for node in cluster.nodes:
             node.behaviour = silent if node.name == "n2" else failing(errors.Status.UNAVAILABLE, NO_LEADER)
         began, reading = clock.now(), asyncio.ensure_future(client.get("k"))
@@ -186,24 +186,24 @@ async def test_a_hedged_read_that_fails_temporarily_is_hedged_again(clock: Virtu
 
 
 @virtual_time
-async def test_a_read_of_a_silent_cluster_is_asked_once_of_each_node_and_ends_in_time(clock: VirtualClock) -> None:
+async def test_a_read_of_a_silent_cluster_tries_each_node_once_and_ends_in_time(clock: VirtualClock) -> None:
     cluster = FakeCluster()
-    async with await known(cluster, clock) as client:
+    async with await connected_client(cluster, clock) as client:
         for node in cluster.nodes:
             node.behaviour = silent
         with pytest.raises(errors.DeadlineExceeded):
             await client.get("k", timeout=3)
-        assert asked(cluster) == [1, 1, 1] and clock.now() == pytest.approx(3)
+        assert call_counts(cluster) == [1, 1, 1] and clock.now() == pytest.approx(3)
 
 
 @virtual_time
 async def test_a_range_does_not_wait_for_a_node_that_hangs(clock: VirtualClock) -> None:
     cluster = FakeCluster()
-    async with await known(cluster, clock) as client:
+    async with await connected_client(cluster, clock) as client:
         cluster.named("n2").behaviour = silent
         for _ in range(9):
             assert [kv.key async for kv in client.range("a", "z")] == [b"k"]
-        assert clock.now() < 2.5, "a second of patience, and one for the probe"
+        assert clock.now() < 2.5, "the delay must be about 1 s for the timeout and 1 s for the probe"
 
 
 @virtual_time
@@ -219,19 +219,19 @@ async def test_a_large_range_may_take_long(clock: VirtualClock) -> None:
         clock.call_at(clock.now() + 3.0, lambda: second.streams[-1].deliver(reply))
         return None
 
-    async with await known(cluster, clock) as client:
+    async with await connected_client(cluster, clock) as client:
         second.behaviour = slowly
         for _ in range(3):
             assert [kv.key async for kv in client.range("a", "z")] == [b"k"]
-        assert clock.now() == pytest.approx(3.0) and asked(cluster)[0] == asked(cluster)[2] == 1
+        assert clock.now() == pytest.approx(3.0) and call_counts(cluster)[0] == call_counts(cluster)[2] == 1
 
 
 @pytest.mark.parametrize("hedge", [False, True])
-def test_many_reads_at_once_outlive_a_node_that_hangs(hedge: bool) -> None:
+def test_concurrent_reads_survive_a_hung_node(hedge: bool) -> None:
     @virtual_time
     async def scenario(clock: VirtualClock) -> None:
         cluster = FakeCluster()
-        async with await known(cluster, clock, hedge=hedge, timeout=3.0) as client:
+        async with await connected_client(cluster, clock, hedge=hedge, timeout=3.0) as client:
             await read(client, 300)
             await clock.sleep(1.0)
             cluster.named("n2").behaviour = silent
@@ -249,7 +249,7 @@ def test_many_reads_at_once_outlive_a_node_that_hangs(hedge: bool) -> None:
 async def test_the_only_node_of_the_zone_may_hang(clock: VirtualClock) -> None:
     cluster = FakeCluster()
     cluster.zones = {"n2": "here"}
-    async with await known(cluster, clock, zone="here", stay_in_zone=True) as client:
+    async with await connected_client(cluster, clock, zone="here", stay_in_zone=True) as client:
         cluster.named("n2").behaviour = silent
         await read(client, 10)
         assert clock.now() == pytest.approx(1.0)
@@ -265,7 +265,7 @@ async def test_a_policy_that_returns_no_endpoint_is_named(clock: VirtualClock) -
         await Client("a1:1", balancer=Lost(), _transport=FakeCluster(), _clock=clock).get("k")
 
 
-def test_arguments_that_make_no_sense_together_are_refused() -> None:
+def test_conflicting_arguments_are_rejected() -> None:
     with pytest.raises(ValueError, match="both give weights"):
         Client("a1:1", balancer={"a1:1": 1}, weights={"a1:1": 2}, _transport=FakeCluster())
     with pytest.raises(ValueError, match="stay_in_zone needs the client's zone"):
@@ -276,19 +276,19 @@ def test_arguments_that_make_no_sense_together_are_refused() -> None:
 async def test_reads_stay_in_the_zone_while_a_node_there_can_be_reached(clock: VirtualClock) -> None:
     cluster = FakeCluster()
     cluster.zones = {"n2": "here", "n3": "here"}
-    async with await known(cluster, clock, zone="here", stay_in_zone=True) as client:
+    async with await connected_client(cluster, clock, zone="here", stay_in_zone=True) as client:
         await read(client, 10)
-        assert asked(cluster) == [0, 5, 5]
+        assert call_counts(cluster) == [0, 5, 5]
         cluster.named("n2").die()
         cluster.named("n3").die()
         await read(client, 10)
-        assert asked(cluster) == [10, 5, 5]
+        assert call_counts(cluster) == [10, 5, 5]
         assert {each.zone for each in client.balancer.snapshot()} == {"", "here"}
 
 
 @virtual_time
-async def test_members_that_cannot_be_reached_are_asked_through_the_address_that_was_given(clock: VirtualClock) -> None:
-    """Of a proxy, for example."""
+async def test_unreachable_members_are_used_through_the_configured_address(clock: VirtualClock) -> None:
+    """The configured address can be that of a proxy, for example."""
     cluster = FakeCluster()
     cluster.aliases = {"proxy:1": "a1:1"}
     cluster.hidden = True

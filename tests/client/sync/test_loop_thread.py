@@ -1,4 +1,4 @@
-"""Threads, interruption, closing, exit and fork: how the synchronous client stands in its process."""
+"""The synchronous client's background thread, and its behavior on interruption, close, exit and fork."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def client_of(cluster: FakeCluster) -> Client:
 
 
 class Arrivals:
-    """A behaviour of a node: take calls without an answer, and let a test wait until so many have come."""
+    """A node behaviour that never responds, and lets a test wait until `count` calls have arrived."""
 
     def __init__(self, count: int) -> None:
         self._left = count
@@ -78,7 +78,7 @@ def test_calls_of_many_threads_share_a_batch(monkeypatch: pytest.MonkeyPatch) ->
 def test_clients_share_a_thread_that_ends_with_the_last() -> None:
     assert loop_threads() == []
     first, second, third, unused = (client_of(FakeCluster()) for _ in range(4))
-    assert loop_threads() == []  # it starts with the first call
+    assert loop_threads() == []  # The thread starts with the first call.
     first.put("k", "v")
     second.put("k", "v")
     (thread,) = loop_threads()
@@ -101,14 +101,14 @@ def test_an_acquisition_on_the_loop_thread_is_rejected_and_closing_there_does_no
     cluster = FakeCluster(1)
     node = cluster.nodes[0]
     client = client_of(cluster)
-    refusals: list[BaseException] = []
+    rejections: list[BaseException] = []
     lock = client.lock("door")
 
     def call_back(call: Call) -> None:
         try:
             lock.acquire()
         except RuntimeError as error:
-            refusals.append(error)
+            rejections.append(error)
         client.close()
 
     node.behaviour = call_back
@@ -117,7 +117,7 @@ def test_an_acquisition_on_the_loop_thread_is_rejected_and_closing_there_does_no
     for thread in loop_threads():
         thread.join(WAIT_SECONDS_MAX)
     assert cluster.closed
-    assert len(refusals) == 1 and "would deadlock" in str(refusals[0])
+    assert len(rejections) == 1 and "would deadlock" in str(rejections[0])
 
 
 # -- interruption
@@ -125,7 +125,7 @@ def test_an_acquisition_on_the_loop_thread_is_rejected_and_closing_there_does_no
 
 @pytest.fixture
 def interruptible() -> Iterator[None]:
-    """SIGINT means KeyboardInterrupt, also where the tests run in the background of a shell, which ignores it there."""
+    """Make SIGINT raise KeyboardInterrupt, even in a shell's background job, which ignores the signal."""
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     yield
     signal.signal(signal.SIGINT, before)
@@ -170,16 +170,16 @@ def test_closing_ends_the_calls_in_flight() -> None:
             late()
 
 
-def test_closing_ends_a_call_that_waits_between_two_tries() -> None:
+def test_closing_ends_a_call_that_waits_between_attempts() -> None:
     cluster = FakeCluster(1)
     tried = threading.Event()
     busy = failing(Status.RESOURCE_EXHAUSTED, pb.OVERLOADED, retry_after_ms=3_600_000)
 
-    def answer(call: Call) -> Reply:
+    def respond(call: Call) -> Reply:
         tried.set()
         return busy(call)
 
-    cluster.nodes[0].behaviour = answer
+    cluster.nodes[0].behaviour = respond
     client = client_of(cluster)
     call = started(lambda: client.put("k", "v", timeout=7200))
     assert tried.wait(WAIT_SECONDS_MAX)
@@ -223,8 +223,8 @@ def test_a_client_that_is_garbage_collected_is_closed() -> None:
 def test_at_exit_an_open_client_is_closed_and_its_calls_end() -> None:
     before = """
 import atexit
-@atexit.register  # before the client's own handler, so it runs after that
-def tell():
+@atexit.register  # This is registered before the client's handler, so it runs after it.
+def report():
     caller.join()
     print(ended, cluster.closed)
 """

@@ -52,9 +52,9 @@ client = Client("a1:1", _transport=cluster)
 def printed(program: str) -> list[str]:
     """Run a program in a new process, and return its output. Fail if it fails, hangs or writes to stderr."""
     run = [sys.executable, "-W", "error", "-c", program]
-    answer = subprocess.run(run, cwd=ROOT, capture_output=True, text=True, timeout=30)
-    assert (answer.returncode, answer.stderr) == (0, "")
-    return answer.stdout.splitlines()
+    process = subprocess.run(run, cwd=ROOT, capture_output=True, text=True, timeout=30)
+    assert (process.returncode, process.stderr) == (0, "")
+    return process.stdout.splitlines()
 
 
-needs_fork = pytest.mark.skipif(not hasattr(os, "fork"), reason="there is no fork here")
+needs_fork = pytest.mark.skipif(not hasattr(os, "fork"), reason="this platform has no fork")

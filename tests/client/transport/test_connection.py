@@ -1,3 +1,5 @@
+"""A connection to one node: framing, deadlines, limits and broken streams."""
+
 from __future__ import annotations
 
 import asyncio
@@ -53,7 +55,7 @@ async def test_concurrent_calls_share_a_frame(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_a_lone_call_waits_for_nobody(clock: VirtualClock) -> None:
+async def test_a_single_call_is_sent_without_delay(clock: VirtualClock) -> None:
     node, connection = connect(clock)
     await connection.call(put(b"k"), 5.0)
     assert clock.now() == 0.0
@@ -88,12 +90,12 @@ async def test_a_frame_is_bounded_in_calls_and_bytes(clock: VirtualClock) -> Non
     small = put(b"small", FRAME_BYTES_MAX // 3)
     node.frames.clear()
     await asyncio.gather(*(connection.call(command, 5.0) for command in (small, small, small, large, small)))
-    assert [len(frame.calls) for frame in node.frames] == [2, 1, 1, 1], "what is large goes alone"
+    assert [len(frame.calls) for frame in node.frames] == [2, 1, 1, 1], "a large command must have its own frame"
     await connection.close()
 
 
 @virtual_time
-async def test_replies_find_their_calls_in_any_order(clock: VirtualClock) -> None:
+async def test_replies_are_matched_to_calls_in_any_order(clock: VirtualClock) -> None:
     node, connection = connect(clock)
     node.behaviour = silent
     tasks = calling(connection, 3)
@@ -107,13 +109,13 @@ async def test_replies_find_their_calls_in_any_order(clock: VirtualClock) -> Non
 
 
 @virtual_time
-async def test_the_node_gets_most_of_the_time_and_the_forwarded_mark(clock: VirtualClock) -> None:
+async def test_a_call_carries_most_of_its_timeout_and_the_forwarded_flag(clock: VirtualClock) -> None:
     node, connection = connect(clock)
     await connection.call(put(b"k"), 2.0, forwarded=True)
     await connection.call(put(b"k"), 0.0001)
     forwarded, hurried = node.calls
     assert (forwarded.timeout_ms, forwarded.forwarded) == (1900, True)
-    assert (hurried.timeout_ms, hurried.forwarded) == (1, False)  # 0 would mean the node's default
+    assert (hurried.timeout_ms, hurried.forwarded) == (1, False)  # 0 would select the node's default.
     await connection.close()
 
 
@@ -146,7 +148,7 @@ async def test_each_call_keeps_its_own_deadline(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_a_call_never_sent_ends_at_its_deadline_as_surely_not_done(clock: VirtualClock) -> None:
+async def test_an_unsent_call_times_out_as_definitely_not_applied(clock: VirtualClock) -> None:
     node, connection = connect(clock)
     await connection.call(put(b"first"), 5.0)
     node.streams[0].pause = asyncio.Event()
@@ -158,7 +160,7 @@ async def test_a_call_never_sent_ends_at_its_deadline_as_surely_not_done(clock: 
     await asyncio.gather(*blocking)
     await turns()
     assert [call.command.put.key for call in node.calls] == [b"first", b"k0"]
-    assert node.cancelled == []  # nobody there knows of it
+    assert node.cancelled == []  # The node never received the call.
     await connection.close()
 
 
@@ -171,9 +173,9 @@ async def test_a_cancelled_call_is_withdrawn(clock: VirtualClock) -> None:
     sent.cancel()
     await turns()
     assert node.cancelled == [node.calls[0].id]
-    node.streams[0].deliver(Reply(id=node.calls[0].id))  # its answer crossed the cancel
+    node.streams[0].deliver(Reply(id=node.calls[0].id))  # The reply crossed the cancellation.
     (queued,) = calling(connection, 1)
-    await turns(1)  # it has joined the queue; the writer has not run
+    await turns(1)  # The call is queued, and the writer has not run yet.
     queued.cancel()
     await turns()
     assert len(node.calls) == 1
@@ -181,7 +183,7 @@ async def test_a_cancelled_call_is_withdrawn(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_a_broken_stream_ends_each_call_with_what_is_known_of_it(clock: VirtualClock) -> None:
+async def test_a_broken_stream_distinguishes_sent_calls_from_unsent_ones(clock: VirtualClock) -> None:
     node, connection = connect(clock)
     await connection.call(put(b"first"), 5.0)
     node.behaviour = silent
@@ -203,7 +205,7 @@ async def test_a_broken_stream_ends_each_call_with_what_is_known_of_it(clock: Vi
 
 
 @virtual_time
-async def test_without_a_connection_nothing_was_sent(clock: VirtualClock) -> None:
+async def test_a_call_without_a_connection_is_definitely_not_applied(clock: VirtualClock) -> None:
     node, connection = connect(clock)
     node.up = False
     error = (await connection.call(put(b"k"), 5.0)).error
@@ -212,7 +214,7 @@ async def test_without_a_connection_nothing_was_sent(clock: VirtualClock) -> Non
 
 
 @virtual_time
-async def test_connecting_is_given_up_before_the_call_is(clock: VirtualClock) -> None:
+async def test_connecting_times_out_before_the_call_does(clock: VirtualClock) -> None:
     node, connection = connect(clock)
     node.hangs = True
     error = (await connection.call(put(b"k"), 5.0)).error
@@ -234,7 +236,7 @@ async def test_closing_ends_the_calls_in_flight(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_too_many_calls_are_refused_at_once(clock: VirtualClock) -> None:
+async def test_excess_calls_are_rejected_immediately(clock: VirtualClock) -> None:
     node, connection = connect(clock)
     node.behaviour = silent
     tasks = calling(connection, UNANSWERED_CALLS_MAX)
@@ -247,7 +249,7 @@ async def test_too_many_calls_are_refused_at_once(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_calls_that_expired_unsent_take_room_until_the_stream_goes_on(clock: VirtualClock) -> None:
+async def test_expired_unsent_calls_count_toward_the_limit_until_the_stream_resumes(clock: VirtualClock) -> None:
     node, connection = connect(clock)
     await connection.call(put(b"first"), 5.0)
     node.streams[0].pause = asyncio.Event()
@@ -263,7 +265,7 @@ async def test_calls_that_expired_unsent_take_room_until_the_stream_goes_on(cloc
 
 
 @virtual_time
-async def test_too_many_bytes_are_refused_until_they_are_sent(clock: VirtualClock) -> None:
+async def test_calls_are_rejected_while_too_many_bytes_are_queued(clock: VirtualClock) -> None:
     node, connection = connect(clock)
     await connection.call(put(b"first"), 5.0)
     node.streams[0].pause = asyncio.Event()
@@ -281,7 +283,7 @@ async def test_too_many_bytes_are_refused_until_they_are_sent(clock: VirtualCloc
 
 
 @virtual_time
-async def test_a_command_that_would_spoil_the_frame_is_refused_alone(clock: VirtualClock) -> None:
+async def test_an_oversized_command_is_rejected_without_affecting_others(clock: VirtualClock) -> None:
     node, connection = connect(clock)
     good, huge = await asyncio.gather(
         connection.call(put(b"k"), 5.0),
@@ -295,17 +297,17 @@ async def test_a_command_that_would_spoil_the_frame_is_refused_alone(clock: Virt
 
 
 @virtual_time
-async def test_callers_that_one_frame_answers_do_not_all_ask_again_in_one(clock: VirtualClock) -> None:
-    """Half of them have asked before the other half goes on, so that node and client work at the same time."""
+async def test_callers_resumed_by_one_frame_send_their_next_calls_in_two_frames(clock: VirtualClock) -> None:
+    """Half of the callers send before the others resume, so that the node and the client work concurrently."""
     node, connection = connect(clock)
     node.behaviour = silent
     callers = 4 * HALF_MIN
 
-    async def ask_twice() -> None:
+    async def call_twice() -> None:
         for _ in range(2):
             await connection.call(put(b"k"), 5.0)
 
-    tasks = [asyncio.create_task(ask_twice()) for _ in range(callers)]
+    tasks = [asyncio.create_task(call_twice()) for _ in range(callers)]
     await turns()
     node.streams[0].deliver(*(Reply(id=call.id, put=PutResponse()) for call in node.calls))
     await turns()
@@ -316,7 +318,7 @@ async def test_callers_that_one_frame_answers_do_not_all_ask_again_in_one(clock:
 
 
 @virtual_time
-async def test_what_a_node_answered_last_is_known_though_its_stream_ends(clock: VirtualClock) -> None:
+async def test_the_last_replies_are_delivered_although_the_stream_ends(clock: VirtualClock) -> None:
     node, connection = connect(clock)
     node.behaviour = silent
     tasks = calling(connection, 4 * HALF_MIN)
@@ -328,7 +330,7 @@ async def test_what_a_node_answered_last_is_known_though_its_stream_ends(clock: 
 
 
 @virtual_time
-async def test_a_node_that_sends_garbage_is_left(clock: VirtualClock) -> None:
+async def test_a_malformed_frame_ends_the_connection(clock: VirtualClock) -> None:
     node, connection = connect(clock)
     node.behaviour = silent
     (task,) = calling(connection, 1)
@@ -341,7 +343,7 @@ async def test_a_node_that_sends_garbage_is_left(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_calls_of_a_stream_that_the_node_refused_are_surely_not_done(clock: VirtualClock) -> None:
+async def test_calls_on_a_rejected_stream_are_definitely_not_applied(clock: VirtualClock) -> None:
     node, connection = connect(clock)
     node.behaviour = silent
     (call,) = calling(connection, 1)

@@ -1,4 +1,4 @@
-"""Connections that are asked to retire, and the pool that replaces them and those that ended."""
+"""The retirement of connections, and the pool that replaces retired and ended connections."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.rigs.transport.replies import silent
 
 
 @virtual_time
-async def test_a_connection_asked_to_retire_ends_once_its_calls_are_answered(clock: VirtualClock) -> None:
+async def test_a_retiring_connection_ends_once_its_calls_have_replies(clock: VirtualClock) -> None:
     node, connection = connect(clock)
     node.behaviour = silent
     first, second = calling(connection, 2)
@@ -34,7 +34,7 @@ async def test_a_connection_asked_to_retire_ends_once_its_calls_are_answered(clo
 
 
 @virtual_time
-async def test_what_was_queued_when_it_had_to_retire_is_still_sent(clock: VirtualClock) -> None:
+async def test_a_retiring_connection_still_sends_its_queued_calls(clock: VirtualClock) -> None:
     node, connection = connect(clock)
     await connection.call(put(b"first"), 5.0)
     stream = node.streams[0]
@@ -54,7 +54,7 @@ async def test_what_was_queued_when_it_had_to_retire_is_still_sent(clock: Virtua
 
 
 @virtual_time
-async def test_an_idle_connection_asked_to_retire_ends_at_once(clock: VirtualClock) -> None:
+async def test_an_idle_connection_retires_immediately(clock: VirtualClock) -> None:
     node, connection = connect(clock)
     await connection.call(put(b"k"), 5.0)
     node.streams[0].ask_to_retire()
@@ -95,7 +95,7 @@ async def test_a_connection_that_ended_is_replaced(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_one_that_retires_keeps_its_calls_and_gets_no_more(clock: VirtualClock) -> None:
+async def test_a_retiring_connection_keeps_its_calls_and_gets_no_new_ones(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     node = cluster.nodes[0]
     node.behaviour = silent

@@ -36,7 +36,7 @@ async def not_ready(request: bytes, context: Context) -> bytes:
     return b""
 
 
-async def answer(frames: Frames, context: Context) -> AsyncIterator[ExchangeResponse]:
+async def serve(frames: Frames, context: Context) -> AsyncIterator[ExchangeResponse]:
     """Serve from a dict, as a cluster of one."""
     cluster = FakeCluster(1)
     async for frame in frames:
@@ -47,7 +47,7 @@ async def answer(frames: Frames, context: Context) -> AsyncIterator[ExchangeResp
 
 
 def with_server(behaviour: Behaviour, test: Callable[[str, grpc.aio.Server], Coroutine[Any, Any, None]]) -> None:
-    """Run a test against a server whose Exchange behaves so, and which knows no unary call but a Members that fails."""
+    """Run a test against a server whose Exchange uses `behaviour`, and whose only unary RPC, Members, fails."""
     exchange = grpc.stream_stream_rpc_method_handler(
         behaviour, ExchangeRequest.FromString, ExchangeResponse.SerializeToString
     )
@@ -87,10 +87,10 @@ def test_puts_and_gets_over_a_socket() -> None:
             assert found.value == b"42"
             assert [kv.key async for kv in client.range(prefix="k9")] == [b"k9", *(b"k9%d" % i for i in range(10))]
 
-    with_server(answer, test)
+    with_server(serve, test)
 
 
-def test_a_server_that_goes_away_with_writes_in_flight_leaves_them_unknown() -> None:
+def test_writes_in_flight_have_an_unknown_outcome_if_the_server_stops() -> None:
     received = asyncio.Event()
 
     async def swallow(frames: Frames, context: Context) -> AsyncIterator[ExchangeResponse]:
@@ -117,7 +117,7 @@ def test_a_server_that_goes_away_with_writes_in_flight_leaves_them_unknown() -> 
     with_server(swallow, test)
 
 
-def test_a_stream_that_the_server_ends_is_over_for_both_directions() -> None:
+def test_a_stream_that_the_server_ends_fails_in_both_directions() -> None:
     async def leave(frames: Frames, context: Context) -> AsyncIterator[ExchangeResponse]:
         async for _ in frames:
             return
@@ -136,7 +136,7 @@ def test_a_stream_that_the_server_ends_is_over_for_both_directions() -> None:
 
 
 @pytest.mark.parametrize("status", [grpc.StatusCode.UNKNOWN, grpc.StatusCode.INTERNAL, grpc.StatusCode.CANCELLED])
-def test_a_stream_that_breaks_is_a_lost_connection_whatever_grpc_calls_it(status: grpc.StatusCode) -> None:
+def test_a_broken_stream_is_a_lost_connection_for_any_grpc_status(status: grpc.StatusCode) -> None:
     async def break_off(frames: Frames, context: Context) -> AsyncIterator[ExchangeResponse]:
         async for _ in frames:
             await context.abort(status, "Stream removed")
@@ -152,8 +152,8 @@ def test_a_stream_that_breaks_is_a_lost_connection_whatever_grpc_calls_it(status
     with_server(break_off, test)
 
 
-def test_an_error_brings_its_detail() -> None:
-    async def refuse(frames: Frames, context: Context) -> AsyncIterator[ExchangeResponse]:
+def test_an_error_includes_its_detail() -> None:
+    async def reject(frames: Frames, context: Context) -> AsyncIterator[ExchangeResponse]:
         detail = pb.ErrorDetail(reason=pb.OVERLOADED, retry_after_ms=70)
         trailer = ((DETAIL_KEY, detail.SerializeToString()),)
         async for _ in frames:
@@ -173,12 +173,12 @@ def test_an_error_brings_its_detail() -> None:
         assert error.code == Status.UNIMPLEMENTED
         await transport.close()
 
-    with_server(refuse, test)
+    with_server(reject, test)
 
 
 def test_a_refused_connection_is_known_before_anything_is_sent() -> None:
     async def main() -> None:
-        with socket.socket() as nobody:  # bound but not listening: connections are refused
+        with socket.socket() as nobody:  # The socket is bound but not listening, so it refuses connections.
             nobody.bind(("127.0.0.1", 0))
             address = f"127.0.0.1:{nobody.getsockname()[1]}"
             transport = GrpcTransport()
@@ -238,7 +238,7 @@ def test_a_message_over_the_limit_fails_alone() -> None:
             assert isinstance(large, errors.TooLarge)
             assert not isinstance(small, BaseException)
 
-    with_server(answer, test)
+    with_server(serve, test)
 
 
 def test_nothing_is_kept_for_a_removed_node_and_a_working_connection_is_reused() -> None:
@@ -256,7 +256,7 @@ def test_nothing_is_kept_for_a_removed_node_and_a_working_connection_is_reused()
             assert transport._open == before
         await transport.close()
 
-    with_server(answer, test)
+    with_server(serve, test)
 
 
 @pytest.mark.parametrize("message", [" padded ", "100% \u00e4\n\tb"])

@@ -1,4 +1,4 @@
-"""Which address a node is reached at, whatever the environment and the name service say, over real sockets."""
+"""Connecting to nodes over real sockets, with proxy variables and changing DNS records."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.rigs.clocks import FrozenClock
 
 
 @pytest.mark.parametrize("variable", ["http_proxy", "https_proxy", "grpc_proxy"])
-def test_no_proxy_is_asked(variable: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_proxy_variables_are_ignored(variable: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         server, port = await started("127.0.0.1")
         transport = GrpcTransport()
@@ -93,8 +93,8 @@ def test_a_name_is_resolved_if_no_thread_can_be_started(monkeypatch: pytest.Monk
     asyncio.run(main())
 
 
-def test_a_stream_goes_on_while_its_node_takes_no_new_ones() -> None:
-    """As a node does that stops: it answers what it was asked before."""
+def test_a_stream_continues_while_its_node_rejects_new_ones() -> None:
+    """A stopping node rejects new streams, but still serves the open ones."""
 
     async def main() -> None:
         clock = FrozenClock()

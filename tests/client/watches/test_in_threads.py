@@ -91,7 +91,7 @@ def test_closing_the_client_ends_watches_subscriptions_and_caches(client: Client
 
 
 @pytest.mark.parametrize("method", ["watch", "cache"])
-def test_dropping_it_withdraws_its_request(client: Client, cluster: FakeCluster, method: str) -> None:
+def test_dropping_a_watch_or_cache_withdraws_its_request(client: Client, cluster: FakeCluster, method: str) -> None:
     follower = getattr(client, method)("key")
     assert cluster.watches.holds.acquire(timeout=HANG_S)
     del follower

@@ -127,7 +127,7 @@ async def test_cancelling_a_wait_at_any_point_loses_and_repeats_no_event(cluster
 
 @pytest.mark.parametrize("method", ["watch", "cache"])
 @with_client
-async def test_concurrent_tasks_start_it_once(cluster, client, clock, method) -> None:
+async def test_concurrent_tasks_start_a_watch_or_cache_once(cluster, client, clock, method) -> None:
     follower = getattr(client, method)("key")
     assert await asyncio.gather(follower.__aenter__(), follower.__aenter__()) == [follower, follower]
     await turns(SETTLED)
@@ -175,7 +175,7 @@ async def test_closing_ends_the_iteration_and_keeps_the_position(cluster, client
 
 @pytest.mark.parametrize("method", ["watch", "cache"])
 @with_client
-async def test_dropping_it_withdraws_its_request(cluster, client, clock, method) -> None:
+async def test_dropping_a_watch_or_cache_withdraws_its_request(cluster, client, clock, method) -> None:
     follower = await getattr(client, method)("key")
     await turns(SETTLED)
     assert cluster.watches.waiting == 1
@@ -280,7 +280,9 @@ async def test_sync_times_out_if_only_the_changes_cannot_be_read(cluster, client
 
 
 @with_client
-async def test_watches_leave_room_for_other_calls_and_share_their_timers(cluster, client, clock, monkeypatch) -> None:
+async def test_watches_leave_capacity_for_other_calls_and_share_their_timers(
+    cluster, client, clock, monkeypatch
+) -> None:
     monkeypatch.setattr(connection, "UNANSWERED_CALLS_MAX", 20)
     watches = [await client.watch(f"key{number}") for number in range(300)]
     await client.put("key7", "value")

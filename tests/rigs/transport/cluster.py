@@ -112,11 +112,11 @@ class FakeNode:
         self.frames.append(frame)
         self._receiving = stream
         self.cluster.watches.cancel(self, stream, frame.cancel)
-        answers = [(call, self._reply_to(call)) for call in frame.calls]
-        for call, reply in answers:
+        outcomes = [(call, self._reply_to(call)) for call in frame.calls]
+        for call, reply in outcomes:
             if reply is not None:
                 reply.id = call.id
-        replies = [reply for _, reply in answers if reply is not None]
+        replies = [reply for _, reply in outcomes if reply is not None]
         if replies:
             stream.deliver(*replies)
 

@@ -1,4 +1,4 @@
-"""The locks and leases of a `FakeCluster`: just enough to show who holds and who waits."""
+"""A minimal implementation of locks and leases for a `FakeCluster`, which tracks holders and waiters."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _unavailable = failing(Status.UNAVAILABLE, pb.NO_LEADER)
 
 
 class Locks:
-    """Nothing expires here. Responses promise `left_s`, so a slow machine loses no lock."""
+    """Locks and leases that never expire. Responses promise `left_s`, so a slow machine loses no lock."""
 
     def __init__(self, left_s: float) -> None:
         self.queues: defaultdict[bytes, list[int]] = defaultdict(list)
@@ -65,7 +65,7 @@ class Locks:
                 return self._state(queue, command.acquire.owner)
             case "wait":
                 reply = self._state(self.queues[command.wait.name], command.wait.owner)
-                return _unavailable(call) if reply.acquire.position else reply  # The waiter asks again.
+                return _unavailable(call) if reply.acquire.position else reply  # The waiter retries.
             case "release":
                 return Reply(release=ReleaseResponse(released=self._end(command.release.owner)))
             case "grant":

@@ -21,7 +21,9 @@ def failing(
     status: Status, reason: common_pb2.Reason.ValueType, *, surely_not_done: bool = True, retry_after_ms: int = 0
 ) -> Callable[[Call], Reply]:
     """Return a behaviour that fails every call with this error."""
-    error = to_wire(status, "as told", reason=reason, surely_not_done=surely_not_done, retry_after_ms=retry_after_ms)
+    error = to_wire(
+        status, "as scripted", reason=reason, surely_not_done=surely_not_done, retry_after_ms=retry_after_ms
+    )
     return lambda call: Reply(error=error)
 
 
