@@ -1,4 +1,4 @@
-"""R1: replicas whose stores were not tampered with never differ in a comparison, and are never repaired.
+"""V1: replicas whose stores were not tampered with never differ in a comparison, and are never repaired.
 
 Without this checker, a repair could hide a determinism bug from the others, and a false alarm would go unnoticed.
 """
@@ -41,12 +41,12 @@ def forbid(node: Node, watch: Watch, trace: Trace) -> None:
             if isinstance(result, Comparison):
                 trace.counts["rows compared"] += result.is_complete
                 if result.verdicts.differing and not watch.expects_divergence:
-                    raise Violation("R1", f"the rows of group {hosted.group.id} differ: {result}")
+                    raise Violation("V1", f"the rows of group {hosted.group.id} differ: {result}")
             return result
 
         async def repaired(hosted: HostedGroup) -> object:
             if hosted.check.is_outvoted and not watch.expects_divergence:
-                raise Violation("R1", f"{hosted.check.node} is about to repair group {hosted.group.id}")
+                raise Violation("V1", f"{hosted.check.node} is about to repair group {hosted.group.id}")
             return await repair(hosted)
 
         checker._comparer.compare, checker._repairer.repair = compared, repaired
