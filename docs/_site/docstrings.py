@@ -10,10 +10,11 @@ import textwrap
 import griffe
 
 _EXAMPLE = re.compile(r"^(Examples?):\n((?:(?:    .*)?\n)+)", flags=re.MULTILINE)
+_NAMES = re.compile(r"^    [a-z_]+(, [a-z_]+)+:", flags=re.MULTILINE)
 
 
 class Blocking(griffe.Extension):
-    """Completes the blocking classes, and marks the examples in all docstrings as Python code."""
+    """Completes the blocking classes, and prepares all signatures and docstrings for display."""
 
     def on_attribute_instance(self, *, node, attr, **kwargs):
         """Keep the decorators of a property, which Griffe treats as an attribute without any."""
@@ -28,8 +29,12 @@ class Blocking(griffe.Extension):
                 if each.is_attribute and each.parent.is_class:
                     _derive_method(each)
         for each in _walk(pkg):
+            if each.is_function:  # Parameters such as `_clock` exist only for the tests.
+                each.parameters = griffe.Parameters(*(one for one in each.parameters if not one.name.startswith("_")))
             if each.docstring:
-                each.docstring.value = _EXAMPLE.sub(_fenced, each.docstring.value + "\n").rstrip()
+                # Griffe takes the text after a space for a type, so "start, end:" needs a non-breaking space.
+                text = _NAMES.sub(lambda names: names[0].replace(", ", ",\N{NO-BREAK SPACE}"), each.docstring.value)
+                each.docstring.value = _EXAMPLE.sub(_fenced, text + "\n").rstrip()
                 vars(each.docstring).pop("parsed", None)
 
 
