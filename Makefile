@@ -78,7 +78,7 @@ static-types-darwin:
 	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin -p ostraka -p ostraka_server
 
 static-types-win32:
-	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 -p ostraka --exclude 'cli/(dev/|commands/(dev|serve))|ostraka/testing/'
+	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 -p ostraka --exclude 'cli/(dev/|commands/(dev|serve))|ostraka/(testing|_devcluster)/'
 
 unit: $(DEV) ## Run the short tier without its simulation, fuzz and end-to-end tests
 	$(PYTEST) -q -m 'not long and not simulation and not fuzz and not e2e'
