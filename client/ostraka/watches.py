@@ -468,7 +468,7 @@ class Subscription(BaseSubscription):
         function: Callable[[Event], object],
         on_error: Callable[[Exception], object] | None,
         *,
-        keeps_trying: bool,
+        keeps_trying: bool = False,
     ) -> None:
         """Start a subscription. Applications use `Client.on_change` instead."""
         super().__init__(watch._name, function, on_error)

@@ -45,7 +45,9 @@ RELEASED_WIRE_VALUES = {
 """The status code, reason and retry delay that released clients expect, and the conditions that have them."""
 
 BUILDERS = [
-    function for _, function in inspect.getmembers(errors, inspect.isfunction) if function.__module__ == errors.__name__
+    function
+    for _, function in inspect.getmembers(errors, inspect.isfunction)
+    if function.__module__ == errors.__name__ and function is not errors.as_reply
 ]
 SAMPLES = {
     "str": "n7",

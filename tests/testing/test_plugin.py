@@ -57,7 +57,7 @@ def test_unrelated(pytestconfig):
     plugin = pytestconfig.pluginmanager.get_plugin("ostraka.testing.plugin")
     assert pytestconfig.pluginmanager.get_hookcallers(plugin) == []
     loaded = {name for name in sys.modules if name.startswith(("ostraka", "google.protobuf", "grpc", "h2"))}
-    assert loaded == {"ostraka", "ostraka.testing", "ostraka.testing.plugin"}
+    assert loaded == {"ostraka", "ostraka._aliases", "ostraka.testing", "ostraka.testing.plugin"}
 """
 
 
