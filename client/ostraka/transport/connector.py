@@ -83,7 +83,7 @@ class Connector:
         if last is not None and (last.context is not context or (last.link is not None and not last.link.was_useless)):
             last = None
         if last is not None and self._clock.now() < last.until:
-            raise _unavailable(last.message)
+            raise _unavailable((last.link and last.link.last_status) or last.message)
 
         def back_off(message: str, shortest_s: float, longest_s: float, link: Link | None = None) -> None:
             seconds = min(max(shortest_s, 0.0 if last is None else 2 * last.seconds), longest_s)

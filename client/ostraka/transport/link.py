@@ -58,6 +58,11 @@ class Link(asyncio.BufferedProtocol):
         return self._failure is not None and not self._http2.has_reached_node
 
     @property
+    def last_status(self) -> str:
+        """The message of the last status with which the server has ended a call, or ""."""
+        return self._http2.last_status
+
+    @property
     def has_received(self) -> bool:
         """Whether the server has sent any bytes."""
         return self._http2.reads > 0

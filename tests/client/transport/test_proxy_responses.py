@@ -123,6 +123,19 @@ def test_connections_that_a_proxy_accepts_and_drops_back_off(failure):
     asyncio.run(main())
 
 
+def test_the_error_during_a_backoff_repeats_the_response_of_the_proxy():
+    async def main():
+        async with proxy({":status": "502"}) as (address, accepted):
+            transport = GrpcTransport(FrozenClock())
+            for _ in range(2):
+                assert "502" in (await error_of(transport.unary(address, SHARDS.path, b"", 60.0))).message
+                transport.reconnect(address)
+            assert len(accepted) == 1
+            await transport.close()
+
+    asyncio.run(main())
+
+
 def counted_attempts(monkeypatch):
     """Return a list that gets an item for each attempt to connect a socket."""
     attempts, loop = [], asyncio.get_running_loop()

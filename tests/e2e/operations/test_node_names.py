@@ -12,6 +12,7 @@ import pytest
 from ostraka.errors import Status
 from ostraka.transport import TransportError
 from ostraka.transport.grpc import GrpcTransport
+from ostraka.transport.statuses import original_status
 from tests.e2e.commands import OSTRAKA, run
 from tests.e2e.harness import HOST, Cluster, configured, until
 from tests.tls.organization import NODE_NAMES, Organization
@@ -65,7 +66,8 @@ def test_another_service_can_neither_join_nor_use_the_client_ports(organization:
 
         with pytest.raises(TransportError) as failed:
             asyncio.run(call_etcd())
-        assert failed.value.error.code == Status.UNAUTHENTICATED
+        # The SDK's transport takes any status without an ErrorDetail, such as etcd's, for that of a proxy.
+        assert original_status(failed.value.error) == Status.UNAUTHENTICATED
         assert "client certificate rejected" in node.log_text()
 
 

@@ -194,7 +194,7 @@ def client_latency(seconds):
     call = Caller.call
 
     async def slowly(caller, *arguments, **options):
-        await caller._core.clock.sleep(seconds)
+        await caller._clock.sleep(seconds)
         return await call(caller, *arguments, **options)
 
     with patch.object(Caller, "call", slowly):

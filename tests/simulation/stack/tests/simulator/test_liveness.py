@@ -64,7 +64,7 @@ def test_a_write_that_waits_at_the_former_leader_is_reported(outage):
     with (
         patch.object(Failover, "_examine", lambda self: None),
         patch.object(Nodes, "has_alternative", lambda self, address: False),
-        pytest.raises(Violation, match=r"Client\.put of client 101 has waited"),
+        pytest.raises(Violation, match=r"\.put of client 101 has waited"),
     ):
         write_during(outage)
 
@@ -93,7 +93,7 @@ def test_a_transaction_across_a_broken_link_is_judged_and_stalls_without_relayin
     assert transact_with_link_down(links)[liveness.JUDGED_WITH_LINK_DOWN] == 1
     with (
         patch.object(Links, "relays", lambda self, node: ()),
-        pytest.raises(Violation, match=r"Client\.txn of client 101 has waited"),
+        pytest.raises(Violation, match=r"\.txn of client 101 has waited"),
     ):
         transact_with_link_down(links)
 
