@@ -37,7 +37,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
-from ostraka._blocking import logs
+from ostraka._blocking import garbage, logs
 from ostraka._blocking.call import Call as Call
 from ostraka._blocking.waiting import current_caller, thread_id, uses_gevent
 from ostraka._calls.direct import DirectCall
@@ -344,6 +344,7 @@ class _StandbyLink(_Link):
             raise
         if has_ended := call.wait_at_most(blocked.time_to_spare(STALL_SHARE * self._client._core.timeout)):
             blocked.record_progress()
+        garbage.collect_later()
         return call, has_ended
 
 

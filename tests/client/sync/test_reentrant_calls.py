@@ -66,6 +66,30 @@ def test_calls_on_the_background_thread_return_their_results(client, cluster):
     assert not [each for each in threading.enumerate() if each.name == loop_thread.STANDBY_THREAD_NAME]
 
 
+def test_a_collection_is_repeated_after_a_finalizer_has_blocked_the_collector(client):
+    finalized = threading.Event()
+
+    class Cycle:
+        def __init__(self, finalize):
+            self.finalize, self.cycle = finalize, self
+
+        def __del__(self):
+            self.finalize()
+
+    def call_and_skip_a_collection():
+        client.get("key")
+        Cycle(finalized.set)
+        gc.collect()  # This does nothing, because a collection is in progress.
+
+    thresholds = gc.get_threshold()
+    gc.set_threshold(0)
+    try:
+        on_loop_thread(lambda: (Cycle(call_and_skip_a_collection) and None, gc.collect()))
+        assert finalized.wait(WAIT_S)
+    finally:
+        gc.set_threshold(*thresholds)
+
+
 def test_a_client_makes_its_first_call_on_the_background_thread(client, cluster):
     with Client(iter([cluster.nodes[0].address]), timeout=WAIT_S) as other:
         assert on_loop_thread(lambda: other.get("key").value) == b"old"

@@ -1,0 +1,46 @@
+"""Makes up for the garbage collections that were skipped while a finalizer on the loop thread waited for a call.
+
+Python runs one collection at a time, and silently skips the others, including the application's `gc.collect()`. Their
+finalizers, and the calls in them, would otherwise not run until the program allocates again.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+from contextlib import suppress
+from typing import Final
+
+from ostraka.clock import BootClock, block_thread, thread_cpu_seconds
+from ostraka.transport import process
+
+QUIET_S: Final = 0.25
+"""The time without a call from a finalizer after which the collection runs."""
+
+CPU_SHARE: Final = 0.05
+"""The largest fraction of the time that these collections take."""
+
+_clock: Final = BootClock()
+_scheduled: dict[int, object] = {}
+"""Has the ID of this process while a collection is scheduled. A fork does not inherit the thread that would run it."""
+_due_at = 0.0
+
+
+def collect_later() -> None:
+    """Run one full collection on another thread, once the calls of this function have paused."""
+    global _due_at
+    _due_at, token = max(_due_at, _clock.now() + QUIET_S), object()
+    if _scheduled.setdefault(os.getpid(), token) is token:
+        with suppress(RuntimeError):  # The interpreter is exiting, or has too many threads.
+            process.start_thread(_collect)
+
+
+def _collect() -> None:
+    global _due_at
+    while (left_s := _due_at - _clock.now()) > 0:
+        block_thread(left_s)
+    _scheduled.clear()
+    if gc.isenabled():
+        began_s = thread_cpu_seconds()
+        gc.collect()
+        _due_at = max(_due_at, _clock.now() + (thread_cpu_seconds() - began_s) / CPU_SHARE)
