@@ -202,6 +202,17 @@ def test_a_configured_route_is_not_bypassed_until_the_peer_moves() -> None:
     assert node.handshake.book.addresses["n2"] == (tunnel, Address("moved", 1))
 
 
+def test_a_former_address_of_a_peer_does_not_become_a_route() -> None:
+    """The old address of a node that has moved may still reach it for a short time."""
+    node, former = founder(), MEMBERS[1].replica_address
+    node.handshake.on_hello(hello_of(N2, replica_address=str(former)))
+    node.handshake.close()
+    node = founder(disk=node.disk)
+    node.handshake.on_hello(hello_of(N2, replica_address="moved:1"))
+    node.handshake.on_connected("n2", former)
+    assert node.handshake.book.addresses["n2"] == (former, Address("moved", 1))
+
+
 def test_a_hello_that_removes_its_sender_is_adopted_and_rejected() -> None:
     node = founder()
     with pytest.raises(NotAdmitted, match="was removed from the cluster"):

@@ -22,6 +22,7 @@ class AddressBook:
         """For each peer that was reached at an address in `members` that it does not advertise: both addresses.
 
         Such an address is a deliberate route, for example a tunnel. It is not bypassed unless one of the two changes.
+        For a peer that has advertised its address in `members`, both are that address, which never becomes a route.
         """
         self._config = config
         self._configured = {each.node: each.replica_address for each in config.members}
@@ -50,6 +51,8 @@ class AddressBook:
         has_moved = address is not None and self.advertised.get(sender.name) != address
         if address is not None:
             self.advertised[sender.name] = address
+            if address == self._configured.get(sender.name):
+                self.routes[sender.name] = str(address), str(address)
         self._passed_on[sender.name] = greeting.addresses
         if address is not None and self._roster.directory.node(sender.id) is not None:
             self._roster.locate(sender.id, sender.contact)
@@ -62,7 +65,7 @@ class AddressBook:
         if (
             advertised not in (None, address)
             and address == self._configured.get(node)
-            and self.routes.get(node) != route
+            and self.routes.get(node) not in (route, (str(address), str(address)))
         ):
             self.routes[node] = route
             self.refresh(has_changed=True)
