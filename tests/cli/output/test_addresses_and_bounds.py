@@ -10,7 +10,9 @@ from ostraka.cli.output.table import Column, fitted
 
 
 def contexts(command, parent=None):
-    yield (context := click.Context(command, parent=parent, info_name=command.name, terminal_width=10_000))
+    # click caches a command's help option, so a context without its settings would remove `-h` for later tests.
+    settings = {**command.context_settings, "terminal_width": 10_000}
+    yield (context := click.Context(command, parent=parent, info_name=command.name, **settings))
     if isinstance(command, click.Group):
         for name in command.list_commands(context):
             yield from contexts(command.get_command(context, name), context)
