@@ -133,10 +133,14 @@ def environment_endpoints() -> list[str]:
 
 def announce_if_ambient(client: object, seeds: Iterable[str], *, is_default: bool) -> None:
     """Record a new client for the test kit if it is ambient, as `ambient.py` defines it."""
-    module = ambient.importing_module()
-    has_usual_address = not {*LOCAL_ENDPOINTS, *environment_endpoints()}.isdisjoint(seeds)
-    if is_default or (module and (has_usual_address or not ambient.is_test_module(module))):
+    if is_default or _is_ambient_import(seeds):
         ambient.announce(client)
+
+
+def _is_ambient_import(seeds: Iterable[str]) -> bool:
+    if not (module := ambient.importing_module()):
+        return False
+    return not ambient.is_test_module(module) or not {*LOCAL_ENDPOINTS, *environment_endpoints()}.isdisjoint(seeds)
 
 
 def asks_for_tls(endpoints: Iterable[str]) -> bool:
