@@ -56,6 +56,9 @@ class Level(IntEnum):
     VOTER_FRESHNESS = INIT = 11
     """Access policies that need only a majority of the system group's voters, and forming a cluster on request."""
 
+    INDEXED_STORE = 11
+    """The store layout with a narrow key index. A store is converted in the background once it has this level."""
+
 
 SUPPORTED: Final = frozenset(Level)
 HIGHEST: Final = max(Level)

@@ -101,6 +101,17 @@ MOD: Final = 3
 END: Final = 6
 """The indexes of `mod_revision` and `end_revision` in `PastFields`. The fields before `END` are those of a `Row`."""
 
+
+class _Stored(bytes):
+    """The type of `STORED`."""
+
+
+STORED: Final = _Stored()
+"""Stands for the value of an old version that was not read, because the checkpoint has that version as a current row.
+
+Compare with it by identity. A store accepts it in a `Delta` from feature level 11 on.
+"""
+
 PastCursor = tuple[int, bytes, int]
 """A place in the store's table of old row versions, from which a scan continues. Only the store interprets it."""
 

@@ -24,6 +24,7 @@ from typing import Any, Final
 from zlib import crc32
 
 from ostraka_server.disk.store.errors import DamagedStore
+from ostraka_server.disk.store.statements import first_within
 from ostraka_server.values import PastFields
 
 BLOCK_ROWS_MAX: Final = 64
@@ -38,6 +39,13 @@ BLOCK_BYTES_MAX: Final = 16 << 10
 COLUMNS: Final = "run, key, end_revision, rows, block, crc"
 """The columns of the SQLite table `past`, which holds old row versions, in the order that `sealed` and `Block` use."""
 
+REFERENCE: Final = Struct(">qII")
+"""The value of a version that references a row of the table `version`: its id, size and value CRC (`versions.py`)."""
+
+REFERENCED_BYTES_MAX: Final = 1 << 20
+"""The size of the referenced values at which a block ends, so that reading all its versions remains a short step."""
+
+_VERSION: Final = itemgetter(4)
 _NUMBERS: Final = Struct(">qqII").pack
 _LEASE: Final = itemgetter(5)
 
@@ -55,6 +63,9 @@ def cut(rows: Sequence[PastFields], page_bytes: int) -> Iterator[Sequence[PastFi
     first = 0
     while first < len(rows):
         block = rows[first : first + BLOCK_ROWS_MAX]
+        if min(map(_VERSION, block)) < 0:
+            referenced = [REFERENCE.unpack(row[1])[1] if row[4] < 0 else 0 for row in block]
+            block = block[: first_within(referenced, REFERENCED_BYTES_MAX)]
         row_bytes = _ROW_BYTES + (_lease_column(1).size if any(map(_LEASE, block)) else 0)
         sizes = list(accumulate([row_bytes + len(row[0]) + len(row[1]) for row in block]))
         count = min(bisect_left(sizes, BLOCK_BYTES_MAX) + 1, len(block))

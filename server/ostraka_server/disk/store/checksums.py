@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import repeat
+from itertools import islice, repeat
+from operator import lt
 from struct import Struct
 from typing import Any, Final, NamedTuple
 from zlib import crc32
@@ -90,6 +91,16 @@ def check_all(columns: Sequence[tuple[Any, ...]], name: str, *, with_value: bool
     for row in zip(*columns, strict=True):
         checked(row, name, with_value=with_value)
     raise AssertionError("a batch of rows failed verification, but each of its rows passed")
+
+
+def check_order(places: Sequence[Any], name: str) -> None:
+    """Raise DamagedStore unless a table's keys strictly increase. Otherwise a lookup could miss a row."""
+    try:
+        if all(map(lt, places, islice(places, 1, None))):
+            return
+    except TypeError:  # Corruption can also change the type of a column value.
+        pass
+    raise DamagedStore(name, f"rows are out of order after {places[0]!r:.80}")
 
 
 def _crcs(keys: Iterable[bytes], numbers: Iterable[Iterable[int]], value_crcs: Iterable[int]) -> Iterator[int]:

@@ -10,8 +10,10 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from ostraka_server import file_system
+from ostraka_server.disk.store.layout import SMALL_THRESHOLDS, Thresholds
 from ostraka_server.disk.store.pinning import PinnedImage, SharedFile
-from ostraka_server.disk.store.snapshot import SYNC_BYTES, FileImage, Image, MemoryImage, ReadableImage
+from ostraka_server.disk.store.snapshot import SYNC_BYTES, FileImage, Image, MemoryImage, ReadableImage, syncing_pieces
+from ostraka_server.disk.store.statements import PROGRESS_INSTRUCTIONS
 
 PAGE_BYTES = 8192
 """The SQLite page size of new store files, in bytes.
@@ -26,9 +28,6 @@ _WAL_BYTES = 64 << 20
 The copy syncs both files, which delays the Paxos log's syncs on the same disk, so it should be rare. A page that
 changed several times is copied only once.
 """
-
-_PROGRESS_INSTRUCTIONS = 20_000
-"""How often SQLite reports the progress of a copy, in instructions of its virtual machine. A row takes about five."""
 
 
 class Connections(NamedTuple):
@@ -51,6 +50,8 @@ class ConnectionFactory(Protocol):
 
     is_short_of_space: bool
     """Whether the disk is full. The store then truncates its WAL early, and looks harder for garbage."""
+
+    thresholds: Thresholds
 
     @property
     def name(self) -> str: ...
@@ -100,6 +101,9 @@ class ConnectionFactory(Protocol):
         This is about three times as fast as `copy`. Raises sqlite3.Error.
         """
 
+    def attach(self, target: sqlite3.Connection, schema: str) -> None:
+        """Let the connection `target` read the store's committed content as `schema`. Raises sqlite3.Error."""
+
     def clean(self) -> None:
         """Remove the temporary copies of the store that an earlier process left behind. Raises OSError."""
 
@@ -139,6 +143,7 @@ class FileFactory:
     """How many unused bytes the store's files may hold before they are shrunk, which costs several syncs."""
 
     is_short_of_space = False
+    thresholds = Thresholds()
 
     def __init__(self, path: Path, *, page_bytes: int = PAGE_BYTES) -> None:
         """Create a factory of connections to a store's SQLite file. `page_bytes` applies only if the file is new."""
@@ -165,7 +170,7 @@ class FileFactory:
 
     def _connect_writer(self) -> sqlite3.Connection:
         # The statements of a flush depend on its number of rows and are rarely reused, so the cache is small.
-        writer = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False, cached_statements=8)
+        writer = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False, cached_statements=16)
         try:
             writer.execute("PRAGMA fullfsync = ON")  # On macOS, a plain fsync does not flush the drive's cache.
             _begin(writer, self._page_bytes)
@@ -219,17 +224,9 @@ class FileFactory:
         return not busy
 
     def copy(self) -> FileImage:
-        image, synced_bytes = self._empty("copy"), 0
-
-        def sync_piece() -> None:
-            """Keep the kernel from writing the whole copy in one burst. The copy does not need to be durable."""
-            nonlocal synced_bytes
-            if (size := _size_of(image.path)) >= synced_bytes + SYNC_BYTES:
-                synced_bytes = size
-                image.sync()
-
+        image = self._empty("copy")
         with closing(self._connect_reader()) as connection:
-            connection.set_progress_handler(sync_piece, _PROGRESS_INSTRUCTIONS)
+            connection.set_progress_handler(syncing_pieces(image), PROGRESS_INSTRUCTIONS)
             connection.execute("VACUUM INTO ?", (str(image.path),))
         return image
 
@@ -251,6 +248,9 @@ class FileFactory:
         finally:
             os.close(copied)
         target.execute("PRAGMA journal_mode = DELETE")
+
+    def attach(self, target: sqlite3.Connection, schema: str) -> None:
+        target.execute(f"ATTACH ? AS {schema}", (f"{self._path.resolve().as_uri()}?mode=ro",))
 
     def _connect_reader(self, *, check_same_thread: bool = True) -> sqlite3.Connection:
         uri = f"{self._path.resolve().as_uri()}?mode=ro"
@@ -317,6 +317,7 @@ class MemoryFactory:
     page_bytes = 4096
     """The SQLite page size of an in-memory store. It is small, so that even small tables use several pages."""
 
+    thresholds = SMALL_THRESHOLDS
     wal_size = slack_allowed = 0
     is_short_of_space = False
 
@@ -369,6 +370,10 @@ class MemoryFactory:
     def copy_into(self, target: sqlite3.Connection) -> None:
         assert self._connection is not None, "the store must be open"
         self._connection.backup(target)
+
+    def attach(self, target: sqlite3.Connection, schema: str) -> None:
+        target.execute(f"ATTACH ':memory:' AS {schema}")
+        target.deserialize(self.serialize(), name=schema)
 
     def clean(self) -> None:
         """Do nothing, because an in-memory store leaves no temporary files behind."""

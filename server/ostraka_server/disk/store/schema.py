@@ -2,8 +2,8 @@
 
 To inspect the schema of a store, run `sqlite3 -readonly FILE .schema`.
 
-All formats have the same tables. The format number is the shard's feature level, so a release that does not support the
-level rejects the store instead of ignoring unknown records.
+All formats have these tables, and feature level 11 adds those of `layout.py`. The format number is the shard's feature
+level, so a release that does not support the level rejects the store instead of ignoring unknown records.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from itertools import chain
 from typing import Any, NamedTuple
 from zlib import crc32
 
+from ostraka_server.disk.store import layout
 from ostraka_server.disk.store.checksums import Total
 from ostraka_server.disk.store.errors import DamagedStore, ForeignStore, StoreError, UnknownStore
 from ostraka_server.disk.store.statements import checked_total
@@ -169,6 +170,14 @@ def raise_level(connection: sqlite3.Connection, level: int) -> None:
     After the commit, only releases that support `level` can open the store.
     """
     _change_meta(connection, format=level)
+
+
+def add_indexed_layout(connection: sqlite3.Connection) -> None:
+    """Create the empty tables of the indexed layout inside the current transaction. Raises sqlite3.Error."""
+    for table in layout.TABLES:
+        connection.execute(table)
+    layout.write_ledger(connection, layout.Ledger())
+    _change_meta(connection)
 
 
 def _create(connection: sqlite3.Connection, owner: Owner) -> None:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import hashlib
 import os
 import sqlite3
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from ostraka_server import file_system
+from ostraka_server.disk.store import halving
 from ostraka_server.disk.store.checksums import RECORD, checked_record
 from ostraka_server.disk.store.errors import UNDERLYING, DamagedStore, named
 from ostraka_server.disk.store.schema import Owner, adopt, read_state
@@ -75,6 +76,9 @@ class ImageSource(Protocol):
     def copy_into(self, target: sqlite3.Connection) -> None:
         """Copy the store's committed content into the empty database `target`. Raises sqlite3.Error."""
 
+    def attach(self, target: sqlite3.Connection, schema: str) -> None:
+        """Let the connection `target` read the store's committed content as `schema`. Raises sqlite3.Error."""
+
 
 class Snapshot(NamedTuple):
     """A copy (`image`) of a shard's store as of the log slot `slot`, with its SHA-256 hash (`digest`)."""
@@ -103,16 +107,19 @@ def take(source: ImageSource, pinned: ReadableImage | None = None) -> Snapshot:
         raise
 
 
-def copy_for_child(source: ImageSource, group: int, image: Image, owner: Owner) -> None:
-    """Create the store of a shard that was split from `group`, by copying that group's store into `image`.
+def copy_for_child(source: ImageSource, group: int, image: Image, owner: Owner, start: bytes = b"") -> None:
+    """Create the store of a shard that was split from `group` at the key `start`, by copying into `image`.
 
-    `image` must be empty, and `owner` names the new shard. The source must not be written during the copy. The rows are
-    not verified during the copy, but when they are read. Raises StoreError, OSError.
+    `image` must be empty, and `owner` names the new shard. The source must not be written during the copy. Only a store
+    that has not been converted yet is copied completely. The rows are not verified during the copy, but when they are
+    read. Raises StoreError, OSError.
     """
     try:
         connection = image.open()
         try:
-            source.copy_into(connection)
+            source.attach(connection, halving.PARENT)
+            if not halving.copy_from(connection, start, syncing_pieces(image), source.name):
+                source.copy_into(connection)
             state, _ = read_state(connection, image.name)
             adopt(connection, image.name, owner, 0 if state is None else state.applied_slot, group=group)
         finally:
@@ -120,6 +127,20 @@ def copy_for_child(source: ImageSource, group: int, image: Image, owner: Owner) 
     except UNDERLYING as error:
         raise named(image.name, error) from error
     image.sync()
+
+
+def syncing_pieces(image: Image) -> Callable[[], None]:
+    """Return a function that syncs a growing copy once per `SYNC_BYTES`, so that it is not written in one burst."""
+    synced_bytes = 0
+
+    def sync_piece() -> None:
+        nonlocal synced_bytes
+        with suppress(FileNotFoundError):
+            if (size := image.size) >= synced_bytes + SYNC_BYTES:
+                synced_bytes = size
+                image.sync()
+
+    return sync_piece
 
 
 def records_in(image: Image) -> Mapping[bytes, bytes]:
@@ -198,7 +219,7 @@ class FileImage:
             file_system.sync(descriptor)
 
     def open(self) -> sqlite3.Connection:
-        return sqlite3.connect(self.path, isolation_level=None)
+        return sqlite3.connect(self.path.resolve().as_uri(), uri=True, isolation_level=None)
 
     def close(self, connection: sqlite3.Connection) -> None:
         connection.close()

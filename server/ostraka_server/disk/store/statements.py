@@ -8,9 +8,10 @@ would be more than 30 times slower.
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterator, Sequence
+from bisect import bisect_left
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from itertools import chain
+from itertools import accumulate, chain, pairwise
 from typing import Any, TypeVar
 
 from ostraka_server.disk.store.checksums import Total
@@ -22,11 +23,14 @@ T = TypeVar("T")
 ROWS_MAX = 1024
 """The maximum number of rows that one SQL statement writes or names.
 
-Each row has up to 7 parameters, and SQLite allows 32,766 parameters. Larger statements are no faster.
+Each row has up to 9 parameters, and SQLite allows 32,766 parameters. Larger statements are no faster.
 """
 
 PACED_ROWS_MAX = 128
 """The same limit for a paced flush, whose statements must be short. It has time to wait for the GIL after each one."""
+
+PROGRESS_INSTRUCTIONS = 20_000
+"""How often SQLite reports the progress of a copy, in instructions of its virtual machine. A row takes about five."""
 
 
 def parts(items: Sequence[T]) -> Iterator[Sequence[T]]:
@@ -48,6 +52,52 @@ def insert(connection: sqlite3.Connection, head: str, cells: Sequence[tuple[Any,
     connection.execute(f"{head} VALUES {', '.join([one] * len(cells))} {tail}", tuple(chain.from_iterable(cells)))
 
 
+def marks(items: Sequence[object]) -> str:
+    """Return the list of SQL parameters for `items`."""
+    return ", ".join("?" * len(items))
+
+
+def select_columns(
+    connection: sqlite3.Connection,
+    blobs: Sequence[str],
+    numbers: Sequence[str],
+    source: str,
+    bounds: Mapping[str, Any] | Sequence[Any],
+    name: str,
+) -> list[tuple[Any, ...]]:
+    """Evaluate the expressions `blobs` and `numbers` for the rows of `source`, and return one tuple per expression.
+
+    SQLite concatenates each column, because fetching a row releases the GIL. Raises DamagedStore, sqlite3.Error.
+    """
+    joined = [f"CAST(group_concat({each}, '') AS BLOB)" for each in blobs]
+    joined += [f"CAST(group_concat({each}) AS BLOB)" for each in (*(f"length({blob})" for blob in blobs), *numbers)]
+    rows, *found = connection.execute(f"SELECT count(*), {', '.join(joined)} FROM {source}", bounds).fetchone()
+    try:
+        columns: list[tuple[Any, ...]] = [
+            tuple(map(int, each.split(b","))) if each else () for each in found[len(blobs) :]
+        ]
+    except ValueError:  # Corruption can also change the type of a column value.
+        raise DamagedStore(name, "a column has a value of the wrong type") from None
+    if any(len(column) != rows for column in columns):
+        raise DamagedStore(name, "a column lacks a value")
+    for place, data in enumerate(each or b"" for each in found[: len(blobs)]):
+        columns[place] = tuple([data[start:end] for start, end in pairwise(accumulate(columns[place], initial=0))])
+    return columns
+
+
+def whole_number(connection: sqlite3.Connection, query: str, name: str) -> int:
+    """Return the one integer that a query selects. Raises DamagedStore, sqlite3.Error."""
+    (number,) = connection.execute(query).fetchone()
+    if not isinstance(number, int):
+        raise DamagedStore(name, "a column has a value of the wrong type")
+    return number
+
+
+def first_within(sizes: Sequence[int], bytes_max: int) -> int:
+    """Return the number of rows with these sizes, which must not be empty, after which `bytes_max` is reached."""
+    return min(bisect_left(list(accumulate(sizes)), bytes_max) + 1, len(sizes))
+
+
 def checked_total(found: tuple[Any, Any], name: str) -> Total:
     """Convert the row count and CRC sum that SQLite returned to a Total. Raises DamagedStore if they are impossible."""
     rows, crcs = found
@@ -57,9 +107,9 @@ def checked_total(found: tuple[Any, Any], name: str) -> Total:
 
 
 @contextmanager
-def transaction(connection: sqlite3.Connection) -> Iterator[sqlite3.Connection]:
+def transaction(connection: sqlite3.Connection, begin: str = "BEGIN IMMEDIATE") -> Iterator[sqlite3.Connection]:
     """Run the `with` block in a write transaction. It is committed on success and rolled back on any exception."""
-    connection.execute("BEGIN IMMEDIATE")
+    connection.execute(begin)
     try:
         yield connection
         connection.execute("COMMIT")

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterator, Mapping, Sequence
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
+from copy import copy
+from dataclasses import replace
+from functools import partial
 from typing import Any, Self
 
-from ostraka_server.disk.store import past, trimming
+from ostraka_server.disk.store import conversion, key_index, past, queries, sweeping, trimming, versions
 from ostraka_server.disk.store.checksums import (
     BATCH_ROWS,
-    COLUMNS,
-    KEY_COLUMNS,
     RECORD,
     all_checked,
     checked,
@@ -20,10 +22,12 @@ from ostraka_server.disk.store.checksums import (
 from ostraka_server.disk.store.errors import UNDERLYING, ignoring_full_disk, named, translating_errors
 from ostraka_server.disk.store.factory import ConnectionFactory, Connections
 from ostraka_server.disk.store.flush import delete_outside, write_records, write_rows
+from ostraka_server.disk.store.layout import Ledger, read_ledger, write_ledger
 from ostraka_server.disk.store.schema import (
     STATE,
     Owner,
     Totals,
+    add_indexed_layout,
     checked_state,
     confirm,
     installed_slot,
@@ -34,10 +38,13 @@ from ostraka_server.disk.store.schema import (
     read_state,
     write_state,
 )
+from ostraka_server.disk.store.scrubbing import Scrub
 from ostraka_server.disk.store.snapshot import ReadableImage
 from ostraka_server.disk.store.statements import reading, transaction
 from ostraka_server.disk.store.verification import verify
+from ostraka_server.levels import Level
 from ostraka_server.overlay_merge import merge_overlay
+from ostraka_server.runner import with_pauses
 from ostraka_server.values import (
     NO_LEASES,
     Delta,
@@ -56,9 +63,9 @@ _SIZES = "page_count", "freelist_count", "page_size"
 class Store:
     """A shard's checkpoint in SQLite. It serves the state machine's reads and stores its changes.
 
-    `write`, `confirm`, `reclaim`, `delete_outside`, `trim`, `checkpoint` and `close_writer` may be called from any
-    thread, one call at a time. All other methods belong to the thread that opened the store, and can run concurrently
-    with those. Every method raises StoreError, or DamagedStore if the stored bytes are wrong.
+    `write`, `confirm`, `convert`, `scrub`, `reclaim`, `sweep`, `delete_outside`, `trim`, `checkpoint` and
+    `close_writer` may be called from any thread, one call at a time. All other methods belong to the thread that opened
+    the store, and can run concurrently with those. Every method raises StoreError, or DamagedStore for wrong bytes.
     """
 
     def __init__(self, factory: ConnectionFactory, connections: Connections) -> None:
@@ -74,10 +81,20 @@ class Store:
         """Whether the files hold unused space that `trim` would return to the file system."""
         self.is_unconfirmed = False
         """Whether the store came from a snapshot, and its rows have not been compared with other replicas since."""
+        self.unconverted_rows = 0
+        """The number of current rows that still have the inline layout."""
+        self._ledger: Ledger | None = None
+        self._tables = queries.INLINE
+        self._choosing_tables = threading.Lock()
+        """Keeps the writer from adding tables between a read's choice of its query and the query's first step."""
+        self._merge_from = b""
+        self._scrub: Scrub | None = None
 
     @classmethod
     def open(cls, factory: ConnectionFactory, owner: Owner, *, verified: bool = False) -> Self:
-        """Open the store of `owner`, or create it if it is missing. Verify all its content unless `verified` is set.
+        """Open the store of `owner`, or create it if it is missing. Verify it unless `verified` is set.
+
+        The values of a large store are not verified here. `begin_scrub` must follow for them.
 
         Raises UnknownStore for an unsupported format, ForeignStore for another owner, and StoreError.
         """
@@ -87,12 +104,12 @@ class Store:
         try:
             with translating_errors(factory.name):
                 prepare(connections.writer, factory.name, owner)
-                store._count_rows(read_state(connections.writer, factory.name)[1])
+                store._ledger = read_ledger(connections.writer, factory.name)
+                store._refresh()
                 store.level = level_of(connections.writer)
                 store.is_unconfirmed = is_unconfirmed(connections.writer)
-                store.has_slack = trimming.has_slack(connections.writer, factory)
             if not verified:
-                verify(connections.reader, factory.name)
+                verify(connections.reader, factory.name, scrubs=not store._is_large)
         except BaseException:
             store.close()
             raise
@@ -117,7 +134,7 @@ class Store:
 
     def get(self, key: bytes) -> Row | None:
         """Return the current row of `key`, or None if the key does not exist."""
-        row = self._one(f"SELECT {COLUMNS} FROM kv WHERE key = :key", {"key": key})
+        row = self._one(queries.point, (key,))
         return None if row is None else checked(row, self._name)
 
     def get_at(self, key: bytes, revision: int) -> Row | None:
@@ -126,7 +143,8 @@ class Store:
         if row is not None and row[3] <= revision:
             return row
         with translating_errors(self._name):
-            return past.find(self._reader, key, revision, self._name)
+            row = past.find(self._reader, key, revision, self._name)
+            return row and self._with_value(row, values=True)
 
     @contextmanager
     def scan(
@@ -168,7 +186,7 @@ class Store:
             self._current(at, bounds, leases, values=values, descending=descending) as current,
             past.scan(self._reader, start, end, revision, self._name, descending=descending) as ended,
         ):
-            ended_too = ((row[0], row if values else row_of((row[0], b"", *row[2:]))) for row in ended)
+            ended_too = ((row[0], self._with_value(row, values=values)) for row in ended)
             yield merge_overlay(ended_too, current, descending=descending)
 
     @contextmanager
@@ -187,25 +205,49 @@ class Store:
     ) -> tuple[Sequence[PastFields], PastCursor | None]:
         """Return some old versions in `[start, end)` that were written or ended in `(after, through]`, and a cursor."""
         with translating_errors(self._name):
-            return past.changed(self._reader, start, end, after, through, cursor, self._name)
+            found, cursor = past.changed(self._reader, start, end, after, through, cursor, self._name)
+            return [row if row[4] > 0 else versions.resolved(self._reader, row, self._name) for row in found], cursor
+
+    def log_span(self, after: int) -> int | None:
+        """Return None if `logged` cannot list the rows that were written after the revision `after`.
+
+        Otherwise each such version is in the change log, or has ended at most the returned number of revisions later.
+        """
+        ledger = self._ledger
+        if ledger is None or ledger.log_after is None or after < ledger.log_after or self._scrub is not None:
+            return None
+        return ledger.log_span
+
+    def logged(
+        self, start: bytes, end: bytes | None, after: int, through: int, cursor: int | None
+    ) -> tuple[Sequence[Row], int | None]:
+        """Return the next rows of the change log in `[start, end)` and `(after, through]`, and a cursor.
+
+        They are in revision order, have their lease ids, and may have ended since. Pass None as the first cursor, and
+        then the returned one until that is None. `log_span` must allow the read.
+        """
+        where, bounds = _between(start, end)
+        with translating_errors(self._name), reading(self._reader):
+            return versions.logged(
+                self._reader, where, bounds | {"after": after, "through": through}, cursor, self._name
+            )
 
     def count(self, start: bytes, end: bytes | None) -> tuple[int, int]:
         """Return the number of keys in `[start, end)`, and the last log slot that the store includes (or 0)."""
         where, bounds = _between(start, end)
-        return self._count(f"SELECT count(*) FROM kv WHERE {where}", bounds)
+        return self._count(partial(queries.count, keys=where), bounds)
 
     def milestone(self, start: bytes, end: bytes | None, keys: int) -> bytes | None:
         """Return the key that follows the first `keys` keys of `[start, end)`, or None. `keys` must be at least 1."""
         where, bounds = _between(start, end)
-        query = f"SELECT key FROM kv WHERE {where} ORDER BY key LIMIT 1 OFFSET :keys"
-        row = self._one(query, {**bounds, "keys": keys})
+        row = self._one(partial(queries.milestone, where=where), {**bounds, "keys": keys})
         # The key is not verified and may be corrupted. A caller that continues from it must still make progress.
         return row[0] if row is not None and start < row[0] else None
 
     def count_at(self, start: bytes, end: bytes | None, revision: int) -> tuple[int, int]:
         """Return the number of keys in `[start, end)` at `revision`, and the last log slot that the store includes."""
         where, bounds = _between(start, end)
-        query = f"SELECT count(*) FROM kv WHERE {where} AND mod_revision <= :revision"
+        query = partial(queries.count, keys=where, revisions="mod_revision <= :revision")
         with translating_errors(self._name), reading(self._reader):
             current, slot = self._count(query, {**bounds, "revision": revision})
             return current + past.count(self._reader, start, end, revision, self._name), slot
@@ -216,21 +258,91 @@ class Store:
         The write is not synced, because the log can replay it after a power loss.
         """
         after = delta.state
-        with translating_errors(self._name), transaction(self._writer) as connection:
+        if after.level >= Level.INDEXED_STORE:
+            self._add_indexed_layout()
+        with self._changing() as ledger:
+            connection = self._writer
             state, before = read_state(connection, self._name)
             if state is not None and state.applied_slot >= after.applied_slot:
                 return
+            if ledger is None:
+                kv, ended = write_rows(connection, delta.changes, before.kv, self._name), delta.past
+            else:
+                if before.kv.rows:
+                    conversion.move_keys(connection, ledger, sorted(delta.changes), self._name)
+                self._end_conversion(ledger)
+                kv = read_state(connection, self._name)[1].kv
+                ended = versions.write(connection, ledger, delta, self._factory.thresholds, self._name)
             totals = Totals(
-                write_rows(connection, delta.changes, before.kv, self._name),
-                past.append(connection, delta.past, before.past, self._name),
+                kv,
+                past.append(connection, ended, before.past, self._name),
                 write_records(connection, delta.records, before.record, self._name),
             )
             write_state(connection, after, totals)
             if after.level != self.level:
                 raise_level(connection, after.level)
-        self._committed()
-        self._count_rows(totals)
         self.level = after.level
+        self._merge(2 * len(delta.changes))
+
+    def _merge(self, rows_max: int) -> None:
+        """Merge about `rows_max` rows of the recent tier if it is too large. A full disk postpones that."""
+        thresholds = self._factory.thresholds
+        rows_max = min(rows_max, key_index.excess(self._ledger, thresholds) if self._ledger else 0)
+        with translating_errors(self._name), ignoring_full_disk():
+            for _ in with_pauses(range(0, rows_max, thresholds.merge_rows)):
+                with self._transaction() as ledger:
+                    assert ledger is not None
+                    self._merge_from = key_index.merge(self._writer, ledger, self._merge_from, thresholds.merge_rows)
+
+    @property
+    def is_converting(self) -> bool:
+        """Whether the store's level calls for the indexed layout, but `convert` has not finished yet."""
+        return self.level >= Level.INDEXED_STORE and self._tables != queries.INDEXED
+
+    def convert(self, rows_max: int) -> bool:
+        """Move up to `rows_max` rows to the indexed layout, and return whether more remain."""
+        if self.is_converting:
+            self._add_indexed_layout()
+            with self._changing() as ledger:
+                assert ledger is not None
+                conversion.move_first(self._writer, ledger, rows_max, self._factory.thresholds.step_bytes, self._name)
+                self._end_conversion(ledger)
+        return self.is_converting
+
+    def _add_indexed_layout(self) -> None:
+        if self._ledger is None:
+            with translating_errors(self._name):
+                with transaction(self._writer):
+                    add_indexed_layout(self._writer)
+                self._ledger = Ledger()
+                self._refresh()
+
+    def _end_conversion(self, ledger: Ledger) -> None:
+        if ledger.log_after is None:
+            state, totals = read_state(self._writer, self._name)
+            if not totals.kv.rows:
+                ledger.log_after = 0 if state is None else state.revision
+
+    def begin_scrub(self) -> None:
+        """Make `scrub` verify what `open` has left out, if anything. No write may be in progress."""
+        if self._ledger is not None and self._is_large:
+            self._scrub = Scrub(self._ledger, self._name)
+
+    @property
+    def is_scrubbing(self) -> bool:
+        """Whether `scrub` has more rows to verify."""
+        return self._scrub is not None
+
+    def scrub(self, rows_max: int) -> bool:
+        """Verify up to `rows_max` rows, and return whether more remain."""
+        with translating_errors(self._name):
+            if self._scrub and not self._scrub.step(self._writer, rows_max, self._factory.thresholds.step_bytes):
+                self._scrub = None
+        return self.is_scrubbing
+
+    @property
+    def _is_large(self) -> bool:
+        return self.used_bytes > self._factory.thresholds.verified_bytes
 
     def confirm(self) -> None:
         """Reset `is_unconfirmed`. The write is not synced, because the comparison can be repeated."""
@@ -248,17 +360,52 @@ class Store:
             more = past.reclaim(self._writer, compact_revision, blocks_max, self._name)
             if not more and self._factory.is_short_of_space:
                 past.reclaim_blocks(self._writer, compact_revision, self._name)
-            self._count_rows(read_state(self._writer, self._name)[1])
         self._committed()
         return more
 
+    def sweep(self, compact_revision: int, start: bytes, end: bytes, rows_max: int) -> bool:
+        """Visit up to `rows_max` values, and remove those that are compacted or whose keys are outside [start, end).
+
+        Return whether to call this again. The compaction and the range must already have been written to the store.
+        """
+        if self._ledger is None or (self._ledger.sweep_from is None and not self._is_sweep_due(compact_revision)):
+            return False
+        scrub = copy(self._scrub)  # A transaction that fails must not change it.
+        with self._changing() as ledger:
+            assert ledger is not None
+            if ledger.sweep_from is None:
+                sweeping.begin(self._writer, ledger, compact_revision)
+            thresholds = self._factory.thresholds
+            sweeping.step(self._writer, ledger, compact_revision, (start, end), rows_max, thresholds, scrub, self._name)
+        self._scrub = scrub
+        return True
+
+    def _is_sweep_due(self, compact_revision: int) -> bool:
+        share = 0.0 if self._factory.is_short_of_space else sweeping.GARBAGE_SHARE
+        with translating_errors(self._name):
+            return sweeping.garbage_bytes(self._writer, compact_revision) > share * _used_bytes(self._writer)
+
     def delete_outside(self, start: bytes, end: bytes, rows_max: int) -> bool:
-        """Remove up to `rows_max` rows whose keys are outside [start, end), and return whether more may remain."""
+        """Remove up to `rows_max` keys that are outside [start, end), and return whether more may remain.
+
+        `sweep` removes their values afterwards.
+        """
         with translating_errors(self._name):
             more = delete_outside(self._writer, start, end, rows_max, self._name)
-            self._count_rows(read_state(self._writer, self._name)[1])
-        self._committed()
-        return more
+        if more or self._ledger is None:
+            self._committed()
+            return more
+        with self._changing() as ledger:
+            assert ledger is not None
+            for first, last in [(b"", start)] * bool(start) + [(end, None)] * bool(end):
+                where, bounds = _between(first, last)
+                query = queries.milestone(queries.INDEXED, where)
+                if self._writer.execute(query, {**bounds, "keys": 0}).fetchone() is not None:
+                    (last,) = self._writer.execute(query, {**bounds, "keys": rows_max}).fetchone() or (last,)
+                    key_index.delete_range(self._writer, ledger, first, last, self._name)
+                    ledger.sweep_from = 0
+                    return True
+        return False
 
     def trim(self, pages_max: int) -> bool:
         """Take one step of returning unused space to the file system, moving at most `pages_max` pages.
@@ -280,20 +427,43 @@ class Store:
             return self._factory.pin() if self._factory.shrink(self._writer) else None
         return None
 
-    def _count_rows(self, totals: Totals) -> None:
-        self.rows, self.past_rows = totals.kv.rows, totals.past.rows
+    @contextmanager
+    def _changing(self) -> Iterator[Ledger | None]:
+        """Run a `_transaction`, and translate its errors."""
+        with translating_errors(self._name), self._transaction() as ledger:
+            yield ledger
+
+    @contextmanager
+    def _transaction(self) -> Iterator[Ledger | None]:
+        """Run a write transaction with a copy of the ledger, which becomes current if the transaction commits."""
+        ledger = self._ledger and replace(self._ledger)
+        with transaction(self._writer):
+            yield ledger
+            if ledger is not None and ledger != self._ledger:
+                write_ledger(self._writer, ledger)
+        self._ledger = ledger
+        self._committed()
 
     def _committed(self) -> None:
         with translating_errors(self._name):
             self._factory.committed(self._writer)
-            self.has_slack = trimming.has_slack(self._writer, self._factory)
+            self._refresh()
+
+    def _refresh(self) -> None:
+        totals, ledger = read_state(self._writer, self._name)[1], self._ledger
+        self.unconverted_rows, self.past_rows = totals.kv.rows, totals.past.rows
+        self.rows = totals.kv.rows + (ledger.keys if ledger else 0)
+        self.has_slack = trimming.has_slack(self._writer, self._factory)
+        tables = queries.CONVERTING if ledger and ledger.log_after is None else queries.INDEXED
+        if ledger is not None and tables != self._tables:
+            with self._choosing_tables:
+                self._tables = tables
 
     @property
     def used_bytes(self) -> int:
         """The size of the last checkpoint in bytes, excluding the free pages of its file."""
         with translating_errors(self._name):
-            sizes = [self._reader.execute(f"PRAGMA {name}").fetchone()[0] for name in _SIZES]
-        return int((sizes[0] - sizes[1]) * sizes[2])
+            return _used_bytes(self._reader)
 
     def checkpoint(self) -> int | None:
         """Sync the store to disk, and return the last log slot that it includes.
@@ -323,34 +493,50 @@ class Store:
     def _current(
         self, where: str, bounds: dict[str, Any], leases: LeaseIds = NO_LEASES, *, values: bool, descending: bool
     ) -> Iterator[Iterator[Sequence[Row]]]:
-        columns, order = COLUMNS if values else KEY_COLUMNS, "DESC" if descending else "ASC"
-        query = f"SELECT {columns} FROM kv WHERE {where} ORDER BY key {order}"
+        with self._choosing_tables:
+            query = queries.rows(self._tables, where, values=values, descending=descending)
+            cursor = self._reader.execute(query, bounds)
         # A cursor that stayed open would pin this connection and the WAL to the current checkpoint.
-        with closing(self._reader.execute(query, bounds)) as cursor:
+        with closing(cursor):
             batches = (all_checked(rows, self._name, with_value=values) for rows in _batches(cursor))
             yield (with_leases(rows, leases) for rows in batches) if leases else batches
 
-    def _count(self, query: str, bounds: dict[str, Any]) -> tuple[int, int]:
-        row = self._one(f"SELECT ({query}), {STATE} FROM state", bounds)
+    def _with_value(self, row: Row, *, values: bool) -> Row:
+        """Return an old version with its value, which it may only reference, or with an empty one."""
+        if row[4] < 0:
+            return row_of(versions.resolved(self._reader, row, self._name, values=values))
+        return row if values else row_of((row[0], b"", *row[2:]))
+
+    def _count(self, count: Callable[[queries.Tables], str], bounds: dict[str, Any]) -> tuple[int, int]:
+        row = self._one(lambda tables: f"SELECT {count(tables)}, {STATE} FROM state", bounds)
         if row is None:
             return 0, 0
         state, _ = checked_state(row[1:], self._name)
         return row[0], state.applied_slot
 
-    def _one(self, query: str, parameters: Mapping[str, Any]) -> tuple[Any, ...] | None:
+    def _one(
+        self, query: Callable[[queries.Tables], str], parameters: Mapping[str, Any] | Sequence[Any]
+    ) -> tuple[Any, ...] | None:
         try:  # `translating_errors` is avoided here, because it would double the cost of a point read.
-            row: tuple[Any, ...] | None = self._reader.execute(query, parameters).fetchone()
+            with self._choosing_tables:
+                row: tuple[Any, ...] | None = self._reader.execute(query(self._tables), parameters).fetchone()
         except UNDERLYING as error:
             raise named(self._name, error) from error
         return row
 
 
 def _batches(cursor: sqlite3.Cursor) -> Iterator[list[Any]]:
-    """Yield a cursor's rows in batches that double in size up to BATCH_ROWS, so short reads fetch little."""
-    size = 1
+    """Yield a cursor's visible rows in batches that double in size up to BATCH_ROWS, so short reads fetch little."""
+    size, hidden = 1, queries.HIDDEN
     while rows := cursor.fetchmany(size):
-        yield rows
+        if visible := [row for row in rows if row[6] != hidden]:
+            yield visible
         size = min(2 * size, BATCH_ROWS)
+
+
+def _used_bytes(connection: sqlite3.Connection) -> int:
+    pages, free_pages, page_bytes = (connection.execute(f"PRAGMA {name}").fetchone()[0] for name in _SIZES)
+    return int((pages - free_pages) * page_bytes)
 
 
 def _between(start: bytes, end: bytes | None) -> tuple[str, dict[str, Any]]:

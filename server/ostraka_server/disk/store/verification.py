@@ -7,30 +7,42 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import closing
-from itertools import islice
-from operator import lt
 from pathlib import Path
 from typing import Any
 
-from ostraka_server.disk.store import blocks
-from ostraka_server.disk.store.checksums import BATCH_ROWS, COLUMNS, RECORD, Total, check_all, checked_record
+from ostraka_server.disk.store import blocks, key_index
+from ostraka_server.disk.store.checksums import (
+    BATCH_ROWS,
+    COLUMNS,
+    RECORD,
+    Total,
+    check_all,
+    check_order,
+    checked_record,
+)
 from ostraka_server.disk.store.errors import UNDERLYING, DamagedStore, StoreError, named
+from ostraka_server.disk.store.layout import HELD_WEIGHT, Ledger, Thresholds, read_ledger
 from ostraka_server.disk.store.schema import Totals, read_state
+from ostraka_server.disk.store.scrubbing import Scrub
+from ostraka_server.disk.store.statements import whole_number
 
 SOUND, FAILED, DAMAGED = 0, 1, 2
 """The exit codes of the subprocess that verifies a store: it is intact, could not be checked, or is damaged."""
 
+_SCRUBBED_ROWS = 4096
 
-def verify(connection: sqlite3.Connection, name: str) -> int:
+
+def verify(connection: sqlite3.Connection, name: str, *, scrubs: bool = True) -> int:
     """Verify all checksums in the store `name`, and return the last log slot that it includes.
 
-    Raises DamagedStore, StoreError.
-
-    The store must not be written during the verification.
+    Without `scrubs`, only the totals of the key index are checked, and the values of the indexed layout are not read.
+    The store must not be written during the verification. Raises DamagedStore, StoreError.
     """
     try:
         state, totals = read_state(connection, name)
         found = Totals(_current(connection, name), _past(connection, name), _records(connection, name))
+        if (ledger := read_ledger(connection, name)) is not None:
+            _indexed(connection, ledger, name, scrubs=scrubs)
     except UNDERLYING as error:
         raise named(name, error) from error
     for table, expected, have in zip(Totals._fields, totals, found, strict=True):
@@ -57,6 +69,17 @@ def verify_file(path: Path, *, ignores_wal: bool = False) -> int:
     if done.returncode == DAMAGED:
         raise DamagedStore(str(path), said)
     raise StoreError(f"{path} could not be verified (exit status {done.returncode}): {said}")
+
+
+def _indexed(connection: sqlite3.Connection, ledger: Ledger, name: str, *, scrubs: bool) -> None:
+    if key_index.summarize(connection, b"", None, name) != key_index.summary_of(ledger):
+        raise DamagedStore(name, "the key index has missing, extra, outdated or changed rows")
+    for table, total, expected in (("recent", "1", ledger.recent_rows), ("held", HELD_WEIGHT, ledger.held_sum)):
+        if whole_number(connection, f"SELECT coalesce(sum({total}), 0) FROM {table}", name) != expected:
+            raise DamagedStore(name, f"the table {table} has missing, extra or outdated rows")
+    scrub = Scrub(ledger, name)
+    while scrubs and scrub.step(connection, _SCRUBBED_ROWS, Thresholds().step_bytes):
+        pass
 
 
 def _current(connection: sqlite3.Connection, name: str) -> Total:
@@ -97,14 +120,8 @@ class _Order:
 
     def follow(self, places: tuple[Any, ...]) -> None:
         """Check that a table's next keys (`places`) continue in strictly increasing order. Raises DamagedStore."""
-        places = self._last + places
-        try:
-            if all(map(lt, places, islice(places, 1, None))):
-                self._last = places[-1:]
-                return
-        except TypeError:  # Corruption can also change the type of a column value.
-            pass
-        raise DamagedStore(self._name, f"rows are out of order after {self._last!r:.80}")
+        check_order(self._last + places, self._name)
+        self._last = places[-1:]
 
 
 def _batches(connection: sqlite3.Connection, query: str) -> Iterator[list[tuple[Any, ...]]]:

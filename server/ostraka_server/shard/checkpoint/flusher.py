@@ -49,6 +49,23 @@ class Checkpoint(Protocol):
     def delete_outside(self, start: bytes, end: bytes, rows_max: int) -> bool:
         """Remove up to `rows_max` rows whose keys are not in [start, end). Return whether more remain."""
 
+    def sweep(self, compact_revision: int, start: bytes, end: bytes, rows_max: int) -> bool:
+        """Visit up to `rows_max` values, and remove the compacted and foreign ones. Return whether more remain."""
+
+    def convert(self, rows_max: int) -> bool:
+        """Move up to `rows_max` rows to the indexed layout. Return whether more remain."""
+
+    def scrub(self, rows_max: int) -> bool:
+        """Verify up to `rows_max` rows that were not verified when the store was opened. Return whether more remain."""
+
+    @property
+    def is_converting(self) -> bool:
+        """Whether `convert` has work to do."""
+
+    @property
+    def is_scrubbing(self) -> bool:
+        """Whether `scrub` has work to do."""
+
     def trim(self, pages_max: int) -> bool:
         """Return up to `pages_max` unused pages of the store to the file system. Return whether to call this again."""
 

@@ -96,7 +96,7 @@ class Reclaimer:
                 return False
             store = self._flusher.store
             try:
-                return await self._remove_garbage(store) or await self._trim(store)
+                return await self._remove_garbage(store) or await self._convert(store) or await self._trim(store)
             except DamagedStore as damage:
                 self._applier.report_damage(damage)
                 return False
@@ -111,10 +111,18 @@ class Reclaimer:
 
         def step() -> bool:
             foreign = bool(start or end) and store.delete_outside(start, end, self._blocks * BLOCK_ROWS)
-            return (revision > 0 and store.reclaim(revision, self._blocks)) or foreign
+            more = (revision > 0 and store.reclaim(revision, self._blocks)) or foreign
+            return more or store.sweep(revision, start, end, self._blocks * BLOCK_ROWS)
 
         if not await self._timed(step):
             self._done = done
+        return True
+
+    async def _convert(self, store: Checkpoint) -> bool:
+        """Move some rows to the indexed layout. Return False if none were left."""
+        if not store.is_converting:
+            return False
+        await self._timed(lambda: store.convert(self._blocks * BLOCK_ROWS))
         return True
 
     async def _trim(self, store: Checkpoint) -> bool:

@@ -1,0 +1,50 @@
+"""Converts a store from the inline layout to the indexed one, in place.
+
+Rule 1: A row moves from `kv` to the new tables in one transaction, with its CRCs. Reads consult both layouts until
+`kv` is empty, so the store is complete after every transaction.
+Rule 2: A flush first moves the rows that it changes. From then on, only the new tables are written.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Sequence
+from typing import Any
+
+from ostraka_server.disk.store import key_index
+from ostraka_server.disk.store.layout import INDEX_WEIGHT, VERSION_WEIGHT, Ledger, key_sum
+from ostraka_server.disk.store.schema import remove
+from ostraka_server.disk.store.statements import first_within, marks, parts, select_columns
+
+_FIELDS = "key, mod_revision, mod_revision - create_revision, version, value_crc, crc"
+
+
+def move_keys(connection: sqlite3.Connection, ledger: Ledger, keys: Sequence[bytes], name: str) -> None:
+    """Move those of the `keys` that are still in the inline layout. Raises DamagedStore, sqlite3.Error."""
+    for part in parts(keys):
+        _move(connection, ledger, f"key IN ({marks(part)})", part, name)
+
+
+def move_first(connection: sqlite3.Connection, ledger: Ledger, rows_max: int, bytes_max: int, name: str) -> None:
+    """Move the first rows of the inline layout, up to these limits. Raises DamagedStore, sqlite3.Error."""
+    window = "(SELECT key, length(value) AS size FROM kv ORDER BY key LIMIT ?)"
+    keys, sizes = select_columns(connection, ("key",), ("size",), window, (rows_max,), name)
+    if keys:
+        _move(connection, ledger, "key <= ?", (keys[first_within(sizes, bytes_max) - 1],), name)
+
+
+def _move(connection: sqlite3.Connection, ledger: Ledger, which: str, bounds: Sequence[Any], name: str) -> None:
+    first = ledger.next_id
+    # SQLite gives each new row the highest id plus one. This row makes that continue after ids that have been swept.
+    connection.execute("INSERT INTO version VALUES (?, x'', 0, 0, 0, 0, 0, x'', x'')", (first,))
+    connection.execute(f"INSERT INTO version SELECT NULL, {_FIELDS}, x'', value FROM kv WHERE {which}", bounds)
+    connection.execute("DELETE FROM version WHERE id = ?", (first,))
+    moved = f"version WHERE id > {first}"
+    head = key_index.COLUMNS.removesuffix("size")
+    connection.execute(f"INSERT OR REPLACE INTO settled SELECT {head} length(value) FROM {moved}")
+    keys, in_index, in_versions = select_columns(connection, ("key",), (INDEX_WEIGHT, VERSION_WEIGHT), moved, (), name)
+    key_index.account(ledger, key_index.Summary(len(keys), sum(in_index), key_sum(keys)))
+    ledger.next_id += len(keys) + 1
+    ledger.versions += len(keys)
+    ledger.version_sum += sum(in_versions)
+    remove(connection, "kv", "count(*)", which, bounds, name)

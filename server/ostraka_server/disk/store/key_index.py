@@ -1,0 +1,179 @@
+"""Writes the key index, which maps each key to its metadata and to the id of its row in the table `version`.
+
+Rule 1: A key's row in `recent` hides its row in `settled`. A merge moves rows between them, and changes no result.
+Rule 2: A delete removes the key from both tiers. There are no tombstones, so a scan never has to skip deleted keys.
+Rule 3: The ledger's totals cover exactly the rows that are not hidden.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Mapping, Sequence
+from math import isqrt
+from typing import Any, Final, NamedTuple
+
+from ostraka_server.disk.store.errors import DamagedStore
+from ostraka_server.disk.store.layout import (
+    INDEX_WEIGHT,
+    KEY_MODULUS,
+    KEY_WORD_BYTES,
+    MODULUS,
+    Ledger,
+    Thresholds,
+    key_sum,
+)
+from ostraka_server.disk.store.statements import insert, marks, parts, select_columns
+
+COLUMNS: Final = "key, mod_revision, age, version, value_crc, crc, id, size"
+
+_SUMMED_ROWS: Final = 1 << 14
+
+
+class Entry(NamedTuple):
+    """The fields of an index row that are needed to replace it."""
+
+    mod_revision: int
+    value_crc: int
+    id: int
+    size: int
+    weight: int
+
+
+class Summary(NamedTuple):
+    """The totals of some rows of the index, as in the ledger."""
+
+    keys: int = 0
+    index_sum: int = 0
+    key_sum: int = 0
+
+    def plus(self, other: Summary, sign: int = 1) -> Summary:
+        """Return these totals with the other rows added, or removed if `sign` is -1."""
+        keys, index_sum, words = (mine + sign * theirs for mine, theirs in zip(self, other, strict=True))
+        return Summary(keys, index_sum, words % KEY_MODULUS)
+
+
+def summary_of(ledger: Ledger) -> Summary:
+    """Return the totals that the whole index should have."""
+    return Summary(ledger.keys, ledger.index_sum, ledger.key_sum)
+
+
+def account(ledger: Ledger, rows: Summary, sign: int = 1) -> None:
+    """Add rows to the ledger's totals, or remove them if `sign` is -1."""
+    ledger.keys, ledger.index_sum, ledger.key_sum = summary_of(ledger).plus(rows, sign)
+
+
+def find(connection: sqlite3.Connection, ledger: Ledger, keys: Sequence[bytes], name: str) -> dict[bytes, Entry]:
+    """Return the entries of those of the sorted `keys` that exist. Raises DamagedStore, sqlite3.Error."""
+    found: dict[bytes, Entry] = {}
+    fields = "mod_revision", "value_crc", "id", "size", INDEX_WEIGHT
+    for part in parts(keys):
+        for tier in ("settled", "recent") if ledger.recent_rows else ("settled",):
+            source = f"{tier} WHERE key IN ({marks(part)})"
+            present, *numbers = select_columns(connection, ("key",), fields, source, part, name)
+            found.update(zip(present, map(Entry, *numbers), strict=True))
+    return found
+
+
+def write(
+    connection: sqlite3.Connection,
+    ledger: Ledger,
+    cells: Sequence[tuple[Any, ...]],
+    replaced: Mapping[bytes, Entry],
+    thresholds: Thresholds,
+) -> None:
+    """Write rows of `COLUMNS` in key order, and delete the `replaced` keys that are not among them.
+
+    Raises sqlite3.Error.
+    """
+    written = {cell[0] for cell in cells}
+    deleted = sorted(replaced.keys() - written)
+    is_small = not ledger.recent_rows and ledger.keys < thresholds.one_tier_rows
+    for part in parts(cells):
+        if is_small:
+            insert(connection, f"INSERT OR REPLACE INTO settled ({COLUMNS})", part)
+        else:
+            _delete_recent(connection, ledger, [cell[0] for cell in part if cell[0] in replaced])
+            insert(connection, f"INSERT INTO recent ({COLUMNS})", part)
+            ledger.recent_rows += len(part)
+    for keys in parts(deleted):
+        _delete_recent(connection, ledger, keys)
+        connection.execute(f"DELETE FROM settled WHERE key IN ({marks(keys)})", keys)
+    weights = sum([cell[5] + cell[1] % MODULUS + cell[6] % MODULUS for cell in cells])
+    account(ledger, Summary(len(cells), weights, key_sum(written - replaced.keys())))
+    account(ledger, Summary(len(replaced), sum([each.weight for each in replaced.values()]), key_sum(deleted)), -1)
+
+
+def _delete_recent(connection: sqlite3.Connection, ledger: Ledger, keys: Sequence[bytes]) -> None:
+    if keys and ledger.recent_rows:
+        ledger.recent_rows -= connection.execute(f"DELETE FROM recent WHERE key IN ({marks(keys)})", keys).rowcount
+
+
+def excess(ledger: Ledger, thresholds: Thresholds) -> int:
+    """Return the number of rows by which the recent tier is too large.
+
+    A flush rewrites the recent tier, and a round of merges rewrites the main one. This size minimizes their sum.
+    """
+    is_small = ledger.keys < thresholds.one_tier_rows
+    return ledger.recent_rows - (0 if is_small else isqrt(thresholds.flush_rows * ledger.keys // 2))
+
+
+def merge(connection: sqlite3.Connection, ledger: Ledger, start: bytes, rows_max: int) -> bytes:
+    """Move up to `rows_max` recent rows from the key `start` on to the main tier. Raises sqlite3.Error.
+
+    Return the key at which the next merge starts. Merges go round the key space, so each meets the densest part.
+    """
+    query = "SELECT key FROM recent WHERE key >= ? ORDER BY key LIMIT 1 OFFSET ?"
+    (end,) = connection.execute(query, (start, rows_max)).fetchone() or (b"",)
+    where, bounds = ("key >= ? AND key < ?", (start, end)) if end else ("key >= ?", (start,))
+    connection.execute(f"INSERT OR REPLACE INTO settled SELECT * FROM recent WHERE {where}", bounds)
+    ledger.recent_rows -= connection.execute(f"DELETE FROM recent WHERE {where}", bounds).rowcount
+    return bytes(end)
+
+
+def delete_range(connection: sqlite3.Connection, ledger: Ledger, start: bytes, end: bytes | None, name: str) -> None:
+    """Delete the keys in `[start, end)`. Raises DamagedStore, sqlite3.Error."""
+    account(ledger, summarize(connection, start, end, name), -1)
+    where, bounds = ("key >= ?", (start,)) if end is None else ("key >= ? AND key < ?", (start, end))
+    connection.execute(f"DELETE FROM settled WHERE {where}", bounds)
+    ledger.recent_rows -= connection.execute(f"DELETE FROM recent WHERE {where}", bounds).rowcount
+
+
+def summarize(
+    connection: sqlite3.Connection, start: bytes, end: bytes | None, name: str, schema: str = "main"
+) -> Summary:
+    """Compute the totals of the keys in `[start, end)`, without passing single rows to Python.
+
+    Raises DamagedStore, sqlite3.Error.
+    """
+    recent, settled = f"{schema}.recent", f"{schema}.settled"
+    hidden = f"(SELECT key FROM {recent}) CROSS JOIN {settled} USING (key)"
+    total = Summary()
+    for source, sign in ((recent, 1), (settled, 1), (hidden, -1)):
+        total = total.plus(_summarize(connection, source, start, end, name), sign)
+    return total
+
+
+def _summarize(connection: sqlite3.Connection, source: str, start: bytes, end: bytes | None, name: str) -> Summary:
+    padded = f"key || zeroblob(-length(key) & {KEY_WORD_BYTES - 1})"
+    query = f"""SELECT count(*), sum(weight), CAST(group_concat({padded}, '') AS BLOB), max(key) FROM (
+        SELECT key, {INDEX_WEIGHT} AS weight FROM {source} WHERE key >= :start {"" if end is None else "AND key < :end"}
+        ORDER BY key LIMIT {_SUMMED_ROWS})"""
+    total = Summary()
+    while True:
+        match connection.execute(query, {"start": start, "end": end}).fetchone():
+            case (0, *_):
+                return total
+            case (keys, int(weights), bytes(words), bytes(last)) if last >= start:
+                total, start = total.plus(Summary(keys, weights, _sum_of_words(words))), last + b"\0"
+            case _:
+                raise DamagedStore(name, f"the key index has invalid rows after the key {start!r:.80}")
+
+
+def _sum_of_words(words: bytes) -> int:
+    """Return `key_sum` for padded keys. Adding halves is several times faster than a division."""
+    number, count = int.from_bytes(words, "little"), -(-len(words) // KEY_WORD_BYTES)
+    while count > 2:
+        count = (count + 1) // 2
+        bits = 8 * KEY_WORD_BYTES * count
+        number = (number >> bits) + (number & (1 << bits) - 1)
+    return number % KEY_MODULUS

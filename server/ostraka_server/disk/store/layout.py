@@ -1,0 +1,126 @@
+"""The tables of the indexed layout, their totals, and the thresholds of their upkeep. DESIGN.md explains the layout.
+
+The functions of this package that take a `Ledger` update it in place. `Store` saves it in the same transaction.
+"""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+from collections.abc import Iterable
+from dataclasses import astuple, dataclass
+from typing import Final, NamedTuple
+from zlib import crc32
+
+from ostraka_server.disk.store.errors import DamagedStore
+
+_TIER: Final = """
+CREATE TABLE {} (
+    key BLOB PRIMARY KEY NOT NULL,
+    mod_revision INTEGER NOT NULL,
+    age INTEGER NOT NULL,
+    version INTEGER NOT NULL,
+    value_crc INTEGER NOT NULL,
+    crc INTEGER NOT NULL,
+    id INTEGER NOT NULL,
+    size INTEGER NOT NULL
+) STRICT, WITHOUT ROWID"""
+
+# `age` is the mod revision minus the create revision. SQLite stores 0 and 1 in no bytes at all.
+TABLES: Final = (
+    _TIER.format("recent"),
+    _TIER.format("settled"),
+    """
+CREATE TABLE version (
+    id INTEGER PRIMARY KEY,
+    key BLOB NOT NULL,
+    mod_revision INTEGER NOT NULL,
+    age INTEGER NOT NULL,
+    version INTEGER NOT NULL,
+    value_crc INTEGER NOT NULL,
+    crc INTEGER NOT NULL,
+    lease BLOB NOT NULL,
+    value BLOB NOT NULL
+) STRICT""",
+    "CREATE TABLE held (id INTEGER PRIMARY KEY, end_revision INTEGER NOT NULL, size INTEGER NOT NULL) STRICT",
+    "CREATE TABLE stale (bucket INTEGER PRIMARY KEY, size INTEGER NOT NULL) STRICT",
+    "CREATE TABLE ledger (id INTEGER PRIMARY KEY, crc INTEGER NOT NULL, fields BLOB NOT NULL) STRICT",
+)
+
+MODULUS: Final = 1_000_003
+"""Reduces revisions and ids before they are summed, so that SQLite's integers do not overflow."""
+
+INDEX_WEIGHT: Final = f"crc + mod_revision % {MODULUS} + id % {MODULUS}"
+VERSION_WEIGHT: Final = f"crc + id % {MODULUS} + length(lease)"
+HELD_WEIGHT: Final = f"1 + id % {MODULUS} + end_revision % {MODULUS}"
+"""What a row adds to the sum of its table. These include the columns that SQL uses before any CRC has been checked."""
+
+KEY_WORD_BYTES: Final = 32
+KEY_MODULUS: Final = (1 << 8 * KEY_WORD_BYTES) - 1
+
+
+def key_sum(keys: Iterable[bytes]) -> int:
+    """Return the sum of the keys' 32-byte words, which is independent of their order.
+
+    It equals the sum for one string in which each key is padded to whole words. SQLite can build that string without
+    passing each row to Python.
+    """
+    return sum([int.from_bytes(key, "little") for key in keys]) % KEY_MODULUS
+
+
+class Thresholds(NamedTuple):
+    """The sizes at which a store changes its strategy. They never affect a result."""
+
+    one_tier_rows: int = 250_000
+    """The number of keys up to which a flush writes directly to the main tier of the index."""
+    flush_rows: int = 60_000
+    """The number of rows in a full flush, from which the best size of the recent tier follows."""
+    merge_rows: int = 2048
+    """The number of rows that one transaction merges. Each of them may change a page."""
+    copied_bytes: int = 1024
+    """The size up to which a replaced value is copied into the history. A larger one is referenced."""
+    step_bytes: int = 4 << 20
+    """The size of the values after which one step of a conversion, a sweep or a scrub ends."""
+    verified_bytes: int = 64 << 20
+    """The size up to which a store is verified completely before it is used. A larger one is scrubbed afterwards."""
+
+
+SMALL_THRESHOLDS: Final = Thresholds(4, 8, 3, 16, 2048, 64 << 20)
+"""Thresholds with which a store of a few keys does everything that a large one does."""
+
+
+@dataclass(slots=True)
+class Ledger:
+    """The totals of the indexed layout, and the progress of its upkeep. It is the one row of the table `ledger`."""
+
+    keys: int = 0
+    index_sum: int = 0
+    key_sum: int = 0
+    """The number of keys in the index, the sum of their weights and the `key_sum`. Hidden rows do not count."""
+    recent_rows: int = 0
+    versions: int = 0
+    version_sum: int = 0
+    held_sum: int = 0
+    next_id: int = 1
+    log_after: int | None = None
+    """The revision after which the table `version` is in revision order, or None until the conversion has ended."""
+    log_span: int = 0
+    """The longest lifetime, in revisions, of a version that ended before it could be flushed."""
+    sweep_from: int | None = None
+    """The id at which the sweep in progress continues."""
+
+
+def read_ledger(connection: sqlite3.Connection, name: str, schema: str = "main") -> Ledger | None:
+    """Return a store's ledger, or None if the store has the inline layout. Raises DamagedStore, sqlite3.Error."""
+    if connection.execute(f"SELECT 1 FROM {schema}.sqlite_schema WHERE name = 'ledger'").fetchone() is None:
+        return None
+    match connection.execute(f"SELECT crc, fields FROM {schema}.ledger").fetchall():
+        case [(crc, bytes(fields))] if crc == crc32(fields):
+            return Ledger(*json.loads(fields))
+    raise DamagedStore(name, "checksum mismatch in the ledger")
+
+
+def write_ledger(connection: sqlite3.Connection, ledger: Ledger) -> None:
+    """Save a store's ledger inside the current transaction. Raises sqlite3.Error."""
+    fields = json.dumps(astuple(ledger)).encode()
+    connection.execute("INSERT OR REPLACE INTO ledger VALUES (0, ?, ?)", (crc32(fields), fields))

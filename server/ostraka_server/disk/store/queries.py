@@ -1,0 +1,67 @@
+"""The SQL that reads current rows from the tables that a store has at the moment.
+
+Every query of rows yields the columns `checksums.COLUMNS`, so all layouts are verified in the same way. A key in `kv`
+is in no other table. A key in `recent` hides the same key in `settled`.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Final
+
+from ostraka_server.disk.store.checksums import COLUMNS, KEY_COLUMNS
+
+Tables = tuple[str, ...]
+
+INLINE: Final[Tables] = ("kv",)
+INDEXED: Final[Tables] = ("recent", "settled")
+CONVERTING: Final[Tables] = (*INDEXED, *INLINE)
+
+HIDDEN: Final = 1 << 62
+"""Replaces the CRC of a hidden row, which a scan then drops.
+
+SQL does not drop these rows itself, because one step of a cursor could then have to pass any number of them.
+"""
+
+_IS_HIDDEN: Final = "EXISTS (SELECT 1 FROM recent WHERE recent.key = settled.key)"
+
+
+def _select(table: str, where: str, *, values: bool, marks_hidden: bool) -> str:
+    if table == "kv":
+        return f"SELECT {COLUMNS if values else KEY_COLUMNS} FROM kv WHERE {where}"
+    value, crc = f"(SELECT value FROM version WHERE version.id = {table}.id)" if values else "x''", "crc"
+    if table == "settled" and marks_hidden:
+        value, crc = f"iif({_IS_HIDDEN}, NULL, {value})" if values else value, f"iif({_IS_HIDDEN}, {HIDDEN}, crc)"
+    return (
+        f"SELECT key, {value}, mod_revision - age, mod_revision, version, value_crc, {crc} FROM {table} WHERE {where}"
+    )
+
+
+@cache
+def point(tables: Tables) -> str:
+    """Select the row of the key `?1`."""
+    return (
+        " UNION ALL ".join(_select(each, "key = ?1", values=True, marks_hidden=False) for each in tables) + " LIMIT 1"
+    )
+
+
+@cache
+def rows(tables: Tables, where: str, *, values: bool, descending: bool) -> str:
+    """Select the rows that match `where` in key order, including hidden ones."""
+    parts = (_select(each, where, values=values, marks_hidden=True) for each in tables)
+    return f"{' UNION ALL '.join(parts)} ORDER BY 1 {'DESC' if descending else 'ASC'}"
+
+
+@cache
+def count(tables: Tables, keys: str, revisions: str = "TRUE") -> str:
+    """Return an expression that counts the rows which match a condition on their keys and one on their revisions."""
+    total = " + ".join(f"(SELECT count(*) FROM {each} WHERE {keys} AND {revisions})" for each in tables)
+    hides = f"EXISTS (SELECT 1 FROM settled WHERE settled.key = recent.key AND {revisions})"
+    return total if tables == INLINE else f"{total} - (SELECT count(*) FROM recent WHERE {keys} AND {hides})"
+
+
+@cache
+def milestone(tables: Tables, where: str) -> str:
+    """Select the key that follows the first `:keys` keys that match `where`."""
+    keys = " UNION ".join(f"SELECT key FROM {each} WHERE {where}" for each in tables)
+    return f"{keys} ORDER BY 1 LIMIT 1 OFFSET :keys"

@@ -1,0 +1,99 @@
+"""Removes the rows of the table `version` that nothing needs any more, and packs the others into fewer pages.
+
+Rule 1: A row is needed if the index points to it, if the history references it, or if it is in the change log, which
+has the revisions after the compaction. No row of another shard's key is needed.
+Rule 2: A sweep visits the whole table, so it begins only when it can free a fixed share of the store. Its cost per
+overwrite is therefore constant.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from typing import Any, Final
+
+from ostraka_server.disk.store.layout import HELD_WEIGHT, VERSION_WEIGHT, Ledger, Thresholds
+from ostraka_server.disk.store.scrubbing import Scrub
+from ostraka_server.disk.store.statements import first_within, select_columns, whole_number
+from ostraka_server.disk.store.versions import BUCKET_BITS
+
+GARBAGE_SHARE: Final = 1 / 8
+"""The share of a store that must be garbage before a sweep begins, unless the disk is full."""
+
+_PACKED_SHARE: Final = 1 / 16
+"""The share of a step's rows that must be garbage before the others are packed."""
+
+_LAST_REVISION: Final = (1 << 63) - 1
+
+_IS_GARBAGE: Final = """(key < :start OR (length(:end) AND key >= :end) OR (
+    mod_revision <= :logged_after
+    AND id IS NOT coalesce(
+        (SELECT id FROM recent WHERE recent.key = version.key), (SELECT id FROM settled WHERE settled.key = version.key)
+    )
+    AND NOT EXISTS (SELECT 1 FROM held WHERE held.id = version.id AND end_revision > :compacted)
+))"""
+
+
+def garbage_bytes(connection: sqlite3.Connection, compacted: int) -> float:
+    """Estimate what a sweep would free after a compaction through the revision `compacted`. Raises sqlite3.Error."""
+    query = """SELECT (SELECT total(size) FROM stale WHERE bucket <= ?)
+    + (SELECT total(size) FROM held WHERE end_revision <= ?)"""
+    return float(connection.execute(query, (compacted >> BUCKET_BITS, compacted)).fetchone()[0])
+
+
+def begin(connection: sqlite3.Connection, ledger: Ledger, compacted: int) -> None:
+    """Begin a sweep, which `step` continues even after a restart. Raises sqlite3.Error."""
+    connection.execute("DELETE FROM stale WHERE bucket <= ?", (compacted >> BUCKET_BITS,))
+    ledger.sweep_from = 0
+
+
+def step(
+    connection: sqlite3.Connection,
+    ledger: Ledger,
+    compacted: int,
+    keys: tuple[bytes, bytes],
+    rows_max: int,
+    thresholds: Thresholds,
+    scrub: Scrub | None,
+    name: str,
+) -> None:
+    """Sweep up to `rows_max` rows of a shard that has the range `keys`. Raises DamagedStore, sqlite3.Error."""
+    window = "(SELECT id, length(value) AS size FROM version WHERE id >= ? ORDER BY id LIMIT ?)"
+    ids, sizes = select_columns(connection, (), ("id", "size"), window, (ledger.sweep_from, rows_max), name)
+    if not ids:
+        ledger.sweep_from = None
+        return
+    rows = first_within(sizes, thresholds.step_bytes)
+    bounds: dict[str, Any] = {"first": ids[0], "last": ids[rows - 1], "start": keys[0], "end": keys[1]}
+    logged_after = _LAST_REVISION if ledger.log_after is None else max(compacted, ledger.log_after)
+    bounds |= {"compacted": compacted, "logged_after": logged_after}
+    ledger.sweep_from = max(ids[rows - 1], ledger.sweep_from or 0) + 1
+    garbage = f"version WHERE id BETWEEN :first AND :last AND {_IS_GARBAGE}"
+    ids, weights = select_columns(connection, (), ("id", VERSION_WEIGHT), garbage, bounds, name)
+    if not ids:
+        return
+    ledger.versions -= len(ids)
+    ledger.version_sum -= sum(weights)
+    if scrub is not None:
+        scrub.forget(ids, weights)
+    chosen = f"id IN ({', '.join(map(str, ids))})"
+    ledger.held_sum -= whole_number(
+        connection, f"SELECT coalesce(sum({HELD_WEIGHT}), 0) FROM held WHERE {chosen}", name
+    )
+    connection.execute(f"DELETE FROM held WHERE {chosen}")
+    connection.execute(f"DELETE FROM version WHERE {chosen}")
+    if rows * _PACKED_SHARE <= len(ids) < rows:
+        _pack(connection, bounds)
+
+
+def _pack(connection: sqlite3.Connection, bounds: dict[str, Any]) -> None:
+    """Delete the small rows of a step and insert them again.
+
+    SQLite frees a page only if it is less than a third full, and new rows never fill the gaps between old ids.
+    """
+    (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
+    small = f"version WHERE id BETWEEN :first AND :last AND length(value) < {page_bytes // 2}"
+    connection.execute("CREATE TEMP TABLE IF NOT EXISTS packed AS SELECT * FROM version WHERE FALSE")
+    connection.execute(f"INSERT INTO packed SELECT * FROM {small}", bounds)
+    connection.execute(f"DELETE FROM {small}", bounds)
+    connection.execute("INSERT INTO version SELECT * FROM packed")
+    connection.execute("DELETE FROM packed")

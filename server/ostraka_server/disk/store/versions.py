@@ -1,0 +1,164 @@
+"""Writes and reads the table `version`, which has each flushed row once, with its value, in revision order.
+
+Rule 1: A row is never modified. Its id is not reused, and ids ascend with the revisions after `Ledger.log_after`.
+Rule 2: When a row is replaced or deleted, its old version goes into the history (`past.py`). A small value is copied.
+Any other is referenced, and the table `held` then keeps its row until compaction has passed the version's end.
+Rule 3: A referencing version has a negative version number. Its value is the row's id, size and value CRC.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+import struct
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from contextlib import closing
+from operator import itemgetter
+from typing import Any, Final
+from zlib import crc32
+
+from ostraka_server.disk.store import key_index
+from ostraka_server.disk.store.blocks import REFERENCE
+from ostraka_server.disk.store.checksums import checked, sealed
+from ostraka_server.disk.store.errors import DamagedStore
+from ostraka_server.disk.store.layout import MODULUS, Ledger, Thresholds
+from ostraka_server.disk.store.statements import insert, parts
+from ostraka_server.values import END, MOD, STORED, Delta, PastFields, Row, row_of
+
+ROW_BYTES: Final = 32
+"""The approximate size of a row of the table `version`, apart from its key and value."""
+
+BUCKET_BITS: Final = 10
+"""The table `stale` sums the sizes of the unreferenced rows of each 1,024 revisions. It only decides when to sweep."""
+
+LOG_IDS_MAX = 4096
+LOG_BYTES_MAX = 256 << 10
+"""The number of ids that one read of the change log examines, and the size of the values after which it ends."""
+
+_LEASE: Final = struct.Struct(">QI")
+
+
+def write(
+    connection: sqlite3.Connection, ledger: Ledger, delta: Delta, thresholds: Thresholds, name: str
+) -> Sequence[PastFields]:
+    """Write a delta's current rows, and return its old versions as the history must store them.
+
+    Raises DamagedStore, sqlite3.Error.
+    """
+    replaced = key_index.find(connection, ledger, sorted(delta.changes), name)
+    entries = []
+    for part in parts(sorted(filter(None, delta.changes.values()), key=itemgetter(MOD))):
+        cells = []
+        for number, (row, cell) in enumerate(zip(part, sealed(part), strict=True), ledger.next_id):
+            key, value, created, modified, version, value_crc, crc = cell
+            head = key, modified, modified - created, version, value_crc, crc, number
+            cells.append((*head, _packed_lease(row[5], crc) if row[5] else b"", value))
+            entries.append((*head, len(value)))
+        insert(
+            connection, "INSERT INTO version (key, mod_revision, age, version, value_crc, crc, id, lease, value)", cells
+        )
+        ledger.next_id += len(cells)
+        ledger.versions += len(cells)
+        ledger.version_sum += sum([cell[5] + cell[6] % MODULUS + len(cell[7]) for cell in cells])
+    key_index.write(connection, ledger, sorted(entries, key=itemgetter(0)), replaced, thresholds)
+    return _retire(connection, ledger, delta.past, replaced, thresholds, name)
+
+
+def _retire(
+    connection: sqlite3.Connection,
+    ledger: Ledger,
+    past: Sequence[PastFields],
+    replaced: dict[bytes, key_index.Entry],
+    thresholds: Thresholds,
+    name: str,
+) -> Sequence[PastFields]:
+    """Hold the `replaced` rows that the history will reference, and count the others as stale."""
+    stored, held, span = list(past), [], ledger.log_span
+    stale = Counter[int]()
+    for place, row in enumerate(past):
+        if (entry := replaced.get(row[0])) is None or entry[0] != row[MOD]:
+            if row[1] is STORED:
+                raise DamagedStore(name, f"the row of the deleted key {row[0]!r:.80} is missing")
+            if row[END] - row[MOD] > span:
+                span = row[END] - row[MOD]
+        elif row[1] is STORED or entry.size > thresholds.copied_bytes:
+            reference = REFERENCE.pack(entry.id, entry.size, entry.value_crc)
+            stored[place] = row[0], reference, row[2], row[MOD], -row[4], row[5], row[END]
+            held.append((entry.id, row[END], ROW_BYTES + len(row[0]) + entry.size))
+            del replaced[row[0]]
+    for key, entry in replaced.items():
+        stale[entry[0] >> BUCKET_BITS] += ROW_BYTES + len(key) + entry[3]
+    for part in parts(sorted(held)):
+        insert(connection, "INSERT OR REPLACE INTO held", part)
+    for buckets in parts(sorted(stale.items())):
+        insert(connection, "INSERT INTO stale", buckets, "ON CONFLICT DO UPDATE SET size = size + excluded.size")
+    ledger.held_sum += sum([1 + number % MODULUS + end % MODULUS for number, end, _ in held])
+    ledger.log_span = span
+    return stored
+
+
+def resolved(connection: sqlite3.Connection, row: Sequence[Any], name: str, *, values: bool = True) -> tuple[Any, ...]:
+    """Return the fields of an old version that references its value, with that value if `values` is set.
+
+    Raises DamagedStore, sqlite3.Error.
+    """
+    value: object = b""
+    if values:
+        number, _, value_crc = REFERENCE.unpack(row[1])
+        (value,) = connection.execute("SELECT value FROM version WHERE id = ?", (number,)).fetchone() or (None,)
+        if not isinstance(value, bytes) or crc32(value) != value_crc:
+            raise DamagedStore(name, f"an old value of the key {row[0]!r:.80} is missing or has a checksum mismatch")
+    return row[0], value, row[2], row[MOD], -row[4], *row[5:]
+
+
+def logged(
+    connection: sqlite3.Connection, where: str, bounds: Mapping[str, Any], cursor: int | None, name: str
+) -> tuple[list[Row], int | None]:
+    """Read the next rows that match `where` and were written in `(:after, :through]`, and return the next cursor.
+
+    Call this inside a transaction. Raises DamagedStore, sqlite3.Error.
+    """
+    first = _next(connection, _first_after(connection, bounds["after"], name) if cursor is None else cursor, name)
+    if first is None or first[1] > bounds["through"]:
+        return [], None
+    query = f"""SELECT id, lease, key, value, mod_revision - age, mod_revision, version, value_crc, crc FROM version
+    WHERE id >= :first AND id < :first + {LOG_IDS_MAX} AND {where} AND mod_revision <= :through ORDER BY id"""
+    rows, size = [], 0
+    with closing(connection.execute(query, {**bounds, "first": first[0]})) as found:
+        for number, lease, *cells in found:
+            row = checked(cells, name)
+            rows.append(row if lease == b"" else row_of((*row[:5], checked_lease(lease, cells[-1], name))))
+            if (size := size + ROW_BYTES + len(row[0]) + len(row[1])) >= LOG_BYTES_MAX:
+                return rows, number + 1
+    return rows, first[0] + LOG_IDS_MAX
+
+
+def _first_after(connection: sqlite3.Connection, revision: int, name: str) -> int:
+    """Return an id that divides the rows written through `revision` from the later ones, by binary search."""
+    low, high = 0, 1 + (connection.execute("SELECT max(id) FROM version").fetchone()[0] or 0)
+    while low < high:
+        middle = (low + high) // 2
+        if (found := _next(connection, middle, name)) is None or found[1] > revision:
+            high = middle
+        else:
+            low = max(found[0], middle) + 1
+    return low
+
+
+def _next(connection: sqlite3.Connection, number: int, name: str) -> tuple[int, int] | None:
+    """Return the id and the verified revision of the first row from the id `number` on."""
+    query = """SELECT id, key, x'', mod_revision - age, mod_revision, version, value_crc, crc FROM version
+    WHERE id >= ? ORDER BY id LIMIT 1"""
+    found = connection.execute(query, (number,)).fetchone()
+    return None if found is None else (found[0], checked(found[1:], name, with_value=False).mod_revision)
+
+
+def _packed_lease(lease: int, crc: int) -> bytes:
+    return _LEASE.pack(lease, crc32(lease.to_bytes(8), crc))
+
+
+def checked_lease(packed: object, crc: int, name: str) -> int:
+    """Verify and return the lease id in the row of the table `version` that has this CRC. Raises DamagedStore."""
+    if isinstance(packed, bytes) and packed == _packed_lease(lease := int.from_bytes(packed[:8]), crc):
+        return lease
+    raise DamagedStore(name, "checksum mismatch in the lease of a row")
