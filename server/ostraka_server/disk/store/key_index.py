@@ -26,6 +26,12 @@ from ostraka_server.disk.store.statements import insert, marks, parts, select_co
 
 COLUMNS: Final = "key, mod_revision, age, version, value_crc, crc, id, size"
 
+ROW_BYTES: Final = 32
+"""The approximate size of a row of the index, apart from its key."""
+
+_PAGE_FILL: Final = 2 / 3
+"""The share of a page that rows fill if they are inserted in random order."""
+
 _SUMMED_ROWS: Final = 1 << 14
 
 
@@ -115,6 +121,16 @@ def excess(ledger: Ledger, thresholds: Thresholds) -> int:
     """
     is_small = ledger.keys < thresholds.one_tier_rows
     return ledger.recent_rows - (0 if is_small else isqrt(thresholds.flush_rows * ledger.keys // 2))
+
+
+def merge_bytes(connection: sqlite3.Connection, ledger: Ledger, thresholds: Thresholds) -> int:
+    """Estimate what a flush and one merge write to the WAL for the index. Raises sqlite3.Error.
+
+    The flush may change every page of the recent tier, and the merge a page of the main tier for each row.
+    """
+    query = "SELECT coalesce(avg(length(key)), 0) FROM (SELECT key FROM recent LIMIT 64)"
+    (key_bytes,), (page_bytes,) = (connection.execute(each).fetchone() for each in (query, "PRAGMA page_size"))
+    return int(ledger.recent_rows * (key_bytes + ROW_BYTES) / _PAGE_FILL + thresholds.merge_rows * page_bytes)
 
 
 def merge(connection: sqlite3.Connection, ledger: Ledger, start: bytes, rows_max: int) -> bytes:

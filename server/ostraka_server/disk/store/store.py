@@ -83,6 +83,8 @@ class Store:
         """Whether the store came from a snapshot, and its rows have not been compared with other replicas since."""
         self.unconverted_rows = 0
         """The number of current rows that still have the inline layout."""
+        self.merge_bytes = 0
+        """The most disk space that a flush has needed for rewriting the recent tier and merging it, as an estimate."""
         self._ledger: Ledger | None = None
         self._tables = queries.INLINE
         self._choosing_tables = threading.Lock()
@@ -323,9 +325,9 @@ class Store:
             if not totals.kv.rows:
                 ledger.log_after = 0 if state is None else state.revision
 
-    def begin_scrub(self) -> None:
+    def begin_scrub(self, *, even_if_small: bool = False) -> None:
         """Make `scrub` verify what `open` has left out, if anything. No write may be in progress."""
-        if self._ledger is not None and self._is_large:
+        if self._ledger is not None and (even_if_small or self._is_large):
             self._scrub = Scrub(self._ledger, self._name)
 
     @property
@@ -370,14 +372,17 @@ class Store:
         """
         if self._ledger is None or (self._ledger.sweep_from is None and not self._is_sweep_due(compact_revision)):
             return False
-        scrub = copy(self._scrub)  # A transaction that fails must not change it.
-        with self._changing() as ledger:
-            assert ledger is not None
-            if ledger.sweep_from is None:
-                sweeping.begin(self._writer, ledger, compact_revision)
-            thresholds = self._factory.thresholds
-            sweeping.step(self._writer, ledger, compact_revision, (start, end), rows_max, thresholds, scrub, self._name)
-        self._scrub = scrub
+        scrub, ledger = copy(self._scrub), None
+        try:
+            with self._changing() as ledger:
+                assert ledger is not None
+                if ledger.sweep_from is None:
+                    sweeping.begin(self._writer, ledger, compact_revision)
+                keys, thresholds = (start, end), self._factory.thresholds
+                sweeping.step(self._writer, ledger, compact_revision, keys, rows_max, thresholds, scrub, self._name)
+        finally:
+            if ledger is self._ledger:  # The transaction has committed, even if the WAL checkpoint after it has failed.
+                self._scrub = scrub
         return True
 
     def _is_sweep_due(self, compact_revision: int) -> bool:
@@ -454,6 +459,9 @@ class Store:
         self.unconverted_rows, self.past_rows = totals.kv.rows, totals.past.rows
         self.rows = totals.kv.rows + (ledger.keys if ledger else 0)
         self.has_slack = trimming.has_slack(self._writer, self._factory)
+        if ledger is not None and ledger.recent_rows:
+            merge_bytes = key_index.merge_bytes(self._writer, ledger, self._factory.thresholds)
+            self.merge_bytes = max(self.merge_bytes, merge_bytes)
         tables = queries.CONVERTING if ledger and ledger.log_after is None else queries.INDEXED
         if ledger is not None and tables != self._tables:
             with self._choosing_tables:
