@@ -116,6 +116,45 @@ PastCursor = tuple[int, bytes, int]
 """A place in the store's table of old row versions, from which a scan continues. Only the store interprets it."""
 
 
+Bounds = tuple[bytes, bytes | None]
+"""The key range `[start, end)`. An `end` of None means that the range is unbounded."""
+
+
+def divide(bounds: Bounds, edge: bytes | None, *, descending: bool) -> tuple[Bounds, Bounds | None]:
+    """Return the part of a range that a scan passes before it reaches `edge`, and the rest or None.
+
+    `edge` is the first key of the upper part. If it is None or beyond the range, there is no rest.
+    """
+    start, end = bounds
+    if edge is None or (edge <= start if descending else end is not None and edge >= end):
+        return bounds, None
+    return ((edge, end), (start, edge)) if descending else ((start, edge), (edge, end))
+
+
+class Window(NamedTuple):
+    """The first part of a key range that is cheap enough to read in one step."""
+
+    edge: bytes | None
+    """The key at which to `divide` the range, or None if the whole range is cheap enough."""
+    keys: int
+    size: int
+    """The approximate number of stored keys in the window, and the bytes that reading them takes."""
+    changes: int = 0
+    """The number of keys in the window whose changes have not been flushed."""
+
+
+class PastPart(NamedTuple):
+    """The old versions that one step has found in a run, which is a part of the history that is sorted by key."""
+
+    run: int
+    """The highest end revision in the run. Its versions ended after those of all earlier runs."""
+    versions: Sequence[PastFields]
+    edge: bytes | None
+    """The key at which to `divide` the range to continue in this run, or None if the run has no more."""
+    size: int
+    """The number of bytes that were read."""
+
+
 class MachineState(NamedTuple):
     """The state of a shard, apart from its rows and records."""
 

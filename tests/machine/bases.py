@@ -8,8 +8,10 @@ from typing import Any
 
 from ostraka.v1.kv_pb2 import RangeRequest
 from ostraka_server.commands.results import RangeResult, Result
-from ostraka_server.machine import Machine, read
+from ostraka_server.machine import Base, Machine, read
 from ostraka_server.machine.mvcc.cache import Cache
+from ostraka_server.machine.mvcc.layers import Layers
+from ostraka_server.machine.mvcc.walk import RowsAt
 from ostraka_server.values import (
     EMPTY_STATE,
     END,
@@ -19,7 +21,9 @@ from ostraka_server.values import (
     MachineState,
     PastCursor,
     PastFields,
+    PastPart,
     Row,
+    Window,
     with_leases,
 )
 
@@ -39,12 +43,25 @@ class DictBase:
         self.gets.append(key)
         return self.rows.get(key)
 
+    def window(
+        self, start: bytes, end: bytes | None, keys_max: int, bytes_max: int, *, values: bool, descending: bool = False
+    ) -> Window:
+        return window_of(_between(self.rows, start, end), keys_max, descending=descending)
+
     @contextmanager
     def scan(
-        self, start: bytes, end: bytes | None, *, values: bool, descending: bool = False, leases: LeaseIds = NO_LEASES
+        self,
+        start: bytes,
+        end: bytes | None,
+        *,
+        values: bool,
+        descending: bool = False,
+        leases: LeaseIds = NO_LEASES,
+        through: int | None = None,
     ) -> Iterator[Iterator[Sequence[Row]]]:
         self.scans_open += 1
-        found = self._read(self.rows, _between(self.rows, start, end)[:: -1 if descending else 1], leases)
+        keys = [key for key in _between(self.rows, start, end) if through is None or self.rows[key][3] <= through]
+        found = self._read(self.rows, keys[:: -1 if descending else 1], leases)
         yield zip(found if values else (row._replace(value=b"") for row in found), strict=True)
         self.scans_open -= 1
 
@@ -57,25 +74,18 @@ class DictBase:
     def get_at(self, key: bytes, revision: int) -> Row | None:
         return self._at(revision).get(key)
 
-    @contextmanager
-    def scan_at(
-        self,
-        start: bytes,
-        end: bytes | None,
-        revision: int,
-        *,
-        values: bool,
-        descending: bool = False,
-        leases: LeaseIds = NO_LEASES,
-    ) -> Iterator[Iterator[Sequence[Row]]]:
-        self.scans_open += 1
-        rows = self._at(revision)
-        found = self._read(rows, _between(rows, start, end)[:: -1 if descending else 1], leases)
-        yield zip(found if values else (row._replace(value=b"") for row in found), strict=True)
-        self.scans_open -= 1
+    def past_at(
+        self, start: bytes, end: bytes | None, revision: int, after_run: int, *, values: bool, descending: bool = False
+    ) -> PastPart | None:
+        """The whole history is one run and one block."""
+        if after_run >= self.state.revision:
+            return None
+        alive = {row[0]: row for row in self.past.values() if row[3] <= revision < row[END]}
+        found = [alive[key] if values else (key, b"", *alive[key][2:]) for key in _between(alive, start, end)]
+        return PastPart(self.state.revision, found, None, 0)
 
-    def count_at(self, start: bytes, end: bytes | None, revision: int) -> tuple[int, int]:
-        return len(_between(self._at(revision), start, end)), self.state.applied_slot
+    def count_written(self, start: bytes, end: bytes | None, through: int) -> tuple[int, MachineState]:
+        return sum(self.rows[key][3] <= through for key in _between(self.rows, start, end)), self.state
 
     @contextmanager
     def scan_written(
@@ -85,10 +95,24 @@ class DictBase:
         yield ((row,) for row in rows if after < row.mod_revision <= through)
 
     def past_changed(
-        self, start: bytes, end: bytes | None, after: int, through: int, cursor: PastCursor | None
+        self,
+        start: bytes,
+        end: bytes | None,
+        after: int,
+        through: int,
+        cursor: PastCursor | None,
+        ended_by: int | None = None,
     ) -> tuple[Sequence[PastFields], PastCursor | None]:
         within = (row for row in self.past.values() if row[0] >= start and (end is None or row[0] < end))
         return [row for row in within if after < row[3] <= through or after < row[END] <= through], None
+
+    def log_span(self, after: int) -> int | None:
+        return None
+
+    def logged(
+        self, start: bytes, end: bytes | None, after: int, through: int, cursor: int | None
+    ) -> tuple[Sequence[Row], int | None]:
+        raise AssertionError("this base has no change log")
 
     def records(self) -> dict[bytes, bytes]:
         return dict(self.all_records)
@@ -136,6 +160,18 @@ class DictBase:
 
 def _between(rows: Mapping[bytes, object], start: bytes, end: bytes | None) -> list[bytes]:
     return sorted(key for key in rows if key >= start and (end is None or key < end))
+
+
+def window_of(keys: Sequence[bytes], keys_max: int, *, descending: bool) -> Window:
+    """Return the first window of a range that has these sorted keys."""
+    if len(keys) <= keys_max:
+        return Window(None, len(keys), 0)
+    return Window(keys[-keys_max if descending else keys_max], keys_max, 0)
+
+
+def stored_at(base: Base, revision: int) -> RowsAt:
+    """Return a checkpoint's rows at a revision."""
+    return RowsAt(Layers(base, Cache()), revision)
 
 
 def empty(*, cache_bytes_max: int = 1 << 20) -> Machine:

@@ -8,6 +8,7 @@ import dataclasses
 import json
 import sys
 from contextlib import nullcontext
+from types import SimpleNamespace
 
 from google.protobuf.message import Message
 
@@ -28,6 +29,15 @@ class EmptyBase:
 
     def count(self, *_):
         return 0, 0
+
+    def window(self, *_, **__):
+        return None, 0, 0, 0
+
+    def count_written(self, *_):
+        return 0, SimpleNamespace(applied_slot=0, revision=1)
+
+    def past_at(self, *_, **__):
+        return None
 
     get_at, scan_at, count_at, milestone = get, scan, count, get
 

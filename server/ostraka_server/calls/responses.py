@@ -123,6 +123,15 @@ class ReplyBuilder:
         """Return a scan that executes a range read incrementally."""
         return RangeScan(request, self._range_bytes_max)
 
+    def to_key(self, row: Row | None, *, read_revision: int, revision: int, ballot_round: int) -> Reply:
+        """Build the reply to a read of one key that was executed while the shard was at `revision`."""
+        reply = Reply()
+        reply.get.read_revision = read_revision
+        if row is not None:
+            fill_row(reply.get.kv, row)
+        self._fill_header(reply.get.header, ballot_round, revision)
+        return reply
+
     def to_range(self, found: results.RangeResult, *, read_revision: int, revision: int, ballot_round: int) -> Reply:
         """Build the reply to a range read that was executed while the shard was at `revision`."""
         reply = Reply()

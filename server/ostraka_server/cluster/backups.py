@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final, TypeVar
 
-from ostraka.clock import Clock, WallClock
+from ostraka.clock import Clock, WallClock, next_turn
 from ostraka.v1 import backup_pb2 as pb
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import GetRequest, PutRequest, RangeRequest
@@ -20,14 +20,14 @@ from ostraka_server.cluster.admin import TIMEOUT_FRACTION
 from ostraka_server.cluster.upgrade import Upgrade
 from ostraka_server.commands.bounds import FROM_KEY_ON, after_prefix
 from ostraka_server.commands.result_codec import fill_rows
-from ostraka_server.commands.results import Rejected
+from ostraka_server.commands.results import RangeResult, Rejected
 from ostraka_server.commands.table import RANGE
 from ostraka_server.config import Config
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.gateway.system_store import SystemStore
 from ostraka_server.levels import Level
-from ostraka_server.machine import Machine, read
+from ostraka_server.machine import Machine, RangeScan, ScanBudget, read
 from ostraka_server.membership.directory import LINEAGE_SHIFT
 from ostraka_server.membership.roster import Roster
 from ostraka_server.shard.group import Group
@@ -89,20 +89,25 @@ class Backups:
         response.replicas.extend(description_of(group.machine) for group in usable)
         return response
 
-    def read_replica(self, request: pb.ReadReplicaRequest) -> pb.ReadReplicaResponse:
-        """Return a page of a local replica's keys."""
-        page = _page(request.start or b"\0", request.end or FROM_KEY_ON)
+    async def read_replica(self, request: pb.ReadReplicaRequest) -> pb.ReadReplicaResponse:
+        """Return a page of a local replica's keys. It is read in steps."""
+        page, limits = _page(request.start or b"\0", request.end or FROM_KEY_ON), self._config.limits
+        current = self._read_shard(request.shard, lambda machine: machine.revision)
+        if (rejected := RANGE.check(page)) is not None:
+            raise RequestFailed(errors.rejected(rejected))
+        scan, revision = RangeScan(page, limits.range_response_bytes_max), request.revision or current
 
-        def read_page(machine: Machine) -> pb.ReadReplicaResponse:
-            rows = RANGE.check(page) or machine.key_range.check(RANGE, page) or machine.rows_at(request.revision)
+        def read_step(machine: Machine) -> RangeResult | None:
+            rows = machine.key_range.check(RANGE, page) or machine.rows_at(revision)
             if isinstance(rows, Rejected):
                 raise RequestFailed(errors.rejected(rows))
-            found = read(rows, page, self._config.limits.range_response_bytes_max)
-            response = pb.ReadReplicaResponse(more=found.more)
-            fill_rows(response.kvs, found.rows)
-            return response
+            return scan.advance(rows, ScanBudget(limits.bite_rows))
 
-        return self._read_shard(request.shard, read_page)
+        while (found := self._read_shard(request.shard, read_step)) is None:
+            await next_turn()
+        response = pb.ReadReplicaResponse(more=found.more)
+        fill_rows(response.kvs, found.rows)
+        return response
 
     def read_replica_leases(self, request: pb.ReadReplicaLeasesRequest) -> pb.ExportLeasesResponse:
         """Return a page of a local replica's leases, with the remaining times as of its last applied entry."""

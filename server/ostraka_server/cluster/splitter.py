@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
+from itertools import islice
 
 from ostraka._shared.etcd_prefix import is_inside
 from ostraka._shared.waiting import until
@@ -23,7 +25,8 @@ from ostraka_server.gateway.routing import SHARDS_MAX, SYSTEM_GROUP, RoutingTabl
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
-from ostraka_server.machine import KeyRange
+from ostraka_server.machine import KeyRange, ScanBudget
+from ostraka_server.machine.mvcc.walk import Walk
 from ostraka_server.shard.group import Group
 
 CHECK_INTERVAL_S = 2.0
@@ -35,8 +38,8 @@ NUMBER_WAIT_S = 1.0
 POLL_S = 0.01
 """How often a split in progress checks whether its current step has finished."""
 
-STRIDE = 1 << 16
-"""The number of keys that the search for the median key skips in one event loop iteration. This takes about 5 ms."""
+STRIDE = 256
+"""The work that the search for the median key does in one event loop iteration, in rows of a `ScanBudget`."""
 
 log = logging.getLogger("ostraka.group")
 
@@ -200,17 +203,18 @@ class Splitter:
 
 async def _find_median(group: Group) -> bytes | None:
     """Find the median key in steps, between which the group's state machine may be replaced. Raises DamagedStore."""
-    start, end = group.machine.key_range.start, group.machine.key_range.end or None
-    marks = [start]
-    while not group.lost and (mark := group.machine.rows.milestone(marks[-1], end=end, keys=STRIDE)) is not None:
-        marks.append(mark)
+    key_range = group.machine.key_range
+    walk, starts, counts = Walk((key_range.start, key_range.end or None)), [], [0]
+    while walk.rest is not None and not group.lost:
+        starts.append(walk.rest[0])
+        counts.append(counts[-1] + walk.count(group.machine.rows, ScanBudget(STRIDE)))
         await next_turn()
-    if group.lost:
+    if group.lost or counts[-1] < 2:
         return None
-    if len(marks) > 2:
-        return marks[len(marks) // 2]
-    keys = group.machine.rows.count(start, end)
-    return group.machine.rows.milestone(start, end=end, keys=keys // 2) if keys > 1 else None
+    middle = counts[-1] // 2
+    window = bisect_right(counts, middle) - 1
+    with group.machine.rows.scan(starts[window], key_range.end or None, values=False) as rows:
+        return next((row.key for row in islice(rows, middle - counts[window], None)), None)
 
 
 def _begins_with(key_range: KeyRange, key: bytes) -> bool:

@@ -16,8 +16,9 @@ from ostraka_server.disk.store import DamagedStore
 from ostraka_server.epochs import FIRST_EPOCH
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.levels import Level
-from ostraka_server.machine.mvcc.range_scan import ScanBudget
+from ostraka_server.machine.mvcc.budget import ScanBudget
 from ostraka_server.machine.mvcc.rows import Rows
+from ostraka_server.machine.mvcc.walk import Walk
 from ostraka_server.values import Row
 
 KEYS_MAX = 20_000
@@ -93,36 +94,31 @@ class RangeHasher:
             unconfirmed_copy=hosted.is_unconfirmed,
         )
         total, keys_left, began = 0, min(request.limit or KEYS_MAX, KEYS_MAX), self._clock.now()
-        while response.more and keys_left > 0:
+        walk = Walk((start, end or None), values=True, keys=self._step_rows)
+        while response.more:
             async with self._turn:
                 if group.lost or group.machine is not machine or machine.key_range.range != key_range:
                     raise unavailable("the replica was split, moved or rebuilt during the request")
                 if isinstance(view := machine.rows_at(response.revision), Rejected):
                     raise RequestFailed(errors.rejected(view))
-                rows, rest = _read_step(view, response.end, end or None, step_rows := min(self._step_rows, keys_left))
-                total, keys_left = row_hash.combine(total, row_hash.hash_rows(rows)), keys_left - step_rows
+                rows = _read_step(walk, view, step_rows := min(self._step_rows, keys_left) or self._step_rows)
+                total, keys_left = row_hash.combine(total, row_hash.hash_rows(rows)), max(0, keys_left - step_rows)
                 response.keys += len(rows)
-                response.end, response.more = rest or end, rest is not None
+                response.end, response.more = walk.rest[0] if walk.rest else end, walk.rest is not None
                 await self._clock.sleep(STEP_PAUSE_S)
-            if 2 * self._clock.now() >= deadline + began:  # The response must arrive in time.
+            # The response must arrive in time, but it must also make progress.
+            if response.end != start and (not keys_left or 2 * self._clock.now() >= deadline + began):
                 break
         response.hash = row_hash.encode(total)
         return response
 
 
-def _read_step(view: Rows, start: bytes, end: bytes | None, step_rows: int) -> tuple[list[Row], bytes | None]:
-    """Read the first rows of a range. Also return the key at which to continue, or None if the range is complete.
-
-    A scan bypasses the row cache. The milestone bounds its search for old versions, which the budget does not count.
-    """
-    milestone, budget, rows = view.milestone(start, end, step_rows), ScanBudget(step_rows), list[Row]()
-    with view.scan(start, milestone or end, values=True) as found:
-        for row in found:
-            if budget.is_spent:
-                return rows, row.key
-            rows.append(row)
-            budget.charge_row(row)
-    return rows, milestone
+def _read_step(walk: Walk, view: Rows, step_rows: int) -> list[Row]:
+    """Read about `step_rows` rows, or fewer if they are expensive to find. This bypasses the row cache."""
+    budget, rows = ScanBudget(step_rows - 1), list[Row]()
+    while walk.rest is not None and not budget.is_spent:
+        rows += walk.read(view, budget)
+    return rows
 
 
 def shard_name(shard: int) -> str:

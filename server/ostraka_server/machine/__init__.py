@@ -5,11 +5,12 @@ from ostraka_server.machine.key_range import ChildShard, KeyRange, children_in
 from ostraka_server.machine.lease.lessor import Lessor, lock_status
 from ostraka_server.machine.lease.locks import Change, Contender, Lock, LockChange, Locks
 from ostraka_server.machine.machine import Machine
+from ostraka_server.machine.mvcc.budget import ScanBudget
 from ostraka_server.machine.mvcc.cache import Cache, Caches
 from ostraka_server.machine.mvcc.change_scan import ChangeScan
 from ostraka_server.machine.mvcc.changes import ChangePage, ChangeQuery, KeyChange, change_bytes, page_of
 from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, DELETE_PREV_BYTES_MAX
-from ostraka_server.machine.mvcc.range_scan import RangeScan, ScanBudget, needs_scan, read
+from ostraka_server.machine.mvcc.range_scan import RangeScan, needs_scan, read
 from ostraka_server.machine.mvcc.rows import Base, Rows
 
 __all__ = [

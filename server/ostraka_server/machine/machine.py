@@ -52,9 +52,10 @@ from ostraka_server.machine.mvcc.change_scan import ChangeScan
 from ostraka_server.machine.mvcc.changes import ChangeQuery, KeyChange, changes_of
 from ostraka_server.machine.mvcc.deleting import rows_to_delete
 from ostraka_server.machine.mvcc.history import History
-from ostraka_server.machine.mvcc.layers import Layers, RowsAt
+from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.mvcc.revision_times import RevisionTimes
 from ostraka_server.machine.mvcc.rows import Base, Rows, row_put
+from ostraka_server.machine.mvcc.walk import RowsAt
 from ostraka_server.machine.older_levels import clear_newer_fields
 from ostraka_server.machine.records import Records
 from ostraka_server.machine.restore import CLOSED, Restore

@@ -27,6 +27,7 @@ from ostraka_server.disk.store.factory import PAGE_BYTES
 from ostraka_server.disk.store.verification import verify_file
 from ostraka_server.values import Delta, MachineState, Row
 from tests.disk.store.histories import History
+from tests.machine.bases import stored_at
 from tests.past_rows import PastRow
 
 OWNER = Owner("c", "n1", 1)
@@ -154,7 +155,7 @@ def test_old_version_that_changed_while_the_store_was_open_is_not_served(store: 
     store._writer.execute(f"UPDATE past SET {change}")
     with pytest.raises(DamagedStore, match="checksum mismatch in the block of old versions"):
         store.get_at(b"3", 1)
-    with pytest.raises(DamagedStore), store.scan_at(b"", None, 1, values=True) as rows:
+    with pytest.raises(DamagedStore), stored_at(store, 1).scan(b"", None, values=True) as rows:
         list(rows)
 
 

@@ -13,6 +13,7 @@ from ostraka_server.disk.store.verification import verify
 from ostraka_server.levels import Level
 from ostraka_server.values import END, MOD, STORED, Delta, MachineState, Row
 from tests.disk.store.histories import History
+from tests.machine.bases import stored_at
 from tests.tiers import short_and_long
 
 OWNER, CHILD = Owner("c", "n1", 1), Owner("c", "n1", 2)
@@ -71,16 +72,14 @@ class Model:
         in_range = sorted(each for each in self.versions() if first <= each[0] and (end is None or each[0] < end))
         now = [each[:END] for each in in_range if each[END] == NEVER]
         then = [each[:END] for each in in_range if each[MOD] <= revision < each[END]]
+        past_rows = stored_at(store, revision)
         for descending, values in ((False, True), (True, False)):
             options = {"values": values, "descending": descending}
-            for scan, rows in (
-                (store.scan(first, end, **options), now),
-                (store.scan_at(first, end, revision, **options), then),
-            ):
-                with scan as batches:
+            with store.scan(first, end, **options) as batches, past_rows.scan(first, end, **options) as old:
+                for found, rows in ((chain(*batches), now), (old, then)):
                     expected = [row if values else (row[0], b"", *row[2:]) for row in rows]
-                    assert list(chain(*batches)) == sorted(expected, reverse=descending)
-        assert (store.count(first, end)[0], store.count_at(first, end, revision)[0]) == (len(now), len(then))
+                    assert list(found) == sorted(expected, reverse=descending)
+        assert (store.count(first, end)[0], past_rows.count(first, end)) == (len(now), len(then))
         assert store.milestone(first, end, 3) == (now[3][0] if len(now) > 3 else None)
         for key in {each[0] for each in in_range}:
             assert store.get(key) == self.history.rows.get(key)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from itertools import chain, product
+from itertools import product
 from pathlib import Path
 from random import Random
 
@@ -11,7 +11,7 @@ import pytest
 from ostraka_server.disk.store import ConnectionFactory, FileFactory, MemoryFactory, Owner, Store, blocks, past
 from ostraka_server.values import END, Delta, MachineState
 from tests.disk.store.histories import History
-from tests.machine.bases import DictBase
+from tests.machine.bases import DictBase, stored_at
 from tests.past_rows import PastRow
 from tests.tiers import short_and_long
 
@@ -53,13 +53,14 @@ def restarted(store: Store, factory: ConnectionFactory) -> Store:
 def assert_same(store: Store, model: DictBase, revision: int, start: bytes, end: bytes | None) -> None:
     for key in {*model.rows, *(key for key, _ in model.past)}:
         assert store.get_at(key, revision) == model.get_at(key, revision)
+    rows = stored_at(store, revision)
+    expected = [row for key, row in sorted(model._at(revision).items()) if start <= key and (end is None or key < end)]
     for values, descending in product((True, False), repeat=2):
-        with (
-            store.scan_at(start, end, revision, values=values, descending=descending) as found,
-            model.scan_at(start, end, revision, values=values, descending=descending) as expected,
-        ):
-            assert [*chain(*found)] == [*chain(*expected)]
-    assert store.count_at(start, end, revision) == model.count_at(start, end, revision)
+        with rows.scan(start, end, values=values, descending=descending) as found:
+            assert [*found][:: -1 if descending else 1] == [
+                row if values else row._replace(value=b"") for row in expected
+            ]
+    assert rows.count(start, end) == len(expected)
 
 
 @pytest.mark.parametrize("seed", short_and_long([0], [1]))
@@ -99,15 +100,14 @@ def test_concurrent_flush_does_not_change_a_scan(tmp_path: Path) -> None:
         store.write(delta)
         model.write(delta)
     revision = history.revision
-    with model.scan_at(b"", None, revision, values=True) as rows:
-        expected = [*chain(*rows)]
-    with store.scan_at(b"", None, revision, values=True) as rows:
+    expected = sorted(model._at(revision).values())
+    with stored_at(store, revision).scan(b"", None, values=True) as rows:
         first = next(rows)
         for _ in range(4):
             store.write(history.delta())
-        assert [*chain(first, *rows)] == expected
-    with store.scan_at(b"", None, revision, values=True) as rows:
-        assert [*chain(*rows)] == expected
+        assert [first, *rows] == expected
+    with stored_at(store, revision).scan(b"", None, values=True) as rows:
+        assert [*rows] == expected
     store.close()
 
 

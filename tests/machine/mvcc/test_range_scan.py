@@ -26,8 +26,8 @@ from ostraka.v1.kv_pb2 import (
 from ostraka_server.commands.results import RangeResult
 from ostraka_server.machine import RangeScan, Rows, ScanBudget, read
 from ostraka_server.machine.mvcc.range_scan import response_bytes
-from ostraka_server.values import Row
-from tests.machine.bases import DictBase, apply, empty, flush
+from ostraka_server.values import Row, Window
+from tests.machine.bases import DictBase, apply, empty, flush, window_of
 from tests.machine.commands import delete, entry, put
 
 TARGETS = {
@@ -77,9 +77,11 @@ class ListOfRows:
     def count(self, start: bytes, end: bytes | None) -> int:
         return sum(row.key >= start and (end is None or row.key < end) for row in self._rows)
 
-    def milestone(self, start: bytes, end: bytes | None, keys: int) -> bytes | None:
+    def window(
+        self, start: bytes, end: bytes | None, keys_max: int, bytes_max: int, *, values: bool, descending: bool
+    ) -> Window:
         inside = [row.key for row in self._rows if row.key >= start and (end is None or row.key < end)]
-        return next(iter(inside[keys:]), None)
+        return window_of(inside, keys_max, descending=descending)
 
     def _read(self, start: bytes, end: bytes | None, *, values: bool, descending: bool) -> Iterator[Row]:
         for row in reversed(self._rows) if descending else self._rows:

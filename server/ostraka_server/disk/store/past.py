@@ -16,19 +16,19 @@ from __future__ import annotations
 
 import sqlite3
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager
-from heapq import merge
+from collections.abc import Iterator, Sequence
+from contextlib import closing
 from operator import itemgetter
-from typing import Any, Final
+from typing import Final
 
 from ostraka_server.disk.store import blocks
 from ostraka_server.disk.store.blocks import COLUMNS, Block
 from ostraka_server.disk.store.checksums import Total
+from ostraka_server.disk.store.errors import DamagedStore
 from ostraka_server.disk.store.schema import remove
 from ostraka_server.disk.store.statements import insert, parts, transaction
 from ostraka_server.runner import with_pauses
-from ostraka_server.values import END, PastCursor, PastFields, Row, row_of
+from ostraka_server.values import END, Bounds, PastCursor, PastFields, PastPart, Row, row_of
 
 RUN_ROWS_MAX = 32_768
 """The maximum number of old versions in a run, which is a sorted sequence that is written together.
@@ -122,26 +122,47 @@ def find(connection: sqlite3.Connection, key: bytes, revision: int, name: str) -
     return None
 
 
-@contextmanager
-def scan(
-    connection: sqlite3.Connection, start: bytes, end: bytes | None, revision: int, name: str, *, descending: bool
-) -> Iterator[Iterator[Row]]:
-    """Provide an iterator over the old versions in `[start, end)` that were current at `revision`, in key order.
+def alive(
+    connection: sqlite3.Connection, bounds: Bounds, revision: int, after_run: int, name: str, *, descending: bool
+) -> PastPart | None:
+    """Return the first versions in `bounds` that were current at `revision`, from the first run after `after_run`.
 
-    Call this inside a transaction, because a concurrent flush could otherwise move versions to another run. Raises
+    Return None if there is no such run. This reads at most two blocks. Call it inside a transaction. Raises
     DamagedStore, sqlite3.Error.
     """
-    with _runs(connection, start, end, revision, name, descending=descending) as runs:
-        yield merge(*(_rows(run, descending=descending) for run in runs), key=_KEY, reverse=descending)
+    (run,) = connection.execute("SELECT min(run) FROM past WHERE run > ?", (after_run,)).fetchone()
+    if run is None:
+        return None
+    if not isinstance(run, int):
+        raise DamagedStore(name, "a column has a value of the wrong type")
+    start, end = bounds
+    if not descending:
+        return _first_alive(connection, run, start, end, revision, name)
+    query = f"SELECT max(key) FROM past WHERE run = :run {'' if end is None else 'AND key < :end'}"
+    (last,) = connection.execute(query, {"run": run, "end": end}).fetchone()
+    if last is not None and (not isinstance(last, bytes) or (end is not None and last >= end)):
+        raise DamagedStore(name, f"old versions are out of order near the key {last!r:.80}")
+    edge = last if last is not None and last > start else None
+    part, versions, size = PastPart(run, (), edge or start, 0), list[PastFields](), 0
+    while part.edge is not None:
+        part = _first_alive(connection, run, part.edge, end, revision, name)
+        versions, size = [*versions, *part.versions], size + part.size
+    return PastPart(run, versions, edge, size)
 
 
-def count(connection: sqlite3.Connection, start: bytes, end: bytes | None, revision: int, name: str) -> int:
-    """Count the old row versions in `[start, end)` that were current at `revision`.
-
-    Call this inside a transaction. Raises DamagedStore, sqlite3.Error.
-    """
-    with _runs(connection, start, end, revision, name, descending=False) as runs:
-        return sum(len(alive) for run in runs for _, alive in run)
+def _first_alive(
+    connection: sqlite3.Connection, run: int, start: bytes, end: bytes | None, revision: int, name: str
+) -> PastPart:
+    """Read the first block that can have such a version. The seek skips the other versions of the key `start`."""
+    cells = connection.execute(_NEXT_BLOCK_OF_RUN, (run, start, revision)).fetchone()
+    if cells is None:
+        return PastPart(run, (), None, 0)
+    block, (key, end_revision) = Block(cells, name), cells[1:3]
+    if (key, end_revision) <= (start, revision):
+        raise DamagedStore(name, f"old versions are out of order near the key {key!r:.80}")
+    edge = key if end_revision <= revision else key + b"\0"
+    versions = list(map(block.row, block.alive(start, end, revision)))
+    return PastPart(run, versions, edge if end is None or edge < end else None, len(cells[4]))
 
 
 def changed(
@@ -150,17 +171,18 @@ def changed(
     end: bytes | None,
     after: int,
     through: int,
+    ended_by: int | None,
     cursor: PastCursor | None,
     name: str,
 ) -> tuple[list[PastFields], PastCursor | None]:
     """Read one block, and return its versions in `[start, end)` that were written or ended in `(after, through]`.
 
     Also return the cursor for the next call, or None if no block is left. The first call passes None. Flushes between
-    the calls only move versions to later runs, so a version may be returned twice but is never skipped. Raises
-    DamagedStore, sqlite3.Error.
+    the calls only move versions to later runs, so a version may be returned twice but is never skipped. The runs whose
+    versions all ended after `ended_by` are not read. Raises DamagedStore, sqlite3.Error.
     """
     cursor = cursor or (after + 1, start, after)  # The versions of a key that ended by `after` are skipped.
-    cells = connection.execute(_NEXT_BLOCK, cursor).fetchone()
+    cells = connection.execute(_NEXT_BLOCK, (*cursor, ended_by)).fetchone()
     if cells is None:
         return [], None
     block, (run, key, end_revision) = Block(cells, name), cells[:3]
@@ -175,7 +197,11 @@ def changed(
 
 
 _NEXT_BLOCK = f"""SELECT {COLUMNS} FROM past WHERE (run, key, end_revision) > (?, ?, ?)
+AND run <= coalesce((SELECT min(run) FROM past WHERE run >= ?), {_LAST_REVISION})
 ORDER BY run, key, end_revision LIMIT 1"""
+
+_NEXT_BLOCK_OF_RUN = f"""SELECT {COLUMNS} FROM past WHERE run = ? AND (key, end_revision) > (?, ?)
+ORDER BY key, end_revision LIMIT 1"""
 
 _RUNS = """
 WITH RECURSIVE runs (run) AS (
@@ -192,44 +218,6 @@ ON past.run = runs.run AND (past.key, past.end_revision) = (
     ORDER BY key, end_revision LIMIT 1
 )"""
 """SQL that selects the blocks of old row versions that may hold `:key` as it was at `:revision`."""
-
-_BLOCK_OF_END = """coalesce(
-    (SELECT min(key) FROM past WHERE run = :run AND key >= :end), (SELECT max(key) FROM past WHERE run = :run)
-)"""
-
-_Run = Iterator[tuple[Block, list[int]]]
-"""The blocks of a sorted run of old versions, each with the indexes of its matching rows."""
-
-
-@contextmanager
-def _runs(
-    connection: sqlite3.Connection, start: bytes, end: bytes | None, revision: int, name: str, *, descending: bool
-) -> Iterator[Sequence[_Run]]:
-    """Provide an iterator over the blocks of old row versions in `[start, end)`, for each sorted run of blocks.
-
-    Only runs that end after `revision` are included.
-    """
-    order = "DESC" if descending else "ASC"
-    through = "" if end is None else f"AND key <= {_BLOCK_OF_END}"
-    query = f"""SELECT {COLUMNS} FROM past WHERE run = :run AND key >= :start {through}
-    ORDER BY key {order}, end_revision {order}"""
-    bounds: dict[str, Any] = {"start": start, "end": end, "revision": revision}
-    runs = connection.execute(f"{_RUNS} SELECT run FROM runs WHERE run IS NOT NULL", bounds).fetchall()
-    with ExitStack() as stack:
-        cursors = [stack.enter_context(closing(connection.execute(query, {**bounds, "run": run}))) for (run,) in runs]
-        yield [_opened(cursor, start, end, revision, name) for cursor in cursors]
-
-
-def _opened(found: Iterable[Any], start: bytes, end: bytes | None, revision: int, name: str) -> _Run:
-    for cells in found:
-        block = Block(cells, name)
-        yield block, block.alive(start, end, revision)
-
-
-def _rows(run: _Run, *, descending: bool) -> Iterator[Row]:
-    for block, alive in run:
-        for place in reversed(alive) if descending else alive:
-            yield row_of(block.row(place)[:END])
 
 
 def reclaim(connection: sqlite3.Connection, compact_revision: int, blocks_max: int, name: str) -> bool:

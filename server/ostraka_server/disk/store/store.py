@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Self
 
-from ostraka_server.disk.store import conversion, key_index, past, queries, sweeping, trimming, versions
+from ostraka_server.disk.store import conversion, key_index, past, queries, sweeping, trimming, versions, windows
 from ostraka_server.disk.store.checksums import (
     BATCH_ROWS,
     RECORD,
@@ -43,19 +43,24 @@ from ostraka_server.disk.store.snapshot import ReadableImage
 from ostraka_server.disk.store.statements import reading, transaction
 from ostraka_server.disk.store.verification import verify
 from ostraka_server.levels import Level
-from ostraka_server.overlay_merge import merge_overlay
 from ostraka_server.runner import with_pauses
 from ostraka_server.values import (
+    EMPTY_STATE,
     NO_LEASES,
     Delta,
     LeaseIds,
     MachineState,
     PastCursor,
     PastFields,
+    PastPart,
     Row,
+    Window,
     row_of,
     with_leases,
 )
+
+BATCH_BYTES = 256 << 10
+"""The size of the values at which a batch of a scan ends."""
 
 _SIZES = "page_count", "freelist_count", "page_size"
 
@@ -146,50 +151,53 @@ class Store:
             return row
         with translating_errors(self._name):
             row = past.find(self._reader, key, revision, self._name)
-            return row and self._with_value(row, values=True)
+            return row and row_of(self._with_value(row, values=True))
+
+    def window(
+        self, start: bytes, end: bytes | None, keys_max: int, bytes_max: int, *, values: bool, descending: bool = False
+    ) -> Window:
+        """Return the first part of `[start, end)` that has about `keys_max` keys or `bytes_max` bytes to read."""
+        if end == start + b"\0":
+            return Window(None, 1, 0)
+        with translating_errors(self._name):
+            limits = (start, end), keys_max, bytes_max
+            return windows.find(self._reader, self._tables, *limits, self._name, values=values, descending=descending)
 
     @contextmanager
     def scan(
-        self, start: bytes, end: bytes | None, *, values: bool, descending: bool = False, leases: LeaseIds = NO_LEASES
+        self,
+        start: bytes,
+        end: bytes | None,
+        *,
+        values: bool,
+        descending: bool = False,
+        leases: LeaseIds = NO_LEASES,
+        through: int | None = None,
     ) -> Iterator[Iterator[Sequence[Row]]]:
         """Provide an iterator over batches of the rows in `[start, end)`, in key order and all from one checkpoint.
 
         An `end` of None means that the range is unbounded. If `values` is false, the rows have empty values. The
-        rows get their lease ids from `leases`.
+        rows get their lease ids from `leases`. Rows that were written after the revision `through` are skipped.
         """
         where, bounds = _between(start, end)
+        if through is not None:
+            where, bounds["through"] = f"{where} AND mod_revision <= :through", through
         with (
             translating_errors(self._name),
             self._current(where, bounds, leases, values=values, descending=descending) as batches,
         ):
             yield batches
 
-    @contextmanager
-    def scan_at(
-        self,
-        start: bytes,
-        end: bytes | None,
-        revision: int,
-        *,
-        values: bool,
-        descending: bool = False,
-        leases: LeaseIds = NO_LEASES,
-    ) -> Iterator[Iterator[Sequence[Row]]]:
-        """Provide an iterator over batches of the rows in `[start, end)` as they were at `revision`, in key order.
+    def past_at(
+        self, start: bytes, end: bytes | None, revision: int, after_run: int, *, values: bool, descending: bool = False
+    ) -> PastPart | None:
+        """Return the first old versions in `[start, end)` that were current at `revision`, from the next run.
 
-        The rows that are still current get their lease ids from `leases`.
+        That is the first run after `after_run`. Return None if there is none.
         """
-        where, bounds = _between(start, end)
-        bounds["revision"] = revision
-        at = f"{where} AND mod_revision <= :revision"
-        with (
-            translating_errors(self._name),
-            reading(self._reader),
-            self._current(at, bounds, leases, values=values, descending=descending) as current,
-            past.scan(self._reader, start, end, revision, self._name, descending=descending) as ended,
-        ):
-            ended_too = ((row[0], self._with_value(row, values=values)) for row in ended)
-            yield merge_overlay(ended_too, current, descending=descending)
+        with translating_errors(self._name), reading(self._reader):
+            part = past.alive(self._reader, (start, end), revision, after_run, self._name, descending=descending)
+            return part and part._replace(versions=[self._with_value(row, values=values) for row in part.versions])
 
     @contextmanager
     def scan_written(
@@ -203,11 +211,20 @@ class Store:
             yield batches
 
     def past_changed(
-        self, start: bytes, end: bytes | None, after: int, through: int, cursor: PastCursor | None
+        self,
+        start: bytes,
+        end: bytes | None,
+        after: int,
+        through: int,
+        cursor: PastCursor | None,
+        ended_by: int | None = None,
     ) -> tuple[Sequence[PastFields], PastCursor | None]:
-        """Return some old versions in `[start, end)` that were written or ended in `(after, through]`, and a cursor."""
+        """Return some old versions in `[start, end)` that were written or ended in `(after, through]`, and a cursor.
+
+        Versions that ended after the revision `ended_by` may be omitted.
+        """
         with translating_errors(self._name):
-            found, cursor = past.changed(self._reader, start, end, after, through, cursor, self._name)
+            found, cursor = past.changed(self._reader, start, end, after, through, ended_by, cursor, self._name)
             return [row if row[4] > 0 else versions.resolved(self._reader, row, self._name) for row in found], cursor
 
     def log_span(self, after: int) -> int | None:
@@ -237,7 +254,8 @@ class Store:
     def count(self, start: bytes, end: bytes | None) -> tuple[int, int]:
         """Return the number of keys in `[start, end)`, and the last log slot that the store includes (or 0)."""
         where, bounds = _between(start, end)
-        return self._count(partial(queries.count, keys=where), bounds)
+        count, state = self._count(partial(queries.count, keys=where), bounds)
+        return count, state.applied_slot
 
     def milestone(self, start: bytes, end: bytes | None, keys: int) -> bytes | None:
         """Return the key that follows the first `keys` keys of `[start, end)`, or None. `keys` must be at least 1."""
@@ -246,13 +264,11 @@ class Store:
         # The key is not verified and may be corrupted. A caller that continues from it must still make progress.
         return row[0] if row is not None and start < row[0] else None
 
-    def count_at(self, start: bytes, end: bytes | None, revision: int) -> tuple[int, int]:
-        """Return the number of keys in `[start, end)` at `revision`, and the last log slot that the store includes."""
+    def count_written(self, start: bytes, end: bytes | None, through: int) -> tuple[int, MachineState]:
+        """Return the number of rows in `[start, end)` that were written by a revision, and the store's state."""
         where, bounds = _between(start, end)
-        query = partial(queries.count, keys=where, revisions="mod_revision <= :revision")
-        with translating_errors(self._name), reading(self._reader):
-            current, slot = self._count(query, {**bounds, "revision": revision})
-            return current + past.count(self._reader, start, end, revision, self._name), slot
+        query = partial(queries.count, keys=where, revisions="mod_revision <= :through")
+        return self._count(query, {**bounds, "through": through})
 
     def write(self, delta: Delta) -> None:
         """Write a batch of the shard's changes in one transaction, unless the store already includes them.
@@ -509,18 +525,15 @@ class Store:
             batches = (all_checked(rows, self._name, with_value=values) for rows in _batches(cursor))
             yield (with_leases(rows, leases) for rows in batches) if leases else batches
 
-    def _with_value(self, row: Row, *, values: bool) -> Row:
+    def _with_value(self, row: tuple[Any, ...], *, values: bool) -> tuple[Any, ...]:
         """Return an old version with its value, which it may only reference, or with an empty one."""
         if row[4] < 0:
-            return row_of(versions.resolved(self._reader, row, self._name, values=values))
-        return row if values else row_of((row[0], b"", *row[2:]))
+            return versions.resolved(self._reader, row, self._name, values=values)
+        return row if values else (row[0], b"", *row[2:])
 
-    def _count(self, count: Callable[[queries.Tables], str], bounds: dict[str, Any]) -> tuple[int, int]:
+    def _count(self, count: Callable[[queries.Tables], str], bounds: dict[str, Any]) -> tuple[int, MachineState]:
         row = self._one(lambda tables: f"SELECT {count(tables)}, {STATE} FROM state", bounds)
-        if row is None:
-            return 0, 0
-        state, _ = checked_state(row[1:], self._name)
-        return row[0], state.applied_slot
+        return (0, EMPTY_STATE) if row is None else (row[0], checked_state(row[1:], self._name)[0])
 
     def _one(
         self, query: Callable[[queries.Tables], str], parameters: Mapping[str, Any] | Sequence[Any]
@@ -535,11 +548,16 @@ class Store:
 
 def _batches(cursor: sqlite3.Cursor) -> Iterator[list[Any]]:
     """Yield a cursor's visible rows in batches that double in size up to BATCH_ROWS, so short reads fetch little."""
-    size, hidden = 1, queries.HIDDEN
-    while rows := cursor.fetchmany(size):
-        if visible := [row for row in rows if row[6] != hidden]:
-            yield visible
-        size = min(2 * size, BATCH_ROWS)
+    batch, rows_max, size, hidden = [], 1, 0, queries.HIDDEN
+    for row in cursor:
+        if row[6] != hidden:
+            batch.append(row)
+            size += len(row[1]) if type(row[1]) is bytes else 0  # The row has not been verified yet.
+            if len(batch) == rows_max or size >= BATCH_BYTES:
+                yield batch
+                batch, rows_max, size = [], min(2 * rows_max, BATCH_ROWS), 0
+    if batch:
+        yield batch
 
 
 def _used_bytes(connection: sqlite3.Connection) -> int:

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import islice
 
+from ostraka_server.machine.mvcc.budget import ScanBudget
 from ostraka_server.machine.mvcc.changes import (
     CHANGE_OVERHEAD_BYTES,
     ChangePage,
@@ -25,7 +26,6 @@ from ostraka_server.machine.mvcc.changes import (
 )
 from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.mvcc.overlay import Overlay
-from ostraka_server.machine.mvcc.range_scan import ScanBudget
 from ostraka_server.values import END, MOD, PastFields, Row, row_of
 
 OVERLAY_KEYS_PER_STEP = OVERLAY_VERSIONS_PER_STEP = 64
@@ -97,7 +97,7 @@ class ChangeScan:
     def _scan_current_rows(self) -> Iterator[None]:
         start: bytes | None = self._query.start
         while start is not None:
-            milestone = self._layers.milestone(start, self._query.end, STORED_KEYS_PER_QUERY)
+            milestone = self._layers.base.milestone(start, self._query.end, STORED_KEYS_PER_QUERY)
             while start is not None:
                 start = self._read_current_rows(start, milestone or self._query.end)
                 yield

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
-from itertools import chain
+from contextlib import contextmanager
+from itertools import chain, islice
 
 from ostraka_server.machine.mvcc.cache import Cache
 from ostraka_server.machine.mvcc.overlay import Overlay
 from ostraka_server.machine.mvcc.rows import UNKNOWN, Base, Unknown
 from ostraka_server.overlay_merge import merge_overlay
-from ostraka_server.values import PastFields, Row
+from ostraka_server.values import PastFields, Row, Window, divide
+
+WINDOW_CHANGES_MAX = 1024
+"""The maximum number of keys that a window has in one overlay."""
 
 
 class Layers:
@@ -120,14 +123,11 @@ class Layers:
     ) -> Iterator[Iterator[Row]]:
         """Provide a lazy iterator over the rows of `[start, end)` at `revision`, or over the current rows.
 
-        Values are empty unless `values` is set. Nothing may be written until the context exits.
+        Values are empty unless `values` is set. Nothing may be written until the context exits. The versions that are
+        only in the checkpoint's history are missing. `RowsAt` adds them.
         """
         # A stored row whose lease has changed gets a wrong lease id here, but an overlay hides that row.
-        base, leases = self._base, self.leases
-        if revision is None:
-            stored = base.scan(start, end, values=values, descending=descending, leases=leases)
-        else:
-            stored = base.scan_at(start, end, revision, values=values, descending=descending, leases=leases)
+        stored = self._base.scan(start, end, values=values, descending=descending, leases=self.leases, through=revision)
         with stored as batches:
             for overlay in reversed(self.overlays()):
                 changes = overlay.scan(start, end, revision, descending=descending)
@@ -136,22 +136,41 @@ class Layers:
                 batches = merge_overlay(changes, batches, descending=descending)
             yield chain.from_iterable(batches)
 
-    def count(self, start: bytes, end: bytes | None, revision: int | None = None) -> int:
-        """Count the keys in `[start, end)` at `revision`, or in the current state."""
-        base = self._base
-        count, slot = base.count(start, end) if revision is None else base.count_at(start, end, revision)
+    def count(self, start: bytes, end: bytes | None) -> int:
+        """Count the keys in `[start, end)`."""
+        count, slot = self._base.count(start, end)
+        return count + self._added(start, end, None, slot)
+
+    def count_at(self, start: bytes, end: bytes | None, revision: int) -> tuple[int, int]:
+        """Count the rows that `scan` finds at `revision`. Also return the revision by which the missing ones ended."""
+        count, state = self._base.count_written(start, end, revision)
+        return count + self._added(start, end, revision, state.applied_slot), state.revision
+
+    def _added(self, start: bytes, end: bytes | None, revision: int | None, stored_slot: int) -> int:
+        count = self._active.added(start, end, revision)
         # The other thread may have committed the flushing layer, which this thread has not dropped yet.
-        if self._flushing is not None and slot < self._flushing_slot:
+        if self._flushing is not None and stored_slot < self._flushing_slot:
             count += self._flushing.added(start, end, revision)
-        return count + self._active.added(start, end, revision)
+        return count
 
-    def milestone(self, start: bytes, end: bytes | None, keys: int) -> bytes | None:
-        """Return a key that divides [start, end) after about `keys` keys, or None if the range is shorter.
-
-        Large ranges are counted in steps between such keys. The result also suits reads of past revisions, because
-        those share most keys with the current one.
-        """
-        return self._base.milestone(start, end, keys)
+    def window(
+        self, start: bytes, end: bytes | None, keys_max: int, bytes_max: int, *, values: bool, descending: bool
+    ) -> Window | None:
+        """See `Rows.window`."""
+        overlays = self.overlays()
+        if not all(overlay.index_some() for overlay in overlays):
+            return None
+        edge, keys, size, changes = self._base.window(
+            start, end, keys_max, bytes_max, values=values, descending=descending
+        )
+        limit = min(keys_max, WINDOW_CHANGES_MAX)
+        for overlay in overlays:
+            bounds, _ = divide((start, end), edge, descending=descending)
+            changed = list(islice(overlay.keys(*bounds, descending), limit + 1))
+            changes += len(changed)
+            if len(changed) > limit:
+                edge = changed[limit - descending]
+        return Window(edge, keys, size, changes)
 
     def begin_flush(self, slot: int) -> Overlay:
         """Freeze and return the changes through `slot` so that they can be written to disk.
@@ -172,25 +191,3 @@ class Layers:
     def overlays(self) -> Sequence[Overlay]:
         """Return the non-empty layers of unflushed changes, topmost first."""
         return [each for each in (self._active, self._flushing) if each is not None and each.rows]
-
-
-class RowsAt:
-    """A view of the rows at `revision`, which must be neither compacted nor in the future."""
-
-    def __init__(self, layers: Layers, revision: int) -> None:
-        self._layers = layers
-        self._revision = revision
-
-    def get(self, key: bytes) -> Row | None:
-        return self._layers.get_at(key, self._revision)
-
-    def scan(
-        self, start: bytes, end: bytes | None, *, values: bool, descending: bool = False
-    ) -> AbstractContextManager[Iterator[Row]]:
-        return self._layers.scan(start, end, values=values, descending=descending, revision=self._revision)
-
-    def count(self, start: bytes, end: bytes | None) -> int:
-        return self._layers.count(start, end, self._revision)
-
-    def milestone(self, start: bytes, end: bytes | None, keys: int) -> bytes | None:
-        return self._layers.milestone(start, end, keys)

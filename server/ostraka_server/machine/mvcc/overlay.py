@@ -18,6 +18,9 @@ ROW_OVERHEAD_BYTES = 400
 PAST_OVERHEAD_BYTES = 300
 """The memory of a replaced row apart from its value. Its key is shared with the current row."""
 
+INDEXED_PER_STEP = 2048
+"""The number of keys and old versions that one step of a read adds to an overlay's indexes."""
+
 
 class Overlay:
     """A shard's recent changes that are not on disk yet: rows by key, with None marking a deleted key.
@@ -38,6 +41,7 @@ class Overlay:
         self._unsorted: list[bytes] = []
         self._past_of: defaultdict[bytes, list[PastFields]] = defaultdict(list)
         self._indexed = 0  # The number of items of `_past` that are in `_past_of`.
+        self._backlog = 0  # The number of keys and old versions that `index_some` has left.
 
     @property
     def size_bytes(self) -> int:
@@ -144,14 +148,34 @@ class Overlay:
     def keys(self, start: bytes, end: bytes | None, descending: bool = False) -> Iterator[bytes]:
         """Return an iterator over the changed keys in `[start, end)`. A write invalidates it."""
         if self._unsorted:
-            self._sorted.update(self._unsorted)
-            self._unsorted.clear()
+            self._sort(len(self._unsorted))
         keys: Iterator[bytes] = self._sorted.irange(start, end, inclusive=(True, False), reverse=descending)
         return keys
 
+    def index_some(self) -> bool:
+        """Take one step of building the indexes, which a read would otherwise build at once. Return whether it is over.
+
+        A step also covers the writes since the previous one, so that the steps end under any load.
+        """
+        missing = len(self._unsorted) + len(self._past) - self._indexed
+        self._backlog = max(0, min(self._backlog or missing, missing) - INDEXED_PER_STEP)
+        keys = min(missing - self._backlog, len(self._unsorted))
+        if keys:
+            self._sort(keys)
+        self._index_past(len(self._past) - max(0, self._backlog - len(self._unsorted)))
+        return not self._backlog
+
+    def _sort(self, keys: int) -> None:
+        self._sorted.update(self._unsorted[-keys:])
+        del self._unsorted[-keys:]
+
+    def _index_past(self, end: int) -> None:
+        for past in self._past[self._indexed : end]:
+            self._past_of[past[0]].append(past)
+        self._indexed = end
+
     def _ended(self, key: bytes) -> Sequence[PastFields]:
         """Return the old versions of `key` that these recent changes replaced or deleted, oldest first."""
-        for past in self._past[self._indexed :]:
-            self._past_of[past[0]].append(past)
-        self._indexed = len(self._past)
+        if self._indexed < len(self._past):
+            self._index_past(len(self._past))
         return self._past_of.get(key, ())

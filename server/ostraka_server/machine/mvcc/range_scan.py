@@ -1,13 +1,13 @@
 """Executes range reads: filtering, sorting, paging and counting.
 
-A page in key order, ascending or descending, reads only the rows that it returns and takes a single step. Any other
-order must see the whole range, a filter may skip almost every row, and a count covers the whole range. Such reads use a
-`RangeScan`, which runs in steps limited by a `ScanBudget` so that other calls can run in between.
+A `RangeScan` runs in steps that a `ScanBudget` limits, so that other calls can run in between. A page in key order
+ends with its last row. Any other order must see the whole range, a filter may skip almost every row, and a count covers
+the whole range.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol
 
 from sortedcontainers import SortedKeyList
@@ -25,7 +25,9 @@ from ostraka.v1.kv_pb2 import (
 )
 from ostraka_server.commands.bounds import key_bounds
 from ostraka_server.commands.results import RangeResult
+from ostraka_server.machine.mvcc.budget import ScanBudget
 from ostraka_server.machine.mvcc.rows import Rows
+from ostraka_server.machine.mvcc.walk import FIRST_KEYS, Walk
 from ostraka_server.values import Row
 
 MESSAGE_BYTES = 40
@@ -34,22 +36,7 @@ MESSAGE_BYTES = 40
 It is part of the entry format. With the highest revisions, a response of 3 MiB by this estimate is still below 4 MiB.
 """
 
-ROW_COST = 64
-"""The cost that a range scan is charged for reading one row, where counting one key costs 1.
-
-Loading a row into Python and verifying it takes about 4 us, and counting a key about 0.1 us.
-"""
-
-_BYTES_COST_BITS = 6
-"""The shift that converts a row's size to extra scan cost: 1 per 64 bytes, as reading 1 MiB takes about 1 ms."""
-
-_UNLIMITED = 1 << 48
-"""A number of rows that exceeds any range, for scans that must run to completion in one step."""
-
 _NO_BOUND = (1 << 64) - 1
-
-_COUNTED_PER_QUERY = 1 << 16
-"""The approximate number of keys to count in one query, which takes about 10 ms."""
 
 Order = Callable[[Row], Any]
 
@@ -99,149 +86,82 @@ def response_bytes(row: Row) -> int:
     return len(row[0]) + len(row[1]) + MESSAGE_BYTES
 
 
-class BudgetExceeded(Exception):
-    """A read would have to scan more than its budget allows."""
-
-
-class ScanBudget:
-    """Limits how many rows a range scan may read in one step, so that it does not block the event loop."""
-
-    __slots__ = ("left",)
-
-    def __init__(self, rows: int) -> None:
-        self.left = rows * ROW_COST
-        """The work that the scan may still do, where counting a key costs 1 and reading a row `ROW_COST`.
-
-        Negative if exceeded.
-        """
-
-    @property
-    def is_spent(self) -> bool:
-        return self.left < 0
-
-    def charge_row(self, row: Row) -> None:
-        """Subtract the cost of reading one row, which grows with its size, from the scan's budget."""
-        self.left -= ROW_COST + (len(row[0]) + len(row[1]) >> _BYTES_COST_BITS)
-
-    def charge_rows(self, rows: int) -> None:
-        """Subtract the cost of reading `rows` short rows from the scan's budget."""
-        self.left -= rows * ROW_COST
-
-    def charge_count(self, keys: int) -> None:
-        """Subtract the cost of counting `keys` keys from the scan's budget."""
-        self.left -= keys
-
-    def within(self, rows: Iterator[Row]) -> Iterator[Row]:
-        """Yield `rows`, subtracting the cost of each from the scan's budget.
-
-        Raises BudgetExceeded when the budget is spent.
-        """
-        for row in rows:
-            self.charge_row(row)
-            if self.is_spent:
-                raise BudgetExceeded
-            yield row
-
-
 def needs_scan(request: RangeRequest) -> bool:
     """Return whether a sort order, a filter or the count may make the request scan more rows than it returns."""
     counts = bool(request.range_end) and not request.without_count
     return counts or request.sort_target != BY_KEY or _filter(request) is not None
 
 
-def read(rows: Rows, request: RangeRequest, bytes_max: int) -> RangeResult:
-    """Execute a range read in a single step, even if that scans the whole range.
-
-    The result is limited to about `bytes_max` bytes. It always has the first matching row, so paging makes progress.
-    `count` covers the whole range regardless of limit and filters, and is 0 with `without_count`. The request must be
-    well-formed (`CommandSpec.check`). Its revision is ignored, because `rows` determines the state.
-    """
-    if request.count_only or needs_scan(request):
-        found = RangeScan(request, bytes_max).advance(rows, ScanBudget(_UNLIMITED))
-        assert found is not None, "a scan with an unlimited budget must finish in one step"
-        return found
-    start, end = key_bounds(request.key, request.range_end)
-    backwards = request.sort_order == DESCENDING
-    with rows.scan(start, end, values=not request.keys_only, descending=backwards) as each:
-        page, more = _first_page(each, request.limit, bytes_max)
-    return RangeResult(page, more, 0 if request.without_count else len(page))
-
-
-def _first_page(found: Iterable[Row], limit: int, bytes_max: int) -> tuple[list[Row], bool]:
-    """Return the first rows of `found` that fit `limit` and `bytes_max`, and whether more rows follow."""
-    rows: list[Row] = []
-    size = 0
-    for row in found:
-        size += len(row[0]) + len(row[1]) + MESSAGE_BYTES  # `response_bytes` is inlined for speed.
-        if rows and (len(rows) == limit or size > bytes_max):
-            return rows, True
-        rows.append(row)
-    return rows, False
+def read(rows: Rows, request: RangeRequest, bytes_max: int, limit: ScanBudget | None = None) -> RangeResult:
+    """Execute a `RangeScan` in a single step, even if that scans the whole range."""
+    found = RangeScan(request, bytes_max, limit).advance(rows, ScanBudget.unlimited())
+    assert found is not None, "a scan with an unlimited budget must finish in one step"
+    return found
 
 
 class RangeScan:
     """A range read that is executed in several steps against one revision, so that it does not block the event loop.
 
-    It holds only the rows that it will return: at most `limit` rows and about `bytes_max` bytes. The first matching
-    row is always returned, so that paging makes progress.
+    The result has at most `request.limit` rows and about `bytes_max` bytes. The first matching row is always returned,
+    so that paging makes progress. `count` covers the whole range regardless of limit and filters, and is 0 with
+    `without_count`.
     """
 
-    def __init__(self, request: RangeRequest, bytes_max: int) -> None:
+    def __init__(self, request: RangeRequest, bytes_max: int, limit: ScanBudget | None = None) -> None:
         """Set up a range read that is executed in steps.
 
-        The request must already have been validated (`CommandSpec.check`). Its revision field is ignored.
+        The request must already have been validated (`CommandSpec.check`). Its revision field is ignored. `limit` is
+        charged only for the rows and keys that exist at the revision, so its use is the same on every replica.
         """
         self._request = request
-        self._rest: tuple[bytes, bytes | None] | None = key_bounds(request.key, request.range_end)
-        """The part of the range that has been neither scanned nor counted."""
+        self._limit = limit
+        self._bounds = key_bounds(request.key, request.range_end)
+        self._is_backwards = request.sort_target == BY_KEY and request.sort_order == DESCENDING
         self._seen = 0
         self._page = _page(request, bytes_max)
         self._is_complete = request.count_only
+        if request.count_only:
+            self._walk = Walk(None if request.without_count else self._bounds)
+        else:
+            values = request.sort_target == BY_VALUE or not request.keys_only
+            keys = request.limit + 1 if request.limit else FIRST_KEYS
+            self._walk = Walk(self._bounds, values=values, descending=self._is_backwards, keys=keys)
 
     def advance(self, rows: Rows, budget: ScanBudget) -> RangeResult | None:
-        """Continue the range read for as much work as `budget` allows. Return its result if it is complete, or else
-        None.
+        """Continue for as much work as `budget` allows. Return the result if it is complete, or else None.
 
-        `rows` must show the same revision in every call. The last step may exceed the budget.
+        `rows` must show the same revision in every call. The last step may exceed the budget. Raises BudgetExceeded if
+        the scan's `limit` is exceeded.
         """
-        while not budget.is_spent:
-            if not self._is_complete:
-                self._read_rows(rows, budget)
-            elif self._rest is not None and not self._request.without_count:
-                self._count(rows, budget)
+        while self._walk.rest is not None:
+            if budget.is_spent:
+                return None
+            if self._is_complete:
+                self._count(self._walk.count(rows, budget))
             else:
-                return self._result()
-        return None
+                self._add(self._walk.read(rows, budget))
+            if self._limit is not None:
+                self._limit.check()
+        return self._result()
 
-    def _read_rows(self, rows: Rows, budget: ScanBudget) -> None:
-        """Add scanned rows to the response until the response is full, the range ends or `budget` is spent."""
-        assert self._rest is not None
-        (start, end), request, page = self._rest, self._request, self._page
-        wanted = _filter(request)
-        backwards = request.sort_target == BY_KEY and request.sort_order == DESCENDING
-        values = request.sort_target == BY_VALUE or not request.keys_only
-        with rows.scan(start, end, values=values, descending=backwards) as found:
-            for row in found:
-                if (wanted is None or wanted(row)) and not page.add(row):
-                    self._is_complete = True
-                    self._rest = (start, row.key + b"\0") if backwards else (row.key, end)
-                    return
-                self._seen += 1
-                budget.charge_row(row)
-                if budget.is_spent:
-                    self._rest = (start, row.key) if backwards else (row.key + b"\0", end)
-                    return
-        self._is_complete, self._rest = True, None
+    def _add(self, found: Sequence[Row]) -> None:
+        """Add scanned rows to the response. If it becomes full, begin to count the rest of the range."""
+        wanted, add, limit = _filter(self._request), self._page.add, self._limit
+        for place, row in enumerate(found):
+            if (wanted is None or wanted(row)) and not add(row):
+                start, end = self._bounds
+                rest = (start, row.key + b"\0") if self._is_backwards else (row.key, end)
+                self._is_complete, self._walk = True, Walk(None if self._request.without_count else rest)
+                self._seen += place
+                return
+            if limit is not None:
+                limit.charge_row(row)
+        self._seen += len(found)
 
-    def _count(self, rows: Rows, budget: ScanBudget) -> None:
-        """Count the keys in the part of the range that has not been scanned, as far as `budget` allows."""
-        assert self._rest is not None
-        start, end = self._rest
-        milestone = rows.milestone(start, end, min(budget.left + 1, _COUNTED_PER_QUERY))
-        count = rows.count(start, end if milestone is None else milestone)
-        self._seen += count
-        budget.charge_count(count)
-        self._rest = None if milestone is None else (milestone, end)
+    def _count(self, keys: int) -> None:
+        self._seen += keys
+        if self._limit is not None:
+            self._limit.charge_count(keys)
 
     def _result(self) -> RangeResult:
         request = self._request

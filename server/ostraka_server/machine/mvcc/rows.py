@@ -10,7 +10,17 @@ from contextlib import AbstractContextManager
 from enum import Enum
 from typing import Final, Protocol
 
-from ostraka_server.values import NO_LEASES, LeaseIds, PastCursor, PastFields, Row, row_of
+from ostraka_server.values import (
+    NO_LEASES,
+    LeaseIds,
+    MachineState,
+    PastCursor,
+    PastFields,
+    PastPart,
+    Row,
+    Window,
+    row_of,
+)
 
 
 def row_put(key: bytes, value: bytes, prev: Row | None, revision: int, lease: int = 0) -> Row:
@@ -50,11 +60,13 @@ class Rows(Protocol):
     def count(self, start: bytes, end: bytes | None) -> int:
         """Count the keys in the range."""
 
-    def milestone(self, start: bytes, end: bytes | None, keys: int) -> bytes | None:
-        """Return a key that divides [start, end) after about `keys` keys, or None if the range is shorter.
+    def window(
+        self, start: bytes, end: bytes | None, keys_max: int, bytes_max: int, *, values: bool, descending: bool
+    ) -> Window | None:
+        """Return the first part of the range that has about `keys_max` keys or `bytes_max` bytes to examine.
 
-        Large ranges are counted in steps between such keys. The result is approximate, because it ignores changes that
-        are not on disk yet. Finding it costs as much as a count.
+        `scan` and `count` are cheap within it, except at a past revision (see `walk.py`). The result is None if the
+        call has instead indexed some unflushed changes, and must be repeated.
         """
 
 
@@ -68,12 +80,25 @@ class Base(Protocol):
     def get(self, key: bytes) -> Row | None:
         """The row of `key`, if it exists."""
 
+    def window(
+        self, start: bytes, end: bytes | None, keys_max: int, bytes_max: int, *, values: bool, descending: bool = False
+    ) -> Window:
+        """Return the first part of the range that has about `keys_max` keys or `bytes_max` bytes to read."""
+
     def scan(
-        self, start: bytes, end: bytes | None, *, values: bool, descending: bool = False, leases: LeaseIds = NO_LEASES
+        self,
+        start: bytes,
+        end: bytes | None,
+        *,
+        values: bool,
+        descending: bool = False,
+        leases: LeaseIds = NO_LEASES,
+        through: int | None = None,
     ) -> AbstractContextManager[Iterator[Sequence[Row]]]:
         """Provide a lazy iterator over the checkpoint's rows in [start, end), in non-empty batches.
 
-        Values are empty unless `values` is set. The rows get their lease ids from `leases`.
+        Values are empty unless `values` is set. The rows get their lease ids from `leases`. Rows that were written
+        after the revision `through` are skipped.
         """
 
     def count(self, start: bytes, end: bytes | None) -> tuple[int, int]:
@@ -85,25 +110,16 @@ class Base(Protocol):
     def get_at(self, key: bytes, revision: int) -> Row | None:
         """The row of `key` as of `revision`, if it existed then."""
 
-    def scan_at(
-        self,
-        start: bytes,
-        end: bytes | None,
-        revision: int,
-        *,
-        values: bool,
-        descending: bool = False,
-        leases: LeaseIds = NO_LEASES,
-    ) -> AbstractContextManager[Iterator[Sequence[Row]]]:
-        """Provide a lazy iterator over batches of the rows in a key range as they were at `revision`.
+    def past_at(
+        self, start: bytes, end: bytes | None, revision: int, after_run: int, *, values: bool, descending: bool = False
+    ) -> PastPart | None:
+        """Return the first old versions in the range that were current at `revision`, from the next run.
 
-        The rows that are still current get their lease ids from `leases`. Old versions are stored with theirs.
+        That is the first run after `after_run`. Return None if there is none. A flush may merge runs into a later one.
         """
 
-    def count_at(self, start: bytes, end: bytes | None, revision: int) -> tuple[int, int]:
-        """Return the number of keys in `[start, end)` at `revision`, and the last log slot that the checkpoint
-        includes.
-        """
+    def count_written(self, start: bytes, end: bytes | None, through: int) -> tuple[int, MachineState]:
+        """Return the number of rows in the range that were written by a revision, and the checkpoint's state."""
 
     def scan_written(
         self, start: bytes, end: bytes | None, after: int, through: int
@@ -111,12 +127,30 @@ class Base(Protocol):
         """Provide a lazy iterator over batches of the rows in a range that were written in `(after, through]`."""
 
     def past_changed(
-        self, start: bytes, end: bytes | None, after: int, through: int, cursor: PastCursor | None
+        self,
+        start: bytes,
+        end: bytes | None,
+        after: int,
+        through: int,
+        cursor: PastCursor | None,
+        ended_by: int | None = None,
     ) -> tuple[Sequence[PastFields], PastCursor | None]:
         """Return some of the old versions in a range that were written or ended in `(after, through]`, in any order.
 
         Pass None as the first cursor, and then the returned one until that is None. A version may be returned twice.
+        Versions that ended after the revision `ended_by` may be omitted.
         """
+
+    def log_span(self, after: int) -> int | None:
+        """Return None if `logged` cannot list the rows that were written after the revision `after`.
+
+        Otherwise each such version is in the change log, or has ended at most the returned number of revisions later.
+        """
+
+    def logged(
+        self, start: bytes, end: bytes | None, after: int, through: int, cursor: int | None
+    ) -> tuple[Sequence[Row], int | None]:
+        """Return the next rows of the change log in a range and in `(after, through]`, and a cursor as above."""
 
     def records(self) -> Mapping[bytes, bytes]:
         """Return all metadata records (the machine's state other than rows), by name."""

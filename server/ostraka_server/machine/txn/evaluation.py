@@ -36,8 +36,9 @@ from ostraka_server.commands.results import (
 )
 from ostraka_server.commands.txn_validation import OPERATORS
 from ostraka_server.machine.lease.lessor import Lessor
+from ostraka_server.machine.mvcc.budget import BudgetExceeded, ScanBudget
 from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, ToDelete, deleted_bytes, rows_to_delete
-from ostraka_server.machine.mvcc.range_scan import BudgetExceeded, RangeScan, ScanBudget, response_bytes
+from ostraka_server.machine.mvcc.range_scan import read, response_bytes
 from ostraka_server.machine.mvcc.rows import Rows
 from ostraka_server.machine.txn.workspace import Workspace
 from ostraka_server.machine.updates import evaluate
@@ -231,9 +232,7 @@ class _Execution:
         return self._read_result(request.revision, row)
 
     def _range(self, request: RangeRequest) -> ReadResult:
-        found = RangeScan(request, self._bytes_left).advance(self._rows(request.revision), self._budget)
-        if found is None:
-            raise BudgetExceeded
+        found = read(self._rows(request.revision), request, self._bytes_left, self._budget)
         self._spend(sum(map(response_bytes, found.rows)))
         if found.more and len(found.rows) != request.limit:
             raise _too_large()

@@ -14,7 +14,7 @@ from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.mvcc.rows import UNKNOWN, Rows, Unknown, row_put
 from ostraka_server.machine.state_digest import StateDigest
 from ostraka_server.overlay_merge import merge_overlay
-from ostraka_server.values import Row
+from ostraka_server.values import Row, Window
 
 Write = tuple[Row, Row | None] | list[Row]
 """One buffered write of a transaction: a put's new and previous row, or the list of rows that one delete removes."""
@@ -60,8 +60,10 @@ class Workspace(Rows):
         added = sum((self._changes[key] is not None) - (key not in self._new) for key in self._changed(start, end))
         return self._below.count(start, end) + added
 
-    def milestone(self, start: bytes, end: bytes | None, keys: int) -> bytes | None:
-        return self._below.milestone(start, end, keys)
+    def window(
+        self, start: bytes, end: bytes | None, keys_max: int, bytes_max: int, *, values: bool, descending: bool
+    ) -> Window | None:
+        return self._below.window(start, end, keys_max, bytes_max, values=values, descending=descending)
 
     def put(self, key: bytes, value: bytes, lease: int = 0) -> Row | None:
         """Put a key, and return its previous row."""

@@ -1,7 +1,7 @@
 """Serves reads from a replica's own state machine, after they have their read index if they need one.
 
-Most reads are served immediately. A *scan* is a range read that may have to examine far more rows than it returns. It
-runs in steps, so that the rest of the node continues in between.
+Most reads are served immediately. A *scan* is a read of a range or of the history, which may have to examine far more
+rows than it returns. It runs in steps, so that the rest of the node continues in between.
 
 Rule 1. A scan reads one revision, which its first step chooses. If that revision is compacted meanwhile, a scan that
 named no revision or time restarts at the current revision, and any other scan is rejected.
@@ -9,6 +9,8 @@ Rule 2. An iteration of the driver runs at most two steps per group: one that al
 that did not finish in its first step. Short scans therefore do not wait for long ones, and long ones are served
 round-robin.
 Rule 3. At most `PAGES_MAX` long scans hold rows at a time. The others wait without having started.
+Rule 4. A page in key order and a historical read of one key take a longer first step immediately, in which
+nearly all of them end.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from typing import Protocol
 from ostraka.clock import Clock, WallClock
 from ostraka.v1.common_pb2 import BOUNDED, COMPACTED
 from ostraka.v1.exchange_pb2 import Reply
+from ostraka.v1.kv_pb2 import RangeRequest
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.deadlines import DeadlineQueue
@@ -33,6 +36,9 @@ from ostraka_server.shard.status import GroupStats
 
 PAGES_MAX = 4
 """The number of long range scans that one group runs concurrently. Each of them holds one page of rows."""
+
+PAGE_STEPS = 8
+"""The length of the immediate step of a page in key order, in ordinary steps."""
 
 
 class Scan(Protocol):
@@ -54,7 +60,7 @@ class Scan(Protocol):
 
 
 class RangeRead:
-    """The `Scan` of a range read."""
+    """The `Scan` of a range read, or of a read of one key at a past revision."""
 
     def __init__(self, call: Call, replies: ReplyBuilder) -> None:
         self.call = call
@@ -71,9 +77,10 @@ class RangeRead:
         found = self._scan.advance(rows, budget)
         if found is None:
             return None
-        return self._replies.to_range(
-            found, read_revision=self._read_revision, revision=self._revision, ballot_round=ballot_round
-        )
+        header = {"read_revision": self._read_revision, "revision": self._revision, "ballot_round": ballot_round}
+        if self.call.spec is GET:
+            return self._replies.to_key(next(iter(found.rows), None), **header)
+        return self._replies.to_range(found, **header)
 
     @property
     def may_block(self) -> bool:
@@ -83,12 +90,12 @@ class RangeRead:
         self._scan = None
 
     def _rows(self, machine: Machine, as_of: float) -> Rows | Rejected:
-        request = self.call.parsed.range
+        request = self.call.read_options
         if self._scan is not None:
             rows = machine.rows_at(self._read_revision)
             if not isinstance(rows, Rejected) or request.revision or request.at_unix_ms:
                 return rows
-        self._scan = self._replies.scan(request)
+        self._scan = self._replies.scan(request if isinstance(request, RangeRequest) else RangeRequest(key=request.key))
         self._revision, self.as_of = machine.revision, as_of
         self._read_revision, rows = state_of(request, machine)
         return rows
@@ -151,6 +158,11 @@ class LocalReads:
         elif call.spec is RANGE and needs_scan(call.parsed.range):
             self.add(RangeRead(call, self._replies))
             return False
+        elif (call.spec is RANGE and call.parsed.range.range_end) or (call.spec.has_read_options and _is_past(call)):
+            scan = RangeRead(call, self._replies)
+            if not self._advance(scan, machine, ScanBudget(PAGE_STEPS * self._step_rows)):
+                self._continue_later(scan)
+                return False
         else:
             reply = self._replies.to_read(call, machine, self._replica.ballot.round)
             self._respond(call, reply, self._pending.as_of(machine.applied_slot))
@@ -181,17 +193,22 @@ class LocalReads:
                 continue
             if index > 0:  # It had only a part of the budget, and gets a whole step in the next iteration.
                 scan.reset()
-            elif len(self._running) < PAGES_MAX and not self._waiting:
-                self._running.add(call, scan)
             else:
-                scan.reset()
-                self._waiting.add(call, scan)
+                self._continue_later(scan)
             return
+
+    def _continue_later(self, scan: Scan) -> None:
+        if len(self._running) < PAGES_MAX and not self._waiting:
+            self._running.add(scan.call, scan)
+        else:
+            scan.reset()
+            self._waiting.add(scan.call, scan)
 
     def _step(self, scan: Scan, machine: Machine, budget: ScanBudget) -> bool:
         """Advance a scan within the budget. Return whether it has left its queue, with a reply or to wait elsewhere."""
-        if scan.may_block and self._take_blocked(scan.call):
-            return True
+        return (scan.may_block and self._take_blocked(scan.call)) or self._advance(scan, machine, budget)
+
+    def _advance(self, scan: Scan, machine: Machine, budget: ScanBudget) -> bool:
         as_of, ballot_round = self._pending.as_of(machine.applied_slot), self._replica.ballot.round
         reply = scan.step(machine, budget, as_of=as_of, ballot_round=ballot_round)
         if reply is not None:
@@ -204,3 +221,8 @@ class LocalReads:
             response.staleness_ms = ceil((self._clock.now() - as_of) * 1000)
         self._stats.keys_read += len(reply.range.kvs) if call.spec is RANGE else call.size
         call.respond(reply)
+
+
+def _is_past(call: Call) -> bool:
+    request = call.read_options
+    return bool(request.revision or request.at_unix_ms)

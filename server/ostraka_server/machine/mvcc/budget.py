@@ -1,0 +1,92 @@
+"""Measures the work of reads, to divide them into short steps and to limit the reads of a transaction.
+
+The costs of rows and of counted keys are part of the entry format, because `TXN_ROWS_MAX` is expressed in them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from ostraka_server.values import Row, Window
+
+ROW_COST = 64
+"""The cost that a range scan is charged for reading one row, where counting one key costs 1.
+
+Loading a row into Python and verifying it takes about 4 us, and counting a key about 0.1 us.
+"""
+
+_BYTES_COST_BITS = 6
+"""The shift that converts a row's size to extra scan cost: 1 per 64 bytes, as reading 1 MiB takes about 1 ms."""
+
+BLOCK_COST_ROWS = 8
+"""Reading a block of old versions takes about as long as reading this many current rows."""
+
+_CHANGE_COST = 16
+"""The cost of examining one key of an overlay."""
+
+_INDEXING_COST_ROWS = 512
+"""The cost of one step of indexing an overlay."""
+
+
+class BudgetExceeded(Exception):
+    """A read would have to scan more than its budget allows."""
+
+
+class ScanBudget:
+    """Limits how many rows a range scan may read in one step, so that it does not block the event loop."""
+
+    __slots__ = ("left",)
+
+    def __init__(self, rows: int) -> None:
+        self.left = rows * ROW_COST
+        """The work that the scan may still do, where counting a key costs 1 and reading a row `ROW_COST`.
+
+        Negative if exceeded.
+        """
+
+    @classmethod
+    def unlimited(cls) -> ScanBudget:
+        """Return a budget for a read that must run to completion in one step."""
+        return cls(1 << 48)
+
+    @property
+    def is_spent(self) -> bool:
+        return self.left < 0
+
+    def charge_row(self, row: Row) -> None:
+        """Subtract the cost of reading one row, which grows with its size, from the scan's budget."""
+        self.left -= ROW_COST + (len(row[0]) + len(row[1]) >> _BYTES_COST_BITS)
+
+    def charge_rows(self, rows: int) -> None:
+        """Subtract the cost of reading `rows` short rows from the scan's budget."""
+        self.left -= rows * ROW_COST
+
+    def charge_count(self, keys: int) -> None:
+        """Subtract the cost of counting `keys` keys from the scan's budget."""
+        self.left -= keys
+
+    def charge_bytes(self, size: int) -> None:
+        """Subtract the cost of reading `size` bytes from the scan's budget."""
+        self.left -= size >> _BYTES_COST_BITS
+
+    def charge_window(self, window: Window | None) -> None:
+        """Subtract the cost of finding a window and of examining its keys, or of indexing changes if it is None."""
+        if window is None:
+            self.charge_rows(_INDEXING_COST_ROWS)
+        else:
+            self.left -= _CHANGE_COST * window.changes + 2 * window.keys + (window.size >> _BYTES_COST_BITS)
+
+    def check(self) -> None:
+        """Raise BudgetExceeded if the budget is spent."""
+        if self.left < 0:
+            raise BudgetExceeded
+
+    def within(self, rows: Iterator[Row]) -> Iterator[Row]:
+        """Yield `rows`, subtracting the cost of each from the scan's budget.
+
+        Raises BudgetExceeded when the budget is spent.
+        """
+        for row in rows:
+            self.charge_row(row)
+            self.check()
+            yield row

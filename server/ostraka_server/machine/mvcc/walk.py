@@ -1,0 +1,248 @@
+"""Reads or counts a key range in steps whose work is bounded, whatever the shard and its history contain.
+
+A step must also be short if it finds nothing, because a read may skip any number of deleted keys, later writes and old
+versions. The range is therefore divided into *windows* by what is stored, not by what is returned.
+
+Rule 1. A window has a bounded number of keys and bytes in the checkpoint's current rows and in each overlay.
+Rule 2. At a past revision, a walk first reads these layers, and then searches the checkpoint's history for the same
+keys, one block per step. A flush moves a version in the same direction, so the walk cannot miss it.
+Rule 3. No step leaves a cursor of the store open.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from itertools import chain
+from math import inf
+from typing import Any
+
+from ostraka_server.machine.mvcc.budget import BLOCK_COST_ROWS, ROW_COST, ScanBudget
+from ostraka_server.machine.mvcc.layers import Layers
+from ostraka_server.machine.mvcc.rows import Rows
+from ostraka_server.values import END, Bounds, PastFields, Row, Window, divide, row_of
+
+FIRST_KEYS = 64
+"""The number of keys in the first window, unless the caller knows better. Each later one is twice as large."""
+
+WINDOW_ROWS_MAX = 4096
+WINDOW_KEYS_MAX = 8192
+WINDOW_BYTES_MAX = 512 << 10
+"""The maximum numbers of rows that are read together and of keys that are counted together, and of their bytes."""
+
+PAST_BYTES_MAX = 2 << 20
+PAST_KEYS_MAX = 1 << 18
+"""The maximum size of the rows, and the number of counted keys, for which the history is searched together.
+
+Each search reads a block of every later run, so these are larger than a window.
+"""
+
+
+class RowsAt:
+    """A view of the rows at `revision`, which must be neither compacted nor in the future."""
+
+    def __init__(self, layers: Layers, revision: int) -> None:
+        self.layers = layers
+        self.revision = revision
+
+    def get(self, key: bytes) -> Row | None:
+        return self.layers.get_at(key, self.revision)
+
+    def scan(
+        self, start: bytes, end: bytes | None, *, values: bool, descending: bool = False
+    ) -> AbstractContextManager[Iterator[Row]]:
+        walk = Walk((start, end), values=values, descending=descending)
+        return nullcontext(chain.from_iterable(walk.read(self, budget) for budget in walk.to_end()))
+
+    def count(self, start: bytes, end: bytes | None) -> int:
+        walk = Walk((start, end))
+        return sum(walk.count(self, budget) for budget in walk.to_end())
+
+    def window(
+        self, start: bytes, end: bytes | None, keys_max: int, bytes_max: int, *, values: bool, descending: bool
+    ) -> Window | None:
+        return self.layers.window(start, end, keys_max, bytes_max, values=values, descending=descending)
+
+
+class Walk:
+    """The progress of reading or counting one key range at one revision.
+
+    Call either `read` or `count` until `rest` is None. Each call is one step, and must get rows of the same revision.
+    Entries may be applied and flushed between the steps.
+    """
+
+    def __init__(
+        self, bounds: Bounds | None, *, values: bool = False, descending: bool = False, keys: int = FIRST_KEYS
+    ) -> None:
+        """Set up a walk. `keys` is the number of rows that the caller expects to need."""
+        self.rest = bounds
+        """The part of the range whose rows have not been returned or counted yet."""
+        self._values = values
+        self._descending = descending
+        self._window_keys = self._past_keys = keys
+        self._budget = ScanBudget(0)
+        self._search: Generator[None, None, Any] | None = None
+        """The steps that are in progress at a past revision."""
+        self._layers: Layers | None = None
+        self._searched: Bounds = b"", None
+        """The keys that `_search` covers."""
+        self._examined = 0
+        """The number of keys in the windows of `_search`."""
+
+    def read(self, rows: Rows, budget: ScanBudget) -> Sequence[Row]:
+        """Take one step, and return the next rows. There may be none."""
+        assert self.rest is not None, "the walk has ended"
+        self._budget = budget
+        if isinstance(rows, RowsAt):
+            found: Sequence[Row] = self._continue(self._read_past, rows) or ()
+        else:
+            found, self.rest = self._read_window(rows, self.rest)
+        return found
+
+    def count(self, rows: Rows, budget: ScanBudget) -> int:
+        """Take one step, and return the number of keys that it has added to the count."""
+        assert self.rest is not None, "the walk has ended"
+        self._budget = budget
+        if isinstance(rows, RowsAt):
+            return self._continue(self._count_past, rows) or 0
+        window, self.rest = self._next_window(rows, self.rest, counts=True)
+        return 0 if window is None else rows.count(*window)
+
+    def to_end(self) -> Iterator[ScanBudget]:
+        """Yield an unlimited budget for each remaining step."""
+        budget = ScanBudget.unlimited()
+        while self.rest is not None:
+            yield budget
+
+    def _divide(self, bounds: Bounds, edge: bytes | None) -> tuple[Bounds, Bounds | None]:
+        return divide(bounds, edge, descending=self._descending)
+
+    def _edge_after(self, key: bytes) -> bytes:
+        return key if self._descending else key + b"\0"
+
+    def _next_window(self, rows: Rows, rest: Bounds, *, counts: bool) -> tuple[Bounds | None, Bounds | None]:
+        """Divide `rest` into a window that suits the budget, or None if none is ready, and the remaining keys."""
+        keys_max, cost = (WINDOW_KEYS_MAX, 2) if counts else (WINDOW_ROWS_MAX, ROW_COST)
+        keys = min(self._window_keys, keys_max, max(0, self._budget.left) // cost + 1)
+        window = rows.window(*rest, keys, WINDOW_BYTES_MAX, values=self._values, descending=self._descending)
+        self._budget.charge_window(window)
+        if window is None:
+            return None, rest
+        self._examined += window.keys + window.changes
+        is_small = 2 * window.size <= WINDOW_BYTES_MAX
+        self._window_keys = min(2 * self._window_keys, keys_max) if is_small else max(1, window.keys)
+        return self._divide(rest, window.edge)
+
+    def _read_window(self, rows: Rows, rest: Bounds) -> tuple[list[Row], Bounds | None]:
+        """Return the first rows of `rest`, except those in the checkpoint's history, and the remaining keys."""
+        window, beyond = self._next_window(rows, rest, counts=False)
+        found, size, values, descending = list[Row](), 0, self._values, self._descending
+        if window is None:
+            return found, beyond
+        scan: AbstractContextManager[Iterator[Row]]
+        if isinstance(rows, RowsAt):
+            scan = rows.layers.scan(*window, values=values, descending=descending, revision=rows.revision)
+        else:
+            scan = rows.scan(*window, values=values, descending=descending)
+        with scan as each:
+            for row in each:
+                found.append(row)
+                if (size := size + len(row[1])) > WINDOW_BYTES_MAX:  # The window does not limit the overlays' values.
+                    _, beyond = self._divide(rest, self._edge_after(row[0]))
+                    break
+        self._budget.charge_rows(len(found))
+        self._budget.charge_bytes(size)
+        return found, beyond
+
+    def _continue(self, search: Callable[[RowsAt, Bounds], Generator[None, None, Any]], rows: RowsAt) -> Any:
+        """Take one step of a search at a past revision. Return its result if that was the last step."""
+        assert self.rest is not None
+        if self._search is None or rows.layers is not self._layers:  # A snapshot may have replaced the machine.
+            self._search, self._layers, self._examined = search(rows, self.rest), rows.layers, 0
+        try:
+            return next(self._search)
+        except StopIteration as end:
+            self._search, self._past_keys = None, min(2 * self._past_keys, PAST_KEYS_MAX)
+            self.rest = self._divide(self.rest, self._searched[0 if self._descending else 1])[1]
+            return end.value
+
+    def _cover(self, whole: Bounds, rest: Bounds | None) -> None:
+        """Let the search cover the keys of `whole` that precede `rest`."""
+        self._searched, _ = self._divide(whole, rest and rest[1 if self._descending else 0])
+
+    def _read_past(self, rows: RowsAt, whole: Bounds) -> Generator[None, None, list[Row]]:
+        """Return the first rows of `whole`."""
+        found, rows_max, size = dict[bytes, Row](), min(self._past_keys, WINDOW_ROWS_MAX), 0
+        rest: Bounds | None = whole
+        while rest is not None and self._examined < rows_max and size < PAST_BYTES_MAX:
+            batch, rest = self._read_window(rows, rest)
+            found.update((row[0], row) for row in batch)
+            size += sum([len(row[0]) + len(row[1]) for row in batch])
+            yield
+        self._cover(whole, rest)
+        searches = self._old_versions(rows, inf)
+        is_one_key = whole[1] == whole[0] + b"\0"
+        while not (is_one_key and found) and (versions := next(searches, None)) is not None:
+            for past in versions:
+                found.setdefault(past[0], row_of(past[:END]))
+                size += len(past[0]) + len(past[1])
+            if len(found) > 2 * rows_max or size > 2 * PAST_BYTES_MAX:
+                found, size = self._shorten(found, rows_max)
+            yield
+        return sorted(found.values(), reverse=self._descending)
+
+    def _shorten(self, found: dict[bytes, Row], rows_max: int) -> tuple[dict[bytes, Row], int]:
+        """Return the first of the rows and their size, and end the search after them."""
+        kept, size = {}, 0
+        for key in sorted(found, reverse=self._descending):
+            kept[key] = row = found[key]
+            size += len(key) + len(row[1])
+            if len(kept) >= rows_max or size >= PAST_BYTES_MAX:
+                self._searched, _ = self._divide(self._searched, self._edge_after(key))
+                break
+        return kept, size
+
+    def _count_past(self, rows: RowsAt, whole: Bounds) -> Generator[None, None, int]:
+        """Count the first keys of `whole`."""
+        total, stored = 0, None
+        rest: Bounds | None = whole
+        while rest is not None and self._examined < self._past_keys:
+            window, beyond = self._next_window(rows, rest, counts=True)
+            if window is not None:
+                count, revision = rows.layers.count_at(*window, rows.revision)
+                if stored not in (None, revision):  # After a flush, other versions are missing from the count.
+                    break
+                total, stored, rest = total + count, revision, beyond
+            yield
+        assert stored is not None
+        self._cover(whole, rest)
+        for versions in self._old_versions(rows, stored):
+            total += len(versions)
+            yield
+        return total
+
+    def _old_versions(self, rows: RowsAt, ended_by: float) -> Iterator[list[PastFields]]:
+        """Yield the stored old versions that `_searched` and `ended_by` select, block by block and each only once."""
+        revision, values, descending = rows.revision, self._values, self._descending
+        done = run = revision
+        edge: bytes | None = None
+        merged: list[tuple[int, bytes]] = []  # The runs that a flush has merged, and how far each had been read.
+        while done < ended_by:
+            rest = self._searched if edge is None else self._divide(self._searched, edge)[1]
+            if rest is not None:
+                part = rows.layers.base.past_at(*rest, revision, done, values=values, descending=descending)
+                if part is None:
+                    return
+                self._budget.charge_rows(BLOCK_COST_ROWS + len(part.versions) // 2)
+                self._budget.charge_bytes(part.size + sum([len(past[1]) for past in part.versions]))
+                if edge is not None and part.run != run:
+                    merged.append((run, edge))
+                    edge = None
+                    continue
+                run, edge = part.run, part.edge
+                versions = [past for past in part.versions if done < past[END] <= ended_by]
+                for last, key in merged:
+                    versions = [past for past in versions if past[END] > last or (past[0] < key) == descending]
+                yield versions
+            if rest is None or edge is None:
+                done, edge = run, None
