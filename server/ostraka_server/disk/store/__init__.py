@@ -1,12 +1,13 @@
 """Stores checkpoints of a group's state in SQLite. `Store` is the entry point, and DESIGN.md explains the design."""
 
-from ostraka_server.disk.store.errors import DamagedStore, ForeignStore, StoreError, UnknownStore
+from ostraka_server.disk.store.errors import DamagedStore, DiskFull, ForeignStore, StoreError, UnknownStore
 from ostraka_server.disk.store.factory import ConnectionFactory, Connections, FileFactory, MemoryFactory
 from ostraka_server.disk.store.schema import Owner, check_sqlite
 from ostraka_server.disk.store.snapshot import (
     Image,
     ReadableImage,
     Snapshot,
+    child_bytes,
     complete,
     copy_for_child,
     records_in,
@@ -18,6 +19,7 @@ __all__ = [
     "ConnectionFactory",
     "Connections",
     "DamagedStore",
+    "DiskFull",
     "FileFactory",
     "ForeignStore",
     "Image",
@@ -29,6 +31,7 @@ __all__ = [
     "StoreError",
     "UnknownStore",
     "check_sqlite",
+    "child_bytes",
     "complete",
     "copy_for_child",
     "records_in",

@@ -36,6 +36,10 @@ class DamagedStore(StoreError):
         self.detail = detail
 
 
+class DiskFull(StoreError):
+    """Raised if a shard's SQLite store cannot be written for lack of space. The store stays intact."""
+
+
 class UnknownStore(StoreError):
     """Raised if a SQLite database is not an Ostraka store, or has a format that this release does not support."""
 
@@ -53,7 +57,8 @@ def named(name: str, error: sqlite3.Error | UnicodeDecodeError) -> StoreError:
         return DamagedStore(name, str(error))
     if code is None and isinstance(error, sqlite3.OperationalError):  # Raised by Python for invalid UTF-8.
         return DamagedStore(name, str(error))
-    return StoreError(f"{name} cannot be read or written: {error}. Check the disk, its free space and file permissions")
+    kind = DiskFull if code == sqlite3.SQLITE_FULL else StoreError
+    return kind(f"{name} cannot be read or written: {error}. Check the disk, its free space and file permissions")
 
 
 @contextmanager

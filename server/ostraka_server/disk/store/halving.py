@@ -52,6 +52,25 @@ def copy_from(connection: sqlite3.Connection, start: bytes, progress: Callable[[
     return is_converted
 
 
+def size_bound(connection: sqlite3.Connection, start: bytes, name: str) -> int:
+    """Return the size of the attached parent's store, less the least that its keys before `start` occupy.
+
+    Only the index and the history are read, not the current values. Raises DamagedStore, sqlite3.Error.
+    """
+    pages, free_pages, page_bytes = (
+        connection.execute(f"PRAGMA {PARENT}.{each}").fetchone()[0]
+        for each in ("page_count", "freelist_count", "page_size")
+    )
+    size = (pages - free_pages) * page_bytes
+    if (ledger := read_ledger(connection, name, PARENT)) is not None and ledger.log_after is not None:
+        row = f"size + 2 * length(key) + {key_index.ROW_BYTES}"
+        is_visible = f"key NOT IN (SELECT key FROM {PARENT}.recent)"
+        for table, each, which in ("recent", row, "1"), ("settled", row, is_visible), ("past", "length(block)", "1"):
+            query = f"SELECT total({each}) FROM {PARENT}.{table} WHERE key < ? AND {which}"
+            size -= connection.execute(query, (start,)).fetchone()[0]
+    return max(0, int(size))
+
+
 def _copy(connection: sqlite3.Connection, start: bytes) -> None:
     tables = dict(connection.execute(f"SELECT name, sql FROM {PARENT}.sqlite_schema WHERE type = 'table'"))
     for table in (*_ROWS, *(each for each in tables if each not in _ROWS)):

@@ -11,7 +11,7 @@ from ostraka_server.disk.store.layout import VERSION_WEIGHT, Ledger
 from ostraka_server.disk.store.statements import first_within, select_columns
 from ostraka_server.disk.store.versions import checked_lease
 
-_NUMBERS = "mod_revision - age", "mod_revision", "version", "value_crc", "crc"
+CHECKED_NUMBERS = "mod_revision - age", "mod_revision", "version", "value_crc", "crc"
 
 
 class Scrub:
@@ -39,7 +39,7 @@ class Scrub:
 
     def _step_in_index(self, connection: sqlite3.Connection, rows_max: int) -> None:
         rows = f"(SELECT * FROM {self._tiers[0]} WHERE key >= ? ORDER BY key LIMIT ?)"
-        keys, *numbers = select_columns(connection, ("key",), _NUMBERS, rows, (self._key, rows_max), self._name)
+        keys, *numbers = select_columns(connection, ("key",), CHECKED_NUMBERS, rows, (self._key, rows_max), self._name)
         if not keys:
             self._tiers, self._key = self._tiers[1:], b""
             return
@@ -59,7 +59,7 @@ class Scrub:
         leases, *columns, ids, weights = select_columns(
             connection,
             ("lease", "key", "value"),
-            (*_NUMBERS, "id", VERSION_WEIGHT),
+            (*CHECKED_NUMBERS, "id", VERSION_WEIGHT),
             rows,
             (*bounds, first_within(sizes, bytes_max)),
             self._name,

@@ -6,14 +6,14 @@ import hashlib
 import os
 import sqlite3
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from ostraka_server import file_system
 from ostraka_server.disk.store import halving
 from ostraka_server.disk.store.checksums import RECORD, checked_record
-from ostraka_server.disk.store.errors import UNDERLYING, DamagedStore, named
+from ostraka_server.disk.store.errors import UNDERLYING, DamagedStore, named, translating_errors
 from ostraka_server.disk.store.schema import Owner, adopt, read_state
 from ostraka_server.disk.store.verification import verify, verify_file
 
@@ -105,6 +105,16 @@ def take(source: ImageSource, pinned: ReadableImage | None = None) -> Snapshot:
         if isinstance(error, DamagedStore):
             raise DamagedStore(source.name, error.detail) from error
         raise
+
+
+def child_bytes(source: ImageSource, start: bytes) -> int:
+    """Estimate from above the size of the store that `copy_for_child` creates. Any thread may call this.
+
+    Raises StoreError.
+    """
+    with translating_errors(source.name), closing(sqlite3.connect(":memory:", uri=True)) as connection:
+        source.attach(connection, halving.PARENT)
+        return halving.size_bound(connection, start, source.name)
 
 
 def copy_for_child(source: ImageSource, group: int, image: Image, owner: Owner, start: bytes = b"") -> None:

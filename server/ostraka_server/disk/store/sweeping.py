@@ -4,6 +4,7 @@ Rule 1: A row is needed if the index points to it, if the history references it,
 has the revisions after the compaction. No row of another shard's key is needed.
 Rule 2: A sweep visits the whole table, so it begins only when it can free a fixed share of the store. Its cost per
 overwrite is therefore constant.
+Rule 3: A row is verified before it is removed. A corrupted key would make a needed row look like garbage.
 """
 
 from __future__ import annotations
@@ -11,8 +12,9 @@ from __future__ import annotations
 import sqlite3
 from typing import Any, Final
 
+from ostraka_server.disk.store.checksums import check_all
 from ostraka_server.disk.store.layout import HELD_WEIGHT, VERSION_WEIGHT, Ledger, Thresholds
-from ostraka_server.disk.store.scrubbing import Scrub
+from ostraka_server.disk.store.scrubbing import CHECKED_NUMBERS, Scrub
 from ostraka_server.disk.store.statements import first_within, select_columns, whole_number
 from ostraka_server.disk.store.versions import BUCKET_BITS
 
@@ -68,9 +70,12 @@ def step(
     bounds |= {"compacted": compacted, "logged_after": logged_after}
     ledger.sweep_from = max(ids[rows - 1], ledger.sweep_from or 0) + 1
     garbage = f"version WHERE id BETWEEN :first AND :last AND {_IS_GARBAGE}"
-    ids, weights = select_columns(connection, (), ("id", VERSION_WEIGHT), garbage, bounds, name)
+    names, *numbers, ids, weights = select_columns(
+        connection, ("key",), (*CHECKED_NUMBERS, "id", VERSION_WEIGHT), garbage, bounds, name
+    )
     if not ids:
         return
+    check_all([names, names, *numbers], name, with_value=False)
     ledger.versions -= len(ids)
     ledger.version_sum -= sum(weights)
     if scrub is not None:
