@@ -33,9 +33,12 @@ class Hosted:
     group: Group
     store_bytes: int = 0
     present_bytes: int = 0
-    has_room_to_split: bool = True
+    has_room: bool = True
     load: SimpleNamespace = field(default_factory=lambda: SimpleNamespace(writes_per_s=0, reads_per_s=0))
     reclaimer: SimpleNamespace = field(default_factory=lambda: SimpleNamespace(is_done=True))
+
+    async def has_room_to_split(self, at: bytes) -> bool:
+        return self.has_room
 
     @property
     def flusher(self) -> Hosted:
@@ -214,7 +217,7 @@ async def test_shard_count_is_limited_to_the_capacity_of_the_log(clock: VirtualC
 @virtual_time
 async def test_shard_is_not_split_without_disk_space_for_the_copy(clock: VirtualClock) -> None:
     splitting = Splitting(clock, b"a", b"z")
-    splitting.hosted[1].store_bytes, splitting.hosted[1].has_room_to_split = 5000, False
+    splitting.hosted[1].store_bytes, splitting.hosted[1].has_room = 5000, False
     reason, message = await splitting.rejected(1, b"m")
     assert reason == Reason.TOO_LARGE
     assert "the store of shard 1 (5000 bytes), and the disk does not have enough space" in message

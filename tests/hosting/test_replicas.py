@@ -36,9 +36,9 @@ def test_stores_are_verified_once_and_off_the_event_loop(tmp_path: Path, monkeyp
     """Verifying a million rows takes seconds, during which the node must serve health and metrics and reject calls."""
     readers: list[threading.Thread] = []
 
-    def watched(connection: sqlite3.Connection, name: str) -> int:
+    def watched(connection: sqlite3.Connection, name: str, *, scrubs: bool) -> int:
         readers.append(threading.current_thread())
-        return verify(connection, name)
+        return verify(connection, name, scrubs=scrubs)
 
     monkeypatch.setattr("ostraka_server.disk.store.store.verify", watched)
 

@@ -338,6 +338,8 @@ class ReplicaStatus(_message.Message):
     LOCKS_HELD_FIELD_NUMBER: _builtins.int
     LOCK_WAITERS_FIELD_NUMBER: _builtins.int
     RESTORING_FIELD_NUMBER: _builtins.int
+    UNCONVERTED_KEYS_FIELD_NUMBER: _builtins.int
+    CONVERSION_WAITS_FOR_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     """The Paxos group that the replica belongs to."""
     shard: _builtins.int
@@ -377,6 +379,10 @@ class ReplicaStatus(_message.Message):
     """The number of clients that wait for a lock in the shard."""
     restoring: _builtins.str
     """Names the backup while the shard is closed for a restore, and is empty otherwise."""
+    unconverted_keys: _builtins.int
+    """The number of keys that the store has yet to convert to a new layout after an upgrade. Since 0.4."""
+    conversion_waits_for: _builtins.str
+    """The reason why that conversion makes no progress, or empty if it does. Since 0.4."""
     @_builtins.property
     def upgrade_waits_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The reasons, as this node sees them, why the group is not yet at the highest feature level that any node supports."""
@@ -411,10 +417,12 @@ class ReplicaStatus(_message.Message):
         locks_held: _builtins.int = ...,
         lock_waiters: _builtins.int = ...,
         restoring: _builtins.str = ...,
+        unconverted_keys: _builtins.int = ...,
+        conversion_waits_for: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_slot", b"applied_slot", "ballot_round", b"ballot_round", "bytes", b"bytes", "checkpoint_slot", b"checkpoint_slot", "decided_through", b"decided_through", "epoch", b"epoch", "feature_level", b"feature_level", "group", b"group", "keys", b"keys", "leader_node", b"leader_node", "lock_waiters", b"lock_waiters", "locks_held", b"locks_held", "mismatches", b"mismatches", "reads_per_s", b"reads_per_s", "replica", b"replica", "restoring", b"restoring", "revision", b"revision", "role", b"role", "shard", b"shard", "state_digest", b"state_digest", "upgrade_waits_for", b"upgrade_waits_for", "verified_slot", b"verified_slot", "writes_per_s", b"writes_per_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_slot", b"applied_slot", "ballot_round", b"ballot_round", "bytes", b"bytes", "checkpoint_slot", b"checkpoint_slot", "conversion_waits_for", b"conversion_waits_for", "decided_through", b"decided_through", "epoch", b"epoch", "feature_level", b"feature_level", "group", b"group", "keys", b"keys", "leader_node", b"leader_node", "lock_waiters", b"lock_waiters", "locks_held", b"locks_held", "mismatches", b"mismatches", "reads_per_s", b"reads_per_s", "replica", b"replica", "restoring", b"restoring", "revision", b"revision", "role", b"role", "shard", b"shard", "state_digest", b"state_digest", "unconverted_keys", b"unconverted_keys", "upgrade_waits_for", b"upgrade_waits_for", "verified_slot", b"verified_slot", "writes_per_s", b"writes_per_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -85,9 +85,17 @@ class Splitter:
             raise RequestFailed(errors.pinned(group))
         async with interruptible(self._clock, deadline), self._splitting[group]:
             key = await self._median(hosted) if at is None else at
+            has_room = key is None or await hosted.has_room_to_split(key)
             self._check(hosted, key)
             if key is None:
                 raise RequestFailed(errors.invalid(f"shard {group} has too few keys to be split in the middle"))
+            if not has_room:
+                raise RequestFailed(
+                    errors.too_large(
+                        f"a split copies a part of the store of shard {group} ({hosted.store_bytes} bytes), and the "
+                        "disk does not have enough space: free some space or enlarge the volume"
+                    )
+                )
             number_deadline = self._clock.now() + NUMBER_WAIT_S
             if not await until(self._clock, lambda: self._next_number(group) > 0, number_deadline, poll_s=POLL_S):
                 raise RequestFailed(errors.no_shard_number(group))
@@ -151,13 +159,6 @@ class Splitter:
             raise RequestFailed(
                 errors.too_large(
                     f"the cluster already has {SHARDS_MAX} shards, which is the fixed maximum (SHARDS_MAX)"
-                )
-            )
-        if not hosted.has_room_to_split:
-            raise RequestFailed(
-                errors.too_large(
-                    f"a split copies the store of shard {group.shard} ({hosted.store_bytes} bytes), and the disk does "
-                    "not have enough space: free some space or enlarge the volume"
                 )
             )
 

@@ -105,6 +105,7 @@ class DiskMonitor:
         others.pop(self._roster.own.name, None)
         self._full_nodes = {name for name, free_bytes in others.items() if not free_bytes}
         self._nodes_with_space = {self._roster.own.name, *others} - self._full_nodes
+        self._reserve.merge_bytes = max((each.store.merge_bytes for each in self._hosted.values()), default=0)
         is_full = self._reserve.refusal is not None
         self._full_since = min(self._full_since, now) if is_full else inf
         log_bytes = self._short_log_bytes if now >= self._full_since + SHORTEN_LOG_AFTER_S else inf

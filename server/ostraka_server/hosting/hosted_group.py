@@ -24,6 +24,7 @@ from ostraka_server.disk.store import (
     Owner,
     Store,
     StoreError,
+    child_bytes,
     complete,
     copy_for_child,
     records_in,
@@ -92,6 +93,7 @@ class NodeParts:
     change_buffers: ChangeBuffers
     space: Space
     copies: CopyQueue
+    upkeep_queue: list[Reclaimer]
     services: NodeServices
 
 
@@ -136,6 +138,7 @@ class HostedGroup:
         """Whether the replica is about to be deleted."""
         self._owner = _owner(descriptor, node)
         self.store = self._open_store()
+        self.store.begin_scrub()
         self._is_parent_unconfirmed, self._opened_at = False, clock.now()
         self.group = self._open_group(self._machine_over(self.store))
         self.check = DigestCheck(self.group, self._is_copy)
@@ -174,7 +177,7 @@ class HostedGroup:
             copies=node.copies,
             sources=partial(node.services.sources, descriptor.group),
         )
-        self.reclaimer = Reclaimer(self.group.applier, self.flusher, node.store_runner, clock)
+        self.reclaimer = Reclaimer(self.group.applier, self.flusher, node.store_runner, clock, node.upkeep_queue)
         self._compactor = Compactor(self.group, config.history, clock, node.wall)
         self.load, self._measured = RequestRate(clock.now()), self._measured_state
         driver.add(self)
@@ -183,7 +186,7 @@ class HostedGroup:
     async def open(cls, descriptor: Descriptor, factory: ConnectionFactory, node: NodeParts) -> HostedGroup:
         """Open a group and add it to the driver. Raises StoreError.
 
-        The whole store is verified first, in a thread, because that takes seconds for a large store.
+        The store is verified first, in a thread. The reclaimer verifies the values of a large store afterwards.
         """
         owner, damaged = _owner(descriptor, node), False
         if factory.size:
@@ -301,6 +304,7 @@ class HostedGroup:
     def conserve_space(self, *, is_full: bool, rejects_data: bool, log_bytes_max: float) -> None:
         """Adapt the background tasks to the free space of this node (`is_full`) and of the shard's voters."""
         self._factory.is_short_of_space = is_full
+        self.reclaimer.conserve_space(is_full=is_full)
         self._compactor.is_short_of_space = rejects_data
         self.flusher.limit_log(log_bytes_max)
 
@@ -321,15 +325,31 @@ class HostedGroup:
         return self.store.used_bytes if self.has_own_store else 0
 
     @property
+    def unconverted_keys(self) -> int:
+        """The number of keys that the store has yet to convert. It is 0 until the upgrade is finished."""
+        return self.store.unconverted_rows if self.store.is_converting else 0
+
+    @property
     def present_bytes(self) -> int:
         """The size of the current rows, which a split divides. It is estimated from the number of rows."""
         store = self.store
         return self.store_bytes * store.rows // max(1, store.rows + store.past_rows)
 
-    @property
-    def has_room_to_split(self) -> bool:
-        """Whether the disk has room for the copy of the store that a child shard needs."""
-        return self._node.space.has_room(self._factory.size)
+    async def has_room_to_split(self, at: bytes) -> bool:
+        """Return whether the disk has room for the store of a child shard that starts at the key `at`."""
+        space = self._node.space
+        if space.has_room(self._factory.size):
+            return True
+        try:
+            return space.has_room(0) and space.has_room(await self._child_bytes(at))
+        except DamagedStore as damage:
+            self.group.applier.report_damage(damage)
+        except StoreError as error:
+            log.warning("cannot estimate the size of a new shard", extra=fields(group=self.group.id, why=str(error)))
+        return False
+
+    async def _child_bytes(self, start: bytes) -> int:
+        return await self._node.snapshot_runner.run(lambda: child_bytes(self._factory, start))
 
     # Starting as a child shard
 
@@ -343,15 +363,20 @@ class HostedGroup:
                 self.check.rows.hints[node] = each.start, each.end
 
     async def copy_store(self, parent: HostedGroup) -> None:
-        """Copy the parent shard's store and switch to the copy. Raises StoreError or OSError."""
-        if not self._node.space.has_room(size := parent._factory.size):
+        """Copy this shard's keys from the parent's store, and switch to the copy. Raises StoreError or OSError."""
+        number, start = parent.group.id, self.group.machine.key_range.start
+        if not self._node.space.has_room(size := await parent._child_bytes(start)):
             raise StoreError(
-                f"copying the parent's store of {size} bytes would leave too little free disk space: add space"
+                f"copying {size} bytes of the parent's store would leave too little free disk space: add space"
             )
-        number, image = parent.group.id, self._factory.begin()
+        image = self._factory.begin()
         with self._node.space.set_aside(size):
-            await self._node.snapshot_runner.run(lambda: copy_for_child(parent._factory, number, image, self._owner))
+            await self._node.snapshot_runner.run(
+                lambda: copy_for_child(parent._factory, number, image, self._owner, start)
+            )
         await self._installer.adopt_copy(image)
+        if parent.store.is_scrubbing:
+            self.store.begin_scrub(even_if_small=True)
         self.group.applier.borrows_store = False
         self.group.enter_applied_epoch()
         self._node.services.refresh()

@@ -142,6 +142,7 @@ class Replicas:
             change_buffers=ChangeBuffers(),
             space=self.reserve,
             copies=CopyQueue(config.placement.copy_bytes_per_s, self._clock),
+            upkeep_queue=[],
             services=self,
         )
 

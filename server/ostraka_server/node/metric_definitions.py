@@ -373,8 +373,21 @@ OF_HOSTED_GROUP: tuple[Metric[HostedGroup], ...] = (
     Metric(
         H,
         "ostraka_store_reclaim_seconds",
-        "Time to remove one batch of compacted versions.",
+        "Time for one step of the store's upkeep, such as removing compacted versions.",
         lambda h: h.reclaimer.batch_seconds,
+    ),
+    Metric(G, "ostraka_store_unconverted_keys", "Keys that await a layout conversion.", lambda h: h.unconverted_keys),
+    Metric(
+        G,
+        "ostraka_store_scrubbing",
+        "1 while the store's values are being verified after a start.",
+        lambda h: int(h.store.is_scrubbing),
+    ),
+    Metric(
+        G,
+        "ostraka_store_upkeep_postponed",
+        "1 while the store's conversion or cleanup waits for disk space.",
+        lambda h: int(h.reclaimer.is_postponed),
     ),
     Metric(C, "ostraka_snapshots_taken_total", "Snapshots created for other replicas.", lambda h: h.source.taken),
     Metric(C, "ostraka_snapshot_sent_bytes_total", "Snapshot bytes sent.", lambda h: h.source.sent_bytes),

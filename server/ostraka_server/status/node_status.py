@@ -322,6 +322,8 @@ def _replica_status(serving: Serving, group: Group, votes: bool) -> pb.ReplicaSt
         lock_waiters=machine.lessor.locks.waiting,
         restoring=machine.restore.unfinished,
         verified_slot=check.verified_slot,
+        unconverted_keys=hosted.unconverted_keys,
+        conversion_waits_for=hosted.reclaimer.conversion_waits_for,
     )
     for node, mismatch in sorted(check.all_mismatches.items()):
         status.mismatches.add(node=node, slot=mismatch.slot, outvoted=mismatch.is_outvoted)

@@ -191,6 +191,24 @@ def test_upgrade_shows_the_level_of_each_node_and_what_each_group_waits_for(
     document = json.loads(cluster("upgrade", "--json").out)
     assert [node["feature_level"] for node in document["nodes"]] == [4, 5, None]
     assert document["groups"] == [{"group": 1, "feature_level": 4, "waits_for": ["n1 is old", "n3 is down"]}]
+    assert document["conversions"] == []
+
+
+def test_upgrade_shows_the_progress_of_conversions(cluster: Runner, client: FakeClient) -> None:
+    replica = client.statuses["h:7402"].replicas[0]
+    replica.keys, replica.unconverted_keys, replica.conversion_waits_for = 900, 300, "free disk space"
+    assert cluster("upgrade").out.decode().splitlines()[-1].split() == [
+        "n2",
+        "1",
+        "900",
+        "300",
+        "free",
+        "disk",
+        "space",
+    ]
+    assert json.loads(cluster("upgrade", "--json").out)["conversions"] == [
+        {"node": "n2", "group": 1, "keys": 900, "unconverted_keys": 300, "waits_for": "free disk space"}
+    ]
 
 
 @pytest.mark.parametrize(

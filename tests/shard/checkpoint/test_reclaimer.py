@@ -7,10 +7,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from ostraka_server.disk.store import DamagedStore
+from ostraka_server.disk.store import DamagedStore, DiskFull
 from ostraka_server.machine import Machine
 from ostraka_server.shard.checkpoint.flusher import Flusher
-from ostraka_server.shard.checkpoint.reclaimer import PAUSE_S, TRIM_INTERVAL_S, Reclaimer
+from ostraka_server.shard.checkpoint.reclaimer import BATCH_S, PAUSE_S, RETRY_S, TRIM_INTERVAL_S, Reclaimer
 from tests.machine.bases import DictBase
 from tests.machine.commands import entry, put
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
@@ -31,6 +31,31 @@ class GarbageBase(DictBase):
         self.is_disk_full = False
         self.trims: list[int] = []
         """For each call of `trim`, the number of batches of garbage that were left."""
+        self.sweep_steps = self.conversion_steps = self.scrub_steps = 0
+
+    @property
+    def is_converting(self) -> bool:
+        return self.conversion_steps > 0
+
+    @property
+    def is_scrubbing(self) -> bool:
+        return self.scrub_steps > 0
+
+    def sweep(self, compact_revision: int, start: bytes, end: bytes, rows_max: int) -> bool:
+        self.sweep_steps = max(0, self.sweep_steps - 1)
+        return self.sweep_steps > 0
+
+    def convert(self, rows_max: int) -> bool:
+        if self.failure is not None:
+            raise self.failure
+        self.conversion_steps -= 1
+        return self.is_converting
+
+    def scrub(self, rows_max: int) -> bool:
+        if self.failure is not None:
+            raise self.failure
+        self.scrub_steps -= 1
+        return self.is_scrubbing
 
     @property
     def has_slack(self) -> bool:
@@ -57,11 +82,12 @@ class GarbageBase(DictBase):
 class ReclaimedGroup:
     """A group with its flusher and its running reclaimer."""
 
-    def __init__(self, clock: VirtualClock) -> None:
+    def __init__(self, clock: VirtualClock, queue: list[Reclaimer] | None = None) -> None:
         self.base, self.runner = GarbageBase(), SlowRunner()
         self.group = new_group(base=self.base)
         self.flusher = Flusher(self.group.applier, self.base, self.runner, clock, 1.0, 10)
-        self.task = asyncio.create_task(Reclaimer(self.group.applier, self.flusher, self.runner, clock).run())
+        self.reclaimer = Reclaimer(self.group.applier, self.flusher, self.runner, clock, [] if queue is None else queue)
+        self.task = asyncio.create_task(self.reclaimer.run())
 
     def apply(self) -> None:
         machine = self.group.machine
@@ -169,7 +195,7 @@ def test_batches_grow_while_they_are_fast_and_shrink_when_they_are_slow(compacte
         assert rig.base.sizes[:8] == [1, 2, 4, 8, 16, 32, 64, 128]
         for _ in range(10):
             rig.runner.gate.clear()
-            await clock.sleep(2 * PAUSE_S)
+            await clock.sleep(2 * BATCH_S)
             rig.runner.gate.set()
             await turns(20)
         assert rig.base.sizes[-8:] == [32, 16, 8, 4, 2, 1, 1, 1]
@@ -201,7 +227,7 @@ async def test_files_are_trimmed_in_steps_after_all_garbage_is_removed(clock: Vi
         set_reclaimable(patched, 7)
         rig = ReclaimedGroup(clock)
         rig.base.slack_steps = 4
-        await clock.sleep(3.5 * PAUSE_S)
+        await clock.sleep(2.5 * PAUSE_S)
         assert rig.base.trims == [0]
         await clock.sleep(1.0)
         assert rig.base.trims == [0] * 4
@@ -266,4 +292,67 @@ async def test_damage_that_a_trim_finds_loses_the_store_and_not_the_node(clock: 
     rig.base.slack_steps, rig.base.failure = 1, DamagedStore("it", "gone")
     await clock.sleep(2 * TRIM_INTERVAL_S)
     assert rig.group.lost and not rig.task.done()
+    await rig.stop()
+
+
+@virtual_time
+async def test_a_sweep_is_reconsidered_after_a_flush_and_when_the_disk_becomes_full(clock: VirtualClock) -> None:
+    with pytest.MonkeyPatch.context() as patched:
+        set_reclaimable(patched, 7)
+        rig = ReclaimedGroup(clock)
+        await clock.sleep(1.0)
+        rig.base.sweep_steps = 3
+        await rig.flush()
+        await clock.sleep(1.0)
+        assert rig.base.sweep_steps == 0
+        rig.base.sweep_steps = 3
+        rig.reclaimer.conserve_space(is_full=True)
+        await clock.sleep(1.0)
+        assert rig.base.sweep_steps == 0
+        await rig.stop()
+
+
+@pytest.mark.parametrize("ending", ["finishes", "is closed", "is damaged"])
+@virtual_time
+async def test_the_replicas_of_a_node_are_converted_one_at_a_time(clock: VirtualClock, ending: str) -> None:
+    queue: list[Reclaimer] = []
+    first, second = ReclaimedGroup(clock, queue), ReclaimedGroup(clock, queue)
+    first.base.conversion_steps = second.base.conversion_steps = 10
+    await clock.sleep(4.5 * PAUSE_S)
+    assert (first.base.conversion_steps, second.base.conversion_steps) == (5, 10)
+    assert first.reclaimer.conversion_waits_for == ""
+    assert second.reclaimer.conversion_waits_for == f"the store of group {first.group.id}"
+    if ending == "is closed":
+        await first.stop()
+    elif ending == "is damaged":
+        first.base.failure = DamagedStore("it", "gone")
+    await clock.sleep(1.0)
+    assert not second.base.is_converting and not queue
+    await first.stop()
+    await second.stop()
+
+
+@virtual_time
+async def test_a_full_disk_postpones_a_conversion_but_not_a_scrub(clock: VirtualClock) -> None:
+    rig = ReclaimedGroup(clock)
+    rig.base.conversion_steps = rig.base.scrub_steps = 3
+    rig.reclaimer.conserve_space(is_full=True)
+    await clock.sleep(1.0)
+    assert (rig.base.conversion_steps, rig.base.scrub_steps) == (3, 0)
+    assert rig.reclaimer.conversion_waits_for == "free disk space"
+    rig.reclaimer.conserve_space(is_full=False)
+    await clock.sleep(1.0)
+    assert not rig.base.is_converting and not rig.reclaimer.is_postponed
+    await rig.stop()
+
+
+@virtual_time
+async def test_a_step_that_finds_no_space_is_retried_and_does_not_stop_the_node(clock: VirtualClock) -> None:
+    rig = ReclaimedGroup(clock)
+    rig.base.conversion_steps, rig.base.failure = 3, DiskFull("no space")
+    await clock.sleep(2.5 * RETRY_S)
+    assert rig.reclaimer.is_postponed and not rig.task.done() and not rig.group.lost
+    rig.base.failure = None
+    await clock.sleep(RETRY_S)
+    assert not rig.base.is_converting and not rig.reclaimer.is_postponed
     await rig.stop()

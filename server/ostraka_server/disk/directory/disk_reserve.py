@@ -51,10 +51,10 @@ class DiskReserve:
         `free` measures the free space. It is called in `runner`, which is closed together with the reserve.
         """
         self._directory = directory
-        self.needed_bytes = reserve_bytes + segment_bytes
-        """The free space below which new data is rejected."""
-        self.floor_bytes = min(reserve_bytes // 2, FLOOR_BYTES_MAX) + segment_bytes
-        """The free space below which only requests that add nothing are accepted."""
+        self._reserve_bytes = reserve_bytes
+        self._segment_bytes = segment_bytes
+        self.merge_bytes = 0
+        """The space that one flush may need for the index of the largest store. It is kept free in addition."""
         self._runner = runner
         self._clock = clock
         self._free = free
@@ -64,6 +64,16 @@ class DiskReserve:
         """The free space at the last check."""
         self._writing = self._written = 0
         """The bytes that are currently set aside, and the bytes whose writing has finished since the last check."""
+
+    @property
+    def needed_bytes(self) -> int:
+        """The free space below which new data is rejected."""
+        return self._reserve_bytes + self._segment_bytes + self.merge_bytes
+
+    @property
+    def floor_bytes(self) -> int:
+        """The free space below which only requests that add nothing are accepted."""
+        return min(self._reserve_bytes // 2, FLOOR_BYTES_MAX) + self._segment_bytes + self.merge_bytes
 
     def has_room(self, size: int) -> bool:
         """Return whether `size` bytes fit without using the reserve or any space that is already set aside."""

@@ -1,39 +1,43 @@
-"""Removes compacted versions and other shards' rows from a store, and returns unused space to the file system.
+"""The upkeep of a store: removes its garbage, converts its layout, returns unused space and verifies its values.
 
-The work is done in small batches with pauses between them, so a flush waits for one batch at most.
+The work is done in short steps with pauses between them, so a flush waits for one step at most.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 
 from ostraka.clock import Clock
-from ostraka_server.disk.store import DamagedStore
+from ostraka_server.disk.store import DamagedStore, DiskFull
+from ostraka_server.logging_setup import fields
 from ostraka_server.metrics.histogram import seconds
 from ostraka_server.runner import Runner
 from ostraka_server.shard.applier import Applier
 from ostraka_server.shard.checkpoint.flusher import Checkpoint, Flusher
 
 BATCH_BLOCKS_MIN, BATCH_BLOCKS_MAX = 1, 128
-"""The minimum and maximum number of blocks of compacted row versions that one cleanup step deletes.
+"""The minimum and maximum number of blocks of compacted row versions that one step deletes.
 
 Steps start small and grow while they are fast. A block holds 64 small rows, or one row of 1 MiB.
 """
 
 BLOCK_ROWS = 64
-"""How many rows left over from a split a cleanup step may delete in place of one block of old row versions."""
+"""How many rows a step may delete, sweep, convert or scrub in place of one block of old row versions."""
 
 BLOCK_PAGES = 32
-"""How many free SQLite pages a cleanup step may release in place of deleting one block of old row versions."""
+"""How many free SQLite pages a step may release in place of deleting one block of old row versions."""
 
-BATCH_S = 0.02
-"""The target duration of one step of deleting obsolete rows. After a slower step, the next is half as large."""
+BATCH_S = 0.04
+"""The target duration of one step. After a slower step, the next of its kind is half as large."""
 
-PAUSE_S = 0.05
-"""The pause between two steps of deleting obsolete rows from a store.
+PAUSE_S = 0.01
+"""The pause between two steps. It is short, because the steps run mostly inside SQLite, which releases the GIL."""
 
-It allows about 150,000 small rows per second, faster than history can grow.
-"""
+SCRUB_PAUSE_S = 0.04
+"""The additional pause after a step of a scrub, which holds the GIL while it computes CRCs."""
 
 TRIM_INTERVAL_S = 15.0
 """The minimum time between two trims, which return a store's unused space to the file system.
@@ -41,43 +45,82 @@ TRIM_INTERVAL_S = 15.0
 A busy store reuses its free pages and its WAL file in between.
 """
 
+RETRY_S = 5.0
+"""How long the upkeep is postponed after a step has failed for lack of disk space."""
+
+log = logging.getLogger("ostraka.group")
+
 
 class Reclaimer:
-    """Frees the disk space of one group's store in the background."""
+    """Maintains one group's store in the background."""
 
-    def __init__(self, applier: Applier, flusher: Flusher, runner: Runner, clock: Clock) -> None:
+    def __init__(
+        self, applier: Applier, flusher: Flusher, runner: Runner, clock: Clock, queue: list[Reclaimer]
+    ) -> None:
+        """Create the reclaimer.
+
+        All reclaimers of a node share `queue`. Those that have a store to convert or to scrub take turns in it.
+        """
         self._applier = applier
         self._flusher = flusher
         self._runner = runner
         self._clock = clock
-        self._done: tuple[Checkpoint, int, tuple[bytes, bytes]] | None = None
-        """The store, compaction revision and key range for which all obsolete rows were last found to be deleted."""
-        self._blocks = BATCH_BLOCKS_MIN
+        self._queue = queue
+        self._reclaimed: tuple[Checkpoint, int, tuple[bytes, bytes], bool] | None = None
+        """The store, compaction revision, key range and `_is_disk_full` for which `_reclaim` last found no work."""
+        self._is_swept = False
+        """Whether `_sweep` has found no work since the last flush, each of which may leave garbage."""
+        self._swept_range = b"", b""
+        self._is_disk_full = self._has_failed = False
+        self._blocks: dict[str, int] = {}
+        """The size of the next step of each kind."""
         self._next_trim_at = clock.now()
         self.batch_seconds = seconds()
 
     async def run(self) -> None:
-        """Delete obsolete rows and shrink the store's files until cancelled.
-
-        This runs after each write to the store.
-        """
+        """Maintain the store until cancelled. This runs after each write to the store."""
         flushed = self._flusher.flushed
-        while True:
-            while await self._batch():
-                await self._clock.sleep(PAUSE_S)
-            if self._flusher.store.has_slack and self._may_write:
-                timer = self._clock.call_at(self._next_trim_at, flushed.set)
-                await flushed.wait()
-                timer.cancel()
-            else:
-                await flushed.wait()
-            flushed.clear()
+        try:
+            while True:
+                while pause_s := await self._batch():
+                    await self._clock.sleep(pause_s)
+                if self._flusher.store.has_slack and self._may_write:
+                    timer = self._clock.call_at(self._next_trim_at, flushed.set)
+                    await flushed.wait()
+                    timer.cancel()
+                else:
+                    await flushed.wait()
+                flushed.clear()
+                self._is_swept = False
+        finally:
+            self._leave_queue()
+
+    def conserve_space(self, *, is_full: bool) -> None:
+        """Record whether the disk is full. Any garbage is then worth removing, and a conversion is postponed."""
+        if is_full != self._is_disk_full:
+            self._is_disk_full = is_full
+            self._flusher.flushed.set()
 
     @property
     def is_done(self) -> bool:
         """Whether all rows of other shards have been removed from the store."""
-        shard = self._applier.machine.flushed_range
-        return shard == (b"", b"") or (self._done is not None and self._done[2] == shard)
+        return self._applier.machine.flushed_range in ((b"", b""), self._swept_range)
+
+    @property
+    def is_postponed(self) -> bool:
+        """Whether some of the upkeep is waiting for disk space."""
+        return self._has_failed or (self._is_disk_full and self._flusher.store.is_converting)
+
+    @property
+    def conversion_waits_for(self) -> str:
+        """The reason why the conversion of the store makes no progress, or "" if it does or has ended."""
+        if not self._flusher.store.is_converting:
+            return ""
+        if self.is_postponed:
+            return "free disk space"
+        if not self._may_write:
+            return "a split or a snapshot"
+        return f"the store of group {self._queue[0]._applier.group}" if self in self._queue[1:] else ""
 
     @property
     def _may_write(self) -> bool:
@@ -86,61 +129,118 @@ class Reclaimer:
             applier.lost or applier.is_paused_at_split or applier.is_store_frozen or applier.stored_split is not None
         )
 
-    async def _batch(self) -> bool:
-        """Take one step of deleting obsolete rows or shrinking the store's files. Return whether more work remains.
-
-        Rows are deleted first, because shrinking would move pages that are about to be freed.
-        """
+    async def _batch(self) -> float:
+        """Take the most urgent step. Return the pause before the next one, or 0 if no work remains."""
         async with self._flusher.busy:
-            if not self._may_write:
-                return False
             store = self._flusher.store
             try:
-                return await self._remove_garbage(store) or await self._convert(store) or await self._trim(store)
+                pause_s = await self._step(store)
             except DamagedStore as damage:
                 self._applier.report_damage(damage)
-                return False
+                return PAUSE_S
+            except DiskFull as error:
+                await self._postpone(store, error)
+                return RETRY_S
+            self._has_failed = False
+            return pause_s
 
-    async def _remove_garbage(self, store: Checkpoint) -> bool:
-        """Delete some compacted row versions and rows left over from a split. Return False if none were left."""
+    async def _step(self, store: Checkpoint) -> float:
+        """Run `_batch` without its error handling. Trimming is late, because it moves pages that may yet be freed."""
+        may_convert = store.is_converting and not self._is_disk_full
+        if not (self._may_write and (may_convert or store.is_scrubbing)):
+            self._leave_queue()
+        elif self not in self._queue:
+            self._queue.append(self)
+        if not self._may_write:
+            return 0.0
+        if await self._reclaim(store) or await self._sweep(store):
+            return PAUSE_S
+        has_turn = self._queue[:1] == [self]
+        if has_turn and may_convert:
+            await self._convert(store)
+            return PAUSE_S
+        if await self._trim(store):
+            return PAUSE_S
+        if has_turn:
+            await self._scrub(store)
+            return PAUSE_S + SCRUB_PAUSE_S
+        return 0.0
+
+    def _leave_queue(self) -> None:
+        if self in self._queue:
+            self._queue.remove(self)
+            if self._queue:
+                self._queue[0]._flusher.flushed.set()
+
+    async def _postpone(self, store: Checkpoint, error: DiskFull) -> None:
+        """Truncate the WAL, which the failed step has extended into space that the log needs."""
+        if not self._has_failed:
+            details = fields(group=self._applier.group, why=str(error))
+            log.warning("the upkeep of a store is postponed: free some disk space", extra=details)
+        self._has_failed = True
+        self._blocks.clear()
+        self._leave_queue()
+        with suppress(DiskFull, DamagedStore):  # The next step finds the damage again.
+            await self._runner.run(lambda: store.trim(0))
+
+    async def _reclaim(self, store: Checkpoint) -> bool:
+        """Delete some compacted row versions and keys left over from a split. Return False if none were left."""
         machine = self._applier.machine
         revision, (start, end) = machine.reclaimable_revision, machine.flushed_range
-        done = (store, revision, (start, end))
-        if (revision == 0 and not (start or end)) or self._done == done:
+        done = (store, revision, (start, end), self._is_disk_full)
+        if (revision == 0 and not (start or end)) or self._reclaimed == done:
             return False
 
-        def step() -> bool:
-            foreign = bool(start or end) and store.delete_outside(start, end, self._blocks * BLOCK_ROWS)
-            more = (revision > 0 and store.reclaim(revision, self._blocks)) or foreign
-            return more or store.sweep(revision, start, end, self._blocks * BLOCK_ROWS)
+        def step(blocks: int) -> bool:
+            foreign = bool(start or end) and store.delete_outside(start, end, blocks * BLOCK_ROWS)
+            return (revision > 0 and store.reclaim(revision, blocks)) or foreign
 
-        if not await self._timed(step):
-            self._done = done
-        return True
+        self._is_swept = False
+        if await self._timed("reclaim", step):
+            return True
+        self._reclaimed = done
+        return False
 
-    async def _convert(self, store: Checkpoint) -> bool:
-        """Move some rows to the indexed layout. Return False if none were left."""
-        if not store.is_converting:
+    async def _sweep(self, store: Checkpoint) -> bool:
+        """Remove some values that nothing needs any more. Return False if no sweep is due."""
+        machine = self._applier.machine
+        revision, (start, end) = machine.reclaimable_revision, machine.flushed_range
+        if (revision == 0 and not (start or end)) or self._is_swept:
             return False
-        await self._timed(lambda: store.convert(self._blocks * BLOCK_ROWS))
-        return True
+        if await self._timed("sweep", lambda blocks: store.sweep(revision, start, end, blocks * BLOCK_ROWS)):
+            return True
+        self._is_swept, self._swept_range = True, (start, end)
+        return False
+
+    async def _convert(self, store: Checkpoint) -> None:
+        """Move some rows to the indexed layout."""
+        if not await self._timed("convert", lambda blocks: store.convert(blocks * BLOCK_ROWS)):
+            log.info("store converted to the layout of release 0.4", extra=fields(group=self._applier.group))
 
     async def _trim(self, store: Checkpoint) -> bool:
         """If it is due, return some unused space to the file system. Return whether another step should follow."""
         if not store.has_slack or self._clock.now() < self._next_trim_at:
             return False
-        more = await self._timed(lambda: store.trim(self._blocks * BLOCK_PAGES))
+        more = await self._timed("trim", lambda blocks: store.trim(blocks * BLOCK_PAGES))
         if not more:
             self._next_trim_at = self._clock.now() + TRIM_INTERVAL_S
         return more
 
-    async def _timed(self, step: Callable[[], bool]) -> bool:
-        """Run one cleanup `step` in the store's thread, and adapt the size of later steps to its duration."""
-        began = self._clock.now()
-        more = await self._runner.run(step)
+    async def _scrub(self, store: Checkpoint) -> None:
+        """Verify some of the rows that were left out when the store was opened."""
+        await self._timed("scrub", lambda blocks: store.scrub(blocks * BLOCK_ROWS))
+
+    async def _timed(self, kind: str, step: Callable[[int], bool]) -> bool:
+        """Run one `step` in the store's thread, and adapt the size of later steps of its kind to its duration.
+
+        The last step of a job resets the size, because its duration says nothing about the next job.
+        """
+        began, blocks = self._clock.now(), self._blocks.pop(kind, BATCH_BLOCKS_MIN)
+        more = await self._runner.run(partial(step, blocks))
         took = self._clock.now() - began
         self.batch_seconds.observe(took)
-        self._blocks = (
-            min(2 * self._blocks, BATCH_BLOCKS_MAX) if took < BATCH_S else max(self._blocks // 2, BATCH_BLOCKS_MIN)
-        )
+        if more:
+            self._blocks[kind] = (
+                min(2 * blocks, BATCH_BLOCKS_MAX) if took < BATCH_S else max(blocks // 2, BATCH_BLOCKS_MIN)
+            )
         return more

@@ -26,6 +26,14 @@ NODE_COLUMNS = {
 }
 """The JSON field that each column of the table of nodes shows."""
 
+CONVERSION_COLUMNS = {
+    "NODE": "node",
+    "GROUP": "group",
+    "KEYS": "keys",
+    "KEYS LEFT": "unconverted_keys",
+    "WAITS FOR": "waits_for",
+}
+
 
 @click.command()
 @click.option(
@@ -64,10 +72,13 @@ def upgrade(session: Session, finish: bool, without: tuple[str, ...]) -> None:
     nodes, groups = [_node(*status) for status in statuses], _groups(responses(statuses))
     node_rows = [[node[field] or "" for field in NODE_COLUMNS.values()] for node in nodes]
     group_rows = [(group["group"], group["feature_level"], "; ".join(group["waits_for"])) for group in groups]
-    session.print(
-        {"nodes": nodes, "groups": groups},
-        [Table(tuple(NODE_COLUMNS), node_rows), "", Table(("GROUP", "LEVEL", "WAITS FOR"), group_rows)],
-    )
+    conversions = _conversions(responses(statuses))
+    parts: list[Table | str] = [Table(tuple(NODE_COLUMNS), node_rows), ""]
+    parts.append(Table(("GROUP", "LEVEL", "WAITS FOR"), group_rows))
+    if conversions:
+        rows = [[each[field] for field in CONVERSION_COLUMNS.values()] for each in conversions]
+        parts += ["", "These replicas are converting their stores:", Table(tuple(CONVERSION_COLUMNS), rows)]
+    session.print({"nodes": nodes, "groups": groups, "conversions": conversions}, parts)
 
 
 def _node(node: str, address: str, response: StatusResponse | OstrakaError) -> dict[str, object]:
@@ -85,6 +96,22 @@ def _node(node: str, address: str, response: StatusResponse | OstrakaError) -> d
         "release": release_of(response),
         "feature_level": response.feature_level or FIRST_LEVEL,
     }
+
+
+def _conversions(statuses: Sequence[StatusResponse]) -> list[dict[str, Any]]:
+    """Return the progress of each replica that has not finished converting its store."""
+    return [
+        {
+            "node": response.header.node,
+            "group": replica.group,
+            "keys": replica.keys,
+            "unconverted_keys": replica.unconverted_keys,
+            "waits_for": replica.conversion_waits_for,
+        }
+        for response in statuses
+        for replica in response.replicas
+        if replica.unconverted_keys
+    ]
 
 
 def _groups(statuses: Sequence[StatusResponse]) -> list[dict[str, Any]]:
