@@ -11,7 +11,7 @@ from ostraka._shared.releases import RELEASES
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import PutRequest
 from ostraka_server.levels import HIGHEST, SUPPORTED, Level
-from tests.e2e.harness import configured
+from tests.e2e.harness import configured, until
 from tests.e2e.scenarios.upgrade import replicas_agree
 from tests.repo.sources import ROOT
 from tests.tiers import short_and_long
@@ -56,12 +56,33 @@ def test_a_directory_opens_with_nothing_lost(archive, tmp_path):
         for endpoint in cluster.endpoints:
             _check_rows(endpoint, contents)
         _check_retries(cluster, contents["answers"])
+        asyncio.run(_finish_and_convert(cluster))
+        for endpoint in cluster.endpoints:
+            _check_rows(endpoint, contents)
         _check_next_write(cluster, contents)
         assert not list(cluster.directory.rglob("*.damaged"))
         assert not any("snapshot installed" in member.log_text() for member in cluster), (
             "a node installed a snapshot instead of using its own files"
         )
         assert set(cluster.terminate().values()) == {0}
+
+
+@pytest.mark.e2e
+@pytest.mark.long
+@pytest.mark.parametrize("level", releases.RELEASED)
+def test_a_directory_rolls_back_until_the_upgrade_is_finished(level, tmp_path):
+    contents = releases.unpack(releases.folder(level) / "killed-1.tar.xz", tmp_path / "kept")
+    commands = [(), releases.install(releases.wheel(level), tmp_path / "old")]
+    with configured(tmp_path / "cluster", size=1, wrapper=lambda node: commands[0], settings=ALL_HISTORY) as cluster:
+        (member,) = cluster
+        (tmp_path / "kept" / member.name).rename(member.node.directory / "data")
+        while commands:
+            cluster.start()
+            asyncio.run(_until_ready(cluster))
+            _check_rows(member.endpoint, contents)
+            assert set(cluster.terminate().values()) == {0}
+            commands.pop(0)
+        assert not list(cluster.directory.rglob("*.damaged"))
 
 
 @pytest.mark.e2e
@@ -109,6 +130,17 @@ def test_a_replaced_node_users_queues_and_the_etcd_prefix_survive(level, archive
 async def _until_ready(cluster):
     async with cluster.client() as client:
         await cluster.until_ready(client)
+
+
+async def _finish_and_convert(cluster):
+    async def is_converted():
+        replicas = [each for endpoint in cluster.endpoints for each in (await client.status(endpoint)).replicas]
+        logs = [member.log_text() for member in cluster]
+        return all("store converted" in text for text in logs) and not any(each.unconverted_keys for each in replicas)
+
+    async with cluster.client(timeout=30.0) as client:
+        assert await client.finish_upgrade() == HIGHEST
+        await until(is_converted, "all stores are converted")
 
 
 def _check_rows(endpoint, contents):

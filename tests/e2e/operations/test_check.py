@@ -10,9 +10,9 @@ import pytest
 
 from ostraka.cli.exits import Exit
 from ostraka_server.values import Row
+from tests import stored_rows
 from tests.e2e.commands import OSTRAKA, run
 from tests.e2e.harness import running, until
-from tests.stored_rows import overwrite
 
 pytestmark = pytest.mark.e2e
 
@@ -47,7 +47,7 @@ def test_a_row_that_was_changed_with_valid_checksums_is_detected_and_repaired(tm
 
             def stored_value():
                 with closing(sqlite3.connect(path)) as store:
-                    return store.execute("SELECT value FROM kv WHERE key = ?", (b"key",)).fetchone()
+                    return stored_rows.stored_value(store, b"key")
 
             async def has_applied():
                 return (await client.status(cluster["n3"].endpoint)).replicas[1].revision >= written.revision
@@ -56,17 +56,17 @@ def test_a_row_that_was_changed_with_valid_checksums_is_detected_and_repaired(tm
             await until(has_applied, "n3 has applied the write")
             await stop()
             with closing(sqlite3.connect(path, isolation_level=None)) as store:
-                overwrite(store, b"key", Row(b"key", b"wrong", written.revision, written.revision, 1, 0))
+                stored_rows.overwrite(store, b"key", Row(b"key", b"wrong", written.revision, written.revision, 1, 0))
             config = (config_file := cluster["n3"].node.config_file).read_text()
             config_file.write_text(f"{config}\n[check]\nrepair = false\n")
             cluster["n3"].start()
             await until(is_reported, "the check reports the replica", WAIT_S)
             await stop()
-            assert stored_value() == (b"wrong",)
+            assert stored_value() == b"wrong"
             config_file.write_text(config)
             cluster["n3"].start()
             await until(is_consistent, "the replica is repaired", WAIT_S)
             await stop()
-            assert stored_value() == (b"right",)
+            assert stored_value() == b"right"
 
     asyncio.run(scenario())

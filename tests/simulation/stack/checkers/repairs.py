@@ -1,18 +1,25 @@
 """V1: replicas whose stores were not tampered with never differ in a comparison, and are never repaired.
 
+V2: no store is found damaged in a run that has corrupted none.
+
 Without this checker, a repair could hide a determinism bug from the others, and a false alarm would go unnoticed.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from random import Random
 from typing import Any
+from unittest.mock import patch
 
 from ostraka_server.config import Check, Config
 from ostraka_server.consistency.comparison import Comparison
+from ostraka_server.disk.store import DamagedStore
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.node.node import Node
+from tests.simulation.faults import Fault
 from tests.simulation.stack.checkers.observer import Watch
 from tests.simulation.trace import Trace
 from tests.simulation.violation import Violation
@@ -25,6 +32,21 @@ def with_comparisons(configs: list[Config], random: Random) -> list[Config]:
     """Return the configs of a run. In some runs, the rows are compared often enough to meet the faults."""
     check = Check(interval_ms=random.choice(INTERVALS_MS))
     return [replace(config, check=check) for config in configs]
+
+
+@contextmanager
+def only_injected_damage(trace: Trace) -> Iterator[None]:
+    """Check V2 at the end of a run that has no other violation."""
+    found, create = list[str](), DamagedStore.__init__
+
+    def record(error: DamagedStore, name: str, detail: str) -> None:
+        found.append(f"{name}: {detail}")
+        create(error, name, detail)
+
+    with patch.object(DamagedStore, "__init__", record):
+        yield
+    if found and not trace.counts[Fault.STORE_DECAY]:
+        raise Violation("V2", f"a store is damaged, although none was corrupted: {found[0]}")
 
 
 def forbid(node: Node, watch: Watch, trace: Trace) -> None:

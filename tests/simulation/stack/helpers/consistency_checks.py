@@ -8,6 +8,7 @@ from dataclasses import replace
 from ostraka._client.check import ShardCheck, check_shards
 from ostraka.v1.check_pb2 import ComparedReplica
 from ostraka_server.config import Check, Placement, Store
+from ostraka_server.disk.store.layout import read_ledger
 from tests.simulation.stack.simulator import cluster as simulated
 from tests.simulation.stack.simulator.cluster import LIMITS, Cluster, Scenario
 from tests.simulation.stack.simulator.host import Host
@@ -51,6 +52,7 @@ def tamper(cluster: Cluster, host: Host, key: bytes, change, group: int = 1) -> 
     cluster.watch.expects_divergence = True
     hosted = host.up.replicas.hosted[group]
     overwrite(hosted.store._writer, key, change(hosted.group.machine.get(key)))
+    hosted.store._ledger = read_ledger(hosted.store._writer, "store")
     hosted.store.checkpoint()
 
 

@@ -8,14 +8,13 @@ No process is killed while a disk with an undetected loss of data is in use, bec
 
 from __future__ import annotations
 
-import sqlite3
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
 
 from ostraka_server.disk.directory.data_directory import DirectoryRefused
 from ostraka_server.disk.log import EntryDamaged, LogCorrupt, LogFailed, LogRefused
-from ostraka_server.disk.store import StoreError
+from ostraka_server.disk.store import DiskFull, StoreError
 from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
 from ostraka_server.membership.directory import State
 from ostraka_server.paxos.formation import FormationError
@@ -43,13 +42,13 @@ PENDING_SEEN_WITHIN_S = 0.5
 REJECTIONS = (LogCorrupt, LogRefused, EntryDamaged, DirectoryRefused, FormationError, StoreError)
 """The errors with which a node rejects its data directory."""
 
-FAILURES = (LogFailed, OSError, sqlite3.OperationalError)
+FAILURES = (LogFailed, OSError, DiskFull)
 """The errors with which a node stops when its disk fails."""
 
 
 def rejects_disk(error: BaseException | None) -> bool:
     """Return whether the error, or every error in the group, is a rejection of the data on the disk."""
-    return _has(error, REJECTIONS)
+    return _has(error, REJECTIONS) and not _has(error, (DiskFull,))
 
 
 def fails(error: BaseException | None) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sqlite3
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -12,7 +11,7 @@ from typing import Any, Protocol, TypeVar
 from zlib import crc32
 
 from ostraka_server.disk.directory.data_directory import REPLICA_ID_BITS
-from ostraka_server.disk.store import MemoryFactory
+from ostraka_server.disk.store import DiskFull, MemoryFactory
 from ostraka_server.paxos.formation import Announcement, Identity, Stage
 from tests.disk.log.memory import MemoryDirectory
 from tests.simulation.stack.simulator.disk import Disk
@@ -196,7 +195,7 @@ class ProcessRunner:
         notify: Callable[[], Any]
         try:
             if storage.disk.free_bytes <= 0 and self._name == "store":
-                raise sqlite3.OperationalError("database or disk is full")
+                raise DiskFull("database or disk is full")
             notify = partial(resolve, done, work())
         except Interrupted as end:
             storage.host.interrupted(end)

@@ -21,7 +21,7 @@ from tests.simulation.nemesis import Nemesis
 from tests.simulation.recorder import Recorder
 from tests.simulation.stack.checkers import idle, memory_audit
 from tests.simulation.stack.checkers.liveness import Liveness
-from tests.simulation.stack.checkers.repairs import with_comparisons
+from tests.simulation.stack.checkers.repairs import only_injected_damage, with_comparisons
 from tests.simulation.stack.helpers.access_setup import turn_on
 from tests.simulation.stack.helpers.placement import short_timings
 from tests.simulation.stack.injectors.context import Scene
@@ -34,6 +34,7 @@ from tests.simulation.stack.simulator.cluster import POLL_S, Cluster, configs
 from tests.simulation.stack.simulator.host import Host
 from tests.simulation.stack.simulator.lowered_limits import lowered
 from tests.simulation.stack.simulator.process import adopt
+from tests.simulation.stack.simulator.store_upkeep import varied_upkeep
 from tests.simulation.stack.tiers.plan import StackPlan
 from tests.simulation.stack.workloads.key_value import Load
 from tests.simulation.timeline import Timeline
@@ -85,7 +86,13 @@ class Run:
         collecting = gc.isenabled()
         gc.disable()
         try:
-            with self._bounds(), short_timings(self.plan.random("timings")), self._wide_transactions():
+            with (
+                self._bounds(),
+                short_timings(self.plan.random("timings")),
+                self._wide_transactions(),
+                varied_upkeep(self.plan.random("upkeep"), self.trace.counts),
+                only_injected_damage(self.trace),
+            ):
                 loop.run(self.timeline, self._live(), adopt)
         finally:
             if collecting:

@@ -7,6 +7,7 @@ from functools import cache
 import pytest
 
 from tests.simulation.report import describe
+from tests.simulation.stack.simulator import store_upkeep
 from tests.simulation.stack.tiers.stack import StackTier
 from tests.simulation.subject import Subject
 from tests.simulation.swarm import Size, Summary, Unit, campaign
@@ -20,6 +21,7 @@ EVENTS = (
     "call ok", "call failed", "call unknown", "history searched",
     "healed with one node down", "healed with one node slow",
     "read by strength", "compacted", "refused as compacted", "upgrade finished", "upgrade refused",
+    *store_upkeep.EVENTS,
 )  # fmt: skip
 
 

@@ -8,6 +8,7 @@ import pytest
 
 from ostraka.errors import OutcomeUnknown
 from ostraka_server.config import Log, Store
+from ostraka_server.disk.store import MemoryFactory
 from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
 from tests.simulation.stack.simulator.cluster import Cluster, KiB, run
 from tests.simulation.stack.simulator.host import Host
@@ -24,7 +25,7 @@ SHORT = Log(segment_bytes=512 * KiB, retain_entries=40)
 def damage(node: Host, statement: str, group: int = FIRST_GROUP) -> None:
     """Modify a store with SQL, bypassing the node."""
     changed = node.up.replicas.hosted[group].store._writer.execute(statement)
-    assert changed.rowcount == 1
+    assert changed.rowcount >= 1
 
 
 def installed(node: Host, group: int = FIRST_GROUP) -> int:
@@ -39,7 +40,7 @@ async def filled(cluster: Cluster) -> None:
     await cluster.until(lambda: all(not n.up.group.machine.unflushed_entries for n in cluster.nodes), 5.0)
 
 
-WRONG_VALUE = "UPDATE kv SET value = x'00' WHERE key = CAST('row 7' AS BLOB)"
+WRONG_VALUE = "UPDATE version SET value = x'00' WHERE key = CAST('row 7' AS BLOB)"
 WRONG_STATE = "UPDATE state SET applied_slot = applied_slot + 1"
 
 
@@ -101,7 +102,7 @@ def test_damage_that_is_detected_during_a_snapshot_does_not_spread() -> None:
             await cluster.sleep(0.2)
             away.kill()
             await cluster.until(lambda: all(n.up.replicas.log.base(FIRST_GROUP) > slot for n in cluster.alive), 30.0)
-            damage(leader, "UPDATE kv SET value = x'00' WHERE key = CAST('unread' AS BLOB)")
+            damage(leader, "UPDATE version SET value = x'00' WHERE key = CAST('unread' AS BLOB)")
             away.start()
             await until_rebuilt(cluster, leader)
             await cluster.until(lambda: installed(away) == 1, 5.0)
@@ -121,7 +122,7 @@ def test_the_known_layout_stays_usable_while_the_system_groups_store_is_rebuilt(
         node.start()
         await cluster.until(lambda: cluster.leader is not None, 5.0)
         await cluster.until_caught_up()
-        damage(node, "UPDATE kv SET value = x'00'", SYSTEM_GROUP)
+        damage(node, "UPDATE version SET value = x'00'", SYSTEM_GROUP)
         found = await cluster.client(node.address).get("row 7")
         assert found is not None and found.value == b"value 7"
         await until_rebuilt(cluster, node, SYSTEM_GROUP)
@@ -155,3 +156,44 @@ def test_a_store_that_is_found_damaged_at_startup_is_rebuilt(truncated: bool) ->
         assert row is not None and row.value == b"value 50"
 
     run(scenario, seed=5, store=COLD, log=SHORT if truncated else Log(segment_bytes=512 * KiB))
+
+
+@pytest.fixture
+def all_stores_are_scrubbed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(MemoryFactory, "thresholds", MemoryFactory.thresholds._replace(verified_bytes=0))
+
+
+@pytest.mark.usefixtures("all_stores_are_scrubbed")
+@pytest.mark.parametrize("statement", [WRONG_VALUE, "DELETE FROM version WHERE key = CAST('row 7' AS BLOB)"])
+def test_a_scrub_finds_damage_that_no_request_reads(statement: str) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await filled(cluster)
+        node = cluster.followers[0]
+        damage(node, statement)
+        await node.stop()
+        node.start()
+        await cluster.until_serves(node)
+        await until_rebuilt(cluster, node)
+        assert node.up.replicas.hosted[FIRST_GROUP].store.get(b"row 7").value == b"value 7"
+
+    run(scenario, seed=1, store=COLD)
+
+
+@pytest.mark.usefixtures("all_stores_are_scrubbed")
+def test_a_child_shard_scrubs_the_rows_that_its_parent_had_not_verified(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("ostraka_server.shard.checkpoint.reclaimer.SCRUB_PAUSE_S", 1.0)
+
+    async def scenario(cluster: Cluster) -> None:
+        await filled(cluster)
+        node = cluster.followers[0]
+        damage(node, WRONG_VALUE)
+        await node.stop()
+        node.start()
+        await cluster.until_serves(node)
+        await cluster.client().split("row 5")
+        await cluster.until(lambda: len(node.up.replicas.hosted) == 3, 5.0)
+        child = node.up.replicas.hosted[max(node.up.replicas.hosted)]
+        await cluster.until(lambda: child.sink.installed == 1, 60.0)
+        assert child.store.get(b"row 7").value == b"value 7"
+
+    run(scenario, seed=1, store=COLD)

@@ -160,10 +160,12 @@ def test_a_compaction_frees_the_values_of_the_last_delete_only_on_a_full_disk(la
         stores = [host.up.replicas.hosted[1].store for host in cluster.nodes]
         await cluster.sleep(compaction.CHECK_INTERVAL_S + 2)
         assert [store.past_rows for store in stores] == [10 + later_deletes] * 3
+        assert min(store.used_bytes for store in stores) > 10 * 16 * KiB
         await fill(cluster)
         await cluster.until(
-            lambda: {store.past_rows for store in stores} == {later_deletes}, compaction.CHECK_INTERVAL_S + 2
+            lambda: max(store.used_bytes for store in stores) < 5 * 16 * KiB, compaction.CHECK_INTERVAL_S + 2
         )
+        assert all(bool(store.past_rows) == bool(later_deletes) for store in stores)
         slot = cluster.must_lead.up.group.machine.applied_slot
         await cluster.sleep(compaction.CHECK_INTERVAL_S)
         assert cluster.must_lead.up.group.machine.applied_slot == slot

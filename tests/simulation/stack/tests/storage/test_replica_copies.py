@@ -120,6 +120,22 @@ def test_a_wrong_leader_is_repaired_before_a_correct_voter_leaves(change, kept, 
     run(scenario, size=3 if change == "replace" else 4)
 
 
+def test_a_wrong_row_that_a_leader_had_at_its_start_does_not_spread_to_a_replacement():
+    async def scenario(cluster: Cluster) -> None:
+        client, diverged, leaving = cluster.client(), *cluster.followers
+        corrupt(cluster, diverged)
+        await diverged.stop()
+        diverged.start()
+        await cluster.until_caught_up()
+        store = diverged.up.replicas.hosted[1].store
+        assert value(diverged) == WRONG and store.unconverted_rows == 0
+        await client.transfer_leader(1, diverged.name)
+        await client.replace_node(leaving.name, cluster.join().name, wait_timeout=20.0)
+        await cluster.until(lambda: values(cluster) == [RIGHT] * 3, 15.0)
+
+    run(scenario)
+
+
 def test_a_lower_replication_factor_does_not_leave_only_the_wrong_replica():
     async def scenario(cluster: Cluster) -> None:
         corrupt(cluster, cluster.must_lead)

@@ -1,0 +1,29 @@
+"""Bugs in the upkeep of a store's indexed layout."""
+
+from __future__ import annotations
+
+import sqlite3
+from unittest.mock import patch
+
+from ostraka_server.disk.store import key_index, sweeping
+from ostraka_server.disk.store.layout import Ledger
+from tests.simulation.mutants.mutant import Patches
+
+
+def sweep_ignores_held() -> Patches:
+    """A sweep removes values that the history still references."""
+    return [
+        patch.object(sweeping, "_IS_GARBAGE", sweeping._IS_GARBAGE.replace("FROM held WHERE", "FROM held WHERE 0 AND"))
+    ]
+
+
+def merge_loses_a_row() -> Patches:
+    """A merge removes its first row from the recent tier without writing it to the main tier."""
+    original = key_index.merge
+
+    def merge(connection: sqlite3.Connection, ledger: Ledger, start: bytes, rows_max: int) -> bytes:
+        first = "DELETE FROM recent WHERE key = (SELECT min(key) FROM recent WHERE key >= ?)"
+        ledger.recent_rows -= connection.execute(first, (start,)).rowcount
+        return original(connection, ledger, start, rows_max)
+
+    return [patch.object(key_index, "merge", merge)]

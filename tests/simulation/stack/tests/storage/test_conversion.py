@@ -1,0 +1,141 @@
+"""After an upgrade, stores are converted to the indexed layout while the cluster serves and while it fails."""
+
+from __future__ import annotations
+
+import asyncio
+from random import Random
+
+import pytest
+
+from ostraka_server.config import Check, Store
+from ostraka_server.disk.store import MemoryFactory
+from ostraka_server.gateway.routing import FIRST_GROUP
+from ostraka_server.hosting.hosted_group import HostedGroup
+from ostraka_server.shard.checkpoint import reclaimer
+from tests.simulation.stack.helpers.consistency_checks import check, findings, flushed
+from tests.simulation.stack.helpers.membership import replace_node
+from tests.simulation.stack.helpers.upgrades import replace
+from tests.simulation.stack.simulator.cluster import Cluster, Scenario, SimulatedClient, run
+from tests.simulation.stack.simulator.disk import PLENTY
+from tests.simulation.stack.simulator.host import Host
+from tests.simulation.stack.workloads.background import Load
+
+pytestmark = pytest.mark.simulation
+
+ROWS = {b"row %02d" % number: b"%02d" % number * 16 for number in range(40)}
+STEP_ROWS = 8
+STEPS = len(ROWS) // STEP_ROWS
+
+
+@pytest.fixture(autouse=True)
+def slow_conversions(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(MemoryFactory, "thresholds", MemoryFactory.thresholds._replace(step_bytes=32 * STEP_ROWS))
+    monkeypatch.setattr(reclaimer, "PAUSE_S", 0.2)
+
+
+def before_the_upgrade_is_finished(scenario: Scenario) -> None:
+    """Run a scenario on upgraded nodes, whose stores have `ROWS` and an old version of each in the inline layout."""
+
+    async def prepared(cluster: Cluster) -> None:
+        client = cluster.client()
+        await asyncio.gather(*(client.put(key, b"old") for key in ROWS))
+        await asyncio.gather(*(client.put(key, value) for key, value in ROWS.items()))
+        for host in cluster.nodes:
+            await replace(cluster, host)
+        await cluster.sleep(1.0)
+        await flushed(cluster)
+        assert all(shard(host).store.unconverted_rows == len(ROWS) for host in cluster.nodes)
+        await scenario(cluster)
+
+    run(prepared, older_releases=True, store=Store(flush_interval_ms=200, cache_bytes=0), check=Check(interval_ms=0))
+
+
+def shard(host: Host) -> HostedGroup:
+    return host.up.replicas.hosted[FIRST_GROUP]
+
+
+def is_converted(host: Host) -> bool:
+    return host.serves and all(
+        each.has_own_store and not (each.store.unconverted_rows or each.store.is_converting)
+        for each in host.up.replicas.hosted.values()
+    )
+
+
+async def verify(cluster: Cluster, client: SimulatedClient) -> None:
+    """Check that all stores become converted without a repair, and that all replicas have the right rows."""
+    await cluster.until(lambda: all(map(is_converted, cluster.admitted)), 60.0)
+    assert {row.key: row.value async for row in client.range(prefix="row ")} == ROWS
+    for number in cluster.group_numbers[1:]:
+        assert findings(await check(cluster, number)) == {}
+        assert not any(group.stats.damaged_stores for group in cluster.groups(number))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("loses_power", [False, True])
+@pytest.mark.parametrize("step", range(STEPS + 1))
+def test_a_node_is_killed_at_every_step_of_a_conversion(step: int, loses_power: bool) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client, victim = cluster.client(), cluster.followers[0]
+        store, left = shard(victim).store, len(ROWS) - step * STEP_ROWS
+        finishing = asyncio.create_task(client.finish_upgrade())
+        while not (store.level > 4 and store.unconverted_rows <= left):
+            await cluster.sleep(0.0001 if step == 0 else 0.01)
+        assert store.unconverted_rows == left
+        if loses_power:
+            victim.disk.lose_power(Random(step))
+        victim.kill()
+        victim.start()
+        await finishing
+        await verify(cluster, client)
+        assert shard(victim).sink.installed == 0
+
+    before_the_upgrade_is_finished(scenario)
+
+
+@pytest.mark.long
+def test_a_conversion_runs_under_load_with_a_split_and_a_node_replacement(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(MemoryFactory, "thresholds", MemoryFactory.thresholds._replace(step_bytes=1))
+    monkeypatch.setattr(reclaimer, "PAUSE_S", 0.5)
+
+    async def scenario(cluster: Cluster) -> None:
+        client, leaving = cluster.client(timeout=20.0), cluster.followers[0]
+        await client.finish_upgrade()
+        async with Load(cluster, callers=2) as load:
+            await cluster.until(lambda: 0 < shard(leaving).unconverted_keys < len(ROWS), 20.0)
+            await cluster.until(lambda: cluster.watch.membership.directory.version > 0, 5.0)
+            new = cluster.join()
+            await asyncio.gather(client.split("row 20"), replace_node(cluster, client, leaving, new))
+            assert any(each.unconverted_keys for each in new.up.replicas.hosted.values()), "the conversion ended early"
+            monkeypatch.setattr(reclaimer, "PAUSE_S", 0.05)
+            await verify(cluster, client)
+        await load.check()
+
+    before_the_upgrade_is_finished(scenario)
+
+
+@pytest.mark.long
+def test_a_full_disk_postpones_a_conversion_and_replicas_with_different_layouts_agree() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client, full = cluster.client(), cluster.followers[0]
+        full.disk.free_bytes = full.up.replicas.reserve.needed_bytes - 1
+        await cluster.sleep(2.0)
+        await client.finish_upgrade()
+        await cluster.until(lambda: all(is_converted(host) for host in cluster.nodes if host is not full), 10.0)
+        status = (await client.status(full.address)).replicas[FIRST_GROUP]
+        assert (status.unconverted_keys, status.conversion_waits_for) == (len(ROWS), "free disk space")
+        await client.put("row 03", ROWS[b"row 03"])
+        await client.put("other", "value")
+        await client.delete("other")
+        await flushed(cluster)
+        stores = [shard(host).store for host in cluster.nodes]
+        for revision in range(2, cluster.must_lead.up.group.machine.revision + 1):
+            results = []
+            for store in stores:
+                with store.scan_at(b"", None, revision, values=True) as batches:
+                    results.append(([row for rows in batches for row in rows], store.count_at(b"", None, revision)[0]))
+            assert results[0] == results[1] == results[2] and results[0][0]
+        assert findings(await check(cluster)) == {} and shard(full).unconverted_keys == len(ROWS) - 1
+        full.disk.fill(PLENTY)
+        await verify(cluster, client)
+
+    before_the_upgrade_is_finished(scenario)
