@@ -56,6 +56,9 @@ class Level(IntEnum):
     VOTER_FRESHNESS = INIT = 11
     """Access policies that need only a majority of the system group's voters, and forming a cluster on request."""
 
+    LARGE_DELETES = 11
+    """Deletes and leases that are limited by their number of keys instead of the size of their values."""
+
     INDEXED_STORE = 11
     """The store layout with a narrow key index. A store is converted in the background once it has this level."""
 

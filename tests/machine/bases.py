@@ -16,6 +16,7 @@ from ostraka_server.values import (
     EMPTY_STATE,
     END,
     NO_LEASES,
+    STORED,
     Delta,
     LeaseIds,
     MachineState,
@@ -62,8 +63,10 @@ class DictBase:
         self.scans_open += 1
         keys = [key for key in _between(self.rows, start, end) if through is None or self.rows[key][3] <= through]
         found = self._read(self.rows, keys[:: -1 if descending else 1], leases)
-        yield zip(found if values else (row._replace(value=b"") for row in found), strict=True)
-        self.scans_open -= 1
+        try:
+            yield zip(found if values else (row._replace(value=b"") for row in found), strict=True)
+        finally:
+            self.scans_open -= 1
 
     def count(self, start: bytes, end: bytes | None) -> tuple[int, int]:
         return len(_between(self.rows, start, end)), self.state.applied_slot
@@ -114,16 +117,23 @@ class DictBase:
     ) -> tuple[Sequence[Row], int | None]:
         raise AssertionError("this base has no change log")
 
+    def find(self, keys: Sequence[bytes], leases: LeaseIds) -> Sequence[Row]:
+        return with_leases((self.rows[key]._replace(value=b"") for key in keys if key in self.rows), leases)
+
+    def missing(self, key: bytes) -> Exception:
+        return KeyError(key)
+
     def records(self) -> dict[bytes, bytes]:
         return dict(self.all_records)
 
     def write(self, delta: Delta) -> None:
+        for row in delta.past:
+            self.past[row[0], row[3]] = (*self.rows[row[0]][:5], *row[5:]) if row[1] is STORED else row
         for key, row in delta.changes.items():
             if row is None:
                 self.rows.pop(key, None)
             else:
                 self.rows[key] = row._replace(lease=0)  # A store keeps the leases of current rows in records.
-        self.past.update({(row[0], row[3]): row for row in delta.past})
         for name, record in delta.records.items():
             if record is None:
                 self.all_records.pop(name, None)

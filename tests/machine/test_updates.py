@@ -212,14 +212,14 @@ def test_a_key_exists_until_its_expired_lease_is_ended(execute, monkeypatch, exp
 
 
 def test_a_kept_lease_has_its_size_limit(execute, monkeypatch):
-    shard = Shard(GRANT, leased(b"a", 7, b"12"), leased(b"k", 7, b"12"))
+    shard = Shard(GRANT, leased(b"a", 7, b"12"), leased(b"k", 7, b"12"), level=Level.UPDATES)
     monkeypatch.setattr(lessor, "DELETE_BYTES_MAX", 2 * deleted_bytes(b"k", b"12") + 1)
     assert execute(shard, update(value=b"1234")).reason == TOO_LARGE
     assert [execute(shard, update(value=value)).lease for value in (b"123", b"abc")] == [7, 7]
 
 
 def test_the_updates_of_a_transaction_share_the_size_limit_of_a_lease(monkeypatch):
-    shard = Shard(GRANT, leased(b"a", 7), leased(b"k", 7))
+    shard = Shard(GRANT, leased(b"a", 7), leased(b"k", 7), level=Level.UPDATES)
     monkeypatch.setattr(lessor, "DELETE_BYTES_MAX", 2 * deleted_bytes(b"k", b"1"))
     too_long, fits = shard.apply(*(transact(update(b"a", value=value), update(value=b"1")) for value in (b"12", b"1")))
     assert too_long.reason == TOO_LARGE and fits.succeeded
@@ -356,9 +356,11 @@ def test_a_staged_update_keeps_its_lease_from_being_revoked():
     assert shard.apply(Command(revoke={"lease": 7}))[0].reason == CLAIMED
 
 
-def test_attached_keys_count_towards_the_size_of_their_lease(monkeypatch):
+@pytest.mark.parametrize("level", [Level.UPDATES, Level.LARGE_DELETES])
+def test_attached_keys_count_towards_the_size_of_their_lease(monkeypatch, level):
     monkeypatch.setattr(lessor, "DELETE_BYTES_MAX", deleted_bytes(b"a", b"v"))
-    shard = Shard(GRANT)
+    monkeypatch.setattr(lessor, "DELETE_KEYS_MAX", 1)
+    shard = Shard(GRANT, level=level)
     first_key, second_key = (update(key, ATTACH, lease=7, value=b"v") for key in (b"a", b"b"))
     assert shard.apply(transact(first_key, second_key))[0].reason == TOO_LARGE
     assert [as_command(shard, first_key).lease for _ in range(2)] == [7, 7]

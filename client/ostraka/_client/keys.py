@@ -195,7 +195,7 @@ class KeyMethods(BaseClient):
     ) -> DeleteResult:
         """Delete one key, the keys in [key, end), or all keys with a prefix.
 
-        The delete is atomic, even across shards, which limits it to about 20,000 keys with 128-byte values per shard.
+        The delete is atomic, even across shards, which limits it to 300,000 keys per shard.
         To delete more, read a page with `range(limit=..., keys_only=True)`, delete from its first key to its last key
         + b"\\0", and repeat until a page is empty.
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from heapq import nsmallest
 from itertools import accumulate, islice
 from typing import Any
 
@@ -43,7 +44,8 @@ WAITERS_MAX = 100
 """The maximum numbers of leases or locks in a page, of keys listed per lease, and of waiters listed per lock."""
 
 KEY_PAGE_BYTES = 1 << 20
-"""The size after which a page of one lease's keys ends."""
+KEY_PAGE_KEYS = 4096
+"""The size and the number of keys after which a page of one lease's keys ends. Sorting all keys would take too long."""
 
 _NUMBERS: Mapping[CommandSpec[Any], Sequence[str]] = {
     GRANT: ("remaining_ms", "lease"),
@@ -110,8 +112,9 @@ def _read_lease_keys(reply: Reply, command: Command, machine: Machine, time_ms: 
     request = command.lease_keys
     lease, after = machine.lessor.leases.get(request.lease), request.after
     if lease is not None and may_manage(actor_of(command), lease.owner):
-        keys = sorted(key for key in lease.keys if key > after and machine.key_range.has(key))
-        count = bisect_left(list(accumulate(map(len, keys))), KEY_PAGE_BYTES) + 1
+        start, end = max(machine.key_range.start, after + b"\0"), machine.key_range.end
+        keys = nsmallest(KEY_PAGE_KEYS + 1, [key for key in lease.keys if key >= start and (not end or key < end)])
+        count = min(bisect_left(list(accumulate(map(len, keys))), KEY_PAGE_BYTES) + 1, KEY_PAGE_KEYS)
         reply.leases.more = count < len(keys)
         _fill_lease(reply.leases.leases.add(), lease, keys[:count], time_ms)
     return reply.leases.header

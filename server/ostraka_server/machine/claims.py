@@ -54,6 +54,10 @@ class Claim(NamedTuple):
         return (self.writes or other.writes) and self.start < other.end and other.start < self.end
 
 
+ALL_KEYS = Claim(_KEY, _AFTER_KEYS, writes=True)
+"""The claim (intent) of a write to every key of the shard."""
+
+
 def _single(space: bytes, name: bytes, *, writes: bool) -> Claim:
     return Claim(space + name, space + name + b"\0", writes)
 

@@ -50,11 +50,12 @@ from ostraka_server.machine.lease.lessor import Lessor
 from ostraka_server.machine.mvcc.cache import Cache
 from ostraka_server.machine.mvcc.change_scan import ChangeScan
 from ostraka_server.machine.mvcc.changes import ChangeQuery, KeyChange, changes_of
-from ostraka_server.machine.mvcc.deleting import rows_to_delete
+from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, Allowance
 from ostraka_server.machine.mvcc.history import History
 from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.mvcc.revision_times import RevisionTimes
 from ostraka_server.machine.mvcc.rows import Base, Rows, row_put
+from ostraka_server.machine.mvcc.stepwise import Steps, Unfinished, finish
 from ostraka_server.machine.mvcc.walk import RowsAt
 from ostraka_server.machine.older_levels import clear_newer_fields
 from ostraka_server.machine.records import Records
@@ -67,8 +68,13 @@ from ostraka_server.machine.updates import evaluate
 from ostraka_server.values import Delta, MachineState, Row
 from ostraka_server.wire.entry_pb2 import Split
 
-Handler = Callable[[Any, StateDigest], Result]
+Outcome = Result | Steps[Result]
+"""The result of a command. A command that may delete many keys returns the steps that execute it instead."""
+
+Handler = Callable[[Any, StateDigest], Outcome]
 """The type of a function that executes a valid request whose keys are all in the shard."""
+
+_SYSTEM_GROUP = 0
 
 
 class Machine:
@@ -105,19 +111,33 @@ class Machine:
         self._flushed_range = self._flushing_range = self.key_range.range
         if self._level >= Level.WATCHES:
             self._layers.keep_leases()
+        self._deleter = self.lessor.deleter
+        self._deleter.begin_entry(allows_large=self._allows_large_deletes)
+        self.is_applying = False
+        """Whether `advance` has begun an entry that `apply` has not completed. The revision and the rows are then
+        still reported as they were before it, but the other state may have changed."""
+        self.large_span: tuple[bytes, bytes] | None = None
+        """The lowest and the highest key that the last entry has changed, if it had a large delete."""
+        self._steps: Steps[None] | None = None
+        self._executed: tuple[list[Result], bytes] | None = None
         self.handlers = self._create_handlers()
         """Maps each kind of write command to the function that executes it."""
 
     def _create_handlers(self) -> Mapping[CommandSpec[Any], Handler]:
-        lessor, participant, revising = self.lessor, self._participant, self._revising
+        lessor, participant, revising, in_steps = (
+            self.lessor,
+            self._participant,
+            self._revising,
+            self._revising_in_steps,
+        )
         return {
             table.PUT: self._put,
             table.PUTS: self._put_many,
             table.LEASED_PUT: self._put_leased,
             table.UPDATE: self._update,
             table.DELETE: self._delete,
-            table.TXN: revising(participant.transact),
-            table.TXNS: revising(participant.transact_each),
+            table.TXN: in_steps(participant.transact),
+            table.TXNS: in_steps(participant.transact_each),
             table.FENCED: self._perform_fenced,
             table.BATCH: self._perform_batch,
             table.COMPACT: self._compact,
@@ -127,14 +147,14 @@ class Machine:
             table.GRANT: revising(lessor.grant),
             table.CREATE_LEASE: revising(lessor.create),
             table.RENEW: revising(lessor.renew),
-            table.REVOKE: revising(lessor.revoke),
+            table.REVOKE: in_steps(lessor.revoke),
             table.ACQUIRE: revising(lessor.acquire),
-            table.RELEASE: revising(lessor.release),
+            table.RELEASE: in_steps(lessor.release),
             table.PROCLAIM: revising(lessor.proclaim),
             table.TOKEN_FLOOR: revising(lessor.raise_token_floor),
-            table.STAGE: revising(participant.stage),
-            table.COMMIT: revising(participant.commit),
-            table.RESOLVE: revising(participant.resolve),
+            table.STAGE: in_steps(participant.stage),
+            table.COMMIT: in_steps(participant.commit),
+            table.RESOLVE: in_steps(participant.resolve),
             table.OUTCOME: revising(participant.report_outcome),
             table.FORGET: revising(participant.forget),
             table.RESTORE_BEGIN: revising(self.restore.begin),
@@ -154,6 +174,20 @@ class Machine:
 
         return handler
 
+    def _revising_in_steps(self, execute: Callable[[Any, int, StateDigest], Steps[tuple[Result, int]]]) -> Handler:
+        """Like `_revising`, for a method that may delete many keys."""
+
+        def handler(request: Any, digest: StateDigest) -> Steps[Result]:
+            result, self._revision = yield from execute(request, self._revision, digest)
+            return result
+
+        return handler
+
+    @property
+    def _allows_large_deletes(self) -> bool:
+        """The system group is excluded, because the node reads its state directly and at any time."""
+        return self._level >= Level.LARGE_DELETES and self.key_range.group != _SYSTEM_GROUP
+
     @property
     def applied_slot(self) -> int:
         """The slot (index) of the last log entry that this state machine has applied, or 0 if there is none."""
@@ -162,7 +196,7 @@ class Machine:
     @property
     def revision(self) -> int:
         """The shard's current revision, which increases with each write as in etcd. A new shard starts at 1."""
-        return self._revision
+        return self._revision_before_entry if self.is_applying else self._revision
 
     @property
     def digest(self) -> bytes:
@@ -212,8 +246,29 @@ class Machine:
 
         This is deterministic, and no command can make it raise. It raises UnknownEntry, without changing anything, if
         this release cannot execute the payload. Any other exception comes from the checkpoint and leaves the machine
-        unusable.
+        unusable. If `advance` has begun the entry, this completes it.
         """
+        while self.advance(slot, payload):
+            pass
+        assert self._executed is not None
+        (results, self._digest), self._applied_slot = self._executed, slot
+        self._steps = self._executed = None
+        self.is_applying = False
+        return results
+
+    def advance(self, slot: int, payload: bytes) -> bool:
+        """Take one short step of executing the next entry, and return whether more remain. `apply` must follow.
+
+        Only an entry with a large delete has several steps. The exceptions are those of `apply`.
+        """
+        if self._executed is None:
+            steps, self._steps, self.is_applying = self._steps or self._execute_entry(slot, payload), None, False
+            if next(steps, True) is None:
+                self._steps = steps
+            self.is_applying = True
+        return self._executed is None
+
+    def _execute_entry(self, slot: int, payload: bytes) -> Steps[None]:
         assert slot == self._applied_slot + 1, f"slot {slot} cannot be applied after slot {self._applied_slot}"
         entry = decode_entry(slot, payload)
         level, wall_ms, group_ms, commands, split, ballot, skip_to_revision, follows_loss, marks_time = entry
@@ -232,6 +287,7 @@ class Machine:
         if follows_loss:
             self._sessions.is_incomplete = True
         self._layers.begin_entry()
+        self._deleter.begin_entry(allows_large=self._allows_large_deletes)
         self.lessor.locks.changes.clear()
         self.lessor.confirms_copies = self._level >= Level.RELEASE_0_4
         if not key_range.has_all_keys and slot == key_range.split_slot + 1:
@@ -241,8 +297,14 @@ class Machine:
             self.staging.observe_ballot(ballot)
             self._participant.slot, self._participant.level = slot, self._level
         if group_ms and not self.restore.is_closed:
-            self._revision = self.lessor.advance_time(group_ms, self._revision, digest)
-        results = [self._execute(data, digest) for data in commands]
+            self._revision = yield from self.lessor.advance_time(group_ms, self._revision, digest)
+        results: list[Result] = []
+        for data in commands:
+            outcome = self._execute(data, digest)
+            results.append(result := (yield from outcome) if isinstance(outcome, Unfinished) else outcome)
+            if type(result) is Rejected:
+                digest.reject(result.reason)
+        self.large_span = (yield from self._deleter.changed_span(before)) if self._deleter.has_removed_large else None
         if split is not None and self._level >= Level.SHARDS:
             self._split(slot, split, digest)
         if payload.startswith(SEAL_TAG):
@@ -250,8 +312,7 @@ class Machine:
         heals_times = self._level >= Level.HEALING_TIMES
         if self._revision != before or (marks_time and heals_times):
             digest.revision_time(self._times.note(wall_ms, self._revision, may_go_back=heals_times))
-        self._applied_slot, self._digest = slot, digest.value()
-        return results
+        self._executed = results, digest.value()
 
     def _skip_to(self, revision: int, digest: StateDigest) -> None:
         self._history.skip(self._revision, revision)
@@ -280,39 +341,43 @@ class Machine:
             self._sessions.is_incomplete = False
             digest.seal(configuration)
 
-    def _execute(self, data: bytes, digest: StateDigest) -> Result:
-        result: Result
+    def _execute(self, data: bytes, digest: StateDigest) -> Outcome:
         try:
             command = Command.FromString(data)
         except DecodeError:
-            result = Rejected(common_pb2.INVALID, "the command is not a valid protobuf message")
-        else:
-            spec, request = table.request_in(command)
-            if self._level < Level.UPDATES:
-                clear_newer_fields(spec, request)
-            is_stamped = command.HasField("actor") and self._level >= Level.LEASE_OWNERS
-            self.lessor.actor = command.actor if is_stamped else None
-            if command.client:
-                result = self._perform_once(command, spec, request, digest)
-            else:
-                result = self._perform(spec, request, digest)
-        if type(result) is Rejected:
-            digest.reject(result.reason)
-        return result
+            return Rejected(common_pb2.INVALID, "the command is not a valid protobuf message")
+        spec, request = table.request_in(command)
+        if self._level < Level.UPDATES:
+            clear_newer_fields(spec, request)
+        is_stamped = command.HasField("actor") and self._level >= Level.LEASE_OWNERS
+        self.lessor.actor = command.actor if is_stamped else None
+        if command.client:
+            return self._perform_once(command, spec, request, digest)
+        return self._perform(spec, request, digest)
 
-    def _perform_once(self, command: Command, spec: CommandSpec[Any], request: Any, digest: StateDigest) -> Result:
+    def _perform_once(self, command: Command, spec: CommandSpec[Any], request: Any, digest: StateDigest) -> Outcome:
         """Execute a write at most once, even if its client retries it."""
         sequence = command.sequence
         found = self._sessions.enter(command.client, sequence, command.answered_below, digest)
         if not isinstance(found, Session):
             return found
         # Sessions are opened and closed outside of any session.
-        result = _UNKNOWN if spec is table.REGISTER or spec is table.CLOSE else self._perform(spec, request, digest)
+        outcome = _UNKNOWN if spec is table.REGISTER or spec is table.CLOSE else self._perform(spec, request, digest)
+        if isinstance(outcome, Unfinished):
+            return self._save_after(outcome, command, found, digest)
+        if is_final(command, outcome):
+            self._sessions.keep(found, sequence, outcome, digest)
+        return outcome
+
+    def _save_after(
+        self, steps: Steps[Result], command: Command, session: Session, digest: StateDigest
+    ) -> Steps[Result]:
+        result = yield from steps
         if is_final(command, result):
-            self._sessions.keep(found, sequence, result, digest)
+            self._sessions.keep(session, command.sequence, result, digest)
         return result
 
-    def _perform(self, spec: CommandSpec[Any], request: Any, digest: StateDigest) -> Result:
+    def _perform(self, spec: CommandSpec[Any], request: Any, digest: StateDigest) -> Outcome:
         """Validate a write request and execute it.
 
         The checks must run in the same order in every release, so replicas agree.
@@ -329,9 +394,12 @@ class Machine:
         if claims and not (spec.internal or spec in _TXNS) and claims.conflict_with(self.claims_of(spec, request)):
             return CLAIMED
         handler = self.handlers.get(spec)
-        result = _UNKNOWN if handler is None else spec.check(request) or handler(request, digest)
+        outcome: Outcome = _UNKNOWN if handler is None else spec.check(request) or handler(request, digest)
+        if self._level != Level.LEASES:
+            return outcome
         # Results are replicated in sessions, and the release of level 9 reports no leases in them.
-        return without_leases(result) if self._level == Level.LEASES else result
+        result: Result = finish(outcome) if isinstance(outcome, Unfinished) else outcome
+        return without_leases(result)
 
     def claims_of(self, spec: CommandSpec[Any], request: Any) -> Sequence[Claim]:
         """Return the claims (intents) on the keys, locks and leases that a request would access in the current state.
@@ -339,9 +407,9 @@ class Machine:
         The request must wait for cross-shard transactions that hold conflicting claims.
         """
         ended = self.lessor.lease_ended_by(spec, request)
-        return [*claims_in(spec.spans(request)), *(() if ended is None else ended.claims())]
+        return [*claims_in(spec.spans(request)), *(() if ended is None else self.lessor.claims_of(ended))]
 
-    def _perform_fenced(self, request: FencedRequest, digest: StateDigest) -> Result:
+    def _perform_fenced(self, request: FencedRequest, digest: StateDigest) -> Outcome:
         """Execute a fenced write, or return an error unless each lock that it names is held with the given fencing
         token.
         """
@@ -349,14 +417,15 @@ class Machine:
             return rejected
         return self._perform(*table.request_in(request), digest)
 
-    def _perform_batch(self, request: BatchRequest, digest: StateDigest) -> BatchResult:
+    def _perform_batch(self, request: BatchRequest, digest: StateDigest) -> Steps[Result]:
         # The checks of the whole batch have covered the level, the key range and the claims of its updates.
-        results = [
-            check_update(inner) or self._update(inner, digest)
-            if spec is table.UPDATE
-            else self._perform(spec, inner, digest)
-            for spec, inner in map(table.request_in, request.commands[:])
-        ]
+        results: list[Result] = []
+        for spec, inner in map(table.request_in, request.commands[:]):
+            if spec is table.UPDATE:
+                results.append(check_update(inner) or self._update(inner, digest))
+            else:
+                outcome = self._perform(spec, inner, digest)
+                results.append((yield from outcome) if isinstance(outcome, Unfinished) else outcome)
         for result in results:
             if type(result) is Rejected:
                 digest.reject(result.reason)
@@ -419,17 +488,18 @@ class Machine:
         self.lessor.leases.detach(request.keys)
         return PutResult(self._revision, None)
 
-    def _delete(self, request: DeleteRequest, digest: StateDigest) -> DeleteResult | Rejected:
-        found = rows_to_delete(self._layers, request)
+    def _delete(self, request: DeleteRequest, digest: StateDigest) -> Steps[Result]:
+        found = yield from self._deleter.find(self._layers, request, Allowance(DELETE_BYTES_MAX))
         if isinstance(found, Rejected):
             return found
         rows = found.rows
         if rows:
             self._revision += 1
-            digest.delete(self._revision, rows)
-            for row in rows:
-                self._layers.delete(row, self._revision)
-            self.lessor.leases.detach(row.key for row in rows)
+            yield from self._deleter.remove(found, self._revision, digest)
+            if found.is_large:
+                yield from self.lessor.leases.detach_large(found)
+            elif self.lessor.leases.attached:
+                self.lessor.leases.detach([row[0] for row in rows])
         return DeleteResult(self._revision, len(rows), rows if request.prev_kv else ())
 
     def read_transaction(self, request: TxnRequest) -> TxnResult | Rejected:
@@ -455,22 +525,30 @@ class Machine:
 
     def get(self, key: bytes) -> Row | None:
         """Return the current row (value, revisions, version and lease) of `key`, or None if the key does not exist."""
-        return self._layers.get(key)
+        return self.rows.get(key) if self.is_applying else self._layers.get(key)
 
     @property
     def rows(self) -> Rows:
         """A view of the shard's current keys and values, for point reads, scans and counts."""
-        return self._layers
+        return RowsAt(self._layers, self.revision) if self.is_applying else self._layers
 
     def rows_at(self, revision: int) -> Rows | Rejected:
         """Return the rows at `revision` (0 for the current rows), or an error if it is compacted or in the future."""
-        if revision in (0, self._revision):
+        current = self.revision
+        if revision in (0, current) and not self.is_applying:
             return self._layers
-        return self._history.check_read(revision, self._revision) or RowsAt(self._layers, revision)
+        revision = revision or current
+        return self._history.check_read(revision, current) or RowsAt(self._layers, revision)
 
     def last_changes(self) -> list[KeyChange]:
-        """Return the changes that the last entry made to keys. Call this directly after `apply`."""
-        return changes_of(self._layers.written, self._layers.ended_after(self._revision_before_entry))
+        """Return the changes that the last entry made to keys. Call this directly after `apply`.
+
+        This is slow if the entry has a `large_span`, because it then reads the deleted values.
+        """
+        ended = self._layers.ended_after(self._revision_before_entry)
+        if self.large_span is not None:
+            ended = [(past[0], self._layers.value_of(past), *past[2:]) for past in ended]
+        return changes_of(self._layers.written, ended)
 
     def check_changes(self, after: int) -> Rejected | None:
         """Return an error if compaction has discarded some of the changes after this revision, or else None."""
@@ -552,13 +630,19 @@ class Machine:
         """The estimated memory of the changes that have not been written to the checkpoint on disk yet."""
         return self._layers.size_bytes
 
+    @property
+    def unflushed_deletes(self) -> int:
+        """The number of keys that large deletes have removed since the last checkpoint on disk."""
+        return self._layers.large_deletes
+
     def begin_flush(self) -> Delta | None:
         """Return the state changes that must be written to the checkpoint on disk, or None if there are none.
 
         The result is immutable, so another thread may write it while more entries are applied. It must be written in
-        one transaction, which may be retried. Call `end_flush` before starting another flush.
+        one transaction, which may be retried. Call `end_flush` before starting another flush. Nothing can be
+        flushed while an entry is incomplete.
         """
-        if self._flushing_slot == self._applied_slot:
+        if self._flushing_slot == self._applied_slot or self.is_applying:
             return None
         frozen = self._layers.begin_flush(self._applied_slot)
         self._flushing_slot, self._flushing_revision = self._applied_slot, self._revision

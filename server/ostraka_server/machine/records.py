@@ -44,7 +44,11 @@ class Records:
 
         Each change is returned only once.
         """
-        return {name: data for part in self._parts for name, data in part.changed().items()}
+        *others, largest = sorted((part.changed() for part in self._parts), key=len)
+        changed = dict(largest)  # This copy is much faster than an update, which matters after a large delete.
+        for records in others:
+            changed.update(records)
+        return changed
 
 
 def named(records: Mapping[bytes, bytes], prefix: bytes) -> Iterator[tuple[bytes, bytes]]:

@@ -55,9 +55,12 @@ class StateDigest:
         self._hash.update(_PUT_MANY.pack(b"p", len(rows)) + pack(f"<{5 * len(rows)}Q", *columns))
         self._hash.update(b"".join((*keys, *values)))
 
-    def delete(self, revision: int, rows: Sequence[Row]) -> None:
-        """Add the deletion of `rows` to the state hash. Their values are not hashed and may be missing."""
-        self._hash.update(_DELETE.pack(b"D", revision, len(rows)))
+    def begin_delete(self, revision: int, count: int) -> None:
+        """Add the start of a delete to the state hash. The next `count` rows passed to `deleted` belong to it."""
+        self._hash.update(_DELETE.pack(b"D", revision, count))
+
+    def deleted(self, rows: Sequence[Row]) -> None:
+        """Add deleted rows to the state hash. Their values are not hashed and may be missing."""
         for row in rows:
             self._hash.update(_DELETED_KEY.pack(len(row.key), row.mod_revision) + row.key)
 

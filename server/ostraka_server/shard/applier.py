@@ -21,6 +21,12 @@ from ostraka_server.values import Entry, Row
 BACKLOG_BYTES_MAX = 16 << 20
 """The payload bytes of decided entries that one group keeps in memory. Further entries are read from the log later."""
 
+UNFLUSHED_DELETES_MAX = 10_000
+"""If large deletes have removed more keys since the last flush, the replica waits for the next one.
+
+Until then, a scan would have to skip each of these keys.
+"""
+
 log = logging.getLogger("ostraka.group")
 
 
@@ -142,8 +148,20 @@ class Applier:
 
     @property
     def lags(self) -> bool:
-        """Whether decided entries are waiting to be applied. A leader proposes nothing while this is true."""
-        return bool(self._backlog) or self.unread is not None
+        """Whether decided entries are waiting to be applied, or would have to. A leader then proposes nothing."""
+        return bool(self._backlog) or self.unread is not None or self.awaits_flush
+
+    @property
+    def awaits_flush(self) -> bool:
+        """Whether a large delete must be flushed before further entries are applied or ranges are read."""
+        return self.machine.unflushed_deletes > UNFLUSHED_DELETES_MAX and not (
+            self.lost or self.is_store_frozen or self.borrows_store
+        )
+
+    @property
+    def is_deleting(self) -> bool:
+        """Whether a large delete is being applied, or is waiting for its flush."""
+        return (self.machine.is_applying and not self.lost) or self.awaits_flush
 
     def apply(self, entries: Iterable[Entry]) -> None:
         """Apply newly decided entries as far as the time and memory budgets allow. The rest waits for `resume`."""
@@ -175,6 +193,7 @@ class Applier:
     def lose(self) -> None:
         """Stop using the machine, because its store is damaged or is about to be replaced."""
         self.lost = True
+        self.memory.end_large_delete(self._wake)
 
     def report_damage(self, damage: DamagedStore) -> None:
         """Stop using the state machine, because a read or a write has found the store to be damaged."""
@@ -193,6 +212,7 @@ class Applier:
     def replace_machine(self, machine: Machine) -> None:
         """Continue with a machine that was created from a snapshot."""
         self.machine = machine
+        self.memory.end_large_delete(self._wake)
         self.lost = self.is_paused_at_split = self.borrows_store = False
         self.decided_through = max(machine.applied_slot, self.decided_through)
         self._backlog = Backlog(machine.applied_slot)
@@ -200,11 +220,19 @@ class Applier:
 
     def _apply_backlog(self) -> None:
         while self._backlog and self._may_apply():
-            if not self._budget.admits(self._backlog.first, self._resume_and_wake):
-                return self._wake()
+            entry = self._backlog.first
+            if not self._budget.admits(entry, self._resume_and_wake, is_begun=self.machine.is_applying):
+                self._wake()
+                break
             began = self._budget.now()
-            self._apply(self._backlog.take())
+            try:
+                if not self.machine.advance(entry.slot, entry.payload):
+                    self._apply(self._backlog.take())
+            except DamagedStore as damage:  # The machine may have applied a part of the entry, and is never used again.
+                self.report_damage(damage)
             self._budget.charge(began)
+        if not self.is_deleting:
+            self.memory.end_large_delete(self._wake)
 
     def _resume_and_wake(self) -> None:
         self.resume()
@@ -213,15 +241,16 @@ class Applier:
     def _may_apply(self) -> bool:
         if self.lost or self.is_paused_at_split:
             return False
+        if self.machine.is_applying:  # Nothing can be flushed before the entry is complete.
+            return self.memory.admits_large_delete(self._wake)
+        if self.awaits_flush:
+            return False
         if self.machine.unflushed_entries >= self._unflushed_max and not self.is_store_frozen:
             return False
         return not self.memory.is_full(self.machine.unflushed_bytes)
 
     def _apply(self, entry: Entry) -> None:
-        try:
-            results = self.machine.apply(entry.slot, entry.payload)
-        except DamagedStore as damage:  # The machine may have applied a part of the entry, so it is never used again.
-            return self.report_damage(damage)
+        results = self.machine.apply(entry.slot, entry.payload)
         self.stats.commands += len(results)
         if entry.slot in self.sampled_digests:
             self.sampled_digests[entry.slot] = self.machine.digest

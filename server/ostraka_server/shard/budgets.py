@@ -15,7 +15,7 @@ from ostraka_server.values import Entry
 APPLY_MS_MAX = 50
 """The time that one iteration of the driver may spend applying entries.
 
-An entry that has started is always finished.
+An entry, or a step of a large delete, that has started is always finished.
 """
 
 UNFLUSHED_BYTES_MAX = 64 << 20
@@ -28,9 +28,9 @@ class ApplyBudget:
 
     The budget is per node, because one cross-shard range delete is a slow entry in every shard.
 
-    Rule 1. No entry is started once the iteration has spent `APPLY_MS_MAX`.
-    Rule 2. Entries without range deletes get a second budget of the same size, so that puts and lease renewals do not
-    queue behind the range deletes of other shards.
+    Rule 1. No entry or step is started once the iteration has spent `APPLY_MS_MAX`.
+    Rule 2. New entries without range deletes get a second budget of the same size, so that puts and lease renewals do
+    not queue behind the deletes of other shards.
     Rule 3. Groups that had to stop resume first in the following iterations, in the order in which they stopped.
     """
 
@@ -44,12 +44,12 @@ class ApplyBudget:
         """Charge the time since `since` for an entry that has been applied."""
         self._spent_ms += (self.now() - since) * 1000
 
-    def admits(self, entry: Entry, resume: Callable[[], None]) -> bool:
-        """Return whether an entry may be applied now. If not, `resume` is called in a later driver iteration."""
+    def admits(self, entry: Entry, resume: Callable[[], None], *, is_begun: bool = False) -> bool:
+        """Return whether an entry may be advanced now. If not, `resume` is called in a later driver iteration."""
         if self._spent_ms < APPLY_MS_MAX:
             return True
         self._second_budget_end_ms = min(self._second_budget_end_ms, self._spent_ms + APPLY_MS_MAX)
-        if self._spent_ms < self._second_budget_end_ms and not _deletes_ranges(entry):
+        if self._spent_ms < self._second_budget_end_ms and not is_begun and not _deletes_ranges(entry):
             return True
         self._stopped[resume] = None
         return False
@@ -83,6 +83,23 @@ class MemoryBudget:
         """
         self._groups = groups
         self._sizes = sizes
+        self._large_deletes: dict[Callable[[], None], None] = {}
+        """The groups with a large delete, by their callbacks and in order of arrival. Only the first may proceed."""
+
+    def admits_large_delete(self, resume: Callable[[], None]) -> bool:
+        """Return whether a group may continue a large delete. If not, `resume` is called once it may.
+
+        The rows of such a delete can exceed the whole budget, so a node holds those of only one group at a time.
+        """
+        self._large_deletes[resume] = None
+        return next(iter(self._large_deletes)) == resume
+
+    def end_large_delete(self, resume: Callable[[], None]) -> None:
+        """Record that the group with this callback has no large delete in memory, and let the next group proceed."""
+        if resume in self._large_deletes:
+            del self._large_deletes[resume]
+            if self._large_deletes:
+                next(iter(self._large_deletes))()
 
     def is_full(self, own: int) -> bool:
         """Return whether a group with `own` unflushed bytes must stop applying."""

@@ -11,12 +11,14 @@ from math import inf
 from typing import Protocol
 
 from ostraka.clock import Clock, WallClock
+from ostraka.v1.common_pb2 import BOUNDED
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
+from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.calls.responses import ReplyBuilder, needs_other_shards
 from ostraka_server.commands.results import Result
-from ostraka_server.commands.table import CHANGES, HOLD
+from ostraka_server.commands.table import CHANGES, GET, GETS, HOLD
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.epochs import SEAL_TAG, Configuration, Voters
 from ostraka_server.machine import Machine
@@ -135,6 +137,7 @@ class Group:
         self._local = LocalReads(replies, reads, replica, clock, wall, step_rows, self._waits.take_read, self.stats)
         self.watches = Watches(replica, self.applier, reads, replies, buffers, clock, self._confirm)
         replica.may_lead = not self.lost
+        self._postponed = DeadlineQueue[None](clock)  # The reads that wait for a large delete.
         self._inbox: list[tuple[ReplicaId, Message]] = []
         self._inbox_bytes = 0
         self._announced = (replica.leader, replica.serving)
@@ -199,8 +202,8 @@ class Group:
 
     @property
     def pending_reads(self) -> int:
-        """The number of reads that wait for a read index or for the next step of their scan."""
-        return len(self.read_index.pending) + len(self._local)
+        """The number of reads that wait for a read index, for a large delete or for the next step of their scan."""
+        return len(self.read_index.pending) + len(self._postponed) + len(self._local)
 
     # Requests
 
@@ -224,6 +227,8 @@ class Group:
 
     def read_locally(self, call: Call) -> None:
         """Serve a read from the current state, however old it is. The read is rerouted if the store is damaged."""
+        if self.applier.is_deleting and (self.machine.is_applying or not _reads_current_keys(call)):
+            return self._postponed.add(call, None)
         if self.machine.key_range.check(call.spec, call.request) is not None:
             return self._host.reroute(call)  # The shard was split after the call had been routed.
         if self.machine.restore.is_closed and not call.spec.while_closed:
@@ -313,6 +318,7 @@ class Group:
         """Process messages and timers, propose the queued writes, and return the I/O to perform."""
         if self.lost:
             self.replica.resign(now)
+            self._reroute(self._postponed.take())
         self._process_inbox(now)
         if not self.replica.leads:
             self._reroute(self.proposer.writes.take_queued())
@@ -321,8 +327,10 @@ class Group:
             self._resume_unblocked()
             self._waits.lead(now)
             self.proposer.propose_writes(now, self._waits.stamp)
+        elif self.applier.is_deleting:
+            self._waits.pause(now)
         self._reroute(self.read_index.step(now, lost=self.applier.lost))
-        if self._local:
+        if self._local and not self.applier.is_deleting:
             self._host.wake()  # The driver advances the scans only of groups that are awake.
         ready = self.replica.ready()
         self.applier.decided_through = self.replica.decided_through
@@ -337,7 +345,7 @@ class Group:
 
     def step_scans(self) -> bool:
         """Advance the range reads that take several steps. Return whether any of them is unfinished."""
-        if not self._local:
+        if not self._local or self.applier.is_deleting:
             return False
         if not self.lost:
             try:
@@ -433,7 +441,7 @@ class Group:
         self.watches.reset()
         self._waits.close()
         self._reroute([*self.proposer.writes.take_queued(), *self.read_index.pending.take_all()])
-        self._reroute(self._local.take_all())
+        self._reroute([*self._postponed.take(), *self._local.take_all()])
         for call in self.proposer.writes.forget(inf):
             call.respond(unknown)
 
@@ -523,11 +531,21 @@ class Group:
         self._host.wake()
 
     def _serve_reads(self) -> None:
-        if self.lost:
+        if self.lost or self.machine.is_applying:
             return
+        if self._postponed and not self.applier.is_deleting:
+            self._resume_postponed()
         self._resume_unblocked()
         for call in self.read_index.pending.take_ready(self.machine.applied_slot):
             self._read_or_reroute(call)
+
+    def _resume_postponed(self) -> None:
+        for call in self._postponed.take():
+            is_bounded = call.is_local_read and call.read_options.strength == BOUNDED
+            if is_bounded and not self.can_read_locally(call):  # The state has become too old meanwhile.
+                self.submit(call)
+            else:
+                self._read_or_reroute(call)
 
     def _resume_unblocked(self) -> None:
         for call in self._waits.take_unblocked():
@@ -541,3 +559,8 @@ class Group:
             self._host.reroute(call)
         elif not call.is_done:
             self.read_locally(call)
+
+
+def _reads_current_keys(call: Call) -> bool:
+    """Return whether a read only looks up single keys in the current state, which no unflushed delete slows down."""
+    return call.spec is GETS or (call.spec is GET and not (call.read_options.revision or call.read_options.at_unix_ms))

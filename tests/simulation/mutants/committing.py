@@ -16,6 +16,7 @@ from ostraka_server.coordination.txn import resolver
 from ostraka_server.coordination.txn.resolver import Resolver
 from ostraka_server.machine import Machine
 from ostraka_server.machine.claims import Claim, Claims
+from ostraka_server.machine.mvcc.stepwise import Steps
 from ostraka_server.machine.state_digest import StateDigest
 from ostraka_server.machine.txn.evaluation import apply_staged
 from ostraka_server.machine.txn.participant import Applied, Participant
@@ -65,8 +66,8 @@ def _claiming(less: Callable[[Claim], Claim | None]) -> Patches:
     """A part claims fewer keys than it uses."""
     original = Participant.stage
 
-    def stage(self: Participant, request: StageRequest, revision: int, digest: StateDigest) -> Applied:
-        applied = original(self, request, revision, digest)
+    def stage(self: Participant, request: StageRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
+        applied = yield from original(self, request, revision, digest)
         if self.slot >= WAKES_AT:
             for each in self._staging.of(request.attempt):
                 self._staging.claims.remove(each.name, each.claimed)
@@ -86,11 +87,11 @@ def writes_pass_claims() -> Patches:
     """A single-shard transaction changes keys that another transaction has claimed."""
     original = Participant.transact
 
-    def transact(self: Participant, *arguments: Any) -> Applied:
+    def transact(self: Participant, *arguments: Any) -> Steps[Applied]:
         claims = self._staging.claims
         if self.slot >= WAKES_AT:
             self._staging.claims = Claims()
-        applied = original(self, *arguments)
+        applied = yield from original(self, *arguments)
         self._staging.claims = claims
         return applied
 
@@ -101,7 +102,7 @@ def dropped_parts_done() -> Patches:
     """Resolving an aborted attempt applies its staged writes."""
     original = Participant.resolve
 
-    def resolve(self: Participant, request: ResolveRequest, revision: int, digest: StateDigest) -> Applied:
+    def resolve(self: Participant, request: ResolveRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
         if not request.staged and self.slot >= WAKES_AT:
             named = [Staged(group=each.group, slot=each.slot) for each in self._staging.of(request.attempt)]
             request = ResolveRequest(attempt=request.attempt, staged=named)
@@ -114,12 +115,12 @@ def parts_done_when_staged() -> Patches:
     """A part takes effect when it is staged, regardless of the transaction's outcome."""
     original = Participant.stage
 
-    def stage(self: Participant, request: StageRequest, revision: int, digest: StateDigest) -> Applied:
-        result, revision = original(self, request, revision, digest)
+    def stage(self: Participant, request: StageRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
+        result, revision = yield from original(self, request, revision, digest)
         for each in self._staging.of(request.attempt) if self.slot >= WAKES_AT else ():
             workspace = Workspace(self._layers, revision)
-            apply_staged(each.writes, workspace, self._lessor)
-            revision, each.writes = self._write(workspace, digest), ()
+            yield from apply_staged(each.writes, workspace, self._lessor)
+            revision, each.writes = (yield from self._write(workspace, digest)), ()
         return result, revision
 
     return [patch.object(Participant, "stage", stage)]

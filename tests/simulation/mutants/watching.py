@@ -17,7 +17,7 @@ from ostraka_server.calls import responses
 from ostraka_server.machine import ChangePage, ChangeQuery, ChangeScan, Machine
 from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.shard.group import Group
-from ostraka_server.shard.watches.buffer import ChangeBuffer
+from ostraka_server.shard.watches.buffer import ChangeBuffer, ChangeBuffers
 from ostraka_server.shard.watches.watches import Watches
 from tests.simulation.mutants.mutant import Patches
 
@@ -32,6 +32,15 @@ def eviction_unnoticed() -> Patches:
         self.after = after
 
     return [patch.object(ChangeBuffer, "evict", evict)]
+
+
+def large_delete_not_replayed() -> Patches:
+    """A buffer claims to have the changes of a large delete, which it has skipped."""
+
+    def skip_to(self: ChangeBuffers, buffer: ChangeBuffer, revision: int) -> None:
+        buffer.through = revision
+
+    return [patch.object(ChangeBuffers, "skip_to", skip_to)]
 
 
 def buffer_survives_snapshot() -> Patches:

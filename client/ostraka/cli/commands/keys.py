@@ -356,8 +356,8 @@ def delete(
     The command prints the number of deleted keys. It is not an error if no key matches. If the condition --if-value or
     --if-revision is false, which includes a missing KEY, nothing is deleted and the exit code is 8.
 
-    The delete is atomic, even across shards, so each shard can delete at most about 20,000 small keys, or 16 MiB of
-    data. A larger delete is rejected and deletes nothing.
+    The delete is atomic, even across shards, so each shard can delete at most 300,000 keys. A larger delete is
+    rejected and deletes nothing.
 
     With --paged, the keys are deleted in ascending order, one page at a time, and a terminal shows the progress. Other
     clients can see a partly deleted range, and keys that they write meanwhile may remain. If the command stops early,

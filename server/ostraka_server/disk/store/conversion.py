@@ -25,6 +25,20 @@ def move_keys(connection: sqlite3.Connection, ledger: Ledger, keys: Sequence[byt
         _move(connection, ledger, f"key IN ({marks(part)})", part, name)
 
 
+def move_some(
+    connection: sqlite3.Connection, ledger: Ledger, keys: Sequence[bytes], bytes_max: int, name: str
+) -> Sequence[bytes]:
+    """Move about `bytes_max` of the rows of `keys`, and return the keys that remain in the inline layout.
+
+    Raises DamagedStore, sqlite3.Error.
+    """
+    source = f"kv WHERE key IN ({marks(keys)})"
+    present, sizes = select_columns(connection, ("key",), ("length(value)",), source, keys, name)
+    count = first_within(sizes, bytes_max) if present else 0
+    move_keys(connection, ledger, present[:count], name)
+    return present[count:]
+
+
 def move_first(connection: sqlite3.Connection, ledger: Ledger, rows_max: int, bytes_max: int, name: str) -> None:
     """Move the first rows of the inline layout, up to these limits. Raises DamagedStore, sqlite3.Error."""
     window = "(SELECT key, length(value) AS size FROM kv ORDER BY key LIMIT ?)"

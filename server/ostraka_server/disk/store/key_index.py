@@ -92,7 +92,7 @@ def write(
     Raises sqlite3.Error.
     """
     written = {cell[0] for cell in cells}
-    deleted = sorted(replaced.keys() - written)
+    deleted = [key for key in replaced if key not in written]  # Their order is nearly that of the keys.
     is_small = not ledger.recent_rows and ledger.keys < thresholds.one_tier_rows
     for part in parts(cells):
         if is_small:

@@ -9,6 +9,7 @@ from contextlib import closing, contextmanager
 from copy import copy
 from dataclasses import replace
 from functools import partial
+from itertools import chain, cycle
 from typing import Any, Self
 
 from ostraka_server.disk.store import conversion, key_index, past, queries, sweeping, trimming, versions, windows
@@ -19,7 +20,7 @@ from ostraka_server.disk.store.checksums import (
     checked,
     checked_record,
 )
-from ostraka_server.disk.store.errors import UNDERLYING, ignoring_full_disk, named, translating_errors
+from ostraka_server.disk.store.errors import UNDERLYING, DamagedStore, ignoring_full_disk, named, translating_errors
 from ostraka_server.disk.store.factory import ConnectionFactory, Connections
 from ostraka_server.disk.store.flush import delete_outside, write_records, write_rows
 from ostraka_server.disk.store.layout import Ledger, read_ledger, write_ledger
@@ -40,13 +41,14 @@ from ostraka_server.disk.store.schema import (
 )
 from ostraka_server.disk.store.scrubbing import Scrub
 from ostraka_server.disk.store.snapshot import ReadableImage
-from ostraka_server.disk.store.statements import reading, transaction
+from ostraka_server.disk.store.statements import parts, reading, transaction
 from ostraka_server.disk.store.verification import verify
 from ostraka_server.levels import Level
 from ostraka_server.runner import with_pauses
 from ostraka_server.values import (
     EMPTY_STATE,
     NO_LEASES,
+    STORED,
     Delta,
     LeaseIds,
     MachineState,
@@ -63,6 +65,10 @@ BATCH_BYTES = 256 << 10
 """The size of the values at which a batch of a scan ends."""
 
 _SIZES = "page_count", "freelist_count", "page_size"
+
+_FOUND_TOGETHER = 64
+_KEY_NAMES = [f"key{number}" for number in range(_FOUND_TOGETHER)]
+_IS_AMONG_KEYS = f"key IN ({', '.join(':' + name for name in _KEY_NAMES)})"
 
 
 class Store:
@@ -143,6 +149,22 @@ class Store:
         """Return the current row of `key`, or None if the key does not exist."""
         row = self._one(queries.point, (key,))
         return None if row is None else checked(row, self._name)
+
+    def find(self, keys: Sequence[bytes], leases: LeaseIds) -> Sequence[Row]:
+        """Return the current rows of those `keys` that exist, without values and with the lease ids in `leases`."""
+        found: list[Row] = []
+        for first in range(0, len(keys), _FOUND_TOGETHER):
+            bounds = dict(zip(_KEY_NAMES, cycle(keys[first : first + _FOUND_TOGETHER])))
+            with (
+                translating_errors(self._name),
+                self._current(_IS_AMONG_KEYS, bounds, leases, values=False, descending=False) as batches,
+            ):
+                found += chain.from_iterable(batches)
+        return found
+
+    def missing(self, key: bytes) -> DamagedStore:
+        """Return the error for a version of `key` that the store should have, but that a read has not found."""
+        return DamagedStore(self._name, f"a version of the key {key!r:.80} is missing")
 
     def get_at(self, key: bytes, revision: int) -> Row | None:
         """Return the row of `key` as of `revision`, or None if the key did not exist then."""
@@ -278,6 +300,8 @@ class Store:
         after = delta.state
         if after.level >= Level.INDEXED_STORE:
             self._add_indexed_layout()
+        if self.is_converting:
+            self._convert_keys([row[0] for row in delta.past if row[1] is STORED])
         with self._changing() as ledger:
             connection = self._writer
             state, before = read_state(connection, self._name)
@@ -326,6 +350,16 @@ class Store:
                 conversion.move_first(self._writer, ledger, rows_max, self._factory.thresholds.step_bytes, self._name)
                 self._end_conversion(ledger)
         return self.is_converting
+
+    def _convert_keys(self, keys: Sequence[bytes]) -> None:
+        """Convert the rows of a large delete in short transactions, because their values may not fit in the WAL."""
+        for part in parts(keys):
+            while part:
+                with self._changing() as ledger:
+                    assert ledger is not None
+                    part = conversion.move_some(
+                        self._writer, ledger, part, self._factory.thresholds.step_bytes, self._name
+                    )
 
     def _add_indexed_layout(self) -> None:
         if self._ledger is None:

@@ -31,6 +31,9 @@ ROW_BYTES: Final = 32
 BUCKET_BITS: Final = 10
 """The table `stale` sums the sizes of the unreferenced rows of each 1,024 revisions. It only decides when to sweep."""
 
+SORTED_ROWS_MAX: Final = 32_768
+"""The number of held rows that are sorted together. A sort holds the GIL."""
+
 LOG_IDS_MAX = 4096
 LOG_BYTES_MAX = 256 << 10
 """The number of ids that one read of the change log examines, and the size of the values after which it ends."""
@@ -88,8 +91,9 @@ def _retire(
             del replaced[row[0]]
     for key, entry in replaced.items():
         stale[entry[0] >> BUCKET_BITS] += ROW_BYTES + len(key) + entry[3]
-    for part in parts(sorted(held)):
-        insert(connection, "INSERT OR REPLACE INTO held", part)
+    for first in range(0, len(held), SORTED_ROWS_MAX):
+        for part in parts(sorted(held[first : first + SORTED_ROWS_MAX], key=itemgetter(0))):
+            insert(connection, "INSERT OR REPLACE INTO held", part)
     for buckets in parts(sorted(stale.items())):
         insert(connection, "INSERT INTO stale", buckets, "ON CONFLICT DO UPDATE SET size = size + excluded.size")
     ledger.held_sum += sum([1 + number % MODULUS + end % MODULUS for number, end, _ in held])

@@ -20,13 +20,18 @@ from sys import intern
 from sortedcontainers import SortedList
 
 from ostraka_server.commands.expiry import TTL_MS_MAX
-from ostraka_server.machine.claims import Claim, of_key, of_lease, of_lock
+from ostraka_server.machine.claims import ALL_KEYS, Claim, of_key, of_lease, of_lock
+from ostraka_server.machine.mvcc.deleting import Found, key_units, parts_to_detach
+from ostraka_server.machine.mvcc.stepwise import Steps
 from ostraka_server.machine.records import MalformedRecord, decoded, named
 from ostraka_server.wire.record_pb2 import GroupTime, Leased
 from ostraka_server.wire.record_pb2 import Lease as Record
 
 LEASES_MAX = 1_000_000
 """The maximum number of leases in a shard. Each lease, and each attached key, takes about 400 bytes of memory."""
+
+CLAIMED_KEYS_MAX = 4096
+"""From feature level 11 on, ending a lease with more keys conflicts with every claim on any key of the shard."""
 
 STALE_MAX = 1000
 
@@ -49,6 +54,7 @@ class Lease:
         "owner",
         "size",
         "ttl_ms",
+        "units",
     )
 
     def __init__(
@@ -70,16 +76,20 @@ class Lease:
         """Maps each attached key to the estimated memory needed to delete it."""
         self.size = 0
         """The estimated memory needed to delete all keys that are attached to the lease."""
+        self.units = 0
+        """What the attached keys count for towards `DELETE_KEYS_MAX`."""
         self.due_ms = deadline_ms
         """The deadline under which the lease is filed in the heap of `Leases`. A renewal can leave it too early."""
 
-    def claims(self) -> Iterator[Claim]:
+    def claims(self, *, allows_large: bool) -> Iterator[Claim]:
         """Yield claims (intents) on everything that ending the lease would change: itself, its lock and its keys."""
         yield of_lease(self.id, writes=True)
         if self.lock:
             yield of_lock(self.lock, writes=True)
-        for key in self.keys:
-            yield of_key(key, writes=True)
+        if allows_large and len(self.keys) > CLAIMED_KEYS_MAX:
+            yield ALL_KEYS
+        else:
+            yield from (of_key(key, writes=True) for key in self.keys)
 
 
 class Leases:
@@ -113,6 +123,8 @@ class Leases:
         self._touched_keys: dict[bytes, None] = {}
         self._ticked = False
         """`_touched`, `_touched_keys` and `_ticked` track the lease, key and time records that have changed."""
+        self._encoded: dict[bytes, bytes | None] = {}
+        """The changed records that have been encoded already, and are no longer tracked as touched."""
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
         """Load the leases and the time by which they expire from the records of a checkpoint."""
@@ -141,7 +153,13 @@ class Leases:
 
     def changed(self) -> dict[bytes, bytes | None]:
         """Return the lease records that changed since the previous call, with None for a deleted record."""
-        changed: dict[bytes, bytes | None] = {KEY_PREFIX + key: self._attachment(key) for key in self._touched_keys}
+        self._encode_changes()
+        changed, self._encoded = self._encoded, {}
+        return changed
+
+    def _encode_changes(self) -> None:
+        changed = self._encoded
+        changed.update({KEY_PREFIX + key: self._attachment(key) for key in self._touched_keys})
         if self._ticked:
             changed[TIME] = GroupTime(time_ms=self.time_ms, generation=self.generation).SerializeToString()
         # One message is reused, because tens of thousands of leases may be renewed per second.
@@ -157,7 +175,6 @@ class Leases:
         self._touched.clear()
         self._touched_keys.clear()
         self._ticked = False
-        return changed
 
     def __len__(self) -> int:
         """Return the number of leases, including those that have expired but have not been ended yet."""
@@ -271,6 +288,7 @@ class Leases:
         """Attach a key to a lease. `spared` lists leases that must not end, because they are about to get a key."""
         if self.attached.get(key) == lease.id:
             lease.size -= lease.keys.pop(key)
+            lease.units -= key_units(key)
         else:
             self.detach((key,), spared)
         self._attach(lease, key, size)
@@ -285,9 +303,18 @@ class Leases:
             if lease:
                 holder = self._table[lease]
                 holder.size -= holder.keys.pop(key)
+                holder.units -= key_units(key)
                 self._touched_keys[key] = None
                 if holder.of_key and not (holder.keys or lease in spared or self._is_claimed(lease)):
                     self.end(holder)
+
+    def detach_large(self, found: Found, spared: Container[int] = ()) -> Steps[None]:
+        """Detach the keys of a large delete. Their records are encoded in the same steps, and not by the next flush."""
+        for keys in parts_to_detach(found):
+            if self.attached:
+                yield
+                self.detach(keys, spared)
+                self._encode_changes()
 
     def end_if_unused(self, lease: int) -> None:
         """End a lease that a put created if it has no keys, and no transaction is about to attach one.
@@ -343,6 +370,7 @@ class Leases:
         self.attached[key] = lease.id
         lease.keys[key] = size
         lease.size += size
+        lease.units += key_units(key)
 
     def _attachment(self, key: bytes) -> bytes | None:
         lease = self.attached.get(key)

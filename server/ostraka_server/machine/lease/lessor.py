@@ -6,7 +6,7 @@ lock is released under a single revision.
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Container, Iterable, Sequence
 from hashlib import blake2b
 from struct import Struct
 from typing import Any, NamedTuple
@@ -20,19 +20,27 @@ from ostraka_server.commands.results import CONFIRMED_COPY, NumbersResult, Rejec
 from ostraka_server.commands.spec import CommandSpec
 from ostraka_server.commands.table import RELEASE, REVOKE
 from ostraka_server.levels import Level
-from ostraka_server.machine.claims import Claims, of_lease
+from ostraka_server.machine.claims import Claim, Claims, of_lease
 from ostraka_server.machine.key_range import KeyRange
 from ostraka_server.machine.lease.leases import LEASES_MAX, Lease, Leases
 from ostraka_server.machine.lease.locks import WAITERS_MAX, Contender, Lock, Locks, generation_at, token_base_at
 from ostraka_server.machine.lease.overdue import Overdue
 from ostraka_server.machine.lease.owners import has_no_owner, is_restricted, may_manage, may_use, not_the_owner
-from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, deleted_bytes
+from ostraka_server.machine.mvcc.deleting import (
+    DELETE_BYTES_MAX,
+    DELETE_KEYS_MAX,
+    KEY_UNIT_BYTES,
+    Deleter,
+    deleted_bytes,
+    key_units,
+)
 from ostraka_server.machine.mvcc.layers import Layers
+from ostraka_server.machine.mvcc.stepwise import Steps
 from ostraka_server.machine.state_digest import StateDigest
 from ostraka_server.values import Row
 
 ENDED_MAX = 1000
-"""The maximum number of leases that expire per log entry. Their keys are also limited to DELETE_BYTES_MAX in total."""
+"""The maximum number of leases that expire per log entry. Together, their keys must also fit in one delete."""
 
 POSTPONED_MS = 100
 """An expired lease is extended by this much, repeatedly, while a cross-shard transaction depends on it."""
@@ -52,7 +60,9 @@ class Lessor:
         `claims` are the intents of cross-shard transactions. A lease does not end while one of them depends on it.
         """
         self.leases = Leases(self._is_claimed, layers.leases)
-        self.overdue = Overdue(self.leases)
+        self.deleter = Deleter(layers)
+        """Removes the rows of leases, and also those of deletes, which share the steps of an entry with them."""
+        self.overdue = Overdue(self.leases, self.claims_of)
         self.locks = Locks(self.leases)
         self.actor: Actor | None = None
         """The stamp of the command that is being executed, or None if it has none."""
@@ -60,7 +70,6 @@ class Lessor:
         """Whether the entry that is being applied has the feature level at which `Lease.confirmed` is maintained."""
         self.expired = 0
         """The number of leases that have expired since this replica loaded the shard's state."""
-        self._layers = layers
         self._key_range = key_range
         self._claims = claims
 
@@ -105,28 +114,33 @@ class Lessor:
         if not (lease.of_key or loses_lock) and (has_keys_there or not lease.lock):
             self.leases.add_shards(lease, [key_range.sibling], confirm=True)
 
-    def advance_time(self, time_ms: int, revision: int, digest: StateDigest) -> int:
+    def advance_time(self, time_ms: int, revision: int, digest: StateDigest) -> Steps[int]:
         """Advance the group time (the clock for leases) and end the leases that have expired.
 
         Return the new revision.
         """
         leases = self.leases
         leases.advance(time_ms)
-        ended = size = 0
+        ended = size = units = 0
         while (lease := leases.due()) is not None and ended < ENDED_MAX:
+            size, units = size + lease.size, units + lease.units
             # Puts that were staged concurrently may have filled a lease beyond the limit.
-            if size + lease.size > DELETE_BYTES_MAX and ended:
+            if ended and (units > DELETE_KEYS_MAX if self.deleter.allows_large else size > DELETE_BYTES_MAX):
                 break
-            ended, size = ended + 1, size + lease.size
-            if self._claims and self._claims.conflict_with(lease.claims()):
+            ended += 1
+            if self._claims and self._claims.conflict_with(self.claims_of(lease)):
                 leases.renew(lease, POSTPONED_MS, add=True)
                 self.overdue.add(lease)
                 continue
             self.expired += 1
-            revision = self._end(lease, revision, digest, lost=True)
+            revision = yield from self._end(lease, revision, digest, lost=True)
         if self.overdue:
             self.overdue.prune()
         return revision
+
+    def claims_of(self, lease: Lease) -> Iterable[Claim]:
+        """Return the claims (intents) on everything that ending a lease would change."""
+        return lease.claims(allows_large=self.deleter.allows_large)
 
     def _is_claimed(self, lease: int) -> bool:
         return bool(self._claims) and self._claims.conflict_with((of_lease(lease, writes=True),))
@@ -151,23 +165,29 @@ class Lessor:
         """Like `lease_of`, but interpret the id as a signed 64-bit integer."""
         return int.from_bytes(self.lease_of(row).to_bytes(8), signed=True)
 
-    def lease_for(self, request: LeasedPutRequest, more: int = 0) -> Lease | Rejected:
+    def lease_for(
+        self, request: LeasedPutRequest, pending: Sequence[tuple[PutRequest, Lease]] = ()
+    ) -> Lease | Rejected:
         """Return the lease that a put names.
 
-        Return an error if it is gone, belongs to another user, or cannot hold the key plus `more` bytes.
+        Return an error if it is gone, belongs to another user, or cannot hold the key.
+        See `kept_lease_for` for `pending`.
         """
         lease = self._usable(request.lease)
         if isinstance(lease, Rejected):
             return lease
-        size = deleted_bytes(request.put.key, request.put.value)
-        return _TOO_MANY_KEYS if lease.size + more + size > DELETE_BYTES_MAX else lease
+        if self.deleter.allows_large:
+            return self._if_it_fits(lease, request.put.key, request.put.value, pending)
+        puts = (request.put, *(put for put, other in pending if other.id == lease.id))
+        size = sum([deleted_bytes(put.key, put.value) for put in puts])
+        return _TOO_MANY_BYTES if lease.size + size > DELETE_BYTES_MAX else lease
 
     def named_lease_for(
         self, lease_id: int, key: bytes, value: bytes, pending: Sequence[tuple[PutRequest, Lease]]
     ) -> Lease | Rejected:
         """Like `lease_for`, for an update that attaches its key. See `kept_lease_for` for `pending`."""
         lease = self._usable(lease_id)
-        return lease if isinstance(lease, Rejected) else _if_it_fits(lease, key, value, pending)
+        return lease if isinstance(lease, Rejected) else self._if_it_fits(lease, key, value, pending)
 
     def _usable(self, lease_id: int) -> Lease | Rejected:
         lease = self.leases.get(lease_id)
@@ -182,7 +202,27 @@ class Lessor:
         """
         lease = self.leases.of(key)
         assert lease is not None, "a row with a lease id is attached to that lease"
-        return _if_it_fits(lease, key, value, pending)
+        return self._if_it_fits(lease, key, value, pending)
+
+    def _if_it_fits(
+        self, lease: Lease, key: bytes, value: bytes, pending: Sequence[tuple[PutRequest, Lease]]
+    ) -> Lease | Rejected:
+        """Return the lease, or an error if it cannot hold the key with this value in addition to the pending puts."""
+        if self.deleter.allows_large:
+            if key in lease.keys:
+                return lease
+            units = lease.units + key_units(key)
+            for put, other in pending:
+                if other is lease and put.key not in lease.keys:
+                    units += key_units(put.key)
+            return _TOO_MANY_KEYS if units > DELETE_KEYS_MAX else lease
+        growth = deleted_bytes(key, value) - lease.keys.get(key, 0)
+        if growth <= 0:
+            return lease
+        for put, other in pending:
+            if other is lease:
+                growth += deleted_bytes(put.key, put.value) - lease.keys.get(put.key, 0)
+        return _TOO_MANY_BYTES if lease.size + growth > DELETE_BYTES_MAX else lease
 
     def new_lease_for(
         self, key: bytes, ttl_ms: int, revision: int, pending: Sequence[tuple[PutRequest, Lease]]
@@ -290,14 +330,14 @@ class Lessor:
             digest.lease(lease.id, lease.deadline_ms, lease.owner)
         return NumbersResult(revision, (*left, *sorted(elsewhere))), revision
 
-    def revoke(self, request: RevokeRequest, revision: int, digest: StateDigest) -> Applied:
+    def revoke(self, request: RevokeRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
         lease = self.leases.get(request.lease)
         if lease is None or not may_manage(self.actor, lease.owner):
             return NumbersResult(revision, (0, 0)), revision
         if not lease.owner and is_restricted(self.actor):
             return has_no_owner(self._user, lease.id), revision
         keys, elsewhere = len(lease.keys), sorted(set(lease.also))
-        revision = self._end(lease, revision, digest, lost=True)
+        revision = yield from self._end(lease, revision, digest, lost=True)
         return NumbersResult(revision, (1, keys, *elsewhere)), revision
 
     def acquire(self, request: AcquireRequest, revision: int, digest: StateDigest) -> Applied:
@@ -353,7 +393,7 @@ class Lessor:
         lease = self.leases.get(owner)
         return "" if lease is None else lease.owner
 
-    def release(self, request: ReleaseRequest, revision: int, digest: StateDigest) -> Applied:
+    def release(self, request: ReleaseRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
         """Release a lock or leave its queue. The result says whether the lock was released."""
         lock, owner = self.locks.get(request.name), request.owner
         if lock is not None and owner in lock.queue:
@@ -366,7 +406,7 @@ class Lessor:
             if lease is not None and not request.only_waiting:
                 if not may_manage(self.actor, lease.owner):
                     return not_the_owner(self._user, lease.id), revision
-                revision = self._end(lease, revision, digest, lost=request.force)
+                revision = yield from self._end(lease, revision, digest, lost=request.force)
                 return NumbersResult(revision, (1,)), revision
         return NumbersResult(revision, (0,)), revision
 
@@ -385,33 +425,20 @@ class Lessor:
         digest.token_base(self.locks.token_base)
         return NumbersResult(revision, ()), revision
 
-    def _end(self, lease: Lease, revision: int, digest: StateDigest, *, lost: bool) -> int:
+    def _end(self, lease: Lease, revision: int, digest: StateDigest, *, lost: bool) -> Steps[int]:
         """End a lease, delete its keys and pass its lock to the next waiter. Return the new revision."""
-        rows = [row for row in map(self._layers.get, sorted(lease.keys)) if row is not None]
-        self.leases.end(lease)
-        revision += bool(rows or lease.lock)
+        found = yield from self.deleter.find_keys(lease.keys, lease.size)
+        revision += bool(found.rows or lease.lock)
         digest.lease(lease.id, 0)
-        if rows:
-            digest.delete(revision, rows)
-            for row in rows:
-                self._layers.delete(row, revision)
+        if found.rows:
+            yield from self.deleter.remove(found, revision, digest)
+        if found.is_large:
+            yield from self.leases.detach_large(found, spared=(lease.id,))
+        self.leases.end(lease)
         if lease.lock:
             self.locks.pass_on(lease.lock, revision, lost=lost)
             digest.lock(lease.lock, b"passed", lease.id, revision)
         return revision
-
-
-def _if_it_fits(
-    lease: Lease, key: bytes, value: bytes, pending: Sequence[tuple[PutRequest, Lease]]
-) -> Lease | Rejected:
-    """Return the lease, or an error if it cannot hold the key with this value in addition to the pending puts."""
-    growth = deleted_bytes(key, value) - lease.keys.get(key, 0)
-    if growth <= 0:
-        return lease
-    for put, other in pending:
-        if other is lease:
-            growth += deleted_bytes(put.key, put.value) - lease.keys.get(put.key, 0)
-    return _TOO_MANY_KEYS if lease.size + growth > DELETE_BYTES_MAX else lease
 
 
 class LockStatus(NamedTuple):
@@ -450,6 +477,11 @@ def no_such_lease(lease: int, *, has_owners: bool = False) -> Rejected:
 
 
 _TOO_MANY_KEYS = Rejected(
+    common_pb2.TOO_LARGE,
+    f"a lease can hold at most {DELETE_KEYS_MAX} keys in a shard (DELETE_KEYS_MAX), and a key of more than "
+    f"{KEY_UNIT_BYTES} bytes counts as several: attach further keys to another lease",
+)
+_TOO_MANY_BYTES = Rejected(
     common_pb2.TOO_LARGE,
     f"the keys attached to this lease would need more than {DELETE_BYTES_MAX} bytes of memory to delete when it "
     "ends (about 20,000 keys of 128 bytes): attach further keys to another lease",

@@ -7,7 +7,7 @@ forever.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from ostraka_server.machine.claims import Claim, Claims
 from ostraka_server.machine.lease.leases import Lease, Leases
@@ -16,7 +16,8 @@ from ostraka_server.machine.lease.leases import Lease, Leases
 class Overdue:
     """The leases of one shard that have expired, but are kept alive for cross-shard transactions."""
 
-    def __init__(self, leases: Leases) -> None:
+    def __init__(self, leases: Leases, claims_of: Callable[[Lease], Iterable[Claim]]) -> None:
+        self._claims_of = claims_of
         self._leases = leases
         self._until: dict[int, int] = {}
         """Maps the id of each expired lease that a transaction keeps alive to its postponed deadline."""
@@ -25,7 +26,7 @@ class Overdue:
         self._sizes: dict[int, int] = {}
         """The size of each lease when the claims (intents) on its keys were computed.
 
-        They are computed on demand, and again only when the size changes, because a lease may have 20,000 keys.
+        They are computed on demand, and again only when the size changes, because a lease may have thousands of keys.
         """
 
     def __bool__(self) -> bool:
@@ -52,7 +53,7 @@ class Overdue:
         for lease in self.prune():
             if self._sizes.get(lease.id) != lease.size:
                 self._unclaim(lease.id)
-                self._claimed[lease.id], self._sizes[lease.id] = list(lease.claims()), lease.size
+                self._claimed[lease.id], self._sizes[lease.id] = list(self._claims_of(lease)), lease.size
                 self._claims.add(lease.id.to_bytes(8), self._claimed[lease.id])
         return self._claims.conflict_with(wanted)
 

@@ -1,59 +1,206 @@
-"""Finds the rows that a DeleteRequest removes, and enforces the size limits of a delete.
+"""Finds and removes the rows of a delete or a lease, and enforces the limits of a delete.
 
 The limits are part of the entry format and not configurable, because all replicas must reject the same deletes.
+
+Rule 1. Below feature level 11, a delete reads all its rows with their values, in one step.
+Rule 2. From level 11 on, an entry does so for one step's worth of rows. A delete that does not fit in that step is
+*large*. It is found and removed in further steps, which read no values unless the request returns them.
+Rule 3. No result depends on whether a delete is large.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import NamedTuple
+from collections.abc import Collection, Iterator, Sequence
+from heapq import merge
+from itertools import islice
+from typing import NamedTuple, TypeVar
 
 from ostraka.v1 import common_pb2
 from ostraka.v1.kv_pb2 import DeleteRequest
 from ostraka_server.commands.bounds import key_bounds
 from ostraka_server.commands.results import Rejected
+from ostraka_server.machine.mvcc.budget import ScanBudget
+from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.mvcc.overlay import PAST_OVERHEAD_BYTES, ROW_OVERHEAD_BYTES
 from ostraka_server.machine.mvcc.range_scan import response_bytes
 from ostraka_server.machine.mvcc.rows import Rows
-from ostraka_server.values import Row
+from ostraka_server.machine.mvcc.stepwise import Steps
+from ostraka_server.machine.mvcc.walk import Walk
+from ostraka_server.machine.state_digest import StateDigest
+from ostraka_server.values import PastFields, Row
+
+T = TypeVar("T")
+
+DELETE_KEYS_MAX = 300_000
+"""The maximum number of keys in one delete, in all deletes of a transaction, or in one lease, from level 11 on."""
+
+KEY_UNIT_BYTES = 256
+"""A key counts towards `DELETE_KEYS_MAX` once for each started unit of this size, which bounds the memory."""
 
 DELETE_BYTES_MAX = 16 << 20
-"""The maximum estimated memory of the rows removed by one delete, or by all deletes of a transaction.
-
-This is about 20,000 keys of 128 bytes, and at most 24,000 keys. They are read and deleted in one iteration of the event
-loop, which takes 0.1 to 0.15 s and so stays well below the election timeout.
-"""
+"""Below level 11, the maximum estimated memory of the same rows with their values. That is at most 24,000 keys."""
 
 DELETE_PREV_BYTES_MAX = 3 << 20
 """The maximum size of the rows returned by a delete with prev_kv. A larger response would not fit in a message."""
 
+DELETE_PREV_KEYS_MAX = 25_000
+"""The maximum number of those rows, because a response is encoded in one step."""
 
-class ToDelete(NamedTuple):
-    """The rows that a delete request removes, with their values, and the estimated memory needed to delete them."""
+STEP_KEYS = 2048
+"""The number of rows that one step finds or removes, which takes about 10 ms. It is not part of the entry format."""
+
+_ROW_COST = 4096
+"""Reading a row takes about as long as reading this many bytes of a value."""
+
+
+class Found(NamedTuple):
+    """The rows that a delete removes, in key order. Those of a large delete may lack their values."""
 
     rows: Sequence[Row]
-    size: int
+    is_large: bool = False
 
 
-def rows_to_delete(rows: Rows, request: DeleteRequest, bytes_max: int = DELETE_BYTES_MAX) -> ToDelete | Rejected:
-    """Return the rows that the request deletes, or an error if they need more than `bytes_max` bytes."""
+class Allowance:
+    """The remaining limits for the deletes of one command."""
+
+    __slots__ = ("bytes", "keys", "returned_keys")
+
+    def __init__(self, bytes_max: int, keys_max: int = 0) -> None:
+        self.bytes, self.keys, self.returned_keys = bytes_max, keys_max or DELETE_KEYS_MAX, DELETE_PREV_KEYS_MAX
+
+
+class Deleter:
+    """Finds and removes rows for the entry that is being applied. Only `remove` changes them."""
+
+    def __init__(self, layers: Layers) -> None:
+        self._layers = layers
+        self.begin_entry(allows_large=False)
+
+    def begin_entry(self, *, allows_large: bool) -> None:
+        """Start the first step of an entry. `allows_large` selects the rules of feature level 11."""
+        self.allows_large = allows_large
+        self.has_removed_large = False
+        """Whether the entry has removed the rows of a large delete."""
+        self._first_step_left = STEP_KEYS * _ROW_COST
+
+    def find(self, rows: Rows, request: DeleteRequest, allowance: Allowance) -> Steps[Found | Rejected]:
+        """Return the rows that the request deletes and charge them to `allowance`, or return an error."""
+        if not self.allows_large:
+            return _find_with_values(rows, request, allowance)
+        if not request.range_end and self._first_step_left > 0:
+            if (row := rows.get(request.key)) is None:
+                return _NOTHING
+            self._first_step_left -= len(row[1])
+            allowance.keys -= key_units(row[0])
+            return _TOO_MANY_KEYS if allowance.keys < 0 else Found((row,))
+        start, end = key_bounds(request.key, request.range_end)
+        part, rest = self._read_in_first_step(rows, start, end)
+        walk = None if rest is None else Walk((rest, end), values=request.prev_kv, keys=STEP_KEYS)
+        found, returned_bytes = list[Row](), 0
+        while True:
+            found += part
+            allowance.keys -= sum([key_units(row[0]) for row in part])
+            if request.prev_kv:
+                returned_bytes += sum(map(response_bytes, part))
+                allowance.returned_keys -= len(part)
+                if returned_bytes > DELETE_PREV_BYTES_MAX or allowance.returned_keys < 0:
+                    return _TOO_MUCH_RETURNED
+            if allowance.keys < 0:
+                return _TOO_MANY_KEYS
+            if walk is None or walk.rest is None:
+                return Found(tuple(found), is_large=walk is not None)
+            yield
+            part = walk.read(rows, ScanBudget(STEP_KEYS))
+
+    def _read_in_first_step(self, rows: Rows, start: bytes, end: bytes | None) -> tuple[Sequence[Row], bytes | None]:
+        """Read as much of a range as fits in the first step. Also return the key at which to continue, if any."""
+        part, left, rest = list[Row](), self._first_step_left, None
+        if left <= 0:
+            return part, start
+        with rows.scan(start, end, values=True) as each:
+            for row in each:
+                if left <= 0:
+                    rest = row[0]
+                    break
+                part.append(row)
+                left -= _ROW_COST + len(row[1])
+        self._first_step_left = left
+        return part, rest
+
+    def find_keys(self, keys: Collection[bytes], size: int) -> Steps[Found]:
+        """Return the rows of those `keys` that exist. `size` is the sum of their `deleted_bytes`."""
+        cost = len(keys) * _ROW_COST + size
+        if not self.allows_large or not keys or cost <= self._first_step_left:
+            self._first_step_left -= cost
+            return Found([row for row in map(self._layers.get, sorted(keys)) if row is not None])
+        runs, found = [], list[Row]()
+        for part in _parts(list(keys)):
+            yield
+            runs.append(sorted(part))
+        in_order = merge(*runs)
+        while part := list(islice(in_order, STEP_KEYS // 2 + 1)):
+            yield
+            found += self._layers.find(part)
+        return Found(found, is_large=True)
+
+    def remove(self, found: Found, revision: int, digest: StateDigest) -> Steps[None]:
+        """Delete one or more rows at `revision`. Their keys must be detached from their leases only afterwards."""
+        digest.begin_delete(revision, len(found.rows))
+        if not found.is_large:
+            digest.deleted(found.rows)
+            for row in found.rows:
+                self._layers.delete(row, revision)
+            return
+        self.has_removed_large = True
+        for part in _parts(found.rows):
+            yield
+            digest.deleted(part)
+            self._layers.delete_unread(part, revision)
+
+    def changed_span(self, after: int) -> Steps[tuple[bytes, bytes]]:
+        """Return the lowest and the highest key that the entry has changed. `after` is the revision before it."""
+        extremes = []
+        changed: list[Row | PastFields] = [*self._layers.written, *self._layers.ended_after(after)]
+        for part in _parts(changed):
+            yield
+            keys = [row[0] for row in part]
+            extremes += [min(keys), max(keys)]
+        return min(extremes), max(extremes)
+
+
+def parts_to_detach(found: Found) -> Iterator[list[bytes]]:
+    """Yield the keys of a delete in parts that take one step each, even if every key has a lease of its own."""
+    return ([row[0] for row in part] for part in _parts(found.rows, STEP_KEYS // 2 + 1))
+
+
+def _parts(items: Sequence[T], size: int = 0) -> Iterator[Sequence[T]]:
+    size = size or STEP_KEYS
+    return (items[first : first + size] for first in range(0, len(items), size))
+
+
+def _find_with_values(rows: Rows, request: DeleteRequest, allowance: Allowance) -> Found | Rejected:
     if not request.range_end:
         row = rows.get(request.key)
         if row is None:
-            return ToDelete((), 0)
-        size = deleted_bytes(row.key, row.value)
-        return ToDelete((row,), size) if size <= bytes_max else _TOO_MANY
-    several, size, response_size = [], 0, 0
+            return _NOTHING
+        allowance.bytes -= deleted_bytes(row.key, row.value)
+        return Found((row,)) if allowance.bytes >= 0 else _TOO_MANY
+    several, response_size = [], 0
     with rows.scan(*key_bounds(request.key, request.range_end), values=True) as each:
         for row in each:
-            size += deleted_bytes(row.key, row.value)
+            allowance.bytes -= deleted_bytes(row.key, row.value)
             response_size += response_bytes(row) if request.prev_kv else 0
             if response_size > DELETE_PREV_BYTES_MAX:
                 return _TOO_LONG
-            if size > bytes_max:
+            if allowance.bytes < 0:
                 return _TOO_MANY
             several.append(row)
-    return ToDelete(tuple(several), size)
+    return Found(tuple(several))
+
+
+def key_units(key: bytes) -> int:
+    """Return how many times a key counts towards `DELETE_KEYS_MAX`."""
+    return -(-len(key) // KEY_UNIT_BYTES)
 
 
 def deleted_bytes(key: bytes, value: bytes) -> int:
@@ -61,6 +208,20 @@ def deleted_bytes(key: bytes, value: bytes) -> int:
     return ROW_OVERHEAD_BYTES + PAST_OVERHEAD_BYTES + len(key) + len(value)
 
 
+_NOTHING = Found(())
+_TOO_MUCH_RETURNED = Rejected(
+    common_pb2.TOO_LARGE,
+    f"the deleted keys and values to return exceed {DELETE_PREV_BYTES_MAX} bytes or {DELETE_PREV_KEYS_MAX} keys: "
+    "delete a smaller range, or do not set prev_kv",
+)
+_TOO_MANY_KEYS = Rejected(
+    common_pb2.TOO_LARGE,
+    f"one request can delete at most {DELETE_KEYS_MAX} keys in a shard (DELETE_KEYS_MAX), and a key of more than "
+    f"{KEY_UNIT_BYTES} bytes counts as several: read a page of keys, delete the range that it covers, and repeat until "
+    "no keys are left",
+)
+
+# Sessions replicate errors, so these two must keep the wording of the releases below level 11.
 _TOO_LONG = Rejected(
     common_pb2.TOO_LARGE,
     f"the deleted keys and values to return exceed {DELETE_PREV_BYTES_MAX} bytes: delete a smaller range, or do "

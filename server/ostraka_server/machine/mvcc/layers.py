@@ -10,7 +10,7 @@ from ostraka_server.machine.mvcc.cache import Cache
 from ostraka_server.machine.mvcc.overlay import Overlay
 from ostraka_server.machine.mvcc.rows import UNKNOWN, Base, Unknown
 from ostraka_server.overlay_merge import merge_overlay
-from ostraka_server.values import PastFields, Row, Window, divide
+from ostraka_server.values import MOD, STORED, PastFields, Row, Window, divide, row_of
 
 WINDOW_CHANGES_MAX = 1024
 """The maximum number of keys that a window has in one overlay."""
@@ -60,6 +60,31 @@ class Layers:
         """The estimated memory of the changes that are not in the checkpoint yet."""
         return self._active.size_bytes + (self._flushing.size_bytes if self._flushing else 0)
 
+    @property
+    def large_deletes(self) -> int:
+        """The number of keys that large deletes have removed, but that the checkpoint may still have."""
+        return self._active.large_deletes + (self._flushing.large_deletes if self._flushing else 0)
+
+    def find(self, keys: Sequence[bytes]) -> list[Row]:
+        """Return the rows of those `keys` that exist, in the same order. They may lack their values."""
+        rows: dict[bytes, Row | None] = {}
+        for overlay in reversed(self.overlays()):
+            rows.update({key: overlay.rows[key] for key in keys if key in overlay.rows})
+        rows.update({row[0]: row for row in self._base.find([key for key in keys if key not in rows], self.leases)})
+        return [row for row in map(rows.get, keys) if row is not None]
+
+    def value_of(self, version: Row | PastFields) -> bytes:
+        """Return the value of an overlay's old version that is not compacted, from the checkpoint if it is `STORED`."""
+        if version[1] is not STORED:
+            return version[1]
+        row = self._base.get_at(version[0], version[MOD])
+        if row is None or row[MOD] != version[MOD]:
+            raise self._base.missing(version[0])
+        return row[1]
+
+    def _with_value(self, row: Row | None) -> Row | None:
+        return row._replace(value=self.value_of(row)) if row is not None and row[1] is STORED else row
+
     def get(self, key: bytes) -> Row | None:
         row = self._active.rows.get(key, UNKNOWN)
         return self._below(key) if row is UNKNOWN else row
@@ -83,7 +108,7 @@ class Layers:
         for overlay in self.overlays():
             row = overlay.at(key, revision)
             if row is not UNKNOWN:
-                return row
+                return self._with_value(row)
         # Old versions are stored with their lease ids, but the current one is not.
         if key in self.leases and (row := self.get(key)) is not None and row.mod_revision <= revision:
             return row
@@ -93,7 +118,7 @@ class Layers:
         """Add the lease id to a row that the checkpoint lists as current, even if a recent change has replaced it."""
         for overlay in self.overlays():
             if isinstance(found := overlay.at(row.key, row.mod_revision), Row):
-                return found
+                return row._replace(lease=found.lease)
         return row._replace(lease=self.leases[row.key]) if row.key in self.leases else row
 
     def put(self, row: Row, prev: Row | None) -> None:
@@ -110,6 +135,16 @@ class Layers:
     def delete(self, row: Row, revision: int) -> None:
         """Delete an existing key. `row` must be its current row, including the value."""
         self._active.set(row.key, None, row, revision)
+
+    def delete_unread(self, rows: Sequence[Row], revision: int) -> None:
+        """Delete existing keys, whose current `rows` may lack their values. This needs feature level 11."""
+        active, flushing = self._active, self._flushing.rows if self._flushing else {}
+        for row in rows:
+            key = row[0]
+            active.set(
+                key, None, active.rows.get(key) or flushing.get(key) or row_of((key, STORED, *row[2:])), revision
+            )
+        active.large_deletes += len(rows)
 
     @contextmanager
     def scan(
@@ -133,6 +168,8 @@ class Layers:
                 changes = overlay.scan(start, end, revision, descending=descending)
                 if not values:
                     changes = ((key, row and row._replace(value=b"")) for key, row in changes)
+                elif overlay.large_deletes:
+                    changes = ((key, self._with_value(row)) for key, row in changes)
                 batches = merge_overlay(changes, batches, descending=descending)
             yield chain.from_iterable(batches)
 

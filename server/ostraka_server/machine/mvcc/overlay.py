@@ -34,6 +34,8 @@ class Overlay:
         self.rows: dict[bytes, Row | None] = {}
         self.rows_bytes = 0
         """Estimated memory of `rows`."""
+        self.large_deletes = 0
+        """The number of keys that large deletes have removed. Their old versions may have the value `STORED`."""
         self._past: list[PastFields] = []  # Ordered by the revision at which they ended.
         self._past_bytes = 0
         self._new: set[bytes] = set()  # The keys that do not exist in the layers below.

@@ -152,5 +152,11 @@ class Base(Protocol):
     ) -> tuple[Sequence[Row], int | None]:
         """Return the next rows of the change log in a range and in `(after, through]`, and a cursor as above."""
 
+    def find(self, keys: Sequence[bytes], leases: LeaseIds) -> Sequence[Row]:
+        """Return the rows of those `keys` that exist, without their values and with the lease ids in `leases`."""
+
+    def missing(self, key: bytes) -> Exception:
+        """Return the exception that reports the loss of a version of `key`, which the checkpoint must have."""
+
     def records(self) -> Mapping[bytes, bytes]:
         """Return all metadata records (the machine's state other than rows), by name."""

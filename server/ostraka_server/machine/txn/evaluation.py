@@ -37,9 +37,10 @@ from ostraka_server.commands.results import (
 from ostraka_server.commands.txn_validation import OPERATORS
 from ostraka_server.machine.lease.lessor import Lessor
 from ostraka_server.machine.mvcc.budget import BudgetExceeded, ScanBudget
-from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, ToDelete, deleted_bytes, rows_to_delete
+from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, Allowance, Found
 from ostraka_server.machine.mvcc.range_scan import read, response_bytes
 from ostraka_server.machine.mvcc.rows import Rows
+from ostraka_server.machine.mvcc.stepwise import Steps
 from ostraka_server.machine.txn.workspace import Workspace
 from ostraka_server.machine.updates import evaluate
 from ostraka_server.values import Row
@@ -72,7 +73,7 @@ _RowsAt = Callable[[int], Rows | Rejected]
 
 def execute(
     request: TxnRequest, workspace: Workspace, rows_at: _RowsAt, lessor: Lessor, bytes_max: int = TXN_RESPONSE_BYTES_MAX
-) -> TxnResult | Rejected:
+) -> Steps[TxnResult | Rejected]:
     """Execute a well-formed transaction in a new `Workspace`, which buffers its writes.
 
     `rows_at` provides historical rows, and `bytes_max` limits the response. After an error the workspace may hold
@@ -81,7 +82,7 @@ def execute(
     try:
         execution = _Execution(workspace, rows_at, lessor, ScanBudget(TXN_ROWS_MAX), bytes_max)
         execution.choose(request)
-        return execution.run()
+        return (yield from execution.run())
     except _Abort as error:
         return error.rejected
     except BudgetExceeded:
@@ -99,7 +100,7 @@ class PartDone(NamedTuple):
     results: Sequence[OperationResult] | None
 
 
-def execute_part(part: Part, workspace: Workspace, rows_at: _RowsAt, lessor: Lessor) -> PartDone | Rejected:
+def execute_part(part: Part, workspace: Workspace, rows_at: _RowsAt, lessor: Lessor) -> Steps[PartDone | Rejected]:
     """Execute one shard's part of a cross-shard transaction. See `execute`."""
     budget = ScanBudget(TXN_ROWS_MAX)
     try:
@@ -113,7 +114,7 @@ def execute_part(part: Part, workspace: Workspace, rows_at: _RowsAt, lessor: Les
             for check, holds in zip(part.checks, held, strict=True)
         ):
             return PartDone(held, None)
-        return PartDone(held, _Execution(workspace, rows_at, lessor, budget).do_all(part.operations))
+        return PartDone(held, (yield from _Execution(workspace, rows_at, lessor, budget).do_all(part.operations)))
     except _Abort as error:
         return error.rejected
     except BudgetExceeded:
@@ -138,7 +139,7 @@ def staged_writes(part: Part, workspace: Workspace) -> list[Operation]:
     return writes
 
 
-def apply_staged(writes: Iterable[Operation], workspace: Workspace, lessor: Lessor) -> None:
+def apply_staged(writes: Iterable[Operation], workspace: Workspace, lessor: Lessor) -> Steps[None]:
     """Replay the writes of a staged (prepared) part of a cross-shard transaction.
 
     They were validated when the part was staged, and its claims (intents) have kept them valid.
@@ -146,9 +147,9 @@ def apply_staged(writes: Iterable[Operation], workspace: Workspace, lessor: Less
     for write in writes:
         kind = write.WhichOneof("request")
         if kind == "delete":
-            found = rows_to_delete(workspace, write.delete, _ANY_SIZE)
-            if isinstance(found, ToDelete) and found.rows:
-                workspace.delete(found.rows)
+            found = yield from lessor.deleter.find(workspace, write.delete, Allowance(_ANY_SIZE, _ANY_SIZE))
+            if isinstance(found, Found) and found.rows:
+                workspace.delete(found, key_bounds(write.delete.key, write.delete.range_end))
         elif kind == "put":
             workspace.put(write.put.key, write.put.value)
         else:
@@ -158,7 +159,7 @@ def apply_staged(writes: Iterable[Operation], workspace: Workspace, lessor: Less
                 workspace.put(put.key, put.value, lease.id)
             # The lease has expired, but the limit on expiries per entry has kept it from being postponed.
             elif (row := workspace.get(put.key)) is not None:
-                workspace.delete((row,))
+                workspace.delete(Found((row,)), key_bounds(put.key, b""))
 
 
 class _Abort(Exception):
@@ -182,7 +183,7 @@ class _Execution:
         self._workspace = workspace
         self._rows_at = rows_at
         self._bytes_left = bytes_max
-        self._deletes_left = DELETE_BYTES_MAX
+        self._allowance = Allowance(DELETE_BYTES_MAX)
 
     def choose(self, request: TxnRequest) -> None:
         """Evaluate the compares of a transaction, and those of each nested one that will run."""
@@ -197,33 +198,37 @@ class _Execution:
             if operation.HasField("txn"):
                 self.choose(operation.txn)
 
-    def run(self) -> TxnResult:
+    def run(self) -> Steps[TxnResult]:
         """Execute the next branch that `choose` has selected."""
         succeeded, operations = self._chosen.pop(0)
-        results = self.do_all(operations)
+        results = yield from self.do_all(operations)
         return TxnResult(self._workspace.revision, succeeded, results)
 
-    def do_all(self, operations: Iterable[Operation]) -> Sequence[OperationResult]:
+    def do_all(self, operations: Iterable[Operation]) -> Steps[Sequence[OperationResult]]:
         """Execute the operations in order."""
-        return [self._do(operation) for operation in operations]
+        results: list[OperationResult] = []
+        for operation in operations:
+            self._spend(_OPERATION_BYTES)
+            kind = operation.WhichOneof("request")
+            if kind == "delete":
+                results.append((yield from self._delete(operation.delete)))
+            elif kind == "txn":
+                results.append((yield from self.run()))
+            else:
+                results.append(self._do(kind, operation))
+        return results
 
-    def _do(self, operation: Operation) -> OperationResult:
-        self._spend(_OPERATION_BYTES)
-        kind = operation.WhichOneof("request")
+    def _do(self, kind: str | None, operation: Operation) -> OperationResult:
         if kind == "put":
             return self._put(operation.put)
         if kind == "get":
             return self._get(operation.get)
         if kind == "range":
             return self._range(operation.range)
-        if kind == "delete":
-            return self._delete(operation.delete)
         if kind == "leased_put":
             return self._put_leased(operation.leased_put)
-        if kind == "update":
-            return self._update(operation.update)
-        assert kind == "txn", "validation must have rejected this malformed transaction"
-        return self.run()
+        assert kind == "update", "validation must have rejected this malformed transaction"
+        return self._update(operation.update)
 
     def _get(self, request: GetRequest) -> ReadResult:
         row = self._rows(request.revision).get(request.key)
@@ -246,10 +251,7 @@ class _Execution:
         return PutResult(self._workspace.revision, prev)
 
     def _put_leased(self, request: LeasedPutRequest) -> PutResult:
-        more = sum(
-            deleted_bytes(put.key, put.value) for put, lease in self._workspace.leased if lease.id == request.lease
-        )
-        lease = self._lessor.lease_for(request, more)
+        lease = self._lessor.lease_for(request, self._workspace.leased)
         if isinstance(lease, Rejected):
             raise _Abort(lease)
         self._workspace.leased.append((request.put, lease))
@@ -264,9 +266,9 @@ class _Execution:
             raise _Abort(outcome)
         value, number, lease = outcome
         if not request.HasField("change"):  # The value is written again, and the request's size does not bound it.
-            self._deletes_left -= len(value)
-            if self._deletes_left < 0:
-                raise _Abort(_TOO_MUCH_KEPT)
+            self._allowance.bytes -= len(value)
+            if self._allowance.bytes < 0:
+                raise _Abort(_TOO_MUCH_REWRITTEN if self._lessor.deleter.allows_large else _TOO_MUCH_KEPT)
         if lease is not None:
             if workspace.staged_leases:
                 lease = workspace.staged_leases.get(key, lease)
@@ -277,15 +279,15 @@ class _Execution:
             self._spend(response_bytes(prev))
         return UpdateResult(workspace.revision, prev if request.prev_kv else None, prev is not None, number, lease_id)
 
-    def _delete(self, request: DeleteRequest) -> DeleteResult:
-        found = rows_to_delete(self._workspace, request, self._deletes_left)
+    def _delete(self, request: DeleteRequest) -> Steps[DeleteResult]:
+        found = yield from self._lessor.deleter.find(self._workspace, request, self._allowance)
         if isinstance(found, Rejected):
             raise _Abort(found)
-        rows, self._deletes_left = found.rows, self._deletes_left - found.size
+        rows = found.rows
         if request.prev_kv:
             self._spend(sum(map(response_bytes, rows)))
         if rows:
-            self._workspace.delete(rows)
+            self._workspace.delete(found, key_bounds(request.key, request.range_end))
         return DeleteResult(self._workspace.revision, len(rows), rows if request.prev_kv else ())
 
     def _rows(self, revision: int) -> Rows:
@@ -314,6 +316,11 @@ _TOO_MUCH = Rejected(
 )
 
 
+_TOO_MUCH_REWRITTEN = Rejected(
+    common_pb2.TOO_LARGE,
+    f"the values whose expiry the transaction changes exceed DELETE_BYTES_MAX ({DELETE_BYTES_MAX} bytes): change fewer "
+    "keys in one transaction",
+)
 _TOO_MUCH_KEPT = Rejected(
     common_pb2.TOO_LARGE,
     f"the values that the transaction deletes, or whose expiry it changes, exceed DELETE_BYTES_MAX ({DELETE_BYTES_MAX} "

@@ -29,8 +29,10 @@ from ostraka_server.levels import Level
 from ostraka_server.machine.claims import Claim, claims_in, leases_in, of_lease
 from ostraka_server.machine.lease.leases import Lease
 from ostraka_server.machine.lease.lessor import Lessor
+from ostraka_server.machine.mvcc.deleting import Found
 from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.mvcc.rows import Rows
+from ostraka_server.machine.mvcc.stepwise import Steps, finish
 from ostraka_server.machine.state_digest import StateDigest
 from ostraka_server.machine.txn.evaluation import (
     TXN_RESPONSE_BYTES_MAX,
@@ -72,28 +74,28 @@ class Participant:
 
     def read(self, request: TxnRequest, revision: int) -> TxnResult | Rejected:
         """Execute a read-only transaction."""
-        return execute(request, Workspace(self._layers, revision), self._rows_at, self._lessor)
+        return finish(execute(request, Workspace(self._layers, revision), self._rows_at, self._lessor))
 
     def transact(
         self, request: TxnRequest, revision: int, digest: StateDigest, bytes_max: int = TXN_RESPONSE_BYTES_MAX
-    ) -> tuple[TxnResult | Rejected, int]:
+    ) -> Steps[tuple[TxnResult | Rejected, int]]:
         """Execute a well-formed transaction. It fails without any effect if its response exceeds `bytes_max`."""
         if (claims := self._staging.claims) and claims.conflict_with(claims_in(of_transaction(request))):
             return CLAIMED, revision
         workspace = Workspace(self._layers, revision)
-        result = execute(request, workspace, self._rows_at, self._lessor, bytes_max)
+        result = yield from execute(request, workspace, self._rows_at, self._lessor, bytes_max)
         if isinstance(result, Rejected):
             return result, revision
-        return result, self._write(workspace, digest, succeeded=result.succeeded)
+        return result, (yield from self._write(workspace, digest, succeeded=result.succeeded))
 
-    def transact_each(self, request: TxnsRequest, revision: int, digest: StateDigest) -> Applied:
+    def transact_each(self, request: TxnsRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
         """Execute the transactions of a batch in order. One that fails has no effect, and the others continue."""
         results: list[TxnResult | Rejected] = []
         bytes_left = BATCH_RESPONSE_BYTES_MAX
         for each in request.txns[:]:
             result: TxnResult | Rejected = _NOT_SIMPLE
             if keys_if_simple(each) is not None:
-                result, revision = self.transact(each, revision, digest, bytes_left)
+                result, revision = yield from self.transact(each, revision, digest, bytes_left)
             if type(result) is Rejected:
                 digest.reject(result.reason)
             else:
@@ -101,10 +103,15 @@ class Participant:
             results.append(result)
         return BatchResult(revision, results), revision
 
-    def _write(self, workspace: Workspace, digest: StateDigest, *, succeeded: bool = True) -> int:
+    def _write(self, workspace: Workspace, digest: StateDigest, *, succeeded: bool = True) -> Steps[int]:
         """Apply a transaction's buffered writes to the shard, and return the new revision."""
         digest.transact(succeeded, len(workspace.writes))
-        workspace.commit(self._layers, digest)
+        for write in workspace.writes:
+            if isinstance(write, Found):
+                yield from self._lessor.deleter.remove(write, workspace.revision, digest)
+            else:
+                self._layers.put(*write)
+                digest.put(write[0])
         if not (workspace.leased or self._lessor.leases.attached):  # This is the common case.
             return workspace.revision
         named = {lease.id for _, lease in workspace.leased}
@@ -112,9 +119,12 @@ class Participant:
             self._lessor.attach(put.key, put.value, lease, digest, spared=named)
         leased = {put.key for put, _ in workspace.leased}
         self._lessor.leases.detach(key for key in workspace.changed if key not in leased)
+        for write in workspace.writes:
+            if isinstance(write, Found) and write.is_large:
+                yield from self._lessor.leases.detach_large(write)
         return workspace.revision
 
-    def stage(self, request: StageRequest, revision: int, digest: StateDigest) -> Applied:
+    def stage(self, request: StageRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
         part, attempt, claims = request.part, request.attempt, self._staging.claims
         if (rejected := check_part(part)) is not None:
             return rejected, revision
@@ -127,7 +137,7 @@ class Participant:
         )
         if duplicate is not None:  # The coordinator may use either response, so both must report the same leases.
             workspace.staged_leases = self._leases_of(duplicate)
-        done = execute_part(part, workspace, self._rows_at, self._lessor)
+        done = yield from execute_part(part, workspace, self._rows_at, self._lessor)
         if isinstance(done, Rejected):
             return done, revision
         if done.results is None:
@@ -157,7 +167,7 @@ class Participant:
         puts = (each.leased_put for each in stage.writes)
         return {each.put.key: lease for each in puts if (lease := self._lessor.leases.get(each.lease)) is not None}
 
-    def commit(self, request: CommitRequest, revision: int, digest: StateDigest) -> Applied:
+    def commit(self, request: CommitRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
         attempt = request.attempt
         if not self._staging.may_commit(attempt):
             return _DEPOSED, revision
@@ -167,24 +177,24 @@ class Participant:
         if claims and claims.conflict_with(claims_in(of_part(request.part)), ignoring=name_of(attempt)):
             return CLAIMED, revision
         workspace = Workspace(self._layers, revision)
-        done = execute_part(request.part, workspace, self._rows_at, self._lessor)
+        done = yield from execute_part(request.part, workspace, self._rows_at, self._lessor)
         if isinstance(done, Rejected):
             return done, revision
         if done.results is None:
             return StagedResult(revision, 0, 0, done.held, ()), revision
         digest.stage(b"commits", name_of(attempt))
-        revision = self._write(workspace, digest)
+        revision = yield from self._write(workspace, digest)
         if request.staged:
             self._staging.commit(attempt, list(request.staged))
         return CommitResult(revision, attempt, done.results, request.others), revision
 
-    def resolve(self, request: ResolveRequest, revision: int, digest: StateDigest) -> Applied:
+    def resolve(self, request: ResolveRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
         committed = {(each.group, each.slot) for each in request.staged}
         for stage in self._staging.of(request.attempt):
             if (stage.group, stage.slot) in committed:
                 workspace = Workspace(self._layers, revision)
-                apply_staged(stage.writes, workspace, self._lessor)
-                revision = self._write(workspace, digest)
+                yield from apply_staged(stage.writes, workspace, self._lessor)
+                revision = yield from self._write(workspace, digest)
             digest.stage(b"ended", stage.name)
             self._staging.end(stage)
             if self.level >= Level.UPDATES:

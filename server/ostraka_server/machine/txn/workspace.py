@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from bisect import insort
+from collections.abc import Generator, Iterable, Iterator, Mapping
+from contextlib import closing, contextmanager
 from itertools import chain
+from operator import itemgetter
 
 from sortedcontainers import SortedDict
 
 from ostraka.v1.kv_pb2 import PutRequest
 from ostraka_server.machine.lease.leases import Lease
-from ostraka_server.machine.mvcc.layers import Layers
+from ostraka_server.machine.mvcc.deleting import Found
 from ostraka_server.machine.mvcc.rows import UNKNOWN, Rows, Unknown, row_put
-from ostraka_server.machine.state_digest import StateDigest
 from ostraka_server.overlay_merge import merge_overlay
-from ostraka_server.values import Row, Window
+from ostraka_server.values import Bounds, Row, Window
 
-Write = tuple[Row, Row | None] | list[Row]
-"""One buffered write of a transaction: a put's new and previous row, or the list of rows that one delete removes."""
+Write = tuple[Row, Row | None] | Found
+"""One buffered write of a transaction: a put's new and previous row, or the rows that one delete removes."""
 
 
 class Workspace(Rows):
@@ -31,6 +32,8 @@ class Workspace(Rows):
         self._changes: dict[bytes, Row | None] = {}
         """The changed rows. The first range read replaces this with a SortedDict, which is expensive to create."""
         self._new: set[bytes] = set()
+        self._cleared: list[Bounds] = []
+        """The ranges of large deletes, whose keys are too many to be added to `_changes` or to be skipped singly."""
         self.writes: list[Write] = []
         """The transaction's buffered puts and deletes, in execution order."""
         self.leased: list[tuple[PutRequest, Lease]] = []
@@ -40,10 +43,12 @@ class Workspace(Rows):
 
     @property
     def changed(self) -> Iterable[bytes]:
-        """The keys that the transaction has put or deleted so far, in ascending order."""
+        """The keys that the transaction has put or deleted so far, except by large deletes, in ascending order."""
         return sorted(self._changes)
 
     def get(self, key: bytes) -> Row | None:
+        if self._cleared and not self._remaining(key, key + b"\0"):
+            return None
         row: Row | Unknown | None = self._changes.get(key, UNKNOWN)
         return self._below.get(key) if row is UNKNOWN else row
 
@@ -51,14 +56,35 @@ class Workspace(Rows):
     def scan(
         self, start: bytes, end: bytes | None, *, values: bool, descending: bool = False
     ) -> Iterator[Iterator[Row]]:
-        changes = ((key, self._changes[key]) for key in self._changed(start, end, descending=descending))
-        with self._below.scan(start, end, values=values, descending=descending) as found:
-            seen = chain.from_iterable(merge_overlay(changes, zip(found), descending=descending))
-            yield seen if values else (row._replace(value=b"") for row in seen)
+        with closing(self._scan(start, end, values=values, descending=descending)) as rows:
+            yield rows
+
+    def _scan(self, start: bytes, end: bytes | None, *, values: bool, descending: bool) -> Generator[Row, None, None]:
+        for bounds in self._remaining(start, end)[:: -1 if descending else 1]:
+            changes = ((key, self._changes[key]) for key in self._changed(*bounds, descending=descending))
+            with self._below.scan(*bounds, values=values, descending=descending) as found:
+                seen = chain.from_iterable(merge_overlay(changes, zip(found), descending=descending))
+                yield from seen if values else (row._replace(value=b"") for row in seen)
 
     def count(self, start: bytes, end: bytes | None) -> int:
-        added = sum((self._changes[key] is not None) - (key not in self._new) for key in self._changed(start, end))
-        return self._below.count(start, end) + added
+        count = 0
+        for bounds in self._remaining(start, end):
+            count += self._below.count(*bounds)
+            count += sum((self._changes[key] is not None) - (key not in self._new) for key in self._changed(*bounds))
+        return count
+
+    def _remaining(self, start: bytes, end: bytes | None) -> list[Bounds]:
+        """Return the parts of a range that no large delete has cleared, in ascending order."""
+        parts: list[Bounds] = []
+        for first, last in self._cleared:
+            if end is not None and first >= end:
+                break
+            if start < first:
+                parts.append((start, first))
+            if last is None or (end is not None and last >= end):
+                return parts
+            start = max(start, last)
+        return [*parts, (start, end)]
 
     def window(
         self, start: bytes, end: bytes | None, keys_max: int, bytes_max: int, *, values: bool, descending: bool
@@ -75,22 +101,14 @@ class Workspace(Rows):
         self.writes.append((row, prev))
         return prev
 
-    def delete(self, rows: Sequence[Row]) -> None:
-        """Delete one or more existing rows."""
-        self._changes.update((row.key, None) for row in rows)
+    def delete(self, found: Found, bounds: Bounds) -> None:
+        """Delete one or more existing rows, which are all that `bounds` contains."""
+        if found.is_large:
+            insort(self._cleared, bounds, key=itemgetter(0))
+        else:
+            self._changes.update((row.key, None) for row in found.rows)
         self.revision = self._begun + 1
-        self.writes.append(list(rows))
-
-    def commit(self, layers: Layers, digest: StateDigest) -> None:
-        """Apply the transaction's buffered writes to the shard's rows (`layers`), and add them to the state hash."""
-        for write in self.writes:
-            if isinstance(write, tuple):
-                layers.put(*write)
-                digest.put(write[0])
-            else:
-                for row in write:
-                    layers.delete(row, self.revision)
-                digest.delete(self.revision, write)
+        self.writes.append(found)
 
     def _changed(self, start: bytes, end: bytes | None, *, descending: bool = False) -> Iterator[bytes]:
         self._changes = changes = self._changes if isinstance(self._changes, SortedDict) else SortedDict(self._changes)

@@ -199,10 +199,12 @@ class Flusher:
         if self._applier.lost:  # Nothing can be written until the store has been replaced.
             return
         machine = self._applier.machine
+        if machine.is_applying:  # Only whole entries can be written.
+            return
         if machine.unflushed_entries:
             self._work.set()
         entries = machine.unflushed_entries  # The counts include a flush in progress.
-        is_near_limit = self._applier.memory.is_urgent(machine.unflushed_bytes)
+        is_near_limit = self._applier.memory.is_urgent(machine.unflushed_bytes) or self._applier.awaits_flush
         is_near_limit = is_near_limit or entries >= PACED_ENTRIES_FACTOR * self._urgent_entries
         if is_near_limit:
             self._pace.end()

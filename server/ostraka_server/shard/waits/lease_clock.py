@@ -9,6 +9,8 @@ proposed.
 
 Rule 2. While leases exist, the leader proposes an entry as soon as one of them has expired, and at least every
 `tick_s`, so that the next leader does not start far behind.
+
+Rule 3. The clock stands still while a large delete keeps the leader from proposing renewals.
 """
 
 from __future__ import annotations
@@ -30,6 +32,7 @@ class LeaseClock:
         self._tick_s = tick_s
         self._started_at = self._stamped_at = 0.0
         self._started_ms = 0
+        self._paused_at = inf
 
     @property
     def is_running(self) -> bool:
@@ -40,6 +43,17 @@ class LeaseClock:
         """Start the lease clock on a new leader at `time_ms`, the last lease time that the shard has applied."""
         self.ballot, self._started_ms = ballot, time_ms
         self._started_at = self._stamped_at = now
+        self._paused_at = inf
+
+    def pause(self, now: float) -> None:
+        """Make the group time stand still until `resume` is called."""
+        self._paused_at = min(self._paused_at, now)
+
+    def resume(self, now: float) -> None:
+        """Continue from the group time at which the clock was paused, if it was."""
+        if self._paused_at < inf:
+            self._started_at += now - self._paused_at
+            self._paused_at = inf
 
     def stop(self) -> None:
         """Stop the clock that expires leases, because this replica is no longer the leader."""
@@ -47,7 +61,8 @@ class LeaseClock:
 
     def ms(self, now: float) -> int:
         """Return the group time (the clock for leases) at `now` on the node's clock, or 0 if this clock is stopped."""
-        return 0 if self.ballot is None else self._started_ms + int((now - self._started_at) * 1000)
+        elapsed_s = min(now, self._paused_at) - self._started_at
+        return 0 if self.ballot is None else self._started_ms + int(elapsed_s * 1000)
 
     def stamp(self, now: float) -> int:
         """Return the group time (the clock for leases) at `now`, and record that a log entry carries this time."""

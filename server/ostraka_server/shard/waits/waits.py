@@ -136,6 +136,7 @@ class Waits:
         A leader calls this in each `Group.step`, unless it has decided entries left to apply.
         """
         replica, machine = self._replica, self._applier.machine
+        self._lease_clock.resume(now)
         if machine.level < Level.LEASES or not replica.serving:
             return
         if machine.restore.is_closed:  # Restored leases count their time from the end of the restore.
@@ -149,6 +150,10 @@ class Waits:
         if now >= self.deadline:
             releases = [Command(release=release) for release in self._locks.take_absent(now)]
             self._own_slot = self._proposer.propose_own(now, self.stamp(now), releases)
+
+    def pause(self, now: float) -> None:
+        """Keep leases from running out until the next call of `lead`, because they cannot be renewed meanwhile."""
+        self._lease_clock.pause(now)
 
     def follow(self) -> None:
         """Reroute the calls that need the leader. A replica that does not lead calls this in each `Group.step`."""

@@ -58,6 +58,12 @@ class ChangeBuffer:
         segment.size_bytes += size
         self.size_bytes += size
 
+    def skip_to(self, revision: int) -> None:
+        """Drop all changes, and continue after `revision`."""
+        self.after = self.through = revision
+        self.size_bytes = 0
+        self._segments.clear()
+
     def evict(self) -> None:
         """Remove the oldest segment. The buffer must not be empty."""
         segment = self._segments.pop(0)
@@ -93,6 +99,11 @@ class ChangeBuffers:
         """Release the memory of a buffer."""
         self._buffers.remove(buffer)
         self._size_bytes -= buffer.size_bytes
+
+    def skip_to(self, buffer: ChangeBuffer, revision: int) -> None:
+        """Empty one of the buffers, because the changes that lead to `revision` are not buffered."""
+        self._size_bytes -= buffer.size_bytes
+        buffer.skip_to(revision)
 
     def append(self, buffer: ChangeBuffer, changes: Sequence[KeyChange], through: int) -> None:
         """Add the changes that lead to the revision `through` to one of the buffers."""

@@ -100,7 +100,12 @@ class Watches:
             return
         machine = self._applier.machine
         self._last_reply = None
-        if machine.revision != buffer.through:
+        if (span := machine.large_span) is not None:  # The watchers of these keys replay the entry in pages.
+            low, high = span
+            waiting = self._waiting.items()
+            self._release(call for call, (start, end, *_) in waiting if start <= high and (end is None or end > low))
+            self._buffers.skip_to(buffer, machine.revision)
+        elif machine.revision != buffer.through:
             changes = machine.last_changes()
             self._buffers.append(buffer, changes, machine.revision)
             if self._waiting:

@@ -1,0 +1,28 @@
+"""Computations that can pause between steps, so that a large log entry does not block the event loop."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from types import GeneratorType
+from typing import TYPE_CHECKING, TypeVar
+
+T = TypeVar("T")
+
+Steps = Generator[None, None, T]
+"""A computation of a `T` that yields wherever it may pause. It must hold no cursor of the store at those points."""
+
+# `isinstance(value, Unfinished)` detects `Steps`. The abstract class narrows types, but is slow to test.
+if TYPE_CHECKING:
+    Unfinished = Generator
+else:
+    Unfinished = GeneratorType
+
+
+def finish(steps: Steps[T]) -> T:
+    """Run the remaining steps without a pause, and return their result."""
+    while True:
+        try:
+            next(steps)
+        except StopIteration as stop:
+            result: T = stop.value
+            return result

@@ -1,0 +1,103 @@
+"""Deletes that take many steps, in a simulated cluster."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from ostraka.txn import Put
+from ostraka_server.machine import Machine
+from ostraka_server.machine.mvcc import deleting
+from ostraka_server.shard import applier
+from ostraka_server.shard.budgets import APPLY_MS_MAX, ApplyBudget
+from tests.simulation.stack.simulator.cluster import Cluster, run
+
+pytestmark = pytest.mark.simulation
+
+KEYS = [b"k%02d" % number for number in range(60)]
+
+
+@pytest.fixture(autouse=True)
+def one_small_step_per_iteration(monkeypatch):
+    def charge(budget, since):
+        budget._spent_ms += APPLY_MS_MAX
+
+    monkeypatch.setattr(deleting, "STEP_KEYS", 2)
+    monkeypatch.setattr(applier, "UNFLUSHED_DELETES_MAX", 10)
+    monkeypatch.setattr(ApplyBudget, "charge", charge)
+
+
+def test_watchers_and_readers_see_a_cross_shard_delete_whole() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client(timeout=10)
+        await client.txn(then=[Put(key, key) for key in KEYS])
+        await client.split(KEYS[30])
+        await cluster.sleep(20)
+        async with client.watch(prefix="k", prev_kv=True) as watch, client.watch("other") as unrelated:
+            await cluster.sleep(1)
+            deletion, counts = asyncio.ensure_future(client.delete(prefix="k")), set[int]()
+            while 0 not in counts:
+                counts.add(await client.count(KEYS[0], KEYS[30]))
+            assert (await deletion).deleted == 60 and counts <= {0, 30}
+            revisions = [await watch.poll_revision(5), await watch.poll_revision(5)]
+            assert sorted([event.prev.value for event in each] for each in revisions) == [KEYS[:30], KEYS[30:]]
+            await client.put("other", "value")
+            assert (await unrelated.poll(5)).value == b"value"
+
+    run(scenario)
+
+
+def test_a_long_delete_costs_no_election_no_lease_and_no_other_shard(monkeypatch) -> None:
+    is_held = False
+
+    async def scenario(cluster: Cluster) -> None:
+        nonlocal is_held
+        client = cluster.client(timeout=20)
+        await client.txn(then=[Put(key, key) for key in KEYS])
+        await client.split("m")
+        await cluster.sleep(5)
+        await client.put("ephemeral", "value", ttl=2)
+        ballots = [group.replica.ballot for group in cluster.groups(1)]
+        is_held, deletion = True, asyncio.ensure_future(client.delete(prefix="k"))
+        await cluster.sleep(0.5)
+        reading = asyncio.ensure_future(client.get(KEYS[0]))
+        await client.put("z", "value")
+        await cluster.sleep(4)
+        assert not deletion.done() and not reading.done()
+        is_held = False
+        for node in cluster.nodes:
+            for hosted in node.up.replicas.hosted.values():
+                hosted.wake()
+        assert (await deletion).deleted == 60 and await reading is None
+        await cluster.sleep(0.5)
+        assert await client.get("ephemeral") is not None
+        assert [group.replica.ballot for group in cluster.groups(1)] == ballots
+        await cluster.sleep(3)
+        assert await client.get("ephemeral") is None
+
+    may_apply = applier.Applier._may_apply
+    monkeypatch.setattr(
+        applier.Applier, "_may_apply", lambda self: may_apply(self) and not (is_held and self.machine.is_applying)
+    )
+    run(scenario)
+
+
+def test_a_node_holds_the_large_delete_of_one_shard_at_a_time(monkeypatch) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client, advance, most = cluster.client(timeout=10), Machine.advance, [0]
+        await client.txn(then=[Put(key, key) for key in KEYS])
+        for at in (KEYS[20], KEYS[40]):
+            await client.split(at)
+        await cluster.sleep(5)
+        groups = [group for number in cluster.group_numbers for group in cluster.groups(number)]
+
+        def observed(machine, slot, payload):
+            most[0] = max(most[0], sum(group.machine.unflushed_deletes > 0 for group in groups))
+            return advance(machine, slot, payload)
+
+        monkeypatch.setattr(Machine, "advance", observed)
+        await asyncio.gather(*(client.delete(KEYS[first], KEYS[first + 19]) for first in (0, 20, 40)))
+        assert most == [1]
+
+    run(scenario, size=1)
