@@ -26,7 +26,7 @@ from ostraka_server.machine.mvcc.changes import (
 )
 from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.mvcc.overlay import Overlay
-from ostraka_server.values import END, MOD, PastFields, Row, row_of
+from ostraka_server.values import END, MOD, STORED, PastFields, Row, row_of
 
 OVERLAY_KEYS_PER_STEP = OVERLAY_VERSIONS_PER_STEP = 64
 """The number of an overlay's keys, or of the old versions of one key, after which the scan checks its budget."""
@@ -129,11 +129,19 @@ class ChangeScan:
     def _add_old(self, versions: Sequence[PastFields]) -> None:
         """Add old versions. Each may belong to two changes: the one that wrote it and the one that ended it."""
         first, prev = self._query.first, self._query.prev
-        for past in versions:
+        for past in map(self._with_needed_value, versions):
             if first <= (place := (past[END], past[0])) < self._cutoff:
                 self._ended[place] = kept = past if prev else (past[0], b"", *past[2:])
                 self._grow(len(kept[0]) + len(kept[1]))
             self._add_created(row_of(past[:END]))
+
+    def _with_needed_value(self, past: PastFields) -> PastFields:
+        """Read the value of a version that a large delete has ended, if the page may include that value."""
+        if past[1] is STORED:
+            revisions = (past[MOD], past[END]) if self._query.prev else (past[MOD],)
+            if any(self._query.first <= (revision, past[0]) < self._cutoff for revision in revisions):
+                return past[0], self._layers.value_of(past), *past[2:]
+        return past
 
     def _add_created(self, row: Row) -> None:
         self._budget.charge_row(row)
