@@ -57,7 +57,7 @@ def buffer_survives_snapshot() -> Patches:
 def replay_skips_old_versions() -> Patches:
     """A replay reads only the current rows of the store, and so misses deletes and overwritten values."""
 
-    def scan_nothing(self: ChangeScan) -> Iterator[None]:
+    def scan_nothing(self: ChangeScan, *selection: object) -> Iterator[None]:
         return iter(())
 
     return [patch.object(ChangeScan, "_scan_old_versions", scan_nothing)]
