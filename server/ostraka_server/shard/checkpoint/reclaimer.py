@@ -24,6 +24,9 @@ BATCH_BLOCKS_MIN, BATCH_BLOCKS_MAX = 1, 128
 Steps start small and grow while they are fast. A block holds 64 small rows, or one row of 1 MiB.
 """
 
+SWEEP_BLOCKS_MAX = 512
+"""The maximum size of a step of a sweep. It visits the whole store, so its steps must fill `BATCH_S`."""
+
 BLOCK_ROWS = 64
 """How many rows a step may delete, sweep, convert or scrub in place of one block of old row versions."""
 
@@ -240,7 +243,6 @@ class Reclaimer:
         took = self._clock.now() - began
         self.batch_seconds.observe(took)
         if more:
-            self._blocks[kind] = (
-                min(2 * blocks, BATCH_BLOCKS_MAX) if took < BATCH_S else max(blocks // 2, BATCH_BLOCKS_MIN)
-            )
+            most = SWEEP_BLOCKS_MAX if kind == "sweep" else BATCH_BLOCKS_MAX
+            self._blocks[kind] = min(2 * blocks, most) if took < BATCH_S else max(blocks // 2, BATCH_BLOCKS_MIN)
         return more

@@ -147,6 +147,20 @@ def test_a_cross_shard_transaction_stores_nothing_in_a_full_shard():
     run(scenario)
 
 
+def test_the_reserve_and_its_floor_grow_by_the_space_that_merges_need():
+    async def scenario(cluster):
+        replicas = cluster.must_lead.up.replicas
+        reserve, store = replicas.reserve, replicas.hosted[1].store
+        configured = reserve.needed_bytes - reserve.merge_bytes, reserve.floor_bytes - reserve.merge_bytes
+        for name in "ab":
+            await cluster.client().put_many({f"{name} {number}": "value" for number in range(50)})
+            await cluster.sleep(1)
+        assert store.merge_bytes > 0
+        assert (reserve.needed_bytes, reserve.floor_bytes) == tuple(each + store.merge_bytes for each in configured)
+
+    run(scenario, store=Store(flush_interval_ms=200))
+
+
 @pytest.mark.parametrize("later_deletes", [0, 1])
 def test_a_compaction_frees_the_values_of_the_last_delete_only_on_a_full_disk(later_deletes):
     async def scenario(cluster):

@@ -1,0 +1,77 @@
+"""The space that a store's upkeep needs, and what happens if it meets a full disk or damage."""
+
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from ostraka_server.disk.store import (
+    DamagedStore,
+    DiskFull,
+    FileFactory,
+    MemoryFactory,
+    Owner,
+    Store,
+    child_bytes,
+    copy_for_child,
+)
+from ostraka_server.levels import Level
+from ostraka_server.values import EMPTY_STATE, Delta, Row
+
+OWNER = Owner("c", "n1", 1)
+
+
+def filled(factory, level=Level.INDEXED_STORE):
+    """Return a store with 1,000 small values in the keys before "5", and 1,000 large ones in the others."""
+    store, keys = Store.open(factory, OWNER), [b"%04d" % number for number in range(4000, 6000)]
+    rows = {key: Row(key, bytes(100 if key < b"5" else 400), 2, 2, 1) for key in keys}
+    store.write(Delta(rows, (), {}, EMPTY_STATE._replace(applied_slot=1, revision=2, level=level)))
+    return store
+
+
+@pytest.mark.parametrize("level", [Level.FIRST, Level.INDEXED_STORE])
+@pytest.mark.parametrize("start", [b"4001", b"5", b"5900"])
+def test_the_estimate_of_a_childs_size_is_a_close_upper_bound(tmp_path, start, level):
+    factory, image = FileFactory(tmp_path / "parent"), FileFactory(tmp_path / "child").begin()
+    with closing(filled(factory, level)) as store:
+        copy_for_child(factory, 1, image, OWNER._replace(group=2), start)
+        assert image.size <= child_bytes(factory, start) <= image.size + store.used_bytes // 5
+
+
+def test_a_conversion_that_finds_the_disk_full_changes_nothing_and_can_be_repeated():
+    with closing(filled(MemoryFactory(), Level.FIRST)) as store:
+        store.write(Delta({}, (), {}, store.state()._replace(applied_slot=2, level=Level.INDEXED_STORE)))
+        store._writer.execute("PRAGMA max_page_count = 1")
+        with pytest.raises(DiskFull):
+            while store.convert(100):
+                pass
+        assert store.is_converting and store.count(b"", None)[0] == 2000
+        store._writer.execute("PRAGMA max_page_count = 100000")
+        while store.convert(100):
+            pass
+        assert store.count(b"", None)[0] == 2000
+
+
+def test_a_sweep_does_not_mistake_a_row_with_a_corrupted_key_for_garbage():
+    with closing(filled(MemoryFactory())) as store:
+        store._writer.execute("UPDATE version SET key = x'00' WHERE id = 1")
+        store.delete_outside(b"", b"5", 2000)
+        with pytest.raises(DamagedStore):
+            store.sweep(2, b"", b"5", 100)
+
+
+def test_a_scrub_accounts_for_a_sweep_whose_wal_checkpoint_has_failed(monkeypatch):
+    def fail(writer):
+        error = sqlite3.OperationalError("database or disk is full")
+        error.sqlite_errorcode = sqlite3.SQLITE_FULL
+        raise error
+
+    factory = MemoryFactory()
+    with closing(filled(factory)) as store:
+        store.begin_scrub(even_if_small=True)
+        store.delete_outside(b"5", b"", 2000)
+        monkeypatch.setattr(factory, "committed", fail)
+        with pytest.raises(DiskFull):
+            store.sweep(2, b"5", b"", 100)
+        while store.scrub(1000):
+            pass
