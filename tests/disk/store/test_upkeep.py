@@ -43,8 +43,7 @@ def test_a_conversion_that_finds_the_disk_full_changes_nothing_and_can_be_repeat
         store.write(Delta({}, (), {}, store.state()._replace(applied_slot=2, level=Level.INDEXED_STORE)))
         store._writer.execute("PRAGMA max_page_count = 1")
         with pytest.raises(DiskFull):
-            while store.convert(100):
-                pass
+            all(store.convert(100) for _ in range(2000))
         assert store.is_converting and store.count(b"", None)[0] == 2000
         store._writer.execute("PRAGMA max_page_count = 100000")
         while store.convert(100):

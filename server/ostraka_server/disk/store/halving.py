@@ -61,7 +61,7 @@ def size_bound(connection: sqlite3.Connection, start: bytes, name: str) -> int:
         connection.execute(f"PRAGMA {PARENT}.{each}").fetchone()[0]
         for each in ("page_count", "freelist_count", "page_size")
     )
-    size = (pages - free_pages) * page_bytes
+    size = (pages - free_pages + len(_ROWS)) * page_bytes  # The last page of each table may be almost empty.
     if (ledger := read_ledger(connection, name, PARENT)) is not None and ledger.log_after is not None:
         row = f"size + 2 * length(key) + {key_index.ROW_BYTES}"
         is_visible = f"key NOT IN (SELECT key FROM {PARENT}.recent)"

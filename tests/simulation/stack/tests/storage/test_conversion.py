@@ -129,11 +129,12 @@ def test_a_full_disk_postpones_a_conversion_and_replicas_with_different_layouts_
         await flushed(cluster)
         stores = [shard(host).store for host in cluster.nodes]
         for revision in range(2, cluster.must_lead.up.group.machine.revision + 1):
-            results = []
-            for store in stores:
-                with store.scan_at(b"", None, revision, values=True) as batches:
-                    results.append(([row for rows in batches for row in rows], store.count_at(b"", None, revision)[0]))
-            assert results[0] == results[1] == results[2] and results[0][0]
+            results = [[store.get_at(key, revision) for key in (*ROWS, b"other")] for store in stores]
+            assert results[0] == results[1] == results[2] and any(results[0])
+        results = [
+            [row async for row in cluster.client_through(host).range(serializable=True)] for host in cluster.nodes
+        ]
+        assert results[0] == results[1] == results[2] and len(results[0]) == len(ROWS)
         assert findings(await check(cluster)) == {} and shard(full).unconverted_keys == len(ROWS) - 1
         full.disk.fill(PLENTY)
         await verify(cluster, client)
