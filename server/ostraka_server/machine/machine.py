@@ -398,8 +398,7 @@ class Machine:
         if self._level != Level.LEASES:
             return outcome
         # Results are replicated in sessions, and the release of level 9 reports no leases in them.
-        result: Result = finish(outcome) if isinstance(outcome, Unfinished) else outcome
-        return without_leases(result)
+        return cast(Result, without_leases(finish(outcome) if isinstance(outcome, Unfinished) else outcome))
 
     def claims_of(self, spec: CommandSpec[Any], request: Any) -> Sequence[Claim]:
         """Return the claims (intents) on the keys, locks and leases that a request would access in the current state.

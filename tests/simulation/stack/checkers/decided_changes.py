@@ -165,9 +165,13 @@ class _RecordingDigest(StateDigest):
         super().put_many(rows)
         self._effects.writes += [(row.mod_revision, row.key, row.value) for row in rows]
 
-    def delete(self, revision: int, rows: Sequence[Row]) -> None:
-        super().delete(revision, rows)
-        self._effects.writes += [(revision, row.key, None) for row in rows]
+    def begin_delete(self, revision: int, count: int) -> None:
+        super().begin_delete(revision, count)
+        self._deleted_at = revision
+
+    def deleted(self, rows: Sequence[Row]) -> None:
+        super().deleted(rows)
+        self._effects.writes += [(self._deleted_at, row.key, None) for row in rows]
 
     def compact(self, revision: int) -> None:
         super().compact(revision)
