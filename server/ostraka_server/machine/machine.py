@@ -50,7 +50,7 @@ from ostraka_server.machine.lease.lessor import Lessor
 from ostraka_server.machine.mvcc.cache import Cache
 from ostraka_server.machine.mvcc.change_scan import ChangeScan
 from ostraka_server.machine.mvcc.changes import ChangeQuery, KeyChange, changes_of
-from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, Allowance
+from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, DELETE_PREV_BYTES_MAX, Allowance
 from ostraka_server.machine.mvcc.history import History
 from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.mvcc.revision_times import RevisionTimes
@@ -487,7 +487,21 @@ class Machine:
         self.lessor.leases.detach(request.keys)
         return PutResult(self._revision, None)
 
-    def _delete(self, request: DeleteRequest, digest: StateDigest) -> Steps[Result]:
+    def _delete(self, request: DeleteRequest, digest: StateDigest) -> Outcome:
+        """Execute a delete. One key of an ordinary size can reach no limit, and is deleted without a generator."""
+        row = None if request.range_end else self._layers.get(request.key)
+        if request.range_end or (row is not None and len(row[1]) > DELETE_PREV_BYTES_MAX // 2):
+            return self._delete_in_steps(request, digest)
+        if row is None:
+            return DeleteResult(self._revision, 0, ())
+        self._revision = revision = self._revision + 1
+        digest.begin_delete(revision, 1)
+        digest.deleted(rows := (row,))
+        self._layers.delete(row, revision)
+        self.lessor.leases.detach((row[0],))
+        return DeleteResult(revision, 1, rows if request.prev_kv else ())
+
+    def _delete_in_steps(self, request: DeleteRequest, digest: StateDigest) -> Steps[Result]:
         found = yield from self._deleter.find(self._layers, request, Allowance(DELETE_BYTES_MAX))
         if isinstance(found, Rejected):
             return found
