@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.disk.store import MemoryFactory, Owner, Store
+from ostraka_server.disk.store.layout import Thresholds
 from ostraka_server.levels import HIGHEST
 from ostraka_server.machine import Cache, ChangeQuery, Machine, ScanBudget
 from ostraka_server.values import EMPTY_STATE, Row
@@ -18,9 +19,9 @@ TTL_MS = 1000
 class Replica:
     """A state machine whose flushes, reclamation and restarts the test controls."""
 
-    def __init__(self, *, level=HIGHEST, cache_bytes=1 << 20):
+    def __init__(self, *, level=HIGHEST, cache_bytes=1 << 20, factory=None):
         self.level, self.log, self._cache_bytes = level, [], cache_bytes
-        self.store = Store.open(MemoryFactory(), Owner("c", "n1", GROUP))
+        self.store = Store.open(factory or MemoryFactory(), Owner("c", "n1", GROUP))
         self.restart()
 
     def restart(self):
@@ -57,11 +58,23 @@ class Replica:
 
     def reclaim(self, blocks_max=1000):
         self.store.reclaim(self.machine.reclaimable_revision, blocks_max)
+        self.store.sweep(self.machine.reclaimable_revision, b"", b"", blocks_max)
 
     def changes(self, after, start=b"\0", end=None, *, bytes_max=1 << 20):
         """Return all changes after a revision, with their previous rows."""
         assert self.machine.check_changes(after) is None
         return all_changes(self.machine, ChangeQuery(start, end, after, self.machine.revision, prev=True), bytes_max)
+
+
+def large_replica(level=HIGHEST):
+    """Return a replica whose store has the thresholds of a real one, with which it loads many keys quickly."""
+    factory = MemoryFactory()
+    factory.thresholds = Thresholds()
+    return Replica(level=level, factory=factory)
+
+
+def numbered(count):
+    return [b"%06d" % number for number in range(count)]
 
 
 def all_changes(machine, query, bytes_max):

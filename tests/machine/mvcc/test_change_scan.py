@@ -9,14 +9,14 @@ from random import Random
 import pytest
 
 from ostraka.v1.common_pb2 import COMPACTED
-from ostraka_server.disk.store import blocks, past
+from ostraka_server.disk.store import blocks, past, versions
 from ostraka_server.levels import Level
 from ostraka_server.machine import ChangeQuery, ScanBudget, change_bytes, page_of
 from ostraka_server.machine.mvcc import change_scan
 from ostraka_server.machine.mvcc.change_scan import ChangeScan
 from ostraka_server.values import Row
 from tests.machine.commands import compact, delete, put
-from tests.machine.mvcc.change_model import TTL_MS, Replica, Workload, all_changes, grant
+from tests.machine.mvcc.change_model import TTL_MS, Replica, Workload, all_changes, grant, large_replica, numbered
 from tests.machine.txn.staging import leased
 
 KEYS = [b"\0", b"a", b"a\0", b"a\0\0", b"ab", b"b", b"c", b"d", b"e", b"f", b"g", b"\xff"]
@@ -32,6 +32,8 @@ def small_units(monkeypatch):
     monkeypatch.setattr(change_scan, "OVERLAY_KEYS_PER_STEP", 2)
     monkeypatch.setattr(change_scan, "OVERLAY_VERSIONS_PER_STEP", 2)
     monkeypatch.setattr(change_scan, "STORED_KEYS_PER_QUERY", 4)
+    monkeypatch.setattr(change_scan, "OVERLAY_ROWS_PER_STEP", 3)
+    monkeypatch.setattr(versions, "LOG_IDS_MAX", 5)
 
 
 def random_query(random, machine):
@@ -81,8 +83,18 @@ def scan_page(random, replica, workload, query, bytes_max):
             return page
 
 
-@pytest.mark.parametrize("seed", range(12))
-def test_the_pages_of_any_query_equal_the_model_whatever_happens_between_steps(small_units, seed):
+def allow_by_key(monkeypatch, rows):
+    """Set the work after which a scan continues by revision."""
+    monkeypatch.setattr(change_scan, "BY_KEY_ROWS_MIN", rows)
+    monkeypatch.setattr(change_scan, "BY_KEY_ROWS_MAX", rows)
+
+
+ALWAYS, NEVER = 1 << 40, -1
+
+
+@pytest.mark.parametrize(("seed", "by_key"), list(enumerate([ALWAYS, NEVER, 20] * 5)))
+def test_the_pages_of_any_query_equal_the_model_whatever_happens_between_steps(small_units, monkeypatch, seed, by_key):
+    allow_by_key(monkeypatch, by_key)
     random = Random(seed)
     replica = Replica(cache_bytes=random.choice((0, 1 << 20)))
     workload = Workload(random, replica, KEYS)
@@ -107,6 +119,25 @@ def test_the_pages_of_any_query_equal_the_model_whatever_happens_between_steps(s
             query = rest
     after = max(0, replica.machine.compact_revision - 1)
     assert replica.changes(after) == [change for change in workload.changes if change[0] > after]
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_the_change_log_and_the_scan_by_key_give_identical_pages(small_units, monkeypatch, seed):
+    random, replica = Random(seed), Replica()
+    workload = Workload(random, replica, KEYS)
+    for _ in range(80):
+        workload.write()
+        disturb(random, replica, workload, 0)
+    for _ in range(40):
+        query, bytes_max = random_query(random, replica.machine), random.choice((1, 700, 3000, 1 << 20))
+        if query.after < query.through:
+            query = query._replace(from_key=random.choice([b"", *KEYS[:6]]))
+        assert replica.store.log_span(query.after) is not None
+        pages = []
+        for by_key in (ALWAYS, NEVER):
+            allow_by_key(monkeypatch, by_key)
+            pages.append(replica.machine.scan_changes(query, bytes_max).advance(ScanBudget.unlimited()))
+        assert pages[0] == pages[1]
 
 
 def test_a_page_divides_a_revision_only_if_that_revision_alone_exceeds_it():
@@ -187,10 +218,6 @@ def test_a_historical_scan_adds_leases_without_point_reads(monkeypatch):
 # Memory and work
 
 
-def numbered(count):
-    return [b"%06d" % number for number in range(count)]
-
-
 def test_a_scan_holds_a_few_pages_even_if_it_finds_the_changes_in_reverse_order():
     replica, value, bytes_max = Replica(), bytes(1000), 50_000
     for _ in range(2):
@@ -251,6 +278,39 @@ def test_a_page_of_a_hot_key_costs_the_same_anywhere_in_a_long_history(work, is_
     assert work["versions"] <= 8 * 50
 
 
+@pytest.mark.parametrize("keys", [5, 300, 10_000])
+def test_a_page_of_a_wide_range_costs_the_same_however_much_history_follows(work, monkeypatch, keys):
+    allow_by_key(monkeypatch, 50)
+    monkeypatch.setattr(past, "MERGED_ROWS_MAX", 1)
+    monkeypatch.setattr(change_scan, "STORED_KEYS_PER_QUERY", 500)
+    monkeypatch.setattr(versions, "LOG_IDS_MAX", 500)
+    replica, random, costs = large_replica(), Random(1), []
+    for flushes in (4, 16):
+        for _ in range(flushes):
+            replica.put_all([b"%06d" % random.randrange(keys) for _ in range(500)])
+            replica.flush()
+        work["versions"], instructions = 0, []
+        replica.store._reader.set_progress_handler(lambda found=instructions: found.append(1), 100)
+        query = ChangeQuery(b"\0", None, 100, replica.machine.revision)
+        page = replica.machine.scan_changes(query, 100 * 206).advance(ScanBudget.unlimited())
+        assert [change[0] for change in page.changes] == list(range(101, 201))
+        costs.append((work["versions"], len(instructions)))
+    assert all(long <= 1.5 * short + 200 for short, long in zip(*costs, strict=True))
+
+
+def test_a_page_of_a_large_delete_reads_only_its_own_keys(work, monkeypatch):
+    allow_by_key(monkeypatch, NEVER)
+    replica = large_replica()
+    replica.put_all(numbered(5000))
+    replica.flush()
+    replica.apply(delete(b"0", b"1"))
+    replica.flush()
+    query = ChangeQuery(b"\0", None, 5001, 5002, from_key=b"002500")
+    page = replica.machine.scan_changes(query, 100 * 206).advance(ScanBudget.unlimited())
+    assert (len(page.changes), page.next_key) == (100, b"002600")
+    assert work["versions"] <= 1000
+
+
 def test_one_step_examines_a_bounded_part_of_an_overlay(work):
     replica = Replica()
     replica.put_all(numbered(10) * 500)
@@ -266,6 +326,7 @@ def test_a_narrow_range_costs_the_same_in_a_large_shard_as_in_a_small_one(work):
             replica.put_all(numbered(keys))
         replica.flush()
         replica.put_all(numbered(keys))
+        replica.machine.rows_at(2).count(b"", b"\0")  # The first read indexes the overlay for all later ones.
         work["versions"], budget = 0, ScanBudget(1 << 30)
         replica.store._reader.set_progress_handler(lambda: instructions.append(1), 1)
         query = ChangeQuery(b"%06d" % (keys // 2), b"%06d" % (keys // 2 + 10), 1, replica.machine.revision)

@@ -21,6 +21,9 @@ _BYTES_COST_BITS = 6
 BLOCK_COST_ROWS = 8
 """Reading a block of old versions takes about as long as reading this many current rows."""
 
+WINDOW_KEY_COST = 4
+"""The cost of a stored key in a window, which is visited once to find the window and once to count or filter it."""
+
 _CHANGE_COST = 16
 """The cost of examining one key of an overlay."""
 
@@ -74,7 +77,7 @@ class ScanBudget:
         if window is None:
             self.charge_rows(_INDEXING_COST_ROWS)
         else:
-            self.left -= _CHANGE_COST * window.changes + 2 * window.keys + (window.size >> _BYTES_COST_BITS)
+            self.left -= _CHANGE_COST * window.changes + WINDOW_KEY_COST * window.keys + (window.size >> _BYTES_COST_BITS)
 
     def check(self) -> None:
         """Raise BudgetExceeded if the budget is spent."""

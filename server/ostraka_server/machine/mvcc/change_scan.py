@@ -1,11 +1,15 @@
-"""Finds the changes after a revision in a shard's history, which has no index by revision.
+"""Finds the changes after a revision in a shard's history.
 
-The scan visits the row versions in the key range, in steps, and keeps those that make up the earliest changes.
+The scan visits row versions in steps, and keeps those that make up the earliest changes. It can visit them in two ways.
+*By key*, its work follows the size of the range and of its later history. *By revision*, with the store's change log,
+it follows the number of the shard's changes up to the end of the page.
 
 Rule 1. Flushes move a version from an overlay to the checkpoint, and there from the current rows to the old ones. The
 scan visits these places in the same order, so it may see a version twice but never misses one.
 Rule 2. No step leaves a cursor of the store open.
 Rule 3. The scan holds at most about three pages. When it drops changes, it sets a cutoff and ignores all later ones.
+Rule 4. A scan begins by key, which suits a narrow or idle range. If that costs too much, it continues by revision,
+provided that the change log is available. The page is the same either way.
 """
 
 from __future__ import annotations
@@ -13,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import islice
 
-from ostraka_server.machine.mvcc.budget import ScanBudget
+from ostraka_server.machine.mvcc.budget import BLOCK_COST_ROWS, ScanBudget
 from ostraka_server.machine.mvcc.changes import (
     CHANGE_OVERHEAD_BYTES,
     ChangePage,
@@ -31,11 +35,18 @@ from ostraka_server.values import END, MOD, STORED, PastFields, Row, row_of
 OVERLAY_KEYS_PER_STEP = OVERLAY_VERSIONS_PER_STEP = 64
 """The number of an overlay's keys, or of the old versions of one key, after which the scan checks its budget."""
 
-STORED_KEYS_PER_QUERY = 1 << 14
-"""The number of stored keys that one query examines, which takes about 3 ms if none of them has changed."""
+OVERLAY_ROWS_PER_STEP = 2048
+"""The number of an overlay's rows that one step filters by revision."""
 
-BLOCK_COST_ROWS = 8
-"""Reading a block of old versions takes about as long as reading this many current rows."""
+STORED_KEYS_PER_QUERY = 8192
+STORED_BYTES_PER_QUERY = 1 << 20
+"""The number and the size of the stored keys that one query examines, which takes about 3 ms if none has changed."""
+
+LOG_COST_ROWS = 256
+"""Reading a part of the change log in which no key matches can take as long as reading this many current rows."""
+
+BY_KEY_ROWS_MIN, BY_KEY_ROWS_MAX = 128, 2500
+"""The bounds on the work after which a scan continues by revision. In between, it is 1 row for 16 revisions."""
 
 
 class ChangeScan:
@@ -64,7 +75,8 @@ class ChangeScan:
         for _ in self._steps:
             if budget.is_spent:
                 return None
-        return page_of(self._changes(), self._query, self._bytes_max, self._cutoff if self._is_truncated else None)
+        changes = self._truncate()
+        return page_of(changes, self._query, self._bytes_max, self._cutoff if self._is_truncated else None)
 
     @property
     def _through(self) -> int:
@@ -72,11 +84,80 @@ class ChangeScan:
         return min(self._query.through, self._cutoff[0])
 
     def _scan(self, overlays: list[Overlay], *, needs_checkpoint: bool) -> Iterator[None]:
+        while not all(overlay.index_some() for overlay in overlays):
+            self._budget.charge_window(None)
+            yield
+        query = self._query
+        allowed = ScanBudget(min(BY_KEY_ROWS_MIN + (query.through - query.after) // 16, BY_KEY_ROWS_MAX))
+        left = self._budget.left
+        for _ in self._scan_by_key(overlays, needs_checkpoint=needs_checkpoint):
+            allowed.charge_count(left - self._budget.left)
+            if allowed.is_spent and self._layers.base.log_span(query.after) is not None:
+                break
+            yield
+            left = self._budget.left
+        else:
+            return
+        overlays.clear()
+        yield from self._scan_by_revision()
+
+    def _scan_by_key(self, overlays: list[Overlay], *, needs_checkpoint: bool) -> Iterator[None]:
         while overlays:  # Each is removed from the list, so that its memory is freed once it has been flushed.
             yield from self._scan_overlay(overlays.pop())
         if needs_checkpoint:
             yield from self._scan_current_rows()
-            yield from self._scan_old_versions()
+            yield from self._scan_old_versions(self._query.after, self._query.through, None)
+
+    def _scan_by_revision(self) -> Iterator[None]:
+        """Scan intervals of revisions that double in length, until the page is full."""
+        after, from_key = self._query.after, self._query.from_key
+        length = 1 if from_key else self._bytes_max // CHANGE_OVERHEAD_BYTES + 1
+        while after < self._through:
+            last = after + length
+            for overlay in reversed(self._layers.overlays()):
+                yield from self._filter_overlay(overlay, after, last)
+            yield from self._scan_log(after, last)
+            # The span is read last, so that it covers each flush whose overlay the scan has not seen.
+            yield from self._scan_old_versions(after, last, self._layers.base.log_span(after))
+            self._truncate_if_full()
+            after, length = last, max(2 * length, self._bytes_max // CHANGE_OVERHEAD_BYTES)
+            yield
+
+    def _selection(self, after: int, last: int) -> tuple[bytes, bytes | None, int, int]:
+        """Return the keys and the revisions in `(after, last]` that can still be part of the page."""
+        (start, end), (first, from_key), through = self._query[:2], self._query.first, min(last, self._through)
+        if through == first:  # One revision may fill many pages.
+            start = max(start, from_key)
+            end = self._cutoff[1] if self._cutoff[0] == first else end
+        return start, end, after, through
+
+    def _filter_overlay(self, overlay: Overlay, after: int, last: int) -> Iterator[None]:
+        rows, ended = list(overlay.rows.values()), overlay.past(after)
+        for first in range(0, max(len(rows), len(ended)), OVERLAY_ROWS_PER_STEP):
+            (start, end, _, through), part = self._selection(after, last), slice(first, first + OVERLAY_ROWS_PER_STEP)
+            for row in [row for row in rows[part] if row and after < row[MOD] <= through]:
+                if start <= row[0] and (end is None or row[0] < end):
+                    self._add_created(row)
+            changed = [past for past in ended[part] if past[END] <= through or after < past[MOD] <= through]
+            for past in changed:
+                if start <= past[0] and (end is None or past[0] < end):
+                    self._add_old((past,))
+                    if self._budget.is_spent:  # The value may have been read from the store.
+                        yield
+            self._budget.charge_count(2 * OVERLAY_ROWS_PER_STEP)
+            yield
+
+    def _scan_log(self, after: int, last: int) -> Iterator[None]:
+        cursor = None
+        while True:
+            rows, cursor = self._layers.base.logged(*self._selection(after, last), cursor)
+            for row in rows:
+                self._add_created(row)
+            if cursor is None:
+                return
+            self._truncate_if_full()
+            self._budget.charge_rows(LOG_COST_ROWS)
+            yield
 
     def _scan_overlay(self, overlay: Overlay) -> Iterator[None]:
         start, end, after = self._query[:3]
@@ -97,13 +178,13 @@ class ChangeScan:
     def _scan_current_rows(self) -> Iterator[None]:
         start: bytes | None = self._query.start
         while start is not None:
-            milestone = self._layers.base.milestone(start, self._query.end, STORED_KEYS_PER_QUERY)
+            limits = STORED_KEYS_PER_QUERY, STORED_BYTES_PER_QUERY
+            window = self._layers.base.window(start, self._query.end, *limits, values=False)
+            self._budget.charge_window(window)
             while start is not None:
-                start = self._read_current_rows(start, milestone or self._query.end)
+                start = self._read_current_rows(start, window.edge or self._query.end)
                 yield
-            if (start := milestone) is not None:
-                self._budget.charge_count(2 * STORED_KEYS_PER_QUERY)
-                yield
+            start = window.edge
 
     def _read_current_rows(self, start: bytes, end: bytes | None) -> bytes | None:
         """Read changed rows until the budget is spent. Return the key at which to continue, or None at the end."""
@@ -116,10 +197,13 @@ class ChangeScan:
                     return batch[-1].key + b"\0"
         return None
 
-    def _scan_old_versions(self) -> Iterator[None]:
-        (start, end, after), cursor = self._query[:3], None
+    def _scan_old_versions(self, after: int, last: int, span: int | None) -> Iterator[None]:
+        """Add the old versions. With a `span`, the change log has provided those that lived longer."""
+        cursor = None
         while True:
-            found, cursor = self._layers.base.past_changed(start, end, after, self._through, cursor)
+            start, end, _, through = self._selection(after, last)
+            ended_by = None if span is None else through + span
+            found, cursor = self._layers.base.past_changed(start, end, after, through, cursor, ended_by)
             self._add_old(found)
             if cursor is None:
                 return
@@ -152,16 +236,22 @@ class ChangeScan:
     def _grow(self, size: int) -> None:
         """Count a version that was added, and drop the changes beyond the first page once there are many."""
         self._size += CHANGE_OVERHEAD_BYTES + size
-        if self._size <= 3 * self._bytes_max:
-            return
-        self._size = 0
-        for change in self._changes():
+        if self._size > 3 * self._bytes_max:
+            self._truncate()
+
+    def _truncate_if_full(self) -> None:
+        if self._size > self._bytes_max:
+            self._truncate()
+
+    def _truncate(self) -> list[KeyChange]:
+        """Drop the changes beyond the first page, and return the others in order."""
+        changes, self._size = changes_of(self._created.values(), self._ended.values()), 0
+        for count, change in enumerate(changes):
             if self._size >= self._bytes_max:
                 self._cutoff, self._is_truncated = change[:2], True
-                self._created = {place: row for place, row in self._created.items() if place < self._cutoff}
-                self._ended = {place: past for place, past in self._ended.items() if place < self._cutoff}
-                return
+                for revision, key, _, _ in changes[count:]:
+                    self._created.pop((revision, key), None)
+                    self._ended.pop((revision, key), None)
+                return changes[:count]
             self._size += change_bytes(change, prev=self._query.prev)
-
-    def _changes(self) -> list[KeyChange]:
-        return changes_of(self._created.values(), self._ended.values())
+        return changes

@@ -17,7 +17,7 @@ from itertools import chain
 from math import inf
 from typing import Any
 
-from ostraka_server.machine.mvcc.budget import BLOCK_COST_ROWS, ROW_COST, ScanBudget
+from ostraka_server.machine.mvcc.budget import BLOCK_COST_ROWS, ROW_COST, WINDOW_KEY_COST, ScanBudget
 from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.mvcc.rows import Rows
 from ostraka_server.values import END, Bounds, PastFields, Row, Window, divide, row_of
@@ -122,7 +122,7 @@ class Walk:
 
     def _next_window(self, rows: Rows, rest: Bounds, *, counts: bool) -> tuple[Bounds | None, Bounds | None]:
         """Divide `rest` into a window that suits the budget, or None if none is ready, and the remaining keys."""
-        keys_max, cost = (WINDOW_KEYS_MAX, 2) if counts else (WINDOW_ROWS_MAX, ROW_COST)
+        keys_max, cost = (WINDOW_KEYS_MAX, WINDOW_KEY_COST) if counts else (WINDOW_ROWS_MAX, ROW_COST)
         keys = min(self._window_keys, keys_max, max(0, self._budget.left) // cost + 1)
         window = rows.window(*rest, keys, WINDOW_BYTES_MAX, values=self._values, descending=self._descending)
         self._budget.charge_window(window)

@@ -1,0 +1,199 @@
+"""Each step of a read does a bounded amount of work in either layout, however much the read has to skip."""
+
+from __future__ import annotations
+
+from collections import Counter
+from random import Random
+
+import pytest
+
+from ostraka.v1.kv_pb2 import BY_VERSION, DESCENDING, RangeRequest
+from ostraka_server.disk.store import blocks, past
+from ostraka_server.levels import HIGHEST, Level
+from ostraka_server.machine import RangeScan, ScanBudget
+from ostraka_server.machine.mvcc import overlay, walk
+from tests.machine.commands import delete
+from tests.machine.mvcc.change_model import Replica, Workload, large_replica, numbered
+
+LAYOUTS = pytest.mark.parametrize("level", [Level.WATCHES, HIGHEST], ids=["inline", "indexed"])
+KEYS = 3000
+STEP_ROWS = 10
+READS = (
+    {"count_only": True},
+    {"limit": 3, "without_count": True},
+    {"limit": 3, "without_count": True, "sort_order": DESCENDING},
+    {"limit": 3, "sort_target": BY_VERSION},
+    {"min_mod_revision": 1 << 40, "without_count": True},
+)
+
+
+class Meter:
+    """Measures the most work that any step has done."""
+
+    def __init__(self, replica, monkeypatch):
+        self.most, self._step = Counter(), Counter()
+        reader, unpack, keys = replica.store._reader, blocks.Block.__init__, overlay.Overlay.keys
+        reader.set_progress_handler(lambda: self._step.update(instructions=100), 100)
+        reader.row_factory = self._fetch
+        monkeypatch.setattr(blocks.Block, "__init__", lambda *each: self._step.update(blocks=1) or unpack(*each))
+        monkeypatch.setattr(overlay.Overlay, "keys", lambda *each: map(self._visit, keys(*each)))
+
+    def _fetch(self, cursor, row):
+        self._step["bytes"] += sum(len(cell) for cell in row if isinstance(cell, bytes))
+        return row
+
+    def _visit(self, key):
+        self._step["changes"] += 1
+        return key
+
+    def end_step(self):
+        self.most |= self._step
+        self._step.clear()
+
+    def read(self, rows, **options):
+        scan = RangeScan(RangeRequest(**{"key": b"\0", "range_end": b"\0", **options}), 4 << 20)
+        while True:
+            found = scan.advance(rows, ScanBudget(STEP_ROWS))
+            self.end_step()
+            if found is not None:
+                return found
+
+
+# Each of these fills a replica, and returns a revision and the keys that exist at it.
+
+
+def written_later(replica):
+    replica.put_all([b"001500"])
+    replica.put_all(numbered(KEYS))
+    replica.flush()
+    return 2, [b"001500"]
+
+
+def deleted_later(replica):
+    replica.put_all(numbered(KEYS))
+    replica.apply(delete(b"0", b"1"))
+    replica.flush()
+    return KEYS + 1, numbered(KEYS)
+
+
+def deleted_earlier(replica):
+    replica.put_all(numbered(KEYS))
+    replica.apply(delete(b"0", b"001500"), delete(b"001501", b"1"))
+    replica.put_all([b"001500"])
+    replica.flush()
+    return KEYS + 2, numbered(KEYS)[1500:]
+
+
+def unflushed_tombstones(replica):
+    replica.put_all(numbered(KEYS))
+    replica.flush()
+    replica.apply(delete(b"0", b"001500"), delete(b"001501", b"1"))
+    return 0, [b"001500"]
+
+
+def unflushed_writes(replica):
+    replica.put_all([b"001500", *numbered(KEYS)])
+    return 2, [b"001500"]
+
+
+def hot_key(replica):
+    replica.put_all([b"a", b"c", *[b"b"] * KEYS])
+    replica.flush()
+    return KEYS // 2, [b"a", b"b", b"c"]
+
+
+def many_runs(replica):
+    replica.put_all([b"a", b"c"])
+    for _ in range(40):
+        replica.put_all([b"b"])
+        replica.flush()
+    replica.put_all([b"a", b"c"])
+    replica.flush()
+    return 4, [b"a", b"b", b"c"]
+
+
+@LAYOUTS
+@pytest.mark.parametrize(
+    "fill", [written_later, deleted_later, deleted_earlier, unflushed_tombstones, unflushed_writes, hot_key, many_runs]
+)
+def test_no_step_skips_an_unbounded_number_of_rows(monkeypatch, level, fill):
+    monkeypatch.setattr(past, "MERGED_ROWS_MAX", 1)
+    replica = large_replica(level)
+    revision, keys = fill(replica)
+    meter, rows = Meter(replica, monkeypatch), replica.machine.rows_at(revision)
+    counted, first, last, by_version, filtered = (meter.read(rows, **options) for options in READS)
+    assert (counted.count, by_version.count, filtered.rows) == (len(keys), len(keys), [])
+    assert [row.key for row in (*first.rows, *last.rows)] == keys[:3] + keys[::-1][:3]
+    assert meter.most <= Counter(instructions=8000, blocks=4, changes=400, bytes=20_000)
+
+
+@LAYOUTS
+def test_a_read_skips_the_other_versions_of_a_key(monkeypatch, level):
+    replica = large_replica(level)
+    revision, _ = hot_key(replica)
+    meter, scan = Meter(replica, monkeypatch), RangeScan(RangeRequest(key=b"\0", range_end=b"\0"), 1 << 20)
+    assert scan.advance(replica.machine.rows_at(revision), ScanBudget.unlimited()).rows[1].mod_revision == revision
+    meter.end_step()
+    assert meter.most["blocks"] <= 3, "the key's versions fill 47 blocks"
+
+
+@LAYOUTS
+@pytest.mark.parametrize("is_past", [False, True])
+def test_a_step_reads_only_a_few_long_values(monkeypatch, level, is_past):
+    replica, size = large_replica(level), 128 << 10
+    for _ in range(1 + is_past):
+        for key in numbered(40):
+            replica.put_all([key], bytes(size))
+        replica.flush()
+    meter = Meter(replica, monkeypatch)
+    assert meter.read(replica.machine.rows_at(41), limit=1, sort_target=BY_VERSION).count == 40
+    assert meter.most["bytes"] <= 10 * size
+    with replica.store.scan(b"", None, values=True) as batches:
+        assert max(map(len, batches)) <= 2
+
+
+@pytest.mark.parametrize(("level", "keys"), [(Level.WATCHES, 3), (HIGHEST, 20)])
+@pytest.mark.parametrize("descending", [False, True])
+def test_a_count_is_charged_for_the_values_only_if_it_has_to_read_their_pages(level, keys, descending):
+    replica = large_replica(level)
+    for key in numbered(20):
+        replica.put_all([key], bytes(128 << 10))
+    replica.flush()
+    counting = walk.Walk((b"0", b"1"), descending=descending)
+    assert counting.count(replica.machine.rows, ScanBudget(500)) == keys
+
+
+def test_an_overlay_is_indexed_in_steps_that_end_although_writes_continue(monkeypatch):
+    monkeypatch.setattr(overlay, "INDEXED_PER_STEP", 100)
+    replica, steps = large_replica(), 0
+    replica.put_all(numbered(500) * 2)
+    (changes,) = replica.machine._layers.overlays()
+    while not changes.index_some():
+        steps += 1
+        assert len(changes._sorted) + changes._indexed == 100 * steps + 300 * (steps - 1)
+        replica.put_all([b"%d/%d" % (steps, number) for number in range(300)])
+    assert steps == 9
+
+
+@LAYOUTS
+@pytest.mark.parametrize("seed", range(4))
+def test_a_read_equals_the_model_although_flushes_merge_runs_between_its_steps(monkeypatch, level, seed):
+    monkeypatch.setattr(past, "RUN_ROWS_MAX", 16)
+    monkeypatch.setattr(blocks, "BLOCK_ROWS_MAX", 2)
+    monkeypatch.setattr(walk, "WINDOW_ROWS_MAX", 1 + 3 * seed)
+    monkeypatch.setattr(walk, "WINDOW_BYTES_MAX", 500)
+    monkeypatch.setattr(walk, "PAST_BYTES_MAX", 300)
+    random, replica = Random(seed), Replica(level=level)
+    workload = Workload(random, replica, numbered(30))
+    for _ in range(12):
+        for _ in range(5):
+            workload.write()
+        revision = random.randint(max(1, workload.revision - 30), workload.revision)
+        state = {key: row for at, key, row, _ in workload.changes if at <= revision}
+        expected = sorted(filter(None, state.values()))
+        options = random.choice([{"count_only": True}, {}, {"sort_order": DESCENDING}])
+        scan = RangeScan(RangeRequest(key=b"\0", range_end=b"\0", **options), 1 << 20)
+        while (found := scan.advance(replica.machine.rows_at(revision), ScanBudget(random.choice((0, 5))))) is None:
+            random.choice([workload.write, replica.flush_step, replica.flush_step, *[tuple] * 3])()
+        assert found.count == len(expected)
+        assert list(found.rows) == ([] if "count_only" in options else expected[:: -1 if options else 1])
