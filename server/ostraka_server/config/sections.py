@@ -277,8 +277,8 @@ class Limits:
     bite_rows: Annotated[
         int,
         About(
-            "Number of rows that a sorted, filtered or counted range reads before it yields to other requests. A "
-            "long value counts as several rows, and 64 keys that are only counted count as one."
+            "Number of rows that a range read or the replay of a watch examines before it yields to other requests. A "
+            "long value counts as several rows, and 16 keys that are only counted count as one."
         ),
     ] = 500
     calls_per_stream_max: Annotated[

@@ -80,7 +80,8 @@ class Model:
                     expected = [row if values else (row[0], b"", *row[2:]) for row in rows]
                     assert list(found) == sorted(expected, reverse=descending)
         assert (store.count(first, end)[0], past_rows.count(first, end)) == (len(now), len(then))
-        assert store.milestone(first, end, 3) == (now[3][0] if len(now) > 3 else None)
+        edge = store.window(first, end, 3, 1 << 20, values=True).edge
+        assert 3 <= sum(row[0] < edge for row in now) <= 9 if edge else len(now) <= 9
         for key in {each[0] for each in in_range}:
             assert store.get(key) == self.history.rows.get(key)
             assert store.get_at(key, revision) == next((row for row in then if row[0] == key), None)

@@ -109,12 +109,13 @@ def test_ranges_are_half_open_and_compare_bytes(store: Store) -> None:
     assert store.count(b"a", None) == (4, 1)
 
 
-def test_milestone_is_the_key_at_an_offset_in_the_range(store: Store) -> None:
+def test_window_ends_after_the_requested_number_of_keys(store: Store) -> None:
     store.write(delta(1, *(row(b"%d" % number) for number in range(5))))
-    assert store.milestone(b"1", None, 2) == b"3"
-    assert store.milestone(b"1", b"3", 1) == b"2"
-    assert store.milestone(b"1", b"3", 2) is None
-    assert store.milestone(b"0x", None, 4) is None
+    assert store.window(b"1", None, 2, 1000, values=False).edge == b"2\0"
+    assert store.window(b"1", b"3", 1, 1000, values=False).edge == b"1\0"
+    assert store.window(b"1", b"3", 1, 1000, values=False, descending=True).edge == b"2"
+    assert store.window(b"1", b"3", 3, 1000, values=False).edge is None
+    assert store.window(b"0x", None, 5, 1000, values=False).edge is None
 
 
 def test_scan_can_omit_values(store: Store) -> None:

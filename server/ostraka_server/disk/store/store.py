@@ -279,13 +279,6 @@ class Store:
         count, state = self._count(partial(queries.count, keys=where), bounds)
         return count, state.applied_slot
 
-    def milestone(self, start: bytes, end: bytes | None, keys: int) -> bytes | None:
-        """Return the key that follows the first `keys` keys of `[start, end)`, or None. `keys` must be at least 1."""
-        where, bounds = _between(start, end)
-        row = self._one(partial(queries.milestone, where=where), {**bounds, "keys": keys})
-        # The key is not verified and may be corrupted. A caller that continues from it must still make progress.
-        return row[0] if row is not None and start < row[0] else None
-
     def count_written(self, start: bytes, end: bytes | None, through: int) -> tuple[int, MachineState]:
         """Return the number of rows in `[start, end)` that were written by a revision, and the store's state."""
         where, bounds = _between(start, end)

@@ -77,7 +77,9 @@ class ScanBudget:
         if window is None:
             self.charge_rows(_INDEXING_COST_ROWS)
         else:
-            self.left -= _CHANGE_COST * window.changes + WINDOW_KEY_COST * window.keys + (window.size >> _BYTES_COST_BITS)
+            self.left -= (
+                _CHANGE_COST * window.changes + WINDOW_KEY_COST * window.keys + (window.size >> _BYTES_COST_BITS)
+            )
 
     def check(self) -> None:
         """Raise BudgetExceeded if the budget is spent."""

@@ -104,9 +104,6 @@ class Base(Protocol):
     def count(self, start: bytes, end: bytes | None) -> tuple[int, int]:
         """Return the number of keys in [start, end), and the last log slot that the checkpoint includes (or 0)."""
 
-    def milestone(self, start: bytes, end: bytes | None, keys: int) -> bytes | None:
-        """Return the key that follows the first `keys` keys of the range, or None. `keys` must be at least 1."""
-
     def get_at(self, key: bytes, revision: int) -> Row | None:
         """The row of `key` as of `revision`, if it existed then."""
 
