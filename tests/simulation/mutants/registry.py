@@ -257,6 +257,7 @@ MUTANTS: dict[str, Mutant] = {
     "increments not saved": replace(_counting(counting.increments_not_saved), script=resend_increments),
     "increments not staged": _counting(counting.increments_not_staged),
     "eviction unnoticed": _watching(watching.eviction_unnoticed),
+    "large delete not replayed": _watching(watching.large_delete_not_replayed),
     "buffer survives snapshot": _watching(watching.buffer_survives_snapshot, Fault.SHORT_LOG, Fault.PARTITION),
     "replay skips old versions": _watching(watching.replay_skips_old_versions, Fault.SHORT_LOG),
     "compaction unnoticed": _watching(watching.compaction_unnoticed, Fault.SHORT_LOG),

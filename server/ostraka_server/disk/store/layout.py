@@ -65,7 +65,7 @@ def key_sum(keys: Iterable[bytes]) -> int:
     It equals the sum for one string in which each key is padded to whole words. SQLite can build that string without
     passing each row to Python.
     """
-    return sum([int.from_bytes(key, "little") for key in keys]) % KEY_MODULUS
+    return sum(int.from_bytes(key, "little") for key in keys) % KEY_MODULUS
 
 
 class Thresholds(NamedTuple):

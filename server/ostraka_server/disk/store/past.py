@@ -18,6 +18,7 @@ import sqlite3
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from contextlib import closing
+from itertools import islice
 from operator import itemgetter
 from typing import Final
 
@@ -26,7 +27,7 @@ from ostraka_server.disk.store.blocks import COLUMNS, Block
 from ostraka_server.disk.store.checksums import Total
 from ostraka_server.disk.store.errors import DamagedStore
 from ostraka_server.disk.store.schema import remove
-from ostraka_server.disk.store.statements import insert, parts, transaction
+from ostraka_server.disk.store.statements import insert, transaction
 from ostraka_server.runner import with_pauses
 from ostraka_server.values import END, Bounds, PastCursor, PastFields, PastPart, Row, row_of
 
@@ -39,6 +40,9 @@ Sorting more rows would hold the GIL for over 20 ms. One million versions occupy
 MERGED_ROWS_MAX = 16_384
 MERGED_BYTES_MAX = 16 << 20
 """The maximum size of a merged run, which is a sorted sequence of old row versions in the store."""
+
+WRITTEN_BLOCKS_MAX = 128
+"""The number of blocks that are packed and inserted together, so that a large run is never copied as a whole."""
 
 PAGES_MAX = 256
 """The maximum number of free SQLite pages that one transaction returns to the file system."""
@@ -62,10 +66,10 @@ def append(connection: sqlite3.Connection, rows: Sequence[PastFields], before: T
     for run in [[*earlier, *rows]] if earlier else _cut(rows):
         last = run[-1][END]
         by_key = sorted(run, key=_KEY)  # The sort is stable, so the rows of one key stay in order.
-        cells = [blocks.sealed(last, block) for block in with_pauses(blocks.cut(by_key, page_bytes))]
-        for part in parts(cells):
-            insert(connection, f"INSERT INTO past ({COLUMNS})", part)
-        total = total.plus(Total(len(run), sum(crc for *_, crc in cells)))
+        sealed = (blocks.sealed(last, block) for block in with_pauses(blocks.cut(by_key, page_bytes)))
+        while cells := list(islice(sealed, WRITTEN_BLOCKS_MAX)):
+            insert(connection, f"INSERT INTO past ({COLUMNS})", cells)
+            total = total.plus(Total(sum(cell[3] for cell in cells), sum(crc for *_, crc in cells)))
     return total
 
 

@@ -31,6 +31,7 @@ from tests.simulation.stack.injectors.outages import OutagePlan, Outages
 from tests.simulation.stack.injectors.registry import Injectors
 from tests.simulation.stack.simulator import loop
 from tests.simulation.stack.simulator.cluster import POLL_S, Cluster, configs
+from tests.simulation.stack.simulator.delete_steps import small_delete_steps
 from tests.simulation.stack.simulator.host import Host
 from tests.simulation.stack.simulator.lowered_limits import lowered
 from tests.simulation.stack.simulator.process import adopt
@@ -91,6 +92,7 @@ class Run:
                 short_timings(self.plan.random("timings")),
                 self._wide_transactions(),
                 varied_upkeep(self.plan.random("upkeep"), self.trace.counts),
+                small_delete_steps(self.plan.random("deletes"), self.trace.counts),
                 only_injected_damage(self.trace),
             ):
                 loop.run(self.timeline, self._live(), adopt)
