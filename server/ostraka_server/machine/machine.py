@@ -124,12 +124,8 @@ class Machine:
         """Maps each kind of write command to the function that executes it."""
 
     def _create_handlers(self) -> Mapping[CommandSpec[Any], Handler]:
-        lessor, participant, revising, in_steps = (
-            self.lessor,
-            self._participant,
-            self._revising,
-            self._revising_in_steps,
-        )
+        lessor, participant = self.lessor, self._participant
+        revising, in_steps = self._revising, self._revising_in_steps
         return {
             table.PUT: self._put,
             table.PUTS: self._put_many,

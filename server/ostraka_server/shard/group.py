@@ -106,8 +106,7 @@ class Group:
 
         See `ReadIndex` for `first_nonce`, `LocalReads` for `step_rows`, and `Applier` for `unflushed_max` and `base`.
         """
-        self.id = group
-        self.shard = shard
+        self.id, self.shard = group, shard
         self.replica = replica
         self.names = names
         """The node of every replica that can be reached, including this one. The mapping is live."""
