@@ -132,6 +132,14 @@ class ReplyBuilder:
         self._fill_header(reply.get.header, ballot_round, revision)
         return reply
 
+    def to_transaction(self, result: results.TxnResult | Rejected, ballot_round: int) -> Reply:
+        """Build the reply to a read-only transaction that was executed in steps."""
+        if isinstance(result, Rejected):
+            return errors.rejected(result)
+        reply = Reply()
+        self._fill_header(fill_response(reply, result), ballot_round, result.revision)
+        return reply
+
     def to_range(self, found: results.RangeResult, *, read_revision: int, revision: int, ballot_round: int) -> Reply:
         """Build the reply to a range read that was executed while the shard was at `revision`."""
         reply = Reply()

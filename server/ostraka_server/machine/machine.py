@@ -255,7 +255,7 @@ class Machine:
     def advance(self, slot: int, payload: bytes) -> bool:
         """Take one short step of executing the next entry, and return whether more remain. `apply` must follow.
 
-        Only an entry with a large delete has several steps. The exceptions are those of `apply`.
+        Only an entry with a large delete or with long reads has several steps. The exceptions are those of `apply`.
         """
         if self._executed is None:
             steps, self._steps, self.is_applying = self._steps or self._execute_entry(slot, payload), None, False
@@ -513,7 +513,20 @@ class Machine:
 
     def read_transaction(self, request: TxnRequest) -> TxnResult | Rejected:
         """Execute a read-only transaction on the current state."""
-        return self._participant.read(request, self._revision)
+        return finish(self.read_transaction_in_steps(request))
+
+    def read_transaction_in_steps(self, request: TxnRequest) -> Steps[TxnResult | Rejected]:
+        """Execute a read-only transaction on the current state, while entries may be applied between its steps.
+
+        The first step must follow immediately. The caller must start again if the shard is compacted meanwhile.
+        """
+        begun = self._revision
+
+        def rows_at(revision: int) -> Rows | Rejected:
+            rejected = self._history.check_read(revision, begun) if revision > begun else None
+            return rejected or self.rows_at(revision or begun)
+
+        return self._participant.read(request, begun, rows_at)
 
     def _compact(self, request: CompactRequest, digest: StateDigest) -> CompactResult | Rejected:
         revision = request.revision

@@ -6,13 +6,11 @@ the transaction. Then the operations of the selected branches run, and each sees
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from operator import attrgetter
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from ostraka.v1 import common_pb2
 from ostraka.v1.kv_pb2 import (
-    Compare,
     DeleteRequest,
     GetRequest,
     LeasedPutRequest,
@@ -34,13 +32,12 @@ from ostraka_server.commands.results import (
     TxnResult,
     UpdateResult,
 )
-from ostraka_server.commands.txn_validation import OPERATORS
 from ostraka_server.machine.lease.lessor import Lessor
 from ostraka_server.machine.mvcc.budget import BudgetExceeded, ScanBudget
 from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, Allowance, Found
-from ostraka_server.machine.mvcc.range_scan import read, response_bytes
-from ostraka_server.machine.mvcc.rows import Rows
+from ostraka_server.machine.mvcc.range_scan import response_bytes
 from ostraka_server.machine.mvcc.stepwise import Steps
+from ostraka_server.machine.txn.reading import Abort, Reader, View, compares_leases
 from ostraka_server.machine.txn.workspace import Workspace
 from ostraka_server.machine.updates import evaluate
 from ostraka_server.values import Row
@@ -55,35 +52,30 @@ not configurable.
 TXN_ROWS_MAX = 20_000
 """The maximum number of rows that a transaction's ranges and compares may scan.
 
-A transaction runs in one iteration of the event loop, and this many rows take about 0.1 s. A long value counts as
+A shard applies nothing else meanwhile, and this many rows take about 0.1 s. A long value counts as
 several rows, and 64 keys that are only counted count as one. The limit is part of the entry format.
 """
 
 _OPERATION_BYTES = 64
 """An upper bound on the size of an operation's response, apart from its rows."""
 
-_FIELDS: dict[str, Callable[[Row], bytes | int]] = {
-    name: attrgetter(name) for name in ("value", "version", "create_revision", "mod_revision")
-}
-"""The row fields that a compare can test. Leases and lock tokens are handled separately."""
-
-_RowsAt = Callable[[int], Rows | Rejected]
-"""A function that returns the rows at a revision."""
-
 
 def execute(
-    request: TxnRequest, workspace: Workspace, rows_at: _RowsAt, lessor: Lessor, bytes_max: int = TXN_RESPONSE_BYTES_MAX
+    request: TxnRequest, workspace: Workspace, view: View, lessor: Lessor, bytes_max: int = TXN_RESPONSE_BYTES_MAX
 ) -> Steps[TxnResult | Rejected]:
     """Execute a well-formed transaction in a new `Workspace`, which buffers its writes.
 
-    `rows_at` provides historical rows, and `bytes_max` limits the response. After an error the workspace may hold
+    `view` provides the rows to read, and `bytes_max` limits the response. After an error the workspace may hold
     partial writes, and must not be committed.
     """
     try:
-        execution = _Execution(workspace, rows_at, lessor, ScanBudget(TXN_ROWS_MAX), bytes_max)
-        execution.choose(request)
+        execution = _Execution(workspace, Reader(view, lessor, ScanBudget(TXN_ROWS_MAX)), lessor, bytes_max)
+        for _ in execution.choose(request):
+            # Leases and locks have no history, so all compares must see them before another entry is applied.
+            if not (view.is_outdated_by_pauses and compares_leases(request)):
+                yield
         return (yield from execution.run())
-    except _Abort as error:
+    except Abort as error:
         return error.rejected
     except BudgetExceeded:
         return _TOO_MUCH
@@ -100,22 +92,20 @@ class PartDone(NamedTuple):
     results: Sequence[OperationResult] | None
 
 
-def execute_part(part: Part, workspace: Workspace, rows_at: _RowsAt, lessor: Lessor) -> Steps[PartDone | Rejected]:
+def execute_part(part: Part, workspace: Workspace, view: View, lessor: Lessor) -> Steps[PartDone | Rejected]:
     """Execute one shard's part of a cross-shard transaction. See `execute`."""
-    budget = ScanBudget(TXN_ROWS_MAX)
+    reader, held = Reader(view, lessor, ScanBudget(TXN_ROWS_MAX)), []
     try:
-        held = [
-            all(_holds(each, workspace, budget, lessor, rows_at) for each in check.compares)
-            and all(_holds(each, workspace, budget, lessor, rows_at, if_empty=True) for each in check.partial)
-            for check in part.checks
-        ]
+        for check in part.checks:
+            holds = yield from reader.all_hold(check.compares)
+            held.append(holds and (yield from reader.all_hold(check.partial, if_empty=True)))
         if any(
             check.expected == (_SOME_FAIL if holds else _ALL_HOLD)
             for check, holds in zip(part.checks, held, strict=True)
         ):
             return PartDone(held, None)
-        return PartDone(held, (yield from _Execution(workspace, rows_at, lessor, budget).do_all(part.operations)))
-    except _Abort as error:
+        return PartDone(held, (yield from _Execution(workspace, reader, lessor).do_all(part.operations)))
+    except Abort as error:
         return error.rejected
     except BudgetExceeded:
         return _TOO_MUCH
@@ -162,41 +152,31 @@ def apply_staged(writes: Iterable[Operation], workspace: Workspace, lessor: Less
                 workspace.delete(Found((row,)), key_bounds(put.key, b""))
 
 
-class _Abort(Exception):
-    def __init__(self, rejected: Rejected) -> None:
-        self.rejected = rejected
-
-
 class _Execution:
     def __init__(
         self,
         workspace: Workspace,
-        rows_at: _RowsAt,
+        reader: Reader,
         lessor: Lessor,
-        budget: ScanBudget,
         bytes_max: int = TXN_RESPONSE_BYTES_MAX,
     ) -> None:
-        self._budget = budget
+        self._reader = reader
         self._lessor = lessor
         self._chosen: list[tuple[bool, Sequence[Operation]]] = []
         """The outcome of the compares and the selected branch of each transaction that has yet to run, in order."""
         self._workspace = workspace
-        self._rows_at = rows_at
         self._bytes_left = bytes_max
         self._allowance = Allowance(DELETE_BYTES_MAX)
 
-    def choose(self, request: TxnRequest) -> None:
+    def choose(self, request: TxnRequest) -> Steps[None]:
         """Evaluate the compares of a transaction, and those of each nested one that will run."""
-        succeeded = True
-        for compare in request.compares[:]:  # Slicing a repeated field is faster than iterating over it.
-            if not _holds(compare, self._workspace, self._budget, self._lessor, self._rows_at):
-                succeeded = False
-                break
+        # Slicing a repeated field is faster than iterating over it.
+        succeeded = yield from self._reader.all_hold(request.compares[:])
         operations = (request.then if succeeded else request.otherwise)[:]
         self._chosen.append((succeeded, operations))
         for operation in operations:
             if operation.HasField("txn"):
-                self.choose(operation.txn)
+                yield from self.choose(operation.txn)
 
     def run(self) -> Steps[TxnResult]:
         """Execute the next branch that `choose` has selected."""
@@ -212,6 +192,10 @@ class _Execution:
             kind = operation.WhichOneof("request")
             if kind == "delete":
                 results.append((yield from self._delete(operation.delete)))
+            elif kind == "get":
+                results.append((yield from self._get(operation.get)))
+            elif kind == "range":
+                results.append((yield from self._range(operation.range)))
             elif kind == "txn":
                 results.append((yield from self.run()))
             else:
@@ -221,23 +205,19 @@ class _Execution:
     def _do(self, kind: str | None, operation: Operation) -> OperationResult:
         if kind == "put":
             return self._put(operation.put)
-        if kind == "get":
-            return self._get(operation.get)
-        if kind == "range":
-            return self._range(operation.range)
         if kind == "leased_put":
             return self._put_leased(operation.leased_put)
         assert kind == "update", "validation must have rejected this malformed transaction"
         return self._update(operation.update)
 
-    def _get(self, request: GetRequest) -> ReadResult:
-        row = self._rows(request.revision).get(request.key)
+    def _get(self, request: GetRequest) -> Steps[ReadResult]:
+        row = yield from self._reader.get(request)
         if row is not None:
             self._spend(response_bytes(row))
         return self._read_result(request.revision, row)
 
-    def _range(self, request: RangeRequest) -> ReadResult:
-        found = read(self._rows(request.revision), request, self._bytes_left, self._budget)
+    def _range(self, request: RangeRequest) -> Steps[ReadResult]:
+        found = yield from self._reader.range(request, self._bytes_left)
         self._spend(sum(map(response_bytes, found.rows)))
         if found.more and len(found.rows) != request.limit:
             raise _too_large()
@@ -253,7 +233,7 @@ class _Execution:
     def _put_leased(self, request: LeasedPutRequest) -> PutResult:
         lease = self._lessor.lease_for(request, self._workspace.leased)
         if isinstance(lease, Rejected):
-            raise _Abort(lease)
+            raise Abort(lease)
         self._workspace.leased.append((request.put, lease))
         return self._put(request.put, lease.id)
 
@@ -263,12 +243,12 @@ class _Execution:
         if outcome is None:
             return UpdateResult(workspace.revision, None, False, 0, 0)
         if isinstance(outcome, Rejected):
-            raise _Abort(outcome)
+            raise Abort(outcome)
         value, number, lease = outcome
         if not request.HasField("change"):  # The value is written again, and the request's size does not bound it.
             self._allowance.bytes -= len(value)
             if self._allowance.bytes < 0:
-                raise _Abort(_TOO_MUCH_REWRITTEN if self._lessor.deleter.allows_large else _TOO_MUCH_KEPT)
+                raise Abort(_TOO_MUCH_REWRITTEN if self._lessor.deleter.allows_large else _TOO_MUCH_KEPT)
         if lease is not None:
             if workspace.staged_leases:
                 lease = workspace.staged_leases.get(key, lease)
@@ -282,19 +262,13 @@ class _Execution:
     def _delete(self, request: DeleteRequest) -> Steps[DeleteResult]:
         found = yield from self._lessor.deleter.find(self._workspace, request, self._allowance)
         if isinstance(found, Rejected):
-            raise _Abort(found)
+            raise Abort(found)
         rows = found.rows
         if request.prev_kv:
             self._spend(sum(map(response_bytes, rows)))
         if rows:
             self._workspace.delete(found, key_bounds(request.key, request.range_end))
         return DeleteResult(self._workspace.revision, len(rows), rows if request.prev_kv else ())
-
-    def _rows(self, revision: int) -> Rows:
-        rows = self._rows_at(revision) if revision else self._workspace
-        if isinstance(rows, Rejected):
-            raise _Abort(rows)
-        return rows
 
     def _read_result(self, revision: int, found: Row | RangeResult | None) -> ReadResult:
         return ReadResult(self._workspace.revision, revision or self._workspace.revision, found)
@@ -328,48 +302,6 @@ _TOO_MUCH_KEPT = Rejected(
 )
 
 
-def _too_large() -> _Abort:
+def _too_large() -> Abort:
     message = f"the transaction's response would exceed {TXN_RESPONSE_BYTES_MAX} bytes: read less in one transaction"
-    return _Abort(Rejected(common_pb2.TOO_LARGE, message))
-
-
-def _holds(
-    compare: Compare, rows: Rows, budget: ScanBudget, lessor: Lessor, rows_at: _RowsAt, *, if_empty: bool = False
-) -> bool:
-    """Return whether a well-formed compare is true for every key in its range.
-
-    An empty range is treated as one absent key, unless `if_empty` is set, which makes it true. That is used if the
-    range is part of a larger one. Raises BudgetExceeded if the range has too many rows.
-    """
-    target = compare.WhichOneof("target")
-    assert target is not None, "validation must have rejected this malformed transaction"
-    wanted, related = getattr(compare, target), OPERATORS[compare.operator]
-    if target == "held":
-        return related(lessor.locks.token(compare.key), wanted)
-    if target == "unchanged_since":
-        return _is_unchanged(compare, rows, budget, rows_at(wanted))
-    field = _FIELDS.get(target) or (lessor.lease_of if target == "lease" else lessor.signed_lease_of)
-
-    def test(row: Row | None) -> bool:
-        return related(field(row), wanted) if row is not None else target != "value" and related(0, wanted)
-
-    if not compare.range_end:
-        return test(rows.get(compare.key))
-    with rows.scan(*key_bounds(compare.key, compare.range_end), values=target == "value") as each:
-        found = budget.within(each)
-        first = next(found, None)
-        return (if_empty if first is None and if_empty else test(first)) and all(map(test, found))
-
-
-def _is_unchanged(compare: Compare, rows: Rows, budget: ScanBudget, then: Rows | Rejected) -> bool:
-    """Evaluate an `unchanged_since` compare: return whether no key in its range has changed since its revision.
-
-    The result is False if that revision cannot be read, because the answer is then unknown.
-    """
-    if isinstance(then, Rejected):
-        return False
-    start, end = key_bounds(compare.key, compare.range_end)
-    with rows.scan(start, end, values=False) as each:
-        if any(row.mod_revision > compare.unchanged_since for row in budget.within(each)):
-            return False
-    return rows.count(start, end) == then.count(start, end)
+    return Abort(Rejected(common_pb2.TOO_LARGE, message))

@@ -32,7 +32,7 @@ from ostraka_server.machine.lease.lessor import Lessor
 from ostraka_server.machine.mvcc.deleting import Found
 from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.mvcc.rows import Rows
-from ostraka_server.machine.mvcc.stepwise import Steps, finish
+from ostraka_server.machine.mvcc.stepwise import Steps
 from ostraka_server.machine.state_digest import StateDigest
 from ostraka_server.machine.txn.evaluation import (
     TXN_RESPONSE_BYTES_MAX,
@@ -41,6 +41,7 @@ from ostraka_server.machine.txn.evaluation import (
     execute_part,
     staged_writes,
 )
+from ostraka_server.machine.txn.reading import View, new_step
 from ostraka_server.machine.txn.staging import Stage, Staging, name_of
 from ostraka_server.machine.txn.workspace import Workspace
 
@@ -67,14 +68,23 @@ class Participant:
         self._lessor = lessor
         self._staging = staging
         self._rows_at = rows_at
+        self._step_slot, self._step = 0, new_step()
         self.slot = 0
         """The slot of the entry that is being applied."""
         self.level: int = Level.FIRST
         """The shard's feature level at that entry."""
 
-    def read(self, request: TxnRequest, revision: int) -> TxnResult | Rejected:
-        """Execute a read-only transaction."""
-        return finish(execute(request, Workspace(self._layers, revision), self._rows_at, self._lessor))
+    def read(
+        self, request: TxnRequest, revision: int, rows_at: Callable[[int], Rows | Rejected]
+    ) -> Steps[TxnResult | Rejected]:
+        """Execute a read-only transaction at `revision`, which is the current one during its first step."""
+        view = View(lambda: rows_at(revision), rows_at, new_step(), is_outdated_by_pauses=True)
+        return execute(request, Workspace(self._layers, revision), view, self._lessor)
+
+    def _view(self, workspace: Workspace) -> View:
+        if self._step_slot != self.slot:
+            self._step_slot, self._step = self.slot, new_step()
+        return View(lambda: workspace, self._rows_at, self._step)
 
     def transact(
         self, request: TxnRequest, revision: int, digest: StateDigest, bytes_max: int = TXN_RESPONSE_BYTES_MAX
@@ -83,7 +93,7 @@ class Participant:
         if (claims := self._staging.claims) and claims.conflict_with(claims_in(of_transaction(request))):
             return CLAIMED, revision
         workspace = Workspace(self._layers, revision)
-        result = yield from execute(request, workspace, self._rows_at, self._lessor, bytes_max)
+        result = yield from execute(request, workspace, self._view(workspace), self._lessor, bytes_max)
         if isinstance(result, Rejected):
             return result, revision
         return result, (yield from self._write(workspace, digest, succeeded=result.succeeded))
@@ -137,7 +147,7 @@ class Participant:
         )
         if duplicate is not None:  # The coordinator may use either response, so both must report the same leases.
             workspace.staged_leases = self._leases_of(duplicate)
-        done = yield from execute_part(part, workspace, self._rows_at, self._lessor)
+        done = yield from execute_part(part, workspace, self._view(workspace), self._lessor)
         if isinstance(done, Rejected):
             return done, revision
         if done.results is None:
@@ -177,7 +187,7 @@ class Participant:
         if claims and claims.conflict_with(claims_in(of_part(request.part)), ignoring=name_of(attempt)):
             return CLAIMED, revision
         workspace = Workspace(self._layers, revision)
-        done = yield from execute_part(request.part, workspace, self._rows_at, self._lessor)
+        done = yield from execute_part(request.part, workspace, self._view(workspace), self._lessor)
         if isinstance(done, Rejected):
             return done, revision
         if done.results is None:

@@ -9,8 +9,8 @@ Rule 2. An iteration of the driver runs at most two steps per group: one that al
 that did not finish in its first step. Short scans therefore do not wait for long ones, and long ones are served
 round-robin.
 Rule 3. At most `PAGES_MAX` long scans hold rows at a time. The others wait without having started.
-Rule 4. A page in key order and a historical read of one key take a longer first step immediately, in which
-nearly all of them end.
+Rule 4. A page in key order, a historical read of one key and a transaction take a longer first step immediately, in
+which nearly all of them end.
 """
 
 from __future__ import annotations
@@ -27,9 +27,10 @@ from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.calls.responses import ReplyBuilder, state_of
-from ostraka_server.commands.results import Rejected
-from ostraka_server.commands.table import GET, RANGE
+from ostraka_server.commands.results import Rejected, TxnResult
+from ostraka_server.commands.table import GET, RANGE, TXN
 from ostraka_server.machine import Machine, RangeScan, Rows, ScanBudget, needs_scan
+from ostraka_server.machine.mvcc.stepwise import Steps
 from ostraka_server.paxos import Replica
 from ostraka_server.shard.reads.read_index import PendingReads
 from ostraka_server.shard.status import GroupStats
@@ -101,6 +102,37 @@ class RangeRead:
         return rows
 
 
+class TransactionRead:
+    """The `Scan` of a read-only transaction. Its steps have a size of their own (`machine/txn/reading.py`)."""
+
+    def __init__(self, call: Call, replies: ReplyBuilder) -> None:
+        self.call = call
+        self.as_of = -inf
+        self._replies = replies
+        self._steps: Steps[TxnResult | Rejected] | None = None
+        self._began: tuple[Machine, int] | None = None
+
+    def step(self, machine: Machine, budget: ScanBudget, *, as_of: float, ballot_round: int) -> Reply | None:
+        if self._steps is None:
+            self._steps = machine.read_transaction_in_steps(self.call.parsed.txn)
+            self._began, self.as_of = (machine, machine.compact_revision), as_of
+        elif self._began != (machine, machine.compact_revision):
+            self.reset()
+            return None
+        try:
+            next(self._steps)
+        except StopIteration as end:
+            return self._replies.to_transaction(end.value, ballot_round)
+        return None
+
+    @property
+    def may_block(self) -> bool:
+        return self._steps is None
+
+    def reset(self) -> None:
+        self._steps = None
+
+
 class LocalReads:
     """The reads of one replica. Exceptions from the store are passed to the caller, and leave the scans queued."""
 
@@ -158,8 +190,8 @@ class LocalReads:
         elif call.spec is RANGE and needs_scan(call.parsed.range):
             self.add(RangeRead(call, self._replies))
             return False
-        elif (call.spec is RANGE and call.parsed.range.range_end) or (call.spec.has_read_options and _is_past(call)):
-            scan = RangeRead(call, self._replies)
+        elif call.spec is TXN or (call.spec.has_read_options and _may_skip_rows(call)):
+            scan = (TransactionRead if call.spec is TXN else RangeRead)(call, self._replies)
             if not self._advance(scan, machine, ScanBudget(PAGE_STEPS * self._step_rows)):
                 self._continue_later(scan)
                 return False
@@ -223,6 +255,7 @@ class LocalReads:
         call.respond(reply)
 
 
-def _is_past(call: Call) -> bool:
+def _may_skip_rows(call: Call) -> bool:
+    """Return whether a get or a range read is more than the lookup of one current key."""
     request = call.read_options
-    return bool(request.revision or request.at_unix_ms)
+    return bool(request.revision or request.at_unix_ms or (call.spec is RANGE and call.parsed.range.range_end))

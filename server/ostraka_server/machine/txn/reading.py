@@ -1,0 +1,159 @@
+"""Evaluates the compares and reads of a transaction, in steps.
+
+Rule 1. The transaction's limit is charged only for the rows and keys that exist in the state that is read. Every
+replica therefore reaches it at the same point, whatever its store's layout and whatever it has flushed.
+Rule 2. The work that a replica really does, which includes the rows that it skips, only decides where it pauses.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from operator import attrgetter
+from typing import NamedTuple
+
+from ostraka.v1.kv_pb2 import Compare, GetRequest, RangeRequest, TxnRequest
+from ostraka_server.commands.bounds import key_bounds
+from ostraka_server.commands.results import RangeResult, Rejected
+from ostraka_server.commands.txn_validation import OPERATORS
+from ostraka_server.machine.lease.lessor import Lessor
+from ostraka_server.machine.mvcc.budget import ROW_COST, ScanBudget
+from ostraka_server.machine.mvcc.range_scan import RangeScan
+from ostraka_server.machine.mvcc.rows import Rows
+from ostraka_server.machine.mvcc.stepwise import Steps
+from ostraka_server.machine.mvcc.walk import RowsAt, Walk
+from ostraka_server.values import Row
+
+STEP_ROWS = 2048
+"""The work of one step, in rows of a `ScanBudget`. It takes about 10 ms, and is not part of the entry format."""
+
+_FIRST_KEYS = 8
+"""The size of a compare's first window. It is small, because the first row often decides the outcome."""
+
+_FIELDS: dict[str, Callable[[Row], bytes | int]] = {
+    name: attrgetter(name) for name in ("value", "version", "create_revision", "mod_revision")
+}
+"""The row fields that a compare can test. Leases and lock tokens are handled separately."""
+
+
+class Abort(Exception):
+    """The transaction fails with an error, and has no effect."""
+
+    def __init__(self, rejected: Rejected) -> None:
+        self.rejected = rejected
+
+
+class View(NamedTuple):
+    """What a transaction reads, and when it pauses."""
+
+    current: Callable[[], Rows | Rejected]
+    rows_at: Callable[[int], Rows | Rejected]
+    """These return the rows that the transaction sees, and those at a revision. They are valid until a pause."""
+    step: ScanBudget
+    """The work that remains in this step. The transactions of one entry share it."""
+    is_outdated_by_pauses: bool = False
+    """Whether other entries are applied during the pauses."""
+
+
+def new_step() -> ScanBudget:
+    """Return the budget of a transaction's first step."""
+    return ScanBudget(STEP_ROWS)
+
+
+def compares_leases(request: TxnRequest) -> bool:
+    """Return whether a transaction compares a lease or a lock, at any depth."""
+    if any(each.WhichOneof("target") not in (*_FIELDS, "unchanged_since") for each in request.compares):
+        return True
+    return any(compares_leases(each.txn) for each in (*request.then, *request.otherwise) if each.HasField("txn"))
+
+
+class Reader:
+    """Reads rows for one transaction. Its methods raise Abort, and BudgetExceeded if they exceed `limit`."""
+
+    def __init__(self, view: View, lessor: Lessor, limit: ScanBudget) -> None:
+        self._view = view
+        self._lessor = lessor
+        self._limit = limit
+
+    def get(self, request: GetRequest) -> Steps[Row | None]:
+        """Return the row that a get finds. It does not count towards the limit."""
+        rows = self._rows(request.revision)
+        if not isinstance(rows, RowsAt):
+            return rows.get(request.key)
+        found = yield from self._finish(RangeScan(RangeRequest(key=request.key), 0), request.revision)
+        return next(iter(found.rows), None)
+
+    def range(self, request: RangeRequest, bytes_max: int) -> Steps[RangeResult]:
+        """Execute a range read."""
+        return self._finish(RangeScan(request, bytes_max, self._limit), request.revision)
+
+    def all_hold(self, compares: Iterable[Compare], *, if_empty: bool = False) -> Steps[bool]:
+        """Return whether each well-formed compare is true for every key in its range.
+
+        An empty range is treated as one absent key, unless `if_empty` is set, which makes it true. That is used if the
+        range is part of a larger one.
+        """
+        for compare in compares:
+            target = compare.WhichOneof("target")
+            assert target is not None, "validation must have rejected this malformed transaction"
+            if target == "held":
+                holds = OPERATORS[compare.operator](self._lessor.locks.token(compare.key), compare.held)
+            elif target == "unchanged_since":
+                holds = yield from self._is_unchanged(compare)
+            elif compare.range_end:
+                test = self._test(compare, target)
+                rows = yield from self._count_passing(compare, test, values=target == "value")
+                holds = rows is not None and (rows > 0 or if_empty or test(None))
+            else:
+                holds = self._test(compare, target)(self._rows(0).get(compare.key))
+            if not holds:
+                return False
+        return True
+
+    def _test(self, compare: Compare, target: str) -> Callable[[Row | None], bool]:
+        wanted, related, lessor = getattr(compare, target), OPERATORS[compare.operator], self._lessor
+        field = _FIELDS.get(target) or (lessor.lease_of if target == "lease" else lessor.signed_lease_of)
+        return lambda row: related(field(row), wanted) if row is not None else target != "value" and related(0, wanted)
+
+    def _count_passing(self, compare: Compare, test: Callable[[Row], bool], *, values: bool) -> Steps[int | None]:
+        """Return the number of rows in a compare's range, or None as soon as one of them fails the test."""
+        walk, count = Walk(key_bounds(compare.key, compare.range_end), values=values, keys=_FIRST_KEYS), 0
+        while walk.rest is not None:
+            yield from self._pause_if_due()
+            for row in self._limit.within(iter(walk.read(self._rows(0), self._view.step))):
+                if not test(row):
+                    return None
+                count += 1
+        return count
+
+    def _is_unchanged(self, compare: Compare) -> Steps[bool]:
+        """Evaluate an `unchanged_since` compare: return whether no key in its range has changed since its revision.
+
+        The result is False if that revision cannot be read, because the answer is then unknown.
+        """
+        since = compare.unchanged_since
+        if isinstance(self._view.rows_at(since), Rejected):
+            return False
+        kept = yield from self._count_passing(compare, lambda row: row.mod_revision <= since, values=False)
+        if kept is None:
+            return False
+        walk = Walk(key_bounds(compare.key, compare.range_end))
+        while walk.rest is not None and kept >= 0:  # Each further key at that revision has been deleted since.
+            yield from self._pause_if_due()
+            kept -= walk.count(self._rows(since), self._view.step)
+        return kept == 0
+
+    def _finish(self, scan: RangeScan, revision: int) -> Steps[RangeResult]:
+        while (found := scan.advance(self._rows(revision), self._view.step)) is None:
+            yield from self._pause_if_due()
+        return found
+
+    def _pause_if_due(self) -> Steps[None]:
+        if self._view.step.is_spent:
+            yield
+            self._view.step.left = STEP_ROWS * ROW_COST
+
+    def _rows(self, revision: int) -> Rows:
+        rows = self._view.rows_at(revision) if revision else self._view.current()
+        if isinstance(rows, Rejected):
+            raise Abort(rows)
+        return rows

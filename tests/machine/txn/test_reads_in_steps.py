@@ -1,0 +1,102 @@
+"""A transaction's reads pause according to their real work, while its result depends only on the logical state."""
+
+from __future__ import annotations
+
+import pytest
+
+from ostraka.v1.common_pb2 import FUTURE_REVISION, TOO_LARGE
+from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.kv_pb2 import EQUAL, GREATER, Compare, GetRequest, RangeRequest
+from ostraka_server.levels import HIGHEST, Level
+from ostraka_server.machine import ScanBudget
+from ostraka_server.machine.mvcc.stepwise import finish
+from ostraka_server.machine.txn import evaluation, reading
+from ostraka_server.shard.reads.local_reads import TransactionRead
+from ostraka_server.wire.entry_pb2 import Entry
+from tests.machine.commands import compact, delete, put, txn
+from tests.machine.mvcc.change_model import large_replica, numbered
+from tests.machine.mvcc.test_walk import KEYS, Meter
+from tests.shard.calls import RecordedCall
+from tests.shard.script import REPLIES
+
+ALL = {"key": b"0", "range_end": b"1"}
+COUNT = Command(range=RangeRequest(**ALL, count_only=True))
+FILLED = KEYS + 1
+
+
+@pytest.fixture(autouse=True)
+def short_steps(monkeypatch):
+    monkeypatch.setattr(reading, "STEP_ROWS", 10)
+
+
+def filled(level=HIGHEST):
+    replica = large_replica(level)
+    replica.put_all(numbered(KEYS))
+    replica.flush()
+    return replica
+
+
+@pytest.mark.parametrize("level", [Level.WATCHES, HIGHEST])
+@pytest.mark.parametrize("is_flushed", [False, True])
+def test_each_step_of_a_transaction_is_short(monkeypatch, level, is_flushed):
+    replica = filled(level)
+    replica.apply(delete(b"000001", b"002999"))
+    if is_flushed:
+        replica.flush()
+    machine, meter = replica.machine, Meter(replica, monkeypatch)
+    nested = txn(Compare(**ALL, operator=EQUAL, unchanged_since=FILLED))
+    old = Command(range=RangeRequest(**ALL, revision=FILLED, limit=2))
+    command = txn(Compare(**ALL, operator=GREATER, version=0), then=[put(b"0"), nested, COUNT, old])
+    payload = Entry(format=level, commands=[command.SerializeToString()]).SerializeToString()
+    while machine.advance(machine.applied_slot + 1, payload):
+        meter.end_step()
+    meter.end_step()
+    (result,) = machine.apply(machine.applied_slot + 1, payload)
+    _, unchanged, counted, page = result.results
+    assert (unchanged.succeeded, counted.found.count, page.found.count) == (False, 3, KEYS)
+    assert meter.most["instructions"] <= 8000 and meter.most["blocks"] <= 4 and meter.most["changes"] <= 400
+
+
+@pytest.mark.parametrize("level", [Level.WATCHES, HIGHEST])
+@pytest.mark.parametrize("is_flushed", [False, True])
+def test_the_limit_counts_only_the_keys_that_exist(monkeypatch, level, is_flushed):
+    monkeypatch.setattr(evaluation, "TXN_ROWS_MAX", 2)
+    replica = filled(level)
+    replica.apply(delete(b"000128", b"1"))
+    if is_flushed:
+        replica.flush()
+    assert replica.apply(txn(then=[COUNT, put(b"000128")]))[0].results[0].found.count == 128
+    assert replica.apply(txn(then=[COUNT, put(b"a")]))[0].reason == TOO_LARGE
+
+
+def test_a_read_only_transaction_sees_the_state_of_its_first_step():
+    replica = filled()
+    operations = [COUNT, Command(get=GetRequest(key=b"002999")), COUNT]
+    steps = replica.machine.read_transaction_in_steps(txn(then=operations).txn)
+    future = replica.machine.read_transaction_in_steps(
+        txn(then=[COUNT, Command(get={"key": b"a", "revision": FILLED + 1})]).txn
+    )
+    next(steps), next(future)
+    replica.apply(delete(b"002000", b"1"))
+    replica.flush()
+    first, last_key, second = finish(steps).results
+    assert (first.found.count, last_key.found.mod_revision, second.found.count) == (KEYS, FILLED, KEYS)
+    assert finish(future).reason == FUTURE_REVISION
+
+
+def test_a_read_only_transaction_compares_locks_and_rows_in_the_same_step():
+    replica = filled()
+    compares = Compare(**ALL, operator=GREATER, version=0), Compare(key=b"lock", operator=EQUAL, held=0)
+    with pytest.raises(StopIteration):
+        next(replica.machine.read_transaction_in_steps(txn(*compares).txn))
+    next(replica.machine.read_transaction_in_steps(txn(compares[0]).txn))
+
+
+def test_a_read_only_transaction_starts_again_after_a_compaction():
+    replica = filled()
+    read = TransactionRead(RecordedCall(txn(then=[COUNT])), REPLIES)
+    assert read.step(replica.machine, ScanBudget(0), as_of=0.0, ballot_round=1) is None
+    replica.apply(put(b"0"), compact(FILLED + 1))
+    while (reply := read.step(replica.machine, ScanBudget(0), as_of=0.0, ballot_round=1)) is None:
+        pass
+    assert (reply.txn.header.revision, reply.txn.responses[0].range.count) == (FILLED + 1, KEYS + 1)
