@@ -111,11 +111,11 @@ def test_ranges_are_half_open_and_compare_bytes(store: Store) -> None:
 
 def test_window_ends_after_the_requested_number_of_keys(store: Store) -> None:
     store.write(delta(1, *(row(b"%d" % number) for number in range(5))))
-    assert store.window(b"1", None, 2, 1000, values=False).edge == b"2\0"
-    assert store.window(b"1", b"3", 1, 1000, values=False).edge == b"1\0"
+    assert store.window(b"1", None, 2, 1000, values=False).edge == b"3"
+    assert store.window(b"1", b"3", 1, 1000, values=False).edge == b"2"
     assert store.window(b"1", b"3", 1, 1000, values=False, descending=True).edge == b"2"
-    assert store.window(b"1", b"3", 3, 1000, values=False).edge is None
-    assert store.window(b"0x", None, 5, 1000, values=False).edge is None
+    assert store.window(b"1", b"3", 2, 1000, values=False).edge is None
+    assert store.window(b"0x", None, 4, 1000, values=False).edge is None
 
 
 def test_scan_can_omit_values(store: Store) -> None:

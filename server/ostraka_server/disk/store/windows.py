@@ -38,12 +38,13 @@ def find(
                 break
             limit = max(1, min(rows // 2, int(rows * bytes_max / total)))
         keys, size = keys + rows, size + int(total)
-        if rows == limit:
-            if not isinstance(last, bytes) or (end is not None and last >= end if descending else last < start):
+        if rows == limit and not descending:  # The edge is an existing key, because users see it in reports.
+            (last,) = connection.execute(f"SELECT min(key) FROM {table} WHERE key > ?", (last,)).fetchone()
+        if rows == limit and last is not None:
+            if not isinstance(last, bytes) or (end is not None and last >= end if descending else last <= start):
                 raise DamagedStore(name, f"rows are out of order near the key {last!r:.80}")
-            bounds, rest = divide(bounds, last if descending else last + b"\0", descending=descending)
-            if rest is not None:
-                edge = bounds[0] if descending else bounds[1]
+            bounds, rest = divide(bounds, last, descending=descending)
+            edge = edge if rest is None else last
     return Window(edge, keys, size)
 
 
