@@ -43,6 +43,11 @@ KEYS_MAX = 1000
 WAITERS_MAX = 100
 """The maximum numbers of leases or locks in a page, of keys listed per lease, and of waiters listed per lock."""
 
+LISTED_KEYS_MAX = 50_000
+LISTED_BYTES_MAX = 2 << 20
+LISTED_WAITERS_MAX = 10_000
+"""A page of leases ends early with this many keys or bytes of keys, and a page of locks with this many waiters."""
+
 KEY_PAGE_BYTES = 1 << 20
 KEY_PAGE_KEYS = 4096
 """The size and the number of keys after which a page of one lease's keys ends. Sorting all keys would take too long."""
@@ -102,9 +107,14 @@ def _visible_leases(leases: Leases, request: LeasesRequest, actor: Actor | None)
 def _read_leases(reply: Reply, command: Command, machine: Machine, time_ms: int) -> ResponseHeader:
     limit = _limit(command.leases.limit)
     page = list(islice(_visible_leases(machine.lessor.leases, command.leases, actor_of(command)), limit + 1))
-    reply.leases.more = len(page) > limit
+    items = size = 0
     for lease in page[:limit]:
-        _fill_lease(reply.leases.leases.add(), lease, islice(lease.keys, KEYS_MAX), time_ms)
+        keys = list(islice(lease.keys, KEYS_MAX))
+        _fill_lease(reply.leases.leases.add(), lease, keys, time_ms)
+        items, size = items + len(keys), size + sum(map(len, keys))
+        if items >= LISTED_KEYS_MAX or size >= LISTED_BYTES_MAX:
+            break
+    reply.leases.more = len(page) > len(reply.leases.leases)
     return reply.leases.header
 
 
@@ -126,9 +136,12 @@ def _read_locks(reply: Reply, command: Command, machine: Machine, time_ms: int) 
     is_listing = request.prefix or not request.name
     found = locks.all(request.name, request.after) if is_listing else filter(None, (locks.get(request.name),))
     page = list(islice(found, limit + 1))
-    reply.locks.more = len(page) > limit
+    waiters = 0
     for lock in page[:limit]:
         _fill_lock(reply.locks.locks.add(), lock, machine.lessor, time_ms)
+        if (waiters := waiters + min(len(lock.queue), WAITERS_MAX)) >= LISTED_WAITERS_MAX:
+            break
+    reply.locks.more = len(page) > len(reply.locks.locks)
     return reply.locks.header
 
 

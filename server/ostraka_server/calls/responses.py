@@ -39,6 +39,9 @@ from ostraka_server.machine.mvcc.rows import Rows
 from ostraka_server.machine.sessions import is_never_done
 from ostraka_server.values import Row
 
+GETS_KEYS_MAX = 4096
+"""The number of keys that one batch of gets looks up. A missing key takes time, but no space in the response."""
+
 
 def needs_other_shards(call: Call, result: Result) -> bool:
     """Return whether an applied write must be routed again.
@@ -256,12 +259,12 @@ def _read_key(reply: Reply, request: GetRequest, machine: Machine, bytes_max: in
 
 
 def _read_keys(reply: Reply, request: GetsRequest, machine: Machine, bytes_max: int) -> ResponseHeader:
-    """Read a batch of keys into `reply` until it reaches `bytes_max`.
+    """Read a batch of keys into `reply` until it reaches `bytes_max` or `GETS_KEYS_MAX`.
 
     Its `count` is the number of keys that were read.
     """
-    response, keys = reply.range, request.keys
-    response.read_revision, response.count = machine.revision, len(keys)
+    response, keys = reply.range, request.keys[:GETS_KEYS_MAX]
+    response.read_revision, response.count, response.more = machine.revision, len(keys), len(keys) < len(request.keys)
     size, rows = 0, list[Row]()
     for looked_at, row in enumerate(map(machine.rows.get, keys)):
         if row is not None:

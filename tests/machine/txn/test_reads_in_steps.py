@@ -6,7 +6,7 @@ import pytest
 
 from ostraka.v1.common_pb2 import FUTURE_REVISION, TOO_LARGE
 from ostraka.v1.exchange_pb2 import Command
-from ostraka.v1.kv_pb2 import EQUAL, GREATER, Compare, GetRequest, RangeRequest
+from ostraka.v1.kv_pb2 import Compare, GetRequest, RangeRequest
 from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.machine import ScanBudget
 from ostraka_server.machine.mvcc.stepwise import finish
@@ -44,9 +44,9 @@ def test_each_step_of_a_transaction_is_short(monkeypatch, level, is_flushed):
     if is_flushed:
         replica.flush()
     machine, meter = replica.machine, Meter(replica, monkeypatch)
-    nested = txn(Compare(**ALL, operator=EQUAL, unchanged_since=FILLED))
+    nested = txn(Compare(**ALL, operator=Compare.EQUAL, unchanged_since=FILLED))
     old = Command(range=RangeRequest(**ALL, revision=FILLED, limit=2))
-    command = txn(Compare(**ALL, operator=GREATER, version=0), then=[put(b"0"), nested, COUNT, old])
+    command = txn(Compare(**ALL, operator=Compare.GREATER, version=0), then=[put(b"0"), nested, COUNT, old])
     payload = Entry(format=level, commands=[command.SerializeToString()]).SerializeToString()
     while machine.advance(machine.applied_slot + 1, payload):
         meter.end_step()
@@ -86,7 +86,7 @@ def test_a_read_only_transaction_sees_the_state_of_its_first_step():
 
 def test_a_read_only_transaction_compares_locks_and_rows_in_the_same_step():
     replica = filled()
-    compares = Compare(**ALL, operator=GREATER, version=0), Compare(key=b"lock", operator=EQUAL, held=0)
+    compares = Compare(**ALL, operator=Compare.GREATER, version=0), Compare(key=b"lock", operator=Compare.EQUAL, held=0)
     with pytest.raises(StopIteration):
         next(replica.machine.read_transaction_in_steps(txn(*compares).txn))
     next(replica.machine.read_transaction_in_steps(txn(compares[0]).txn))
