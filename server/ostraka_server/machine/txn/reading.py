@@ -43,7 +43,7 @@ class Abort(Exception):
 
 
 class View(NamedTuple):
-    """What a transaction reads, and when it pauses."""
+    """The rows that a transaction reads, and the budget of its steps."""
 
     current: Callable[[], Rows | Rejected]
     rows_at: Callable[[int], Rows | Rejected]
