@@ -9,6 +9,7 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import Compare, GetRequest, RangeRequest
 from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.machine import ScanBudget
+from ostraka_server.machine.mvcc import deleting
 from ostraka_server.machine.mvcc.stepwise import finish
 from ostraka_server.machine.txn import evaluation, reading
 from ostraka_server.shard.reads.local_reads import TransactionRead
@@ -67,6 +68,19 @@ def test_the_limit_counts_only_the_keys_that_exist(monkeypatch, level, is_flushe
         replica.flush()
     assert replica.apply(txn(then=[COUNT, put(b"000128")]))[0].results[0].found.count == 128
     assert replica.apply(txn(then=[COUNT, put(b"a")]))[0].reason == TOO_LARGE
+
+
+def test_a_delete_skips_unflushed_tombstones_in_steps(monkeypatch):
+    replica = filled()
+    for first in range(0, KEYS - 500, 500):
+        replica.apply(delete(b"%06d" % first, b"%06d" % (first + 500)))
+    monkeypatch.setattr(deleting, "STEP_KEYS", 50)
+    machine, meter = replica.machine, Meter(replica, monkeypatch)
+    payload = Entry(format=HIGHEST, commands=[delete(b"0", b"1").SerializeToString()]).SerializeToString()
+    while machine.advance(machine.applied_slot + 1, payload):
+        meter.end_step()
+    assert machine.apply(machine.applied_slot + 1, payload)[0].deleted == 500
+    assert 0 < meter.most["changes"] <= 400
 
 
 def test_a_read_only_transaction_sees_the_state_of_its_first_step():

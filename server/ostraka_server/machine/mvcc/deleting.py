@@ -94,7 +94,7 @@ class Deleter:
             allowance.keys -= key_units(row[0])
             return _TOO_MANY_KEYS if allowance.keys < 0 else Found((row,))
         start, end = key_bounds(request.key, request.range_end)
-        part, rest = self._read_in_first_step(rows, start, end)
+        part, rest = yield from self._read_in_first_step(rows, start, end)
         walk = None if rest is None else Walk((rest, end), values=request.prev_kv, keys=STEP_KEYS)
         found, returned_bytes = list[Row](), 0
         while True:
@@ -112,12 +112,17 @@ class Deleter:
             yield
             part = walk.read(rows, ScanBudget(STEP_KEYS))
 
-    def _read_in_first_step(self, rows: Rows, start: bytes, end: bytes | None) -> tuple[Sequence[Row], bytes | None]:
+    def _read_in_first_step(
+        self, rows: Rows, start: bytes, end: bytes | None
+    ) -> Steps[tuple[Sequence[Row], bytes | None]]:
         """Read as much of a range as fits in the first step. Also return the key at which to continue, if any."""
-        part, left, rest = list[Row](), self._first_step_left, None
+        part, left = list[Row](), self._first_step_left
         if left <= 0:
             return part, start
-        with rows.scan(start, end, values=True) as each:
+        while (window := rows.window(start, end, STEP_KEYS + 1, left, values=True, descending=False)) is None:
+            yield
+        rest = window.edge  # It bounds the deleted keys that the scan must skip.
+        with rows.scan(start, rest or end, values=True) as each:
             for row in each:
                 if left <= 0:
                     rest = row[0]

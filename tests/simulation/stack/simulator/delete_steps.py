@@ -1,4 +1,4 @@
-"""Makes deletes of a few keys large, so that ordinary runs apply entries in steps."""
+"""Makes deletes and reads of a few keys large, so that ordinary runs apply entries in steps."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from unittest.mock import patch
 
 from ostraka_server.machine.lease import leases
 from ostraka_server.machine.mvcc import deleting
+from ostraka_server.machine.txn import reading
 from ostraka_server.shard import applier
 from ostraka_server.shard.budgets import ApplyBudget
 
@@ -36,6 +37,7 @@ def small_delete_steps(random: Random, counts: Counter[str]) -> Iterator[None]:
             (deleting, "STEP_KEYS", random.choice((1, 1, 2, deleting.STEP_KEYS))),
             (applier, "UNFLUSHED_DELETES_MAX", random.choice((0, 4, applier.UNFLUSHED_DELETES_MAX))),
             (leases, "CLAIMED_KEYS_MAX", random.choice((1, leases.CLAIMED_KEYS_MAX))),
+            (reading, "STEP_ROWS", random.choice((1, reading.STEP_ROWS))),
             (ApplyBudget, "admits", admits_some_steps),
         ):
             stack.enter_context(patch.object(owner, name, value))
