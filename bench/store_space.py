@@ -24,12 +24,13 @@ from typing import NamedTuple
 from bench.requests import key_name
 from ostraka_server.disk.store import FileFactory, Owner, Store
 from ostraka_server.disk.store.factory import PAGE_BYTES
+from ostraka_server.levels import Level
 from ostraka_server.machine.mvcc.overlay import ROW_OVERHEAD_BYTES
 from ostraka_server.shard.budgets import UNFLUSHED_BYTES_MAX
-from ostraka_server.shard.checkpoint.reclaimer import BATCH_BLOCKS_MAX, BLOCK_PAGES
+from ostraka_server.shard.checkpoint.reclaimer import BATCH_BLOCKS_MAX, BLOCK_PAGES, BLOCK_ROWS
 from ostraka_server.values import Delta, MachineState, PastFields, Row
 
-VALUE_BYTES = (100, 128, 256, 512, 1000, 1500, 2000, 2048, 3000, 4096, 6000, 10_000, 10_300, 16_384, 30_000, 100_000)
+VALUE_BYTES = (16, 128, 512, 1024, 2048, 2750, 4096, 6200, 8192, 10_000, 12_300, 100_000)
 DATA_BYTES = 20_000_000
 READS = 5000
 
@@ -60,8 +61,9 @@ HEADINGS = (
 class Shard:
     """A store and the changes that have not been flushed to it."""
 
-    def __init__(self, factory: FileFactory) -> None:
+    def __init__(self, factory: FileFactory, level: int) -> None:
         self.factory = factory
+        self.level = level
         self.store = Store.open(factory, Owner("bench", "n1", 1))
         self.unflushed: dict[bytes, Row | None] = {}
         self.revision = 1
@@ -76,7 +78,8 @@ class Shard:
     def flush(self, past: Sequence[PastFields] = ()) -> None:
         """Write the unflushed changes and the old versions in `past`."""
         began = time.process_time()
-        self.store.write(Delta(self.unflushed, past, {}, MachineState(self.revision, self.revision, bytes(16))))
+        state = MachineState(self.revision, self.revision, bytes(16))._replace(level=self.level)
+        self.store.write(Delta(self.unflushed, past, {}, state))
         self.flush_s += time.process_time() - began
         self.unflushed = {}
 
@@ -92,6 +95,8 @@ class Shard:
         """Remove all old versions."""
         while self.store.reclaim(self.revision, BATCH_BLOCKS_MAX):
             pass
+        while self.store.sweep(self.revision, b"", b"", BATCH_BLOCKS_MAX * BLOCK_ROWS):
+            pass
 
     def trimmed_size(self) -> int:
         """Trim the files as an idle node does, and return their size."""
@@ -100,14 +105,19 @@ class Shard:
         return self.factory.size
 
 
-def measure(value_bytes: int, keys: int, *, shards: int = 1, page_bytes: int = PAGE_BYTES, ordered: bool) -> Result:
+def measure(
+    value_bytes: int, keys: int, *, shards: int = 1, page_bytes: int = PAGE_BYTES, ordered: bool, inline: bool = False
+) -> Result:
     """Load, read and empty new stores. The keys arrive in random order unless `ordered` is set."""
     random, numbers = Random(1), list(range(keys))
     if not ordered:
         random.shuffle(numbers)
     row_bytes = len(key_name(0)) + value_bytes
     with tempfile.TemporaryDirectory(prefix="ostraka-space-") as directory, ExitStack() as stack:
-        all_shards = [Shard(FileFactory(Path(directory, f"{n}.db"), page_bytes=page_bytes)) for n in range(shards)]
+        level = Level.INDEXED_STORE - inline
+        all_shards = [
+            Shard(FileFactory(Path(directory, f"{n}.db"), page_bytes=page_bytes), level) for n in range(shards)
+        ]
         for shard in all_shards:
             stack.enter_context(closing(shard.store))
         placed = [(all_shards[number * shards // keys], key_name(number).encode()) for number in numbers]
@@ -165,11 +175,19 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--keys", type=int, help="default: as many as make 20 MB of values")
     parser.add_argument("--shards", type=int, default=1, help="default: %(default)s")
     parser.add_argument("--ordered", action="store_true", help="load the keys in ascending order, not in random order")
+    parser.add_argument("--inline", action="store_true", help="use the layout of the releases before 0.4")
     options = parser.parse_args(arguments)
     print(f"| value bytes | page bytes | {' | '.join(HEADINGS)} |\n|{'---|' * (2 + len(HEADINGS))}")
     for value_bytes, page_bytes in product(options.value_bytes, options.page_bytes):
         keys = options.keys or DATA_BYTES // max(1, value_bytes)
-        result = measure(value_bytes, keys, shards=options.shards, page_bytes=page_bytes, ordered=options.ordered)
+        result = measure(
+            value_bytes,
+            keys,
+            shards=options.shards,
+            page_bytes=page_bytes,
+            ordered=options.ordered,
+            inline=options.inline,
+        )
         cells = " | ".join(f"{figure:.2f}" for figure in result)
         print(f"| {value_bytes} | {page_bytes} | {cells} |", flush=True)
 

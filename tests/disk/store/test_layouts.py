@@ -26,7 +26,7 @@ class Model:
     def __init__(self, factory, seed, level):
         factory.thresholds = SMALL_THRESHOLDS
         self.factory, self.level, self.random = factory, level, Random(seed)
-        self.history = History(self.random, keys=40, sizes=(0, 5, 16, 17, 5000))
+        self.history = History(self.random, keys=40, sizes=(0, 5, 16, 17, 2500, 5000))
         self.store = Store.open(factory, OWNER)
         self.ended, self.compacted = [], 0
 

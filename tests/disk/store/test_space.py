@@ -53,10 +53,18 @@ def rows_of(store: Store) -> list[Row]:
 
 @pytest.mark.parametrize("ordered", [False, True])
 @pytest.mark.parametrize("value_bytes", [128, 1000, 10_000])
-def test_space_amplification_of_a_new_store_is_below_the_target(value_bytes: int, ordered: bool) -> None:
-    result = store_space.measure(value_bytes, 1_500_000 // value_bytes, ordered=ordered)
+def test_space_amplification_of_the_inline_layout_is_below_the_target(value_bytes: int, ordered: bool) -> None:
+    result = store_space.measure(value_bytes, 1_500_000 // value_bytes, ordered=ordered, inline=True)
     assert 1 < result.space < 2.5
     assert 1 < result.history_space < 2.5
+
+
+@pytest.mark.parametrize("page_bytes", [4096, PAGE_BYTES])
+@pytest.mark.parametrize("value_bytes", [512, 1400, 2048, 2750, 3100, 4096, 6200, 12_300])
+def test_space_amplification_of_the_indexed_layout_is_low_for_every_value_size(value_bytes, page_bytes):
+    result = store_space.measure(value_bytes, 1_500_000 // value_bytes, page_bytes=page_bytes, ordered=False)
+    assert 1 < result.space < 1.7
+    assert result.emptied_mb < 0.2
 
 
 @pytest.mark.parametrize("value_bytes", [32, 100, 128, 200, 1000, 2048])
@@ -169,7 +177,9 @@ def test_a_flush_writes_to_no_file_but_the_wal(factory: FileFactory, store: Stor
 
 
 def test_the_benchmark_prints_a_row_for_each_value_size_and_page_size(capsys: pytest.CaptureFixture[str]) -> None:
-    store_space.main(["--value-bytes", "1000", "--page-bytes", "4096", "8192", "--keys", "2400", "--shards", "2"])
+    store_space.main(
+        ["--inline", "--value-bytes", "1000", "--page-bytes", "4096", "8192", "--keys", "2400", "--shards", "2"]
+    )
     _, _, *rows = (line.strip("| ").split(" | ") for line in capsys.readouterr().out.splitlines())
     assert [row[:2] for row in rows] == [["1000", "4096"], ["1000", "8192"]]
     assert float(rows[0][2]) > 4 > 2 > float(rows[1][2])

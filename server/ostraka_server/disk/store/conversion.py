@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from ostraka_server.disk.store import key_index
-from ostraka_server.disk.store.layout import INDEX_WEIGHT, VERSION_WEIGHT, Ledger, key_sum
+from ostraka_server.disk.store.layout import INDEX_WEIGHT, VALUE, VERSION_WEIGHT, Ledger, key_sum, sizes_with_tail
 from ostraka_server.disk.store.schema import remove
 from ostraka_server.disk.store.statements import first_within, marks, parts, select_columns
 
@@ -48,14 +48,19 @@ def move_first(connection: sqlite3.Connection, ledger: Ledger, rows_max: int, by
 
 
 def _move(connection: sqlite3.Connection, ledger: Ledger, which: str, bounds: Sequence[Any], name: str) -> None:
-    first = ledger.next_id
+    first, sizes = ledger.next_id, sizes_with_tail(connection)
+    kept = f"{sizes.start} - length(key)"
+    has_tail = f"length(key) + length(value) BETWEEN {sizes[0]} AND {sizes[-1]} AND {kept} > 0"
+    value = f"iif({has_tail}, substr(value, 1, {kept}), value)"
     # SQLite gives each new row the highest id plus one. This row makes that continue after ids that have been swept.
     connection.execute("INSERT INTO version VALUES (?, x'', 0, 0, 0, 0, 0, x'', x'')", (first,))
-    connection.execute(f"INSERT INTO version SELECT NULL, {_FIELDS}, x'', value FROM kv WHERE {which}", bounds)
+    connection.execute(f"INSERT INTO version SELECT NULL, {_FIELDS}, x'', {value} FROM kv WHERE {which}", bounds)
     connection.execute("DELETE FROM version WHERE id = ?", (first,))
     moved = f"version WHERE id > {first}"
+    tail = f"SELECT substr(value, {kept} + 1) FROM kv WHERE kv.key = version.key"
+    connection.execute(f"INSERT INTO tail SELECT id, ({tail}) FROM {moved} AND {has_tail}")
     head = key_index.COLUMNS.removesuffix("size")
-    connection.execute(f"INSERT OR REPLACE INTO settled SELECT {head} length(value) FROM {moved}")
+    connection.execute(f"INSERT OR REPLACE INTO settled SELECT {head} length({VALUE}) FROM {moved}")
     keys, in_index, in_versions = select_columns(connection, ("key",), (INDEX_WEIGHT, VERSION_WEIGHT), moved, (), name)
     key_index.account(ledger, key_index.Summary(len(keys), sum(in_index), key_sum(keys)))
     ledger.next_id += len(keys) + 1

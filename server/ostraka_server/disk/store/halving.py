@@ -26,6 +26,7 @@ _ROWS: Final = {
     "settled": "key >= :start",
     "version": "key >= :start",
     "past": "key >= :start",  # This is a block's last key.
+    "tail": _IS_COPIED,
     "held": _IS_COPIED,
 }
 """The rows that the child gets, in the order in which they are copied. It gets all rows of the other tables."""

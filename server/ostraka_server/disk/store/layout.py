@@ -42,10 +42,29 @@ CREATE TABLE version (
     lease BLOB NOT NULL,
     value BLOB NOT NULL
 ) STRICT""",
+    "CREATE TABLE tail (id INTEGER PRIMARY KEY, value BLOB NOT NULL) STRICT",
     "CREATE TABLE held (id INTEGER PRIMARY KEY, end_revision INTEGER NOT NULL, size INTEGER NOT NULL) STRICT",
     "CREATE TABLE stale (bucket INTEGER PRIMARY KEY, size INTEGER NOT NULL) STRICT",
     "CREATE TABLE ledger (id INTEGER PRIMARY KEY, crc INTEGER NOT NULL, fields BLOB NOT NULL) STRICT",
 )
+
+VALUE: Final = (
+    "coalesce((SELECT CAST(version.value || tail.value AS BLOB) FROM tail WHERE tail.id = version.id), version.value)"
+)
+"""The whole value of a row of the table `version`."""
+
+_ROW_BYTES_MAX: Final = 72
+"""The most that a row of the table `version` needs in a page, apart from its key and value."""
+
+
+def sizes_with_tail(connection: sqlite3.Connection) -> range:
+    """Return the sizes of a key and its value together with which a row would leave much of a page empty.
+
+    Such a row keeps `start` bytes, so that two fit in a page. The rest of its value goes to the table `tail`.
+    """
+    (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
+    return range(page_bytes // 2 - _ROW_BYTES_MAX, page_bytes * 3 // 4)
+
 
 MODULUS: Final = 1_000_003
 """Reduces revisions and ids before they are summed, so that SQLite's integers do not overflow."""

@@ -10,6 +10,7 @@ from functools import cache
 from typing import Final
 
 from ostraka_server.disk.store.checksums import COLUMNS, KEY_COLUMNS
+from ostraka_server.disk.store.layout import VALUE
 
 Tables = tuple[str, ...]
 
@@ -29,7 +30,7 @@ _IS_HIDDEN: Final = "EXISTS (SELECT 1 FROM recent WHERE recent.key = settled.key
 def _select(table: str, where: str, *, values: bool, marks_hidden: bool) -> str:
     if table == "kv":
         return f"SELECT {COLUMNS if values else KEY_COLUMNS} FROM kv WHERE {where}"
-    value, crc = f"(SELECT value FROM version WHERE version.id = {table}.id)" if values else "x''", "crc"
+    value, crc = f"(SELECT {VALUE} FROM version WHERE version.id = {table}.id)" if values else "x''", "crc"
     if table == "settled" and marks_hidden:
         value, crc = f"iif({_IS_HIDDEN}, NULL, {value})" if values else value, f"iif({_IS_HIDDEN}, {HIDDEN}, crc)"
     return (

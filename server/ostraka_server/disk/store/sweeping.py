@@ -84,8 +84,8 @@ def step(
     ledger.held_sum -= whole_number(
         connection, f"SELECT coalesce(sum({HELD_WEIGHT}), 0) FROM held WHERE {chosen}", name
     )
-    connection.execute(f"DELETE FROM held WHERE {chosen}")
-    connection.execute(f"DELETE FROM version WHERE {chosen}")
+    for table in ("held", "tail", "version"):
+        connection.execute(f"DELETE FROM {table} WHERE {chosen}")
     if rows * _PACKED_SHARE <= len(ids) < rows:
         _pack(connection, bounds)
 

@@ -21,7 +21,7 @@ from ostraka_server.disk.store import key_index
 from ostraka_server.disk.store.blocks import REFERENCE
 from ostraka_server.disk.store.checksums import checked, sealed
 from ostraka_server.disk.store.errors import DamagedStore
-from ostraka_server.disk.store.layout import MODULUS, Ledger, Thresholds
+from ostraka_server.disk.store.layout import MODULUS, VALUE, Ledger, Thresholds, sizes_with_tail
 from ostraka_server.disk.store.statements import insert, parts
 from ostraka_server.values import END, MOD, STORED, Delta, PastFields, Row, row_of
 
@@ -49,14 +49,19 @@ def write(
     Raises DamagedStore, sqlite3.Error.
     """
     replaced = key_index.find(connection, ledger, sorted(delta.changes), name)
-    entries = []
+    entries, with_tail = [], sizes_with_tail(connection)
     for part in parts(sorted(filter(None, delta.changes.values()), key=itemgetter(MOD))):
-        cells = []
+        cells, tails = [], []
         for number, (row, cell) in enumerate(zip(part, sealed(part), strict=True), ledger.next_id):
             key, value, created, modified, version, value_crc, crc = cell
             head = key, modified, modified - created, version, value_crc, crc, number
-            cells.append((*head, _packed_lease(row[5], crc) if row[5] else b"", value))
             entries.append((*head, len(value)))
+            if len(key) + len(value) in with_tail and (kept := with_tail.start - len(key)) > 0:
+                tails.append((number, value[kept:]))
+                value = value[:kept]
+            cells.append((*head, _packed_lease(row[5], crc) if row[5] else b"", value))
+        if tails:
+            insert(connection, "INSERT INTO tail", tails)
         insert(
             connection, "INSERT INTO version (key, mod_revision, age, version, value_crc, crc, id, lease, value)", cells
         )
@@ -109,7 +114,7 @@ def resolved(connection: sqlite3.Connection, row: Sequence[Any], name: str, *, v
     value: object = b""
     if values:
         number, _, value_crc = REFERENCE.unpack(row[1])
-        (value,) = connection.execute("SELECT value FROM version WHERE id = ?", (number,)).fetchone() or (None,)
+        (value,) = connection.execute(f"SELECT {VALUE} FROM version WHERE id = ?", (number,)).fetchone() or (None,)
         if not isinstance(value, bytes) or crc32(value) != value_crc:
             raise DamagedStore(name, f"an old value of the key {row[0]!r:.80} is missing or has a checksum mismatch")
     return row[0], value, row[2], row[MOD], -row[4], *row[5:]
@@ -125,7 +130,7 @@ def logged(
     first = _next(connection, _first_after(connection, bounds["after"], name) if cursor is None else cursor, name)
     if first is None or first[1] > bounds["through"]:
         return [], None
-    query = f"""SELECT id, lease, key, value, mod_revision - age, mod_revision, version, value_crc, crc FROM version
+    query = f"""SELECT id, lease, key, {VALUE}, mod_revision - age, mod_revision, version, value_crc, crc FROM version
     WHERE id >= :first AND id < :first + {LOG_IDS_MAX} AND {where} AND mod_revision <= :through ORDER BY id"""
     rows, size = [], 0
     with closing(connection.execute(query, {**bounds, "first": first[0]})) as found:
