@@ -107,6 +107,11 @@ class Cluster:
         with Client(self.endpoints.split(",")) as client:
             return client.shards().shards[0].leader_address
 
+    def etcd_version(self) -> str:
+        """Return the version that an etcd cluster reports."""
+        with urllib.request.urlopen(f"http://{self.endpoints.partition(',')[0]}/version", timeout=10) as page:
+            return str(json.load(page)["etcdserver"])
+
     def python_environment(self) -> dict[str, str]:
         """Return the environment of a process that imports this system's Python clients. Installs etcd's if needed."""
         environment = dict(os.environ)

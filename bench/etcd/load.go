@@ -30,6 +30,7 @@ var (
 	warmUp      = flag.Float64("warm-up-seconds", 1, "load before that")
 	valueBytes  = flag.Int("value-bytes", 128, "")
 	keys        = flag.Int("keys", 10000, "chosen uniformly")
+	seed        = flag.Int64("seed", 0, "of the random choice of keys")
 	noFill      = flag.Bool("no-fill", false, "do not put every key before the gets")
 )
 
@@ -174,7 +175,7 @@ func main() {
 	end := start.Add(time.Duration(*seconds * float64(time.Second)))
 	tallies := make([]tally, *callers)
 	concurrently(func(caller int) {
-		tallies[caller] = call(clients[caller%len(clients)], rand.New(rand.NewSource(int64(caller))), start, end)
+		tallies[caller] = call(clients[caller%len(clients)], rand.New(rand.NewSource(*seed+int64(caller))), start, end)
 	})
 
 	var all tally
