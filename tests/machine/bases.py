@@ -102,6 +102,7 @@ class DictBase:
         through: int,
         cursor: PastCursor | None,
         ended_by: int | None = None,
+        values_after: int = 0,
     ) -> tuple[Sequence[PastFields], PastCursor | None]:
         within = (row for row in self.past.values() if row[0] >= start and (end is None or row[0] < end))
         return [row for row in within if after < row[3] <= through or after < row[END] <= through], None

@@ -306,9 +306,12 @@ def test_a_page_of_a_large_delete_reads_only_its_own_keys(work, monkeypatch):
     replica.apply(delete(b"0", b"1"))
     replica.flush()
     query = ChangeQuery(b"\0", None, 5001, 5002, from_key=b"002500")
-    page = replica.machine.scan_changes(query, 100 * 206).advance(ScanBudget.unlimited())
-    assert (len(page.changes), page.next_key) == (100, b"002600")
-    assert work["versions"] <= 1000
+    statements = []
+    replica.store._reader.set_trace_callback(statements.append)
+    page = replica.machine.scan_changes(query, 500 * 206).advance(ScanBudget.unlimited())
+    assert (len(page.changes), page.next_key) == (500, b"003000")
+    assert work["versions"] <= 1400, "each version counts twice"
+    assert len(statements) <= 100, "the values of the deleted keys are not needed"
 
 
 def test_one_step_examines_a_bounded_part_of_an_overlay(work):

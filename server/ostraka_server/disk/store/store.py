@@ -240,14 +240,16 @@ class Store:
         through: int,
         cursor: PastCursor | None,
         ended_by: int | None = None,
+        values_after: int = 0,
     ) -> tuple[Sequence[PastFields], PastCursor | None]:
         """Return some old versions in `[start, end)` that were written or ended in `(after, through]`, and a cursor.
 
-        Versions that ended after the revision `ended_by` may be omitted.
+        Versions that ended after the revision `ended_by` may be omitted. Those that were written by the revision
+        `values_after` have empty values.
         """
         with translating_errors(self._name):
             found, cursor = past.changed(self._reader, start, end, after, through, ended_by, cursor, self._name)
-            return [row if row[4] > 0 else versions.resolved(self._reader, row, self._name) for row in found], cursor
+            return [self._with_value(row, values=row[3] > values_after) for row in found], cursor
 
     def log_span(self, after: int) -> int | None:
         """Return None if `logged` cannot list the rows that were written after the revision `after`.

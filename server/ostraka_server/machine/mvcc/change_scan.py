@@ -7,15 +7,16 @@ it follows the number of the shard's changes up to the end of the page.
 Rule 1. Flushes move a version from an overlay to the checkpoint, and there from the current rows to the old ones. The
 scan visits these places in the same order, so it may see a version twice but never misses one.
 Rule 2. No step leaves a cursor of the store open.
-Rule 3. The scan holds at most about three pages. When it drops changes, it sets a cutoff and ignores all later ones.
+Rule 3. The scan holds at most about two pages. When it drops changes, it sets a cutoff and ignores all later ones.
 Rule 4. A scan begins by key, which suits a narrow or idle range. If that costs too much, it continues by revision,
 provided that the change log is available. The page is the same either way.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterator, Sequence
-from itertools import islice
+from itertools import accumulate, islice
 
 from ostraka_server.machine.mvcc.budget import BLOCK_COST_ROWS, ScanBudget
 from ostraka_server.machine.mvcc.changes import (
@@ -64,7 +65,10 @@ class ChangeScan:
         self._budget = ScanBudget(0)
         self._created: dict[Place, Row] = {}
         self._ended: dict[Place, PastFields] = {}
-        self._size = 0
+        self._content_bytes = 0
+        """The size of the keys and values that the page would return. A version that was seen twice counts twice."""
+        self._sorted: list[KeyChange] | None = []
+        """The result of `_truncate`, until another version is added."""
         self._cutoff: Place = query.through + 1, b""
         self._is_truncated = False
         self._steps = self._scan(list(layers.overlays()), needs_checkpoint=needs_checkpoint)
@@ -82,6 +86,15 @@ class ChangeScan:
     def _through(self) -> int:
         """The last revision that can still be part of the page."""
         return min(self._query.through, self._cutoff[0])
+
+    @property
+    def _count(self) -> int:
+        """A lower bound on the number of changes that have been found."""
+        return max(len(self._created), len(self._ended))
+
+    @property
+    def _size(self) -> int:
+        return CHANGE_OVERHEAD_BYTES * self._count + self._content_bytes
 
     def _scan(self, overlays: list[Overlay], *, needs_checkpoint: bool) -> Iterator[None]:
         while not all(overlay.index_some() for overlay in overlays):
@@ -111,7 +124,9 @@ class ChangeScan:
     def _scan_by_revision(self) -> Iterator[None]:
         """Scan intervals of revisions that double in length, until the page is full."""
         after, from_key = self._query.after, self._query.from_key
-        length = 1 if from_key else self._bytes_max // CHANGE_OVERHEAD_BYTES + 1
+        # Each interval reads the same runs again, so the first should just fill the page if every revision counts.
+        expected_bytes = CHANGE_OVERHEAD_BYTES + self._content_bytes * 3 // 4 // max(1, self._count)
+        length = 1 if from_key else self._bytes_max // expected_bytes + 2
         while after < self._through:
             last = after + length
             for overlay in reversed(self._layers.overlays()):
@@ -135,9 +150,8 @@ class ChangeScan:
         rows, ended = list(overlay.rows.values()), overlay.past(after)
         for first in range(0, max(len(rows), len(ended)), OVERLAY_ROWS_PER_STEP):
             (start, end, _, through), part = self._selection(after, last), slice(first, first + OVERLAY_ROWS_PER_STEP)
-            for row in [row for row in rows[part] if row and after < row[MOD] <= through]:
-                if start <= row[0] and (end is None or row[0] < end):
-                    self._add_created(row)
+            written = [row for row in rows[part] if row and after < row[MOD] <= through]
+            self._add_created([row for row in written if start <= row[0] and (end is None or row[0] < end)])
             changed = [past for past in ended[part] if past[END] <= through or after < past[MOD] <= through]
             for past in changed:
                 if start <= past[0] and (end is None or past[0] < end):
@@ -151,8 +165,7 @@ class ChangeScan:
         cursor = None
         while True:
             rows, cursor = self._layers.base.logged(*self._selection(after, last), cursor)
-            for row in rows:
-                self._add_created(row)
+            self._add_created(rows)
             if cursor is None:
                 return
             self._truncate_if_full()
@@ -165,7 +178,7 @@ class ChangeScan:
             for key in keys:
                 row, ended = overlay.versions(key, after, self._through)
                 if row is not None:
-                    self._add_created(row)
+                    self._add_created((row,))
                 for first in range(0, len(ended), OVERLAY_VERSIONS_PER_STEP):
                     if ended[first][MOD] > self._through:
                         break
@@ -191,53 +204,60 @@ class ChangeScan:
         layers, budget = self._layers, self._budget
         with layers.base.scan_written(start, end, self._query.after, self._through) as batches:
             for batch in batches:
-                for row in batch:
-                    self._add_created(layers.leased(row))
+                self._add_created(list(map(layers.leased, batch)))
                 if budget.is_spent:
                     return batch[-1].key + b"\0"
         return None
 
     def _scan_old_versions(self, after: int, last: int, span: int | None) -> Iterator[None]:
         """Add the old versions. With a `span`, the change log has provided those that lived longer."""
-        cursor = None
+        cursor, values_after = None, 0 if self._query.prev else self._query.after
         while True:
             start, end, _, through = self._selection(after, last)
             ended_by = None if span is None else through + span
-            found, cursor = self._layers.base.past_changed(start, end, after, through, cursor, ended_by)
+            found, cursor = self._layers.base.past_changed(start, end, after, through, cursor, ended_by, values_after)
             self._add_old(found)
             if cursor is None:
                 return
+            if through == self._query.after + 1:  # The changes of one revision arrive in their order.
+                self._truncate_if_full()
             self._budget.charge_rows(BLOCK_COST_ROWS)
             yield
 
     def _add_old(self, versions: Sequence[PastFields]) -> None:
         """Add old versions. Each may belong to two changes: the one that wrote it and the one that ended it."""
-        first, prev = self._query.first, self._query.prev
-        for past in map(self._with_needed_value, versions):
-            if first <= (place := (past[END], past[0])) < self._cutoff:
-                self._ended[place] = kept = past if prev else (past[0], b"", *past[2:])
-                self._grow(len(kept[0]) + len(kept[1]))
-            self._add_created(row_of(past[:END]))
+        first, cutoff, prev = self._query.first, self._cutoff, self._query.prev
+        created, ended, size, read_bytes = self._created, self._ended, 0, 0
+        for past in versions:
+            key, value, create_revision, mod_revision, version, lease, end = past
+            is_created, is_ended = first <= (mod_revision, key) < cutoff, first <= (end, key) < cutoff
+            if value is STORED and (is_created or (is_ended and prev)):
+                value = self._layers.value_of(past)
+            read_bytes += len(key) + len(value)
+            if is_created:
+                created[mod_revision, key] = row_of((key, value, create_revision, mod_revision, version, lease))
+                size += len(key) + len(value)
+            if is_ended:
+                ended[end, key] = key, value if prev else b"", create_revision, mod_revision, version, lease, end
+                size += len(key) + len(value) if prev else 0 if is_created else len(key)
+        self._budget.charge_rows(len(versions))
+        self._budget.charge_bytes(read_bytes)
+        self._grow(size)
 
-    def _with_needed_value(self, past: PastFields) -> PastFields:
-        """Read the value of a version that a large delete has ended, if the page may include that value."""
-        if past[1] is STORED:
-            revisions = (past[MOD], past[END]) if self._query.prev else (past[MOD],)
-            if any(self._query.first <= (revision, past[0]) < self._cutoff for revision in revisions):
-                return past[0], self._layers.value_of(past), *past[2:]
-        return past
-
-    def _add_created(self, row: Row) -> None:
-        self._budget.charge_row(row)
-        if self._query.first <= (place := (row[MOD], row[0])) < self._cutoff:
-            self._created[place] = row
-            self._grow(len(row[0]) + len(row[1]))
+    def _add_created(self, rows: Sequence[Row]) -> None:
+        first, cutoff = self._query.first, self._cutoff
+        selected = {place: row for row in rows if first <= (place := (row[MOD], row[0])) < cutoff}
+        self._created.update(selected)
+        self._budget.charge_rows(len(rows))
+        self._budget.charge_bytes(sum([len(row[0]) + len(row[1]) for row in rows]))
+        self._grow(sum([len(row[0]) + len(row[1]) for row in selected.values()]))
 
     def _grow(self, size: int) -> None:
-        """Count a version that was added, and drop the changes beyond the first page once there are many."""
-        self._size += CHANGE_OVERHEAD_BYTES + size
-        if self._size > 3 * self._bytes_max:
-            self._truncate()
+        """Count the versions that were added, and drop the changes beyond the first page once there are many."""
+        if size:
+            self._content_bytes, self._sorted = self._content_bytes + size, None
+            if self._size > 2 * self._bytes_max:
+                self._truncate()
 
     def _truncate_if_full(self) -> None:
         if self._size > self._bytes_max:
@@ -245,13 +265,16 @@ class ChangeScan:
 
     def _truncate(self) -> list[KeyChange]:
         """Drop the changes beyond the first page, and return the others in order."""
-        changes, self._size = changes_of(self._created.values(), self._ended.values()), 0
-        for count, change in enumerate(changes):
-            if self._size >= self._bytes_max:
-                self._cutoff, self._is_truncated = change[:2], True
+        if self._sorted is None:
+            self._sorted = changes = changes_of(self._created.values(), self._ended.values())
+            prev = self._query.prev
+            totals = list(accumulate([change_bytes(change, prev=prev) for change in changes], initial=0))
+            count = bisect_left(totals, self._bytes_max, hi=len(changes))
+            if count < len(changes):
+                self._cutoff, self._is_truncated = changes[count][:2], True
                 for revision, key, _, _ in changes[count:]:
                     self._created.pop((revision, key), None)
                     self._ended.pop((revision, key), None)
-                return changes[:count]
-            self._size += change_bytes(change, prev=self._query.prev)
-        return changes
+                del changes[count:]
+            self._content_bytes = totals[count] - CHANGE_OVERHEAD_BYTES * count
+        return self._sorted

@@ -10,7 +10,7 @@ from ostraka_server.machine.mvcc.cache import Cache
 from ostraka_server.machine.mvcc.overlay import Overlay
 from ostraka_server.machine.mvcc.rows import UNKNOWN, Base, Unknown
 from ostraka_server.overlay_merge import merge_overlay
-from ostraka_server.values import MOD, STORED, PastFields, Row, Window, divide, row_of
+from ostraka_server.values import END, MOD, STORED, PastFields, Row, Window, divide, row_of
 
 WINDOW_CHANGES_MAX = 1024
 """The maximum number of keys that a window has in one overlay."""
@@ -47,6 +47,11 @@ class Layers:
         """Let the rows that end from now on keep their lease ids."""
         self._active.keeps_leases = True
 
+    @property
+    def keeps_leases(self) -> bool:
+        """Whether `keep_leases` has been called."""
+        return self._active.keeps_leases
+
     def begin_entry(self) -> None:
         """Start a new list of `written` rows."""
         self.written = []
@@ -73,17 +78,25 @@ class Layers:
         rows.update({row[0]: row for row in self._base.find([key for key in keys if key not in rows], self.leases)})
         return [row for row in map(rows.get, keys) if row is not None]
 
-    def value_of(self, version: Row | PastFields) -> bytes:
+    def value_of(self, version: PastFields) -> bytes:
         """Return the value of an overlay's old version that is not compacted, from the checkpoint if it is `STORED`."""
         if version[1] is not STORED:
             return version[1]
-        row = self._base.get_at(version[0], version[MOD])
+        # A search at an earlier revision would read a block of every run since that revision.
+        row = self._base.get_at(version[0], version[END] - 1)
         if row is None or row[MOD] != version[MOD]:
             raise self._base.missing(version[0])
         return row[1]
 
-    def _with_value(self, row: Row | None) -> Row | None:
-        return row._replace(value=self.value_of(row)) if row is not None and row[1] is STORED else row
+    def _with_value(self, overlay: Overlay, row: Row | None) -> Row | None:
+        if row is None or row[1] is not STORED:
+            return row
+        return row._replace(value=self.value_of(overlay.oldest(row[0])))
+
+    def _with_values(
+        self, overlay: Overlay, changes: Iterator[tuple[bytes, Row | None]]
+    ) -> Iterator[tuple[bytes, Row | None]]:
+        return ((key, self._with_value(overlay, row)) for key, row in changes)
 
     def get(self, key: bytes) -> Row | None:
         row = self._active.rows.get(key, UNKNOWN)
@@ -108,7 +121,7 @@ class Layers:
         for overlay in self.overlays():
             row = overlay.at(key, revision)
             if row is not UNKNOWN:
-                return self._with_value(row)
+                return self._with_value(overlay, row)
         # Old versions are stored with their lease ids, but the current one is not.
         if key in self.leases and (row := self.get(key)) is not None and row.mod_revision <= revision:
             return row
@@ -169,7 +182,7 @@ class Layers:
                 if not values:
                     changes = ((key, row and row._replace(value=b"")) for key, row in changes)
                 elif overlay.large_deletes:
-                    changes = ((key, self._with_value(row)) for key, row in changes)
+                    changes = self._with_values(overlay, changes)
                 batches = merge_overlay(changes, batches, descending=descending)
             yield chain.from_iterable(batches)
 

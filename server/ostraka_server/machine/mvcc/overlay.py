@@ -112,6 +112,10 @@ class Overlay:
         last = bisect_right(ended, through, key=lambda past: past[MOD])
         return row if row is not None and after < row.mod_revision <= through else None, ended[first:last]
 
+    def oldest(self, key: bytes) -> PastFields:
+        """Return the first old version of `key`, which is the only one that can have the value `STORED`."""
+        return self._ended(key)[0]
+
     def at(self, key: bytes, revision: int) -> Row | Unknown | None:
         """Return the row of `key` at `revision`, or None if the key did not exist then.
 

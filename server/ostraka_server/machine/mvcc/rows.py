@@ -131,11 +131,13 @@ class Base(Protocol):
         through: int,
         cursor: PastCursor | None,
         ended_by: int | None = None,
+        values_after: int = 0,
     ) -> tuple[Sequence[PastFields], PastCursor | None]:
         """Return some of the old versions in a range that were written or ended in `(after, through]`, in any order.
 
         Pass None as the first cursor, and then the returned one until that is None. A version may be returned twice.
-        Versions that ended after the revision `ended_by` may be omitted.
+        Versions that ended after the revision `ended_by` may be omitted. Those that were written by the revision
+        `values_after` may lack their values.
         """
 
     def log_span(self, after: int) -> int | None:
