@@ -19,8 +19,10 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from enum import Enum
-from heapq import nlargest
+from itertools import islice, takewhile
 from typing import NamedTuple
+
+from sortedcontainers import SortedList
 
 from ostraka_server.machine.lease.leases import Leases
 from ostraka_server.machine.records import MalformedRecord, decoded, named
@@ -122,6 +124,11 @@ class Locks:
         self._stored_token_base = 0
         self._leases = leases
         self._table: dict[bytes, Lock] = {}
+        self._names = SortedList()
+        """The names in `_table`, so that a page of a listing costs only as much as its own locks."""
+        self._ranking = SortedList()
+        self._ranks: dict[bytes, tuple[int, int, bytes]] = {}
+        """The held locks in ascending order of contention, and the item of each in that list."""
         self._free: OrderedDict[bytes, None] = OrderedDict()
         self._touched: dict[bytes, None] = {}
 
@@ -141,6 +148,8 @@ class Locks:
             self._table[name] = lock
             self.held += lock.holder is not None
             self.waiting += len(lock.queue)
+            self._rank(name)
+        self._names.update(self._table)
         free = (lock for lock in self._table.values() if lock.holder is None)
         self._free.update((lock.name, None) for lock in sorted(free, key=lambda lock: lock.revision))
 
@@ -166,14 +175,16 @@ class Locks:
         return self._table.get(name)
 
     def all(self, prefix: bytes, after: bytes) -> Iterator[Lock]:
-        """Iterate in order over the locks whose names start with `prefix` and sort after `after`."""
-        names = sorted(name for name in self._table if name > after and name.startswith(prefix))
-        return (self._table[name] for name in names)
+        """Iterate in order over the locks whose names start with `prefix` and sort after `after`.
+
+        No lock may change meanwhile.
+        """
+        names = self._names.irange(max(prefix, after + b"\0"))
+        return map(self._table.__getitem__, takewhile(lambda name: name.startswith(prefix), names))
 
     def most_contended(self, count: int) -> Sequence[Lock]:
         """Return up to `count` held locks, ordered by longest queue and then by longest hold."""
-        held = [(len(lock.queue), -lock.holder.held_ms, name) for name, lock in self._table.items() if lock.holder]
-        return [self._table[name] for *_, name in nlargest(count, held)]
+        return [self._table[name] for *_, name in islice(reversed(self._ranking), count)]
 
     def queues(self) -> Iterable[tuple[bytes, int]]:
         """Return the lock name and owner of every waiter."""
@@ -188,7 +199,9 @@ class Locks:
 
     def grant(self, name: bytes, contender: Contender, revision: int) -> None:
         """Grant a lock that is free and has no waiters. The new holder's id must not be in use as a lease id."""
-        lock = self._table.setdefault(name, Lock(name))
+        if (lock := self._table.get(name)) is None:
+            lock = self._table[name] = Lock(name)
+            self._names.add(name)
         self._free.pop(name, None)
         self._hold(lock, contender, revision)
 
@@ -234,6 +247,7 @@ class Locks:
             if len(self._free) > FREE_MAX:
                 forgotten, _ = self._free.popitem(last=False)
                 del self._table[forgotten]
+                self._names.remove(forgotten)
                 self._touched[forgotten] = None
 
     def remove(self, names: Iterable[bytes]) -> Sequence[int]:
@@ -244,6 +258,8 @@ class Locks:
         gone = [self._table.pop(name) for name in names]
         for lock in gone:
             self._free.pop(lock.name, None)
+            self._names.remove(lock.name)
+            self._rank(lock.name)
             self._touched[lock.name] = None
             self.waiting -= len(lock.queue)
         holders = [lock.holder.owner for lock in gone if lock.holder is not None]
@@ -266,6 +282,15 @@ class Locks:
     def _note(self, lock: Lock, change: Change, contender: Contender) -> None:
         self._touched[lock.name] = None
         self.changes.append(LockChange(lock.name, change, contender))
+        self._rank(lock.name)
+
+    def _rank(self, name: bytes) -> None:
+        """Update the place of a lock in `_ranking`."""
+        if name in self._ranks:
+            self._ranking.remove(self._ranks.pop(name))
+        if (lock := self._table.get(name)) is not None and lock.holder is not None:
+            self._ranks[name] = rank = len(lock.queue), -lock.holder.held_ms, name
+            self._ranking.add(rank)
 
 
 def generation_at(wall_ms: int) -> int:
