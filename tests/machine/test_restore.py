@@ -12,6 +12,7 @@ from ostraka_server.commands.results import Rejected
 from ostraka_server.config import Limits
 from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.machine import Machine, restore
+from ostraka_server.machine.mvcc import stepwise
 from ostraka_server.values import Row
 from tests import audit
 from tests.machine.bases import DictBase, apply, empty, flush, ranged
@@ -192,7 +193,7 @@ def test_an_import_with_too_many_leases_changes_nothing(monkeypatch):
     monkeypatch.setattr(restore, "LEASES_MAX", 1)
     machine = after(begin())
     assert execute(machine, import_of(A, B, Z)) == [TOO_LARGE]
-    assert machine.restore.is_empty()
+    assert stepwise.finish(machine.restore.is_empty(lambda: machine.rows))
 
 
 @pytest.mark.parametrize("group", [1, 2], ids=["restart", "child shard"])

@@ -36,6 +36,7 @@ from ostraka_server.commands.table import (
 from ostraka_server.machine import ChangePage, ChangeQuery, ChangeScan, KeyChange, Machine, RangeScan, page_of, read
 from ostraka_server.machine.mvcc.range_scan import MESSAGE_BYTES
 from ostraka_server.machine.mvcc.rows import Rows
+from ostraka_server.machine.mvcc.stepwise import finish
 from ostraka_server.machine.sessions import is_never_done
 from ostraka_server.values import Row
 
@@ -141,6 +142,13 @@ class ReplyBuilder:
             return errors.rejected(result)
         reply = Reply()
         self._fill_header(fill_response(reply, result), ballot_round, result.revision)
+        return reply
+
+    def to_restore_state(self, machine: Machine, *, is_empty: bool, ballot_round: int) -> Reply:
+        """Build the reply to a request for the state of a restore."""
+        reply = Reply()
+        reply.restore.empty = is_empty
+        self._fill_header(machine.restore.describe(reply.restore), ballot_round, machine.revision)
         return reply
 
     def to_range(self, found: results.RangeResult, *, read_revision: int, revision: int, ballot_round: int) -> Reply:
@@ -296,7 +304,7 @@ def _read_transaction(reply: Reply, request: TxnRequest, machine: Machine, bytes
 
 
 def _read_restore(reply: Reply, request: RestoreStateRequest, machine: Machine, bytes_max: int) -> ResponseHeader:
-    reply.restore.empty = machine.restore.is_empty()
+    reply.restore.empty = finish(machine.restore.is_empty(lambda: machine.rows))
     return machine.restore.describe(reply.restore)
 
 

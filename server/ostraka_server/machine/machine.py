@@ -153,8 +153,8 @@ class Machine:
             table.RESOLVE: in_steps(participant.resolve),
             table.OUTCOME: revising(participant.report_outcome),
             table.FORGET: revising(participant.forget),
-            table.RESTORE_BEGIN: revising(self.restore.begin),
-            table.RESTORE_IMPORT: revising(self.restore.import_rows),
+            table.RESTORE_BEGIN: in_steps(self.restore.begin),
+            table.RESTORE_IMPORT: in_steps(self.restore.import_rows),
             table.RESTORE_FINISH: revising(self.restore.finish),
             table.RESTORE_CANCEL: revising(self.restore.cancel),
         }
@@ -171,7 +171,7 @@ class Machine:
         return handler
 
     def _revising_in_steps(self, execute: Callable[[Any, int, StateDigest], Steps[tuple[Result, int]]]) -> Handler:
-        """Like `_revising`, for a method that may delete many keys."""
+        """Like `_revising`, for a method that may delete or skip many keys."""
 
         def handler(request: Any, digest: StateDigest) -> Steps[Result]:
             result, self._revision = yield from execute(request, self._revision, digest)
@@ -394,7 +394,7 @@ class Machine:
         if self._level != Level.LEASES:
             return outcome
         # Results are replicated in sessions, and the release of level 9 reports no leases in them.
-        return cast(Result, without_leases(finish(outcome) if isinstance(outcome, Unfinished) else outcome))
+        return _without_leases(outcome) if isinstance(outcome, Unfinished) else cast(Result, without_leases(outcome))
 
     def claims_of(self, spec: CommandSpec[Any], request: Any) -> Sequence[Claim]:
         """Return the claims (intents) on the keys, locks and leases that a request would access in the current state.
@@ -678,6 +678,10 @@ class Machine:
         self._layers.end_flush()
         self._flushed_slot, self._flushed_revision = self._flushing_slot, self._flushing_revision
         self._flushed_garbage, self._flushed_range = self._flushing_garbage, self._flushing_range
+
+
+def _without_leases(steps: Steps[Result]) -> Steps[Result]:
+    return cast(Result, without_leases((yield from steps)))
 
 
 _UNKNOWN = Rejected(common_pb2.INVALID, "the command carries no write that is known here")

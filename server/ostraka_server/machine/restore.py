@@ -17,10 +17,14 @@ from ostraka_server.machine.key_range import KeyRange
 from ostraka_server.machine.lease.leases import LEASES_MAX, Lease
 from ostraka_server.machine.lease.lessor import Applied, Lessor
 from ostraka_server.machine.mvcc.layers import Layers
+from ostraka_server.machine.mvcc.rows import Rows
+from ostraka_server.machine.mvcc.stepwise import Steps
+from ostraka_server.machine.mvcc.walk import Walk
 from ostraka_server.machine.records import decoded
 from ostraka_server.machine.state_digest import StateDigest
+from ostraka_server.machine.txn.reading import new_step
 from ostraka_server.machine.txn.staging import Staging
-from ostraka_server.values import Row, row_of
+from ostraka_server.values import Bounds, Row, row_of
 from ostraka_server.wire.record_pb2 import Restore as Record
 
 _NAME = b"restore"
@@ -78,17 +82,20 @@ class Restore:
         response.finish_revision, response.finish_token_floor = record.finish_revision, record.finish_token_floor
         return response.header
 
-    def is_empty(self) -> bool:
-        """Return whether the shard has no keys, no leases or held locks, and no staged transactions."""
+    def is_empty(self, rows: Callable[[], Rows]) -> Steps[bool]:
+        """Return whether the shard has no keys, no leases or held locks, and no staged transactions.
+
+        `rows` must provide the state of the first step after each pause.
+        """
         if len(self._lessor.leases) or self._staging.stages:
             return False
-        return not self._has_keys(self._key_range.start, self._key_range.end or None)
+        return not (yield from _has_keys(rows, (self._key_range.start, self._key_range.end or None)))
 
-    def begin(self, request: pb.RestoreBeginRequest, revision: int, digest: StateDigest) -> Applied:
+    def begin(self, request: pb.RestoreBeginRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
         if request.run != self._record.run:
             if self.is_closed:
                 return self._other_run(), revision
-            if not self.is_empty():
+            if not (yield from self.is_empty(lambda: self._layers)):
                 return invalid(f"shard {self._key_range.group} is not empty: restore into a new cluster"), revision
             token = self._lessor.locks.token_at(revision)
             record = Record(run=request.run, backup=request.backup, closed=True, revision=revision, token=token)
@@ -102,12 +109,12 @@ class Restore:
             self._store(Record(), digest)
         return NumbersResult(revision, ()), revision
 
-    def import_rows(self, request: pb.RestoreImportRequest, revision: int, digest: StateDigest) -> Applied:
+    def import_rows(self, request: pb.RestoreImportRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
         if request.run != self._record.run:
             return self._other_run(), revision
         if not self.is_closed:
             return invalid("the restore has already finished, so nothing more can be imported"), revision
-        rows, leases = self._new_rows(request), self._lessor.leases
+        rows, leases = (yield from self._new_rows(request)), self._lessor.leases
         new_leases = self._new_leases(request, rows)
         if len(leases) + len(new_leases) > LEASES_MAX:
             why = f"shard {self._key_range.group} would exceed the maximum of {LEASES_MAX} leases: split it"
@@ -142,18 +149,15 @@ class Restore:
             self._store(opened, digest)
         return NumbersResult(revision, ()), revision
 
-    def _new_rows(self, request: pb.RestoreImportRequest) -> Sequence[Row]:
+    def _new_rows(self, request: pb.RestoreImportRequest) -> Steps[Sequence[Row]]:
         """Return the request's rows that belong to this shard and that it does not have yet."""
         columns, (start, end) = columns_of(request.rows), self._key_range.range
         first, last = bisect_left(columns[0], start), bisect_left(columns[0], end) if end else None
         rows = list(map(row_of, zip(*columns, strict=True)))[first:last]
-        if rows and self._has_keys(rows[0].key, rows[-1].key + b"\0"):  # Only a repeated import needs a lookup per row.
+        # Only a repeated import needs a lookup per row.
+        if rows and (yield from _has_keys(lambda: self._layers, (rows[0].key, rows[-1].key + b"\0"))):
             return [row for row in rows if self._layers.get(row.key) is None]
         return rows
-
-    def _has_keys(self, start: bytes, end: bytes | None) -> bool:
-        with self._layers.scan(start, end, values=False) as rows:
-            return next(rows, None) is not None
 
     def _new_leases(self, request: pb.RestoreImportRequest, rows: Sequence[Row]) -> Sequence[Lease]:
         """Return the request's leases that the shard lacks, except those of skipped rows only."""
@@ -184,3 +188,15 @@ class Restore:
         if self.is_closed:
             return invalid(f"another restore, of {self._record.backup}, is in progress: let that one finish")
         return invalid("the restore has not begun in this shard, or was cancelled: run it again")
+
+
+def _has_keys(rows: Callable[[], Rows], bounds: Bounds) -> Steps[bool]:
+    """Return whether a range has a key. This may have to skip any number of deleted ones."""
+    walk, step = Walk(bounds, keys=1), new_step()
+    while walk.rest is not None:
+        if step.is_spent:
+            yield
+            step = new_step()
+        if walk.read(rows(), step):
+            return True
+    return False

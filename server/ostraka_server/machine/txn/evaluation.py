@@ -37,7 +37,7 @@ from ostraka_server.machine.mvcc.budget import BudgetExceeded, ScanBudget
 from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, Allowance, Found
 from ostraka_server.machine.mvcc.range_scan import response_bytes
 from ostraka_server.machine.mvcc.stepwise import Steps
-from ostraka_server.machine.txn.reading import Abort, Reader, View, compares_leases
+from ostraka_server.machine.txn.reading import Abort, Reader, View
 from ostraka_server.machine.txn.workspace import Workspace
 from ostraka_server.machine.updates import evaluate
 from ostraka_server.values import Row
@@ -71,8 +71,7 @@ def execute(
     try:
         execution = _Execution(workspace, Reader(view, lessor, ScanBudget(TXN_ROWS_MAX)), lessor, bytes_max)
         for _ in execution.choose(request):
-            # Leases and locks have no history, so all compares must see them before another entry is applied.
-            if not (view.is_outdated_by_pauses and compares_leases(request)):
+            if not view.compares_at_once:
                 yield
         return (yield from execution.run())
     except Abort as error:

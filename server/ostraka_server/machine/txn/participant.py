@@ -41,7 +41,7 @@ from ostraka_server.machine.txn.evaluation import (
     execute_part,
     staged_writes,
 )
-from ostraka_server.machine.txn.reading import View, new_step
+from ostraka_server.machine.txn.reading import LEASE_FIELDS, View, compares_in, new_step
 from ostraka_server.machine.txn.staging import Stage, Staging, name_of
 from ostraka_server.machine.txn.workspace import Workspace
 
@@ -78,7 +78,10 @@ class Participant:
         self, request: TxnRequest, revision: int, rows_at: Callable[[int], Rows | Rejected]
     ) -> Steps[TxnResult | Rejected]:
         """Execute a read-only transaction at `revision`, which is the current one during its first step."""
-        view = View(lambda: rows_at(revision), rows_at, new_step(), is_outdated_by_pauses=True)
+        compares = list(compares_in(request))
+        tokens = {each.key: self._lessor.locks.token(each.key) for each in compares if each.HasField("held")}
+        at_once = not self._layers.keeps_leases and any(each.WhichOneof("target") in LEASE_FIELDS for each in compares)
+        view = View(lambda: rows_at(revision), rows_at, new_step(), tokens, at_once)
         return execute(request, Workspace(self._layers, revision), view, self._lessor)
 
     def _view(self, workspace: Workspace) -> View:

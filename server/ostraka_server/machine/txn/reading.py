@@ -7,7 +7,7 @@ Rule 2. The work that a replica really does, which includes the rows that it ski
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -29,10 +29,18 @@ STEP_ROWS = 2048
 _FIRST_KEYS = 8
 """The size of a compare's first window. It is small, because the first row often decides the outcome."""
 
+_SHORT_VALUE_BYTES = 4096
+"""A lookup of one key counts towards a step only if its value is longer, so ordinary batches never pause."""
+
 _FIELDS: dict[str, Callable[[Row], bytes | int]] = {
     name: attrgetter(name) for name in ("value", "version", "create_revision", "mod_revision")
 }
 """The row fields that a compare can test. Leases and lock tokens are handled separately."""
+
+LEASE_FIELDS: dict[str, Callable[[Row], bytes | int]] = {
+    "lease": attrgetter("lease"),
+    "signed_lease": lambda row: int.from_bytes(row.lease.to_bytes(8), signed=True),
+}
 
 
 class Abort(Exception):
@@ -50,8 +58,13 @@ class View(NamedTuple):
     """These return the rows that the transaction sees, and those at a revision. They are valid until a pause."""
     step: ScanBudget
     """The work that remains in this step. The transactions of one entry share it."""
-    is_outdated_by_pauses: bool = False
-    """Whether other entries are applied during the pauses."""
+    tokens: Mapping[bytes, int] | None = None
+    """The tokens of the compared locks at the first step, if other entries are applied during the pauses.
+
+    Leases are then taken from the rows, which have them at every revision.
+    """
+    compares_at_once: bool = False
+    """Whether the compares must not pause, because the rows that end meanwhile would lose their leases."""
 
 
 def new_step() -> ScanBudget:
@@ -59,11 +72,12 @@ def new_step() -> ScanBudget:
     return ScanBudget(STEP_ROWS)
 
 
-def compares_leases(request: TxnRequest) -> bool:
-    """Return whether a transaction compares a lease or a lock, at any depth."""
-    if any(each.WhichOneof("target") not in (*_FIELDS, "unchanged_since") for each in request.compares):
-        return True
-    return any(compares_leases(each.txn) for each in (*request.then, *request.otherwise) if each.HasField("txn"))
+def compares_in(request: TxnRequest) -> Iterator[Compare]:
+    """Yield the compares of a transaction, at any depth and in both branches."""
+    yield from request.compares[:]
+    for operation in (*request.then, *request.otherwise):
+        if operation.HasField("txn"):
+            yield from compares_in(operation.txn)
 
 
 class Reader:
@@ -76,11 +90,17 @@ class Reader:
 
     def get(self, request: GetRequest) -> Steps[Row | None]:
         """Return the row that a get finds. It does not count towards the limit."""
-        rows = self._rows(request.revision)
-        if not isinstance(rows, RowsAt):
-            return rows.get(request.key)
-        found = yield from self._finish(RangeScan(RangeRequest(key=request.key), 0), request.revision)
-        return next(iter(found.rows), None)
+        return self._get(request.key, request.revision)
+
+    def _get(self, key: bytes, revision: int) -> Steps[Row | None]:
+        if self._view.step.is_spent:
+            yield from self._pause_if_due()
+        if isinstance(rows := self._rows(revision), RowsAt):
+            found = yield from self._finish(RangeScan(RangeRequest(key=key), 0), revision)
+            return next(iter(found.rows), None)
+        if (row := rows.get(key)) is not None and len(row[1]) > _SHORT_VALUE_BYTES:
+            self._view.step.charge_bytes(len(row[1]))
+        return row
 
     def range(self, request: RangeRequest, bytes_max: int) -> Steps[RangeResult]:
         """Execute a range read."""
@@ -96,7 +116,9 @@ class Reader:
             target = compare.WhichOneof("target")
             assert target is not None, "validation must have rejected this malformed transaction"
             if target == "held":
-                holds = OPERATORS[compare.operator](self._lessor.locks.token(compare.key), compare.held)
+                tokens = self._view.tokens
+                token = self._lessor.locks.token(compare.key) if tokens is None else tokens[compare.key]
+                holds = OPERATORS[compare.operator](token, compare.held)
             elif target == "unchanged_since":
                 holds = yield from self._is_unchanged(compare)
             elif compare.range_end:
@@ -104,14 +126,18 @@ class Reader:
                 rows = yield from self._count_passing(compare, test, values=target == "value")
                 holds = rows is not None and (rows > 0 or if_empty or test(None))
             else:
-                holds = self._test(compare, target)(self._rows(0).get(compare.key))
+                holds = self._test(compare, target)((yield from self._get(compare.key, 0)))
             if not holds:
                 return False
         return True
 
     def _test(self, compare: Compare, target: str) -> Callable[[Row | None], bool]:
         wanted, related, lessor = getattr(compare, target), OPERATORS[compare.operator], self._lessor
-        field = _FIELDS.get(target) or (lessor.lease_of if target == "lease" else lessor.signed_lease_of)
+        field = _FIELDS.get(target)
+        if field is None and self._view.tokens is not None:
+            field = LEASE_FIELDS[target]
+        elif field is None:
+            field = lessor.lease_of if target == "lease" else lessor.signed_lease_of
         return lambda row: related(field(row), wanted) if row is not None else target != "value" and related(0, wanted)
 
     def _count_passing(self, compare: Compare, test: Callable[[Row], bool], *, values: bool) -> Steps[int | None]:

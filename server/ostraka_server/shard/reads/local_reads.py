@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from math import ceil, inf
-from typing import Protocol
+from typing import Any, Protocol, cast
 
 from ostraka.clock import Clock, WallClock
 from ostraka.v1.common_pb2 import BOUNDED, COMPACTED
@@ -27,8 +27,8 @@ from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.calls.responses import ReplyBuilder, state_of
-from ostraka_server.commands.results import Rejected, TxnResult
-from ostraka_server.commands.table import GET, RANGE, TXN
+from ostraka_server.commands.results import Rejected
+from ostraka_server.commands.table import GET, RANGE, RESTORE_STATE, TXN
 from ostraka_server.machine import Machine, RangeScan, Rows, ScanBudget, needs_scan
 from ostraka_server.machine.mvcc.stepwise import Steps
 from ostraka_server.paxos import Replica
@@ -103,18 +103,21 @@ class RangeRead:
 
 
 class TransactionRead:
-    """The `Scan` of a read-only transaction. Its steps have a size of their own (`machine/txn/reading.py`)."""
+    """The `Scan` of a read-only transaction, or of the check that a shard is empty before a restore.
+
+    Its steps have a size of their own (`machine/txn/reading.py`).
+    """
 
     def __init__(self, call: Call, replies: ReplyBuilder) -> None:
         self.call = call
         self.as_of = -inf
         self._replies = replies
-        self._steps: Steps[TxnResult | Rejected] | None = None
+        self._steps: Steps[Any] | None = None
         self._began: tuple[Machine, int] | None = None
 
     def step(self, machine: Machine, budget: ScanBudget, *, as_of: float, ballot_round: int) -> Reply | None:
         if self._steps is None:
-            self._steps = machine.read_transaction_in_steps(self.call.parsed.txn)
+            self._steps = self._begin(machine)
             self._began, self.as_of = (machine, machine.compact_revision), as_of
         elif self._began != (machine, machine.compact_revision):
             self.reset()
@@ -122,8 +125,16 @@ class TransactionRead:
         try:
             next(self._steps)
         except StopIteration as end:
-            return self._replies.to_transaction(end.value, ballot_round)
+            if self.call.spec is TXN:
+                return self._replies.to_transaction(end.value, ballot_round)
+            return self._replies.to_restore_state(machine, is_empty=end.value, ballot_round=ballot_round)
         return None
+
+    def _begin(self, machine: Machine) -> Steps[Any]:
+        if self.call.spec is TXN:
+            return machine.read_transaction_in_steps(self.call.parsed.txn)
+        revision = machine.revision  # It stays readable, because a compaction restarts the scan.
+        return machine.restore.is_empty(lambda: cast(Rows, machine.rows_at(revision)))
 
     @property
     def may_block(self) -> bool:
@@ -190,8 +201,8 @@ class LocalReads:
         elif call.spec is RANGE and needs_scan(call.parsed.range):
             self.add(RangeRead(call, self._replies))
             return False
-        elif call.spec is TXN or (call.spec.has_read_options and _may_skip_rows(call)):
-            scan = (TransactionRead if call.spec is TXN else RangeRead)(call, self._replies)
+        elif call.spec is TXN or call.spec is RESTORE_STATE or (call.spec.has_read_options and _may_skip_rows(call)):
+            scan = (RangeRead if call.spec.has_read_options else TransactionRead)(call, self._replies)
             if not self._advance(scan, machine, ScanBudget(PAGE_STEPS * self._step_rows)):
                 self._continue_later(scan)
                 return False
