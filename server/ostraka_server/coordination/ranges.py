@@ -13,6 +13,7 @@ from itertools import pairwise
 from math import inf
 from typing import Final
 
+from ostraka.clock import next_turn
 from ostraka.v1.common_pb2 import SERIALIZABLE, Position
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.kv_pb2 import (
@@ -30,10 +31,14 @@ from ostraka_server.commands.clipping import clipped
 from ostraka_server.coordination.scatter import Scatter, ShardSplit, Slice, split
 from ostraka_server.disk.log import MAX_GROUPS
 from ostraka_server.machine.mvcc.range_scan import MESSAGE_BYTES, order_of
+from ostraka_server.machine.mvcc.stepwise import Steps
 
 _REVISION_FILTERS: Final = ("min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision")
 
 _ANY_REVISION: Final = 1 << 64
+
+MERGED_PER_STEP = 4096
+"""The number of rows that are merged before other requests run. A page can have ten times as many."""
 
 
 async def merge_range(scatter: Scatter) -> Reply:
@@ -56,7 +61,8 @@ async def merge_range(scatter: Scatter) -> Reply:
             keep_sort_values(part)
         responses = await _read_all(scatter, parts)
         merge_summaries(request, parts, responses, reply.range)
-        merge_rows(request, responses, reply.range, scatter.bytes_max)
+        for _ in merge_rows(request, responses, reply.range, scatter.bytes_max):
+            await next_turn()
         return reply
     if not (request.HasField("position") and request.without_count):
         await _fix_revisions(scatter, parts, reply.range)
@@ -96,7 +102,7 @@ def merge_summaries(
 
 def merge_rows(
     request: RangeRequest, responses: Sequence[RangeResponse], whole: RangeResponse, bytes_max: float = inf
-) -> None:
+) -> Steps[None]:
     """Merge the rows of several shards' range responses into `whole`, in the requested order and up to the size limits.
 
     The merge stops at the last row of a shard whose response was truncated, because the rows after it are unknown.
@@ -116,6 +122,8 @@ def merge_rows(
         if kv.key in last_known:
             whole.more = True
             return
+        if len(whole.kvs) % MERGED_PER_STEP == 0:
+            yield
 
 
 async def _read_all(scatter: Scatter, parts: Sequence[RangeRequest]) -> Sequence[RangeResponse]:

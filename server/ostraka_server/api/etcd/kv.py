@@ -14,7 +14,7 @@ from ostraka.v1.lease_pb2 import LeasesRequest
 from ostraka_server.api.etcd import translation
 from ostraka_server.api.etcd.errors import EtcdError, Known
 from ostraka_server.api.etcd.keyspace import Keyspace, Rpc, unsigned
-from ostraka_server.api.etcd.ranges import LargeReads, is_whole
+from ostraka_server.api.etcd.ranges import LargeReads, copy_rows, is_whole
 from ostraka_server.commands.txn_validation import is_read_only, pieces
 from ostraka_server.gateway.batcher import Batcher
 from ostraka_server.wire import etcd_pb2 as etcd
@@ -60,7 +60,8 @@ class KvService:
         assert first is not None
         keyspace.fill_header(response.header, first.header)
         if is_whole(native, first):
-            translation.fill_range_response(response, first, keyspace)
+            response.count = first.count
+            await copy_rows(response, first, keyspace)
             return response
         native.revision = first.read_revision
         if request.serializable:  # The next page may come from a replica that is further behind.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from functools import partial
+from itertools import chain
 
 from ostraka.errors import Status
 from ostraka.v1.common_pb2 import PERMISSION_DENIED
@@ -12,6 +13,7 @@ from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.lease_pb2 import GrantRequest, LeaseInfo, LeaseKeysRequest, LeasesRequest, RenewRequest, RevokeRequest
 from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply
 from ostraka_server.api.etcd.keyspace import Keyspace, Rpc, signed, unsigned
+from ostraka_server.api.etcd.runs import discard, in_parts, merged
 from ostraka_server.calls.call import current_caller
 from ostraka_server.commands.expiry import TTL_MS_MAX
 from ostraka_server.gateway.leases import Leases
@@ -117,14 +119,20 @@ class LeaseService:
     async def leases(self, request: etcd.Empty, rpc: Rpc) -> etcd.LeaseLeasesResponse:
         """List the leases, starting with the one that expires first."""
         keyspace = self._keyspace
-        command, found = Command(leases=LeasesRequest(key=keyspace.routing_key)), list[tuple[int, int]]()
+        command, runs = Command(leases=LeasesRequest(key=keyspace.routing_key)), list[list[tuple[int, int]]]()
         while True:
             page = (await keyspace.execute(command, rpc)).leases
-            found += ((each.remaining_ms, signed(each.lease)) for each in page.leases if not self._is_foreign(each))
+            own = (each for each in page.leases if not self._is_foreign(each))
+            runs.append(sorted((each.remaining_ms, signed(each.lease)) for each in own))
             if not page.more:
-                leases = [etcd.LeaseId(ID=lease) for _, lease in sorted(found)]
-                return etcd.LeaseLeasesResponse(header=keyspace.header(page.header), leases=leases)
+                break
             command.leases.after = page.leases[-1].lease
+        response, runs = etcd.LeaseLeasesResponse(header=keyspace.header(page.header)), await merged(runs)
+        async for part in in_parts(chain.from_iterable(runs)):
+            for _, lease in part:
+                response.leases.add(ID=lease)
+        await discard(runs)
+        return response
 
     def _is_foreign(self, lease: LeaseInfo) -> bool:
         """Return whether a lease holds a native lock or keys outside the prefix, and none of etcd's keys."""

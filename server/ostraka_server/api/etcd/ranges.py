@@ -5,34 +5,33 @@
 3. The large responses that a node holds, including those that clients have not read yet, have at most
    `RESPONSES_HELD_MAX` times that size together. Further large reads wait, and hold no rows meanwhile.
 4. A read is admitted once. Its further pages count toward the user's rate limit, but that limit does not reject them.
+5. Rows are translated, sorted and freed in parts (`runs.py`), so that other requests run meanwhile.
 """
 
 from __future__ import annotations
 
 import asyncio
-import heapq
 from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from itertools import islice
+from itertools import chain
 from operator import attrgetter, itemgetter
 from typing import Any
 
 from ostraka.clock import next_turn, time_limit
 from ostraka.errors import Status
 from ostraka.v1 import kv_pb2 as kv
+from ostraka.v1.common_pb2 import KeyValue
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply
 from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
+from ostraka_server.api.etcd.runs import discard, in_parts, merged
 from ostraka_server.api.etcd.translation import add_kvs
 from ostraka_server.calls.call import NODE, current_caller
 from ostraka_server.commands.table import RANGE
 from ostraka_server.wire import etcd_pb2 as etcd
 
 RESPONSES_HELD_MAX = 4
-
-MERGED_PER_ITERATION = 5000
-"""The number of rows that a sort merges before it lets other requests run."""
 
 _RANKS = {
     kv.BY_VERSION: attrgetter("version"),
@@ -48,6 +47,13 @@ _Ranked = tuple[Any, bytes]
 def is_whole(request: kv.RangeRequest, page: kv.RangeResponse) -> bool:
     """Return whether a page has everything that the request selects."""
     return not page.more or len(page.kvs) == request.limit
+
+
+async def copy_rows(to: etcd.RangeResponse, page: kv.RangeResponse, keyspace: Keyspace) -> None:
+    """Append the rows of a page to a response, and set `more`."""
+    async for part in in_parts(page.kvs):
+        add_kvs(to.kvs, part, keyspace)
+    to.more = page.more
 
 
 class LargeReads:
@@ -124,8 +130,7 @@ class LargeResponse:
             return await self._read_sorted(to, request)
         async for each in self._pages(request, page):
             self._charge(each.ByteSize())
-            add_kvs(to.kvs, each.kvs, self._keyspace)
-            to.more = each.more
+            await copy_rows(to, each, self._keyspace)
 
     async def _read_sorted(self, to: etcd.RangeResponse, request: kv.RangeRequest) -> None:
         """Scan a range in key order and sort it here, because a native page in another order cannot be continued."""
@@ -135,25 +140,27 @@ class LargeResponse:
         scan.keys_only &= request.sort_target != kv.BY_VALUE
         runs: list[list[_Ranked]] = []
         rows = size = 0
-        async for page in self._pages(scan, await self._read_page(scan)):
-            runs.append(run := self._sort(page, request))
-            rows, size = rows + len(run), size + _size_of(run, request)
-            if self.size + size > self._keyspace.limits.response_bytes_max:
-                if 0 < request.limit < rows:
-                    runs = [await _merge(runs, request)]
-                    size = _size_of(runs[0], request)
-                self._check(size)
-        merged = await _merge(runs, request)
-        self._charge(_size_of(merged, request))
-        to.more = len(merged) < rows
-        for index, (_, row) in enumerate(merged, 1):
-            to.kvs.add().MergeFromString(row)
-            if index % MERGED_PER_ITERATION == 0:
-                await next_turn()
+        try:
+            async for page in self._pages(scan, await self._read_page(scan)):
+                async for part in in_parts(page.kvs):
+                    runs.append(run := self._sort(part, request)[: request.limit or None])
+                    rows, size = rows + len(part), size + _size_of(run, request)
+                if self.size + size > self._keyspace.limits.response_bytes_max:
+                    if 0 < request.limit < rows:
+                        runs, size = await _merge(runs, request)
+                    self._check(size)
+            runs, size = await _merge(runs, request)
+            self._charge(size)
+            async for ranked in in_parts(chain.from_iterable(runs)):
+                for _, row in ranked:
+                    to.kvs.add().MergeFromString(row)
+            to.more = len(to.kvs) < rows
+        finally:
+            await discard(runs)
 
-    def _sort(self, page: kv.RangeResponse, request: kv.RangeRequest) -> list[_Ranked]:
-        """Return the rows of a page in the requested order. Ties stay in ascending key order, as in a native range."""
-        add_kvs((translated := etcd.RangeResponse()).kvs, page.kvs, self._keyspace)
+    def _sort(self, kvs: list[KeyValue], request: kv.RangeRequest) -> list[_Ranked]:
+        """Return rows in the requested order. Ties stay in ascending key order, as in a native range."""
+        add_kvs((translated := etcd.RangeResponse()).kvs, kvs, self._keyspace)
         rank_of, run = _RANKS[request.sort_target], []
         for row in translated.kvs:
             rank = rank_of(row)
@@ -178,6 +185,7 @@ class LargeResponse:
             yield (page := await self._read_page(rest))
 
     async def _read_page(self, request: kv.RangeRequest) -> kv.RangeResponse:
+        await next_turn()  # A serializable read can be immediate, so a series of them would block the event loop.
         caller = current_caller()
         if (rejection := caller.recheck(RANGE, request)) is not None:
             raise from_reply(rejection)
@@ -198,14 +206,11 @@ class LargeResponse:
             )
 
 
-async def _merge(runs: list[list[_Ranked]], request: kv.RangeRequest) -> list[_Ranked]:
-    """Merge sorted runs, up to the request's limit."""
-    rows = heapq.merge(*runs, key=itemgetter(0), reverse=request.sort_order == kv.DESCENDING_TIES_ASCENDING)
-    wanted, merged = islice(rows, request.limit or None), list[_Ranked]()
-    while chunk := list(islice(wanted, MERGED_PER_ITERATION)):
-        merged += chunk
-        await next_turn()
-    return merged
+async def _merge(runs: list[list[_Ranked]], request: kv.RangeRequest) -> tuple[list[list[_Ranked]], int]:
+    """Merge sorted runs up to the request's limit. Return the result in parts, and its size."""
+    reverse = request.sort_order == kv.DESCENDING_TIES_ASCENDING
+    parts = await merged(runs, itemgetter(0), reverse=reverse, limit=request.limit)
+    return parts, sum([_size_of(part, request) async for part in in_parts(chain.from_iterable(parts))])
 
 
 def _size_of(rows: list[_Ranked], request: kv.RangeRequest) -> int:

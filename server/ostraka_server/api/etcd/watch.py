@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -80,6 +80,14 @@ class _Watch:
     owes_progress: bool = False
     is_closed: bool = False
     """Whether the client has been sent its cancellation."""
+
+
+@dataclass(slots=True)
+class _Part:
+    """A response or a fragment that has only its events so far."""
+
+    response: etcd.WatchResponse
+    size: int = 0
 
 
 class _Outbox:
@@ -240,7 +248,7 @@ class _Stream:
         key, range_end = self._keyspace.range(options.key or LOWEST_KEY, options.range_end)
         request = ChangesRequest(key=key, range_end=range_end, prev_kv=options.prev_kv)
         request.no_puts = options.NOPUT in options.filters
-        request.no_deletes = options.NODELETE in options.filters and not request.no_puts  # See `_queue_events`.
+        request.no_deletes = options.NODELETE in options.filters and not request.no_puts  # See `_translate`.
         if reason := self._denial(request) or self._problem(options):
             return self._outbox.add(None, self._response(NO_WATCH, created=True, canceled=True, cancel_reason=reason))
         start = options.start_revision or revision + 1
@@ -372,7 +380,7 @@ class _Stream:
         watch.is_polling, watch.request.continuing = False, True
         is_blocked = 0 < self._barrier < response.through or (self._outbox.is_full and bool(response.events))
         if not is_blocked and not response.next_key:
-            return self._advance(watch, response.events, response.through)
+            return self._advance(watch, self._translate(watch, response.events, []), response.through)
         until = response.through + bool(response.next_key)
         del response
         await self._wait_at_barrier(watch)
@@ -388,20 +396,24 @@ class _Stream:
         self._observe(self._keyspace.header(response.header))
         return response
 
-    async def _read_whole(self, watch: _Watch, until: int) -> tuple[list[Event], int]:
-        """Return the events of one or more whole revisions up to `until`, and the last of these revisions."""
+    async def _read_whole(self, watch: _Watch, until: int) -> tuple[list[_Part], int]:
+        """Return the events of one or more whole revisions up to `until`, and the last of these revisions.
+
+        Each page is translated when it arrives, because a revision may have hundreds of thousands of events.
+        """
         response = await self._read(watch, until)
-        events, size, limit = list(response.events), response.ByteSize(), self._keyspace.limits.response_bytes_max
+        parts = self._translate(watch, response.events, [])
+        size, limit = response.ByteSize(), self._keyspace.limits.response_bytes_max
         while response.next_key:
             response = await self._read(watch, watch.through + 1, response.next_key)
-            events += response.events
+            self._translate(watch, response.events, parts)
             if (size := size + response.ByteSize()) > limit:
                 raise EtcdError(
                     Status.RESOURCE_EXHAUSTED,
                     f"the events of revision {watch.through + 1} exceed etcd.response_bytes_max ({limit}): watch a "
                     "smaller range, or do not set prev_kv",
                 )
-        return events, response.through
+        return parts, response.through
 
     async def _skip_to(self, watch: _Watch, revision: int) -> None:
         """Pass compacted revisions that precede the start of a watch."""
@@ -413,9 +425,11 @@ class _Stream:
         while 0 < self._barrier <= watch.through:
             await self._barrier_lifted.wait()
 
-    def _advance(self, watch: _Watch, events: Sequence[Event], through: int) -> None:
-        if events:
-            self._queue_events(watch, events, through)
+    def _advance(self, watch: _Watch, parts: Sequence[_Part], through: int) -> None:
+        for part in parts:
+            part.response.MergeFrom(self._response(watch.id, through, fragment=part is not parts[-1]))
+            watch.had_events, watch.owes_progress = True, False
+            self._outbox.add(watch, part.response)
         if watch.through < watch.start - 1 <= through:
             self._resume_progress()
         watch.through = through
@@ -423,31 +437,27 @@ class _Stream:
         if through >= self._barrier:
             self._arrive(watch)
 
-    def _queue_events(self, watch: _Watch, events: Sequence[Event], through: int) -> None:
-        """Translate events. This also filters deletes, because a native request cannot exclude both kinds."""
-        response, fill_kv = self._response(watch.id, through), self._keyspace.fill_kv
+    def _translate(self, watch: _Watch, events: Iterable[Event], parts: list[_Part]) -> list[_Part]:
+        """Append events to `parts`, and return them. There are several only if the watch allows fragments.
+
+        This also filters deletes, because a native request cannot exclude both kinds.
+        """
+        fill_kv, may_divide = self._keyspace.fill_kv, watch.options.fragment
         no_deletes = watch.options.NODELETE in watch.options.filters
         for event in events:
             is_delete = event.kind == Event.DELETE
-            if event.kv.mod_revision >= watch.start and not (is_delete and no_deletes):
-                translated = response.events.add(type=etcd.Event.DELETE if is_delete else etcd.Event.PUT)
-                fill_kv(translated.kv, event.kv)
-                if event.HasField("prev_kv"):
-                    fill_kv(translated.prev_kv, event.prev_kv)
-        if response.events:
-            watch.had_events, watch.owes_progress = True, False
-            for part in _fragments(response) if watch.options.fragment else (response,):
-                self._outbox.add(watch, part)
-
-
-def _fragments(response: etcd.WatchResponse) -> Iterator[etcd.WatchResponse]:
-    """Divide a response. Every part but the last has `fragment` set."""
-    part, size = etcd.WatchResponse(header=response.header, watch_id=response.watch_id), 0
-    for event in response.events:
-        size += (event_bytes := event.ByteSize())
-        if size > FRAGMENT_BYTES_MAX and part.events:
-            part.fragment = True
-            yield part
-            part, size = etcd.WatchResponse(header=response.header, watch_id=response.watch_id), event_bytes
-        part.events.append(event)
-    yield part
+            if event.kv.mod_revision < watch.start or (is_delete and no_deletes):
+                continue
+            if not parts:
+                parts.append(_Part(etcd.WatchResponse()))
+            part = parts[-1]
+            translated = part.response.events.add(type=etcd.Event.DELETE if is_delete else etcd.Event.PUT)
+            fill_kv(translated.kv, event.kv)
+            if event.HasField("prev_kv"):
+                fill_kv(translated.prev_kv, event.prev_kv)
+            if may_divide:
+                part.size += (size := translated.ByteSize())
+                if part.size > FRAGMENT_BYTES_MAX and len(part.response.events) > 1:
+                    parts.append(_Part(etcd.WatchResponse(events=[translated]), size))
+                    del part.response.events[-1]
+        return parts

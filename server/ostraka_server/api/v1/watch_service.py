@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable
 from functools import partial
 from typing import Any
 
@@ -10,10 +10,10 @@ from ostraka._feed.cursor import Cursor
 from ostraka._feed.feed import Batch, Feed, InitialPage
 from ostraka._shared.background import Background
 from ostraka._shared.waiting import Backoff, Retry
-from ostraka.clock import Clock
+from ostraka.clock import Clock, next_turn
 from ostraka.errors import OstrakaError, from_wire
 from ostraka.v1.exchange_pb2 import Command, Error, Reply
-from ostraka.v1.watch_pb2 import ChangesRequest, Event, WatchRequest, WatchResponse
+from ostraka.v1.watch_pb2 import ChangesRequest, WatchRequest, WatchResponse
 from ostraka.v1.watch_pb2_grpc import WatchServicer
 from ostraka_server.api.grpc.context import abort
 from ostraka_server.calls import errors
@@ -26,6 +26,9 @@ from ostraka_server.gateway.routing import SHARDS_MAX
 from ostraka_server.gateway.unary import execute_for_stream
 
 RETRY_BACKOFF = Backoff(0.1)
+
+EVENTS_PER_ITERATION = 8192
+"""The number of events that are copied before other requests run. One revision may have hundreds of thousands."""
 
 
 class WatchService(WatchServicer):
@@ -64,7 +67,7 @@ class WatchService(WatchServicer):
                 for batch in feed.take():
                     if isinstance(batch, Batch):
                         cursor = cursor.advanced(batch.start, batch.end, batch.through)
-                    for response in _responses(batch, cursor, self._limits.range_response_bytes_max):
+                    async for response in _responses(batch, cursor, self._limits.range_response_bytes_max):
                         await check()
                         yield response
         except OstrakaError as failure:  # The feed's own errors concern positions.
@@ -118,24 +121,20 @@ class _GatewaySource:
         return failure
 
 
-def _responses(batch: Batch | InitialPage, cursor: Cursor, bytes_max: int) -> Iterator[WatchResponse]:
+async def _responses(batch: Batch | InitialPage, cursor: Cursor, bytes_max: int) -> AsyncIterator[WatchResponse]:
     """Yield the responses for a batch, after which the watch is at `cursor`."""
     if isinstance(batch, InitialPage):
         yield WatchResponse(events=batch.events, initial=True, position=cursor.wire() if batch.is_last else None)
         return
-    *fragments, last = _divide(batch.events, bytes_max)
-    for events in fragments:
-        yield WatchResponse(events=events, fragment=True)
-    yield WatchResponse(events=last, position=cursor.wire())
-
-
-def _divide(events: Sequence[Event], bytes_max: int) -> Iterator[Sequence[Event]]:
-    """Divide events into one or more lists that fit in a response."""
-    part, size = list[Event](), 0
-    for event in events:
+    response, size = WatchResponse(), 0
+    for count, event in enumerate(batch.events, 1):
         size += (event_bytes := event.ByteSize())
-        if size > bytes_max and part:
-            yield part
-            part, size = [], event_bytes
-        part.append(event)
-    yield part
+        if size > bytes_max and response.events:
+            response.fragment = True
+            yield response
+            response, size = WatchResponse(), event_bytes
+        response.events.append(event)
+        if count % EVENTS_PER_ITERATION == 0:
+            await next_turn()
+    response.position.CopyFrom(cursor.wire())
+    yield response

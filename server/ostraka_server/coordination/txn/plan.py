@@ -20,6 +20,7 @@ from ostraka_server.commands.table import request_in
 from ostraka_server.commands.txn_validation import pieces
 from ostraka_server.coordination.ranges import compares_revisions, keep_sort_values, merge_rows, merge_summaries
 from ostraka_server.coordination.scatter import Slice
+from ostraka_server.machine.mvcc.stepwise import finish
 
 ANCHOR: Final = 0
 """The index, among a transaction's shards, of the shard that has its lowest key and decides its outcome (the anchor).
@@ -295,7 +296,7 @@ def _merge_operation(
     else:
         ranges = [each.range for each in found]
         merge_summaries(operation.range, [share.range for share in shares], ranges, whole.range)
-        merge_rows(operation.range, ranges, whole.range)
+        finish(merge_rows(operation.range, ranges, whole.range))
     return whole
 
 
