@@ -18,6 +18,9 @@ from ostraka_server.disk.store.statements import first_within, marks, parts, sel
 
 _FIELDS = "key, mod_revision, mod_revision - create_revision, version, value_crc, crc"
 
+_SIZE = "length(value) + 4 * length(key)"
+"""What moving a row writes. Its key goes into two tables, and a long one can take twice its size in each."""
+
 
 def move_keys(connection: sqlite3.Connection, ledger: Ledger, keys: Sequence[bytes], name: str) -> None:
     """Move those of the `keys` that are still in the inline layout. Raises DamagedStore, sqlite3.Error."""
@@ -33,7 +36,7 @@ def move_some(
     Raises DamagedStore, sqlite3.Error.
     """
     source = f"kv WHERE key IN ({marks(keys)})"
-    present, sizes = select_columns(connection, ("key",), ("length(value)",), source, keys, name)
+    present, sizes = select_columns(connection, ("key",), (_SIZE,), source, keys, name)
     count = first_within(sizes, bytes_max) if present else 0
     move_keys(connection, ledger, present[:count], name)
     return present[count:]
@@ -41,7 +44,7 @@ def move_some(
 
 def move_first(connection: sqlite3.Connection, ledger: Ledger, rows_max: int, bytes_max: int, name: str) -> None:
     """Move the first rows of the inline layout, up to these limits. Raises DamagedStore, sqlite3.Error."""
-    window = "(SELECT key, length(value) AS size FROM kv ORDER BY key LIMIT ?)"
+    window = f"(SELECT key, {_SIZE} AS size FROM kv ORDER BY key LIMIT ?)"
     keys, sizes = select_columns(connection, ("key",), ("size",), window, (rows_max,), name)
     if keys:
         _move(connection, ledger, "key <= ?", (keys[first_within(sizes, bytes_max) - 1],), name)

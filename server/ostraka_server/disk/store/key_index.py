@@ -133,6 +133,23 @@ def merge_bytes(connection: sqlite3.Connection, ledger: Ledger, thresholds: Thre
     return int(ledger.recent_rows * (key_bytes + ROW_BYTES) / _PAGE_FILL + thresholds.merge_rows * page_bytes)
 
 
+def key_bytes(connection: sqlite3.Connection, ledger: Ledger | None, inline_rows: int) -> int:
+    """Estimate the total size of the keys in both layouts from a sample. Raises sqlite3.Error."""
+    size = 0.0
+    if inline_rows:
+        query = "SELECT total(length(key)) / max(1, count(*)) FROM (SELECT key FROM kv LIMIT 64)"
+        size += inline_rows * connection.execute(query).fetchone()[0]
+    if ledger is not None and ledger.keys:
+        size += ledger.keys * connection.execute(_MEAN_KEY_BYTES, (ledger.next_id / _SAMPLES,)).fetchone()[0]
+    return int(size)
+
+
+_SAMPLES: Final = 32
+_MEAN_KEY_BYTES: Final = f"""SELECT coalesce(avg(
+    (SELECT length(key) FROM version WHERE id >= column1 * ? ORDER BY id LIMIT 1)
+), 0) FROM (VALUES {", ".join(f"({number})" for number in range(_SAMPLES))})"""
+
+
 def merge(connection: sqlite3.Connection, ledger: Ledger, start: bytes, rows_max: int) -> bytes:
     """Move up to `rows_max` recent rows from the key `start` on to the main tier. Raises sqlite3.Error.
 

@@ -86,6 +86,8 @@ class Store:
         self._writer, self._reader = connections
         self.rows = self.past_rows = 0
         """The numbers of current rows and of old row versions in the store."""
+        self.record_rows = self.key_bytes = 0
+        """The number of records, and an estimate of the total size of the current keys."""
         self.level = 0
         """The shard's feature level (format version) as of the last write to the store."""
         self.has_slack = False
@@ -139,11 +141,14 @@ class Store:
         with translating_errors(self._name):
             return installed_slot(self._reader)
 
-    def records(self) -> Mapping[bytes, bytes]:
-        """Return all metadata records of the shard, such as its leases and sessions, by name."""
-        with translating_errors(self._name):
-            rows = self._reader.execute(f"SELECT {RECORD} FROM record ORDER BY name").fetchall()
-        return dict(checked_record(row, self._name) for row in rows)
+    def records(self, *, as_writer: bool = False) -> Mapping[bytes, bytes]:
+        """Return all metadata records of the shard, such as its leases and sessions, by name.
+
+        With `as_writer`, this may be called from any thread, like `write`.
+        """
+        connection, query = self._writer if as_writer else self._reader, f"SELECT {RECORD} FROM record ORDER BY name"
+        with translating_errors(self._name), closing(connection.execute(query)) as rows:
+            return dict(checked_record(row, self._name) for row in rows)
 
     def get(self, key: bytes) -> Row | None:
         """Return the current row of `key`, or None if the key does not exist."""
@@ -296,7 +301,8 @@ class Store:
         if after.level >= Level.INDEXED_STORE:
             self._add_indexed_layout()
         if self.is_converting:
-            self._convert_keys([row[0] for row in delta.past if row[1] is STORED])
+            is_full = self._factory.is_short_of_space
+            self._convert_keys([row[0] for row in delta.past if is_full or row[1] is STORED])
         with self._changing() as ledger:
             connection = self._writer
             state, before = read_state(connection, self._name)
@@ -347,7 +353,7 @@ class Store:
         return self.is_converting
 
     def _convert_keys(self, keys: Sequence[bytes]) -> None:
-        """Convert the rows of a large delete in short transactions, because their values may not fit in the WAL."""
+        """Convert rows that a flush ends in short transactions, because their values may not fit in the WAL."""
         for part in parts(keys):
             while part:
                 with self._changing() as ledger:
@@ -503,6 +509,8 @@ class Store:
         totals, ledger = read_state(self._writer, self._name)[1], self._ledger
         self.unconverted_rows, self.past_rows = totals.kv.rows, totals.past.rows
         self.rows = totals.kv.rows + (ledger.keys if ledger else 0)
+        self.record_rows = totals.record.rows
+        self.key_bytes = key_index.key_bytes(self._writer, ledger, totals.kv.rows)
         self.has_slack = trimming.has_slack(self._writer, self._factory)
         if ledger is not None and ledger.recent_rows:
             merge_bytes = key_index.merge_bytes(self._writer, ledger, self._factory.thresholds)
