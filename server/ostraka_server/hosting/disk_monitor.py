@@ -13,6 +13,7 @@ from ostraka_server.disk.directory.disk_reserve import DiskReserve
 from ostraka_server.disk.log.acceptor import RELOCATION_DIVISOR
 from ostraka_server.driver.driver import SLOW_DISK_S, Driver
 from ostraka_server.gateway.local import Shortage
+from ostraka_server.hosting.delete_space import delete_bytes
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
@@ -106,6 +107,7 @@ class DiskMonitor:
         self._full_nodes = {name for name, free_bytes in others.items() if not free_bytes}
         self._nodes_with_space = {self._roster.own.name, *others} - self._full_nodes
         self._reserve.merge_bytes = max((each.store.merge_bytes for each in self._hosted.values()), default=0)
+        self._reserve.delete_bytes = max((delete_bytes(each.store) for each in self._hosted.values()), default=0)
         is_full = self._reserve.refusal is not None
         self._full_since = min(self._full_since, now) if is_full else inf
         log_bytes = self._short_log_bytes if now >= self._full_since + SHORTEN_LOG_AFTER_S else inf

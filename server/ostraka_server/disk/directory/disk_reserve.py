@@ -52,9 +52,12 @@ class DiskReserve:
         """
         self._directory = directory
         self._reserve_bytes = reserve_bytes
+        self._configured_floor_bytes = min(reserve_bytes // 2, FLOOR_BYTES_MAX)
         self._segment_bytes = segment_bytes
         self.merge_bytes = 0
         """The space that one flush may need for the index of the largest store. It is kept free in addition."""
+        self.delete_bytes = 0
+        """The space that the flush of the largest possible delete may need. The floor grows if it has less."""
         self._runner = runner
         self._clock = clock
         self._free = free
@@ -68,12 +71,12 @@ class DiskReserve:
     @property
     def needed_bytes(self) -> int:
         """The free space below which new data is rejected."""
-        return self._reserve_bytes + self._segment_bytes + self.merge_bytes
+        return self._reserve_bytes - self._configured_floor_bytes + self.floor_bytes
 
     @property
     def floor_bytes(self) -> int:
         """The free space below which only requests that add nothing are accepted."""
-        return min(self._reserve_bytes // 2, FLOOR_BYTES_MAX) + self._segment_bytes + self.merge_bytes
+        return max(self._configured_floor_bytes, self.delete_bytes) + self._segment_bytes + self.merge_bytes
 
     def has_room(self, size: int) -> bool:
         """Return whether `size` bytes fit without using the reserve or any space that is already set aside."""
