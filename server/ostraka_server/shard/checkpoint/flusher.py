@@ -19,7 +19,7 @@ from ostraka_server.disk.store import DamagedStore, ReadableImage
 from ostraka_server.metrics.histogram import seconds
 from ostraka_server.runner import Pace, Runner
 from ostraka_server.shard.applier import Applier
-from ostraka_server.values import Delta
+from ostraka_server.values import Delta, PastFields
 
 FLUSH_WAIT_S, FLUSH_POLL_S = 1.0, 0.02
 """How long `flush_through` waits for the store at most, and how often it checks."""
@@ -29,6 +29,9 @@ PAUSES_SHARE_MAX = 0.4
 
 PACED_ENTRIES_FACTOR = 1.25
 """A flush stops pausing when the unflushed entries exceed the number that starts a flush by this factor."""
+
+FREED_ROWS_MAX = 65_536
+"""The number of flushed old versions that the event loop frees itself. A large delete leaves more."""
 
 
 class Checkpoint(Protocol):
@@ -339,10 +342,19 @@ class Flusher:
             return
         began = self._clock.now() - pace.paused_s
         try:
-            await self._runner.run(partial(pace.run, lambda: self.store.write(delta)))
+            await self._runner.run(partial(pace.run, partial(self.store.write, delta)))
         except DamagedStore as damage:
             return self._applier.report_damage(damage)
         self.flush_seconds.observe(self._clock.now() - pace.paused_s - began)
-        self._delta = None
+        ended = list(delta.past) if len(delta.past) > FREED_ROWS_MAX else []
+        self._delta = delta = None
         self._applier.on_flushed()
         self.flushed.set()
+        if ended:
+            await self._runner.run(partial(_free, ended))
+
+
+def _free(rows: list[PastFields]) -> None:
+    """Free rows one at a time, so that the event loop can take the GIL in between."""
+    while rows:
+        rows.pop()
