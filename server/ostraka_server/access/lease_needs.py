@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from bisect import bisect_left
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -36,10 +37,10 @@ class NotKnownYet(Exception):
 
 
 class _Copy(NamedTuple):
-    """The lock and the keys of a lease in one shard, and the other shards that it names."""
+    """The lock and the sorted keys of a lease in one shard, and the other shards that it names."""
 
     lock: bytes = b""
-    keys: Collection[bytes] = ()
+    keys: Sequence[bytes] = ()
     also: Sequence[int] = ()
 
 
@@ -58,10 +59,10 @@ class LeaseNeeds:
     def to_end(self, rights: Rights, shard: int, lease: Lease) -> Need | None:
         """Return a permission that `rights` lack for deleting the keys of one copy of a lease, or None."""
         if len(lease.keys) < REMEMBERED_KEYS_MIN:
-            return _for_keys(rights, lease.keys)
+            return _for_keys(rights, lease.sorted_keys())
         if (checked := (rights, shard, lease.id, lease.size)) in self._writable:
             return None
-        if (need := _for_keys(rights, lease.keys)) is None:
+        if (need := _for_keys(rights, lease.sorted_keys())) is None:
             if len(self._writable) >= REMEMBERED_MAX:
                 self._writable.clear()
             self._writable.add(checked)
@@ -94,7 +95,7 @@ class LeaseNeeds:
         """Return what a lease holds in another shard, or request it and return None."""
         group = self._groups.get(shard)
         if group is not None and not group.lost and (found := group.machine.lessor.leases.get(lease)) is not None:
-            return _Copy(found.lock, found.keys, found.also)
+            return _Copy(found.lock, found.sorted_keys(), found.also)
         if (shard, lease) not in self._fetched:
             start = next((each.start for each in self._gateway.layout.shards if each.shard == shard), None)
             if start is None:  # A client has named a shard that does not exist.
@@ -129,7 +130,28 @@ def _for_lock(rights: Rights, name: bytes) -> Need | None:
     return need if name and not rights.allows(need := Need(LOCK, name, name + b"\0")) else None
 
 
-def _for_keys(rights: Rights, keys: Collection[bytes]) -> Need | None:
-    if not keys or rights.allows(Need(WRITE, min(keys), max(keys) + b"\0")):  # This is the common case.
+def _for_keys(rights: Rights, keys: Sequence[bytes]) -> Need | None:
+    """Return the need for the first of the sorted `keys` that `rights` do not cover, or None.
+
+    A binary search skips the keys that the same grant or recipe covers, so the work hardly depends on their number.
+    """
+    if not keys or rights.allows(Need(WRITE, keys[0], keys[-1] + b"\0")):  # This is the common case.
         return None
-    return next((need for key in keys if not rights.allows(need := Need(WRITE, key, key + b"\0"))), None)
+    first = 0
+    while first < len(keys):
+        if not rights.allows(need := Need(WRITE, keys[first], keys[first] + b"\0")):
+            return need
+        first = _end_of_covered(rights, keys, first)
+    return None
+
+
+def _end_of_covered(rights: Rights, keys: Sequence[bytes], first: int) -> int:
+    """Return the index after the longest run of keys from `first` on whose whole range is writable."""
+
+    def is_beyond(key: bytes) -> bool:
+        return not rights.allows(Need(WRITE, keys[first], key + b"\0"))
+
+    step = 1
+    while first + step < len(keys) and not is_beyond(keys[first + step]):
+        step *= 2
+    return bisect_left(keys, True, first + step // 2 + 1, min(first + step, len(keys)), key=is_beyond)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from heapq import nsmallest
 from itertools import accumulate, islice
 from typing import Any
 
@@ -50,7 +49,7 @@ LISTED_WAITERS_MAX = 10_000
 
 KEY_PAGE_BYTES = 1 << 20
 KEY_PAGE_KEYS = 4096
-"""The size and the number of keys after which a page of one lease's keys ends. Sorting all keys would take too long."""
+"""The size and the number of keys after which a page of one lease's keys ends."""
 
 _NUMBERS: Mapping[CommandSpec[Any], Sequence[str]] = {
     GRANT: ("remaining_ms", "lease"),
@@ -123,7 +122,9 @@ def _read_lease_keys(reply: Reply, command: Command, machine: Machine, time_ms: 
     lease, after = machine.lessor.leases.get(request.lease), request.after
     if lease is not None and may_manage(actor_of(command), lease.owner):
         start, end = max(machine.key_range.start, after + b"\0"), machine.key_range.end
-        keys = nsmallest(KEY_PAGE_KEYS + 1, [key for key in lease.keys if key >= start and (not end or key < end)])
+        ordered = lease.sorted_keys()
+        first = bisect_left(ordered, start)
+        keys = [key for key in ordered[first : first + KEY_PAGE_KEYS + 1] if not end or key < end]
         count = min(bisect_left(list(accumulate(map(len, keys))), KEY_PAGE_BYTES) + 1, KEY_PAGE_KEYS)
         reply.leases.more = count < len(keys)
         _fill_lease(reply.leases.leases.add(), lease, keys[:count], time_ms)

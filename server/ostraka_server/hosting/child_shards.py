@@ -78,7 +78,10 @@ class ChildShards:
 
     async def _start_from(self, parent: HostedGroup, child: HostedGroup) -> None:
         try:
-            child.borrow_store(parent)
+            machine = await child.load_machine(parent.store)
+            if child.group.is_closed:
+                return
+            child.borrow_store(parent, machine)
             log.info("new shard started after a split", extra=fields(group=child.group.id, parent=parent.group.id))
             await self._copy_store(parent, child)
         except DamagedStore as damage:

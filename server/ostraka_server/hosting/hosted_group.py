@@ -53,6 +53,9 @@ from ostraka_server.shard.status import RequestRate
 from ostraka_server.shard.watches.buffer import ChangeBuffers
 from ostraka_server.values import EMPTY_STATE, Ballot, Faulty, ReplicaId
 
+LOOP_RECORDS_MAX = 2048
+"""The number of records, such as leases and their keys, that the event loop loads itself. That takes about 15 ms."""
+
 KEPT_SUFFIX = "kept"
 """The suffix of the file that keeps a discarded store whose rows may differ from those of the other replicas."""
 
@@ -159,7 +162,7 @@ class HostedGroup:
             self.store,
             factory,
             self._open_store,
-            self._machine_over,
+            self.load_machine,
             driver.truncate_and_wait,
             node.store_runner,
             clock,
@@ -353,9 +356,9 @@ class HostedGroup:
 
     # Starting as a child shard
 
-    def borrow_store(self, parent: HostedGroup) -> None:
+    def borrow_store(self, parent: HostedGroup, machine: Machine) -> None:
         """Start serving from the parent shard's store, which must stay frozen until `copy_store` has finished."""
-        self.group.install(self._machine_over(parent.store), self._node.clock.now())
+        self.group.install(machine, self._node.clock.now())
         self.group.applier.borrows_store, self._is_parent_unconfirmed = True, parent.store.is_unconfirmed
         start = self.group.machine.key_range.start
         for node, each in parent.check.rows.mismatches.items():
@@ -489,6 +492,14 @@ class HostedGroup:
     def _machine_over(self, store: Store) -> Machine:
         state, number = store.state() or EMPTY_STATE, self._descriptor.group
         return Machine(store, state, group=number, cache=self._node.caches.begin(number))
+
+    async def load_machine(self, store: Store) -> Machine:
+        """Create this group's state machine from a store that is not being flushed, without blocking the node."""
+        if store.record_rows <= LOOP_RECORDS_MAX:
+            return self._machine_over(store)
+        state, number = store.state() or EMPTY_STATE, self._descriptor.group
+        create = partial(Machine, store, state, group=number, cache=self._node.caches.begin(number))
+        return await self._node.store_runner.run(lambda: create(records=store.records(as_writer=True)))
 
     def _open_group(self, machine: Machine) -> Group:
         descriptor, node = self._descriptor, self._node

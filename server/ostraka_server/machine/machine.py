@@ -58,7 +58,7 @@ from ostraka_server.machine.mvcc.rows import Base, Rows, row_put
 from ostraka_server.machine.mvcc.stepwise import Steps, Unfinished, finish
 from ostraka_server.machine.mvcc.walk import RowsAt
 from ostraka_server.machine.older_levels import clear_newer_fields
-from ostraka_server.machine.records import Records
+from ostraka_server.machine.records import Records, Stored
 from ostraka_server.machine.restore import CLOSED, Restore
 from ostraka_server.machine.sessions import Session, Sessions, is_final
 from ostraka_server.machine.state_digest import StateDigest
@@ -83,10 +83,13 @@ class Machine:
     It applies decided log entries on top of a checkpoint, and serves reads.
     """
 
-    def __init__(self, base: Base, state: MachineState, *, group: int = 1, cache: Cache | None = None) -> None:
+    def __init__(
+        self, base: Base, state: MachineState, *, group: int = 1, cache: Cache | None = None, records: Stored = None
+    ) -> None:
         """Create the state machine of one shard from a checkpoint.
 
-        `base` is the group's own checkpoint or, directly after a split, the checkpoint of its parent.
+        `base` is the group's own checkpoint or, directly after a split, the checkpoint of its parent. If its
+        `records` are passed, this does not read from it, and may run in any thread.
         """
         self._layers = Layers(base, cache or Cache())
         self.key_range = KeyRange(group)
@@ -102,7 +105,7 @@ class Machine:
         self.restore = Restore(self._layers, self.key_range, self.lessor, self.staging, self._discard_history)
         """The state of the latest restore from a backup. Callers must not modify it."""
         parts = self.key_range, self._history, self._times, self._sessions, leases, locks, self.staging
-        self._records = Records(base.records(), (*parts, self._configuration, self.restore))
+        self._records = Records(records or base.records(), (*parts, self._configuration, self.restore))
         self._configuration.begin_after(self.key_range.began, self.key_range.first_configuration)
         self._applied_slot, self._revision, self._digest, self._level = state
         self._flushed_slot = self._flushing_slot = state.applied_slot
@@ -255,7 +258,7 @@ class Machine:
     def advance(self, slot: int, payload: bytes) -> bool:
         """Take one short step of executing the next entry, and return whether more remain. `apply` must follow.
 
-        Only an entry with a large delete or with long reads has several steps. The exceptions are those of `apply`.
+        Only large deletes, long reads and the entry after a split have several steps. It raises like `apply`.
         """
         if self._executed is None:
             steps, self._steps, self.is_applying = self._steps or self._execute_entry(slot, payload), None, False
@@ -287,7 +290,7 @@ class Machine:
         self.lessor.locks.changes.clear()
         self.lessor.confirms_copies = self._level >= Level.RELEASE_0_4
         if not key_range.has_all_keys and slot == key_range.split_slot + 1:
-            self.lessor.finish_split()
+            yield from self.lessor.finish_split()
             self.staging.finish_split()
         if self._level >= Level.TRANSACTIONS:
             self.staging.observe_ballot(ballot)

@@ -13,6 +13,9 @@ from google.protobuf.message import DecodeError, Message
 
 M = TypeVar("M", bound=Message)
 
+Stored = Mapping[bytes, bytes] | None
+"""The records of a checkpoint by name, if they have been read."""
+
 
 class MalformedRecord(ValueError):
     """Raised if a metadata record in a shard's checkpoint is invalid, so the shard's state cannot be loaded."""
@@ -53,9 +56,8 @@ class Records:
 
 def named(records: Mapping[bytes, bytes], prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Yield the records whose names start with `prefix`, sorted by name and with the prefix removed."""
-    for name in sorted(records):
-        if name.startswith(prefix):
-            yield name[len(prefix) :], records[name]
+    for name in sorted([name for name in records if name.startswith(prefix)]):
+        yield name[len(prefix) :], records[name]
 
 
 def decoded(message: type[M], data: bytes) -> M:

@@ -17,7 +17,7 @@ from tests.shard.script import new_group
 OWNER = Owner("c", "n1", 1)
 
 
-def machine_over(store: Store) -> Machine:
+async def machine_over(store: Store) -> Machine:
     return Machine(store, store.state() or EMPTY_STATE)
 
 

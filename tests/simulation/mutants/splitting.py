@@ -13,7 +13,7 @@ from ostraka_server.coordination import ranges
 from ostraka_server.coordination.scatter import Scatter
 from ostraka_server.hosting.child_shards import ChildShards
 from ostraka_server.hosting.hosted_group import HostedGroup
-from ostraka_server.machine import ChildShard, KeyRange
+from ostraka_server.machine import ChildShard, KeyRange, Machine
 from ostraka_server.machine.sessions import Sessions
 from ostraka_server.shard.checkpoint.flusher import Flusher
 from tests.simulation.mutants.mutant import WAKES_AT, Patches, method
@@ -45,9 +45,8 @@ def sessions_stay_behind() -> Patches:
     """A child shard starts without its parent's sessions."""
     original = HostedGroup.borrow_store
 
-    def begin(self: HostedGroup, parent: HostedGroup) -> None:
-        original(self, parent)
-        machine = self.group.machine
+    def begin(self: HostedGroup, parent: HostedGroup, machine: Machine) -> None:
+        original(self, parent, machine)
         if machine.key_range.began >= WAKES_AT:
             machine._sessions.__dict__.update(Sessions().__dict__)
 

@@ -100,19 +100,18 @@ class LeaseService:
         if not request.ID:
             return etcd.LeaseTimeToLiveResponse(header=await keyspace.current_header(rpc), TTL=-1)
         command = Command(lease_keys=LeaseKeysRequest(key=keyspace.routing_key, lease=unsigned(request.ID)))
-        keys: list[bytes] = []
+        response = etcd.LeaseTimeToLiveResponse(ID=request.ID)
         while True:
             page = (await keyspace.execute(command, rpc)).leases
-            response = etcd.LeaseTimeToLiveResponse(header=keyspace.header(page.header), ID=request.ID, TTL=-1)
             if not page.leases:
-                return response
+                return etcd.LeaseTimeToLiveResponse(header=keyspace.header(page.header), ID=request.ID, TTL=-1)
             lease = page.leases[0]
             if request.keys:
-                keys += map(keyspace.strip, filter(keyspace.contains, lease.keys))
+                response.keys.extend(map(keyspace.strip, filter(keyspace.contains, lease.keys)))
             if not (request.keys and page.more):
+                response.header.CopyFrom(keyspace.header(page.header))
                 # The lease clock has a resolution of 1 ms, and some time has always passed since the last renewal.
                 response.TTL, response.grantedTTL = max(0, lease.remaining_ms - 1) // 1000, _seconds(lease.ttl_ms)
-                response.keys.extend(keys)
                 return response
             command.lease_keys.after = lease.keys[-1]
 

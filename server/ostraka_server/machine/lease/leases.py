@@ -8,7 +8,7 @@ Rule 4. A key is attached to the lease of the put that wrote its current row, or
 Rule 5. A renewal never shortens the remaining time unless it sets a new TTL.
 Rule 6. A lease created by a put (`of_key`) ends when it has no keys, unless a transaction is about to attach one.
 
-All limits in this module are part of the entry format, as in `sessions.py`.
+The limits that affect results are part of the entry format, as in `sessions.py`.
 """
 
 from __future__ import annotations
@@ -33,6 +33,12 @@ LEASES_MAX = 1_000_000
 CLAIMED_KEYS_MAX = 4096
 """From feature level 11 on, ending a lease with more keys conflicts with every claim on any key of the shard."""
 
+UNSORTED_KEYS_MAX = 256
+"""A lease with more keys keeps them sorted, so that no request has to visit all of them. No result depends on it."""
+
+UNENCODED_MAX = 2048
+"""The number of changed attachments above which the next entry encodes their records, instead of the next flush."""
+
 STALE_MAX = 1000
 
 PREFIX, KEY_PREFIX, TIME = b"lease/", b"leased/", b"group time"
@@ -43,6 +49,7 @@ class Lease:
     """A lease that was granted and has not been ended."""
 
     __slots__ = (
+        "_sorted",
         "also",
         "confirmed",
         "deadline_ms",
@@ -74,12 +81,35 @@ class Lease:
         """The shards in `also` that have had a copy which ends only with the whole lease."""
         self.keys: dict[bytes, int] = {}
         """Maps each attached key to the estimated memory needed to delete it."""
+        self._sorted: SortedList | None = None
         self.size = 0
         """The estimated memory needed to delete all keys that are attached to the lease."""
         self.units = 0
         """What the attached keys count for towards `DELETE_KEYS_MAX`."""
         self.due_ms = deadline_ms
         """The deadline under which the lease is filed in the heap of `Leases`. A renewal can leave it too early."""
+
+    def sorted_keys(self) -> Sequence[bytes]:
+        """Return the attached keys in ascending order, in constant time. They are valid until the lease changes."""
+        return sorted(self.keys) if self._sorted is None else self._sorted
+
+    def add_key(self, key: bytes, size: int) -> None:
+        """Add a key, or update its size. Only `Leases` may call this."""
+        if key not in self.keys:
+            self.units += key_units(key)
+            if self._sorted is not None:
+                self._sorted.add(key)
+            elif len(self.keys) >= UNSORTED_KEYS_MAX:
+                self._sorted = SortedList((*self.keys, key))
+        self.size += size - self.keys.get(key, 0)
+        self.keys[key] = size
+
+    def remove_key(self, key: bytes) -> None:
+        """Remove an attached key. Only `Leases` may call this."""
+        self.size -= self.keys.pop(key)
+        self.units -= key_units(key)
+        if self._sorted is not None:
+            self._sorted.remove(key)
 
     def claims(self, *, allows_large: bool) -> Iterator[Claim]:
         """Yield claims (intents) on everything that ending the lease would change: itself, its lock and its keys."""
@@ -153,11 +183,12 @@ class Leases:
 
     def changed(self) -> dict[bytes, bytes | None]:
         """Return the lease records that changed since the previous call, with None for a deleted record."""
-        self._encode_changes()
+        self.encode_changes()
         changed, self._encoded = self._encoded, {}
         return changed
 
-    def _encode_changes(self) -> None:
+    def encode_changes(self) -> None:
+        """Encode the changed records now, so that `changed` does not have to encode too many in one step."""
         changed = self._encoded
         changed.update({KEY_PREFIX + key: self._attachment(key) for key in self._touched_keys})
         if self._ticked:
@@ -190,6 +221,8 @@ class Leases:
         if time_ms > self.time_ms:
             self.time_ms = time_ms
             self._ticked = True
+        if len(self._touched_keys) > UNENCODED_MAX:
+            self.encode_changes()
 
     @property
     def next_deadline_ms(self) -> int | None:
@@ -286,10 +319,7 @@ class Leases:
 
     def attach(self, key: bytes, lease: Lease, size: int, spared: Container[int] = ()) -> None:
         """Attach a key to a lease. `spared` lists leases that must not end, because they are about to get a key."""
-        if self.attached.get(key) == lease.id:
-            lease.size -= lease.keys.pop(key)
-            lease.units -= key_units(key)
-        else:
+        if self.attached.get(key) != lease.id:
             self.detach((key,), spared)
         self._attach(lease, key, size)
         self._touched_keys[key] = None
@@ -302,8 +332,7 @@ class Leases:
             lease = self.attached.pop(key, 0)
             if lease:
                 holder = self._table[lease]
-                holder.size -= holder.keys.pop(key)
-                holder.units -= key_units(key)
+                holder.remove_key(key)
                 self._touched_keys[key] = None
                 if holder.of_key and not (holder.keys or lease in spared or self._is_claimed(lease)):
                     self.end(holder)
@@ -314,7 +343,7 @@ class Leases:
             if self.attached:
                 yield
                 self.detach(keys, spared)
-                self._encode_changes()
+                self.encode_changes()
 
     def end_if_unused(self, lease: int) -> None:
         """End a lease that a put created if it has no keys, and no transaction is about to attach one.
@@ -368,9 +397,7 @@ class Leases:
 
     def _attach(self, lease: Lease, key: bytes, size: int) -> None:
         self.attached[key] = lease.id
-        lease.keys[key] = size
-        lease.size += size
-        lease.units += key_units(key)
+        lease.add_key(key, size)
 
     def _attachment(self, key: bytes) -> bytes | None:
         lease = self.attached.get(key)

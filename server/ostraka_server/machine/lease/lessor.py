@@ -32,6 +32,7 @@ from ostraka_server.machine.mvcc.deleting import (
     KEY_UNIT_BYTES,
     Deleter,
     deleted_bytes,
+    in_lease_steps,
     key_units,
 )
 from ostraka_server.machine.mvcc.layers import Layers
@@ -81,24 +82,43 @@ class Lessor:
             self.locks.token_base = token_base_at(wall_ms)
             digest.token_base(self.locks.token_base)
 
-    def finish_split(self) -> None:
+    def finish_split(self) -> Steps[None]:
         """Drop the leased keys and the locks that belong to the other shard after a split.
 
         An explicitly granted lease stays in both shards, and each records the other, because keys may still be attached
         to it in either.
         """
         leases, locks, key_range = self.leases, self.locks, self._key_range
-        keys = [key for key in leases.attached if not key_range.has(key)]
-        shared = dict.fromkeys(leases.attached[key] for key in keys)
-        for each in leases.after(0):
-            if self.confirms_copies:
-                self._mark_for_split(each, has_keys_there=each.id in shared)
-            if not (each.of_key or each.lock) or self._is_claimed(each.id):
-                shared[each.id] = None
-        leases.detach(keys)
-        holders = locks.remove([name for name in locks.names if not key_range.has(name)])
-        for lease in shared.keys() - holders:
-            leases.share(lease, key_range.sibling, had_lock=False)
+        moved: list[bytes] = []
+        shared: dict[int, None] = {}
+
+        def find_moved(keys: Sequence[bytes]) -> None:
+            moved.extend(keys := [key for key in keys if not key_range.has(key)])
+            shared.update({leases.attached[key]: None for key in keys})
+
+        def mark(some: Sequence[Lease]) -> None:
+            for each in some:
+                if self.confirms_copies:
+                    self._mark_for_split(each, has_keys_there=each.id in shared)
+                if not (each.of_key or each.lock) or self._is_claimed(each.id):
+                    shared[each.id] = None
+            leases.encode_changes()
+
+        def detach(keys: Sequence[bytes]) -> None:
+            leases.detach(keys)
+            leases.encode_changes()
+
+        def share(some: Sequence[int]) -> None:
+            for lease in some:
+                if lease not in holders:
+                    leases.share(lease, key_range.sibling, had_lock=False)
+            leases.encode_changes()
+
+        yield from in_lease_steps(leases.attached, find_moved)
+        yield from in_lease_steps(leases.after(0), mark)
+        yield from in_lease_steps(moved, detach)
+        holders = dict.fromkeys(locks.remove([name for name in locks.names if not key_range.has(name)]))
+        yield from in_lease_steps(shared, share)
         for owner in holders:
             leases.share(owner, key_range.sibling, had_lock=True)
 
@@ -427,7 +447,7 @@ class Lessor:
 
     def _end(self, lease: Lease, revision: int, digest: StateDigest, *, lost: bool) -> Steps[int]:
         """End a lease, delete its keys and pass its lock to the next waiter. Return the new revision."""
-        found = yield from self.deleter.find_keys(lease.keys, lease.size)
+        found = yield from self.deleter.find_keys(lease.sorted_keys(), lease.size)
         revision += bool(found.rows or lease.lock)
         digest.lease(lease.id, 0)
         if found.rows:

@@ -10,9 +10,8 @@ Rule 3. No result depends on whether a delete is large.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
-from heapq import merge
-from itertools import islice
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain
 from typing import NamedTuple, TypeVar
 
 from ostraka.v1 import common_pb2
@@ -24,7 +23,7 @@ from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.mvcc.overlay import PAST_OVERHEAD_BYTES, ROW_OVERHEAD_BYTES
 from ostraka_server.machine.mvcc.range_scan import response_bytes
 from ostraka_server.machine.mvcc.rows import Rows
-from ostraka_server.machine.mvcc.stepwise import Steps
+from ostraka_server.machine.mvcc.stepwise import Steps, in_parts
 from ostraka_server.machine.mvcc.walk import Walk
 from ostraka_server.machine.state_digest import StateDigest
 from ostraka_server.values import PastFields, Row
@@ -81,6 +80,7 @@ class Deleter:
         self.allows_large = allows_large
         self.has_removed_large = False
         """Whether the entry has removed the rows of a large delete."""
+        self._removed: list[Row] = []  # They are kept so that they can be freed in steps.
         self._first_step_left = STEP_KEYS * _ROW_COST
 
     def find(self, rows: Rows, request: DeleteRequest, allowance: Allowance) -> Steps[Found | Rejected]:
@@ -132,18 +132,14 @@ class Deleter:
         self._first_step_left = left
         return part, rest
 
-    def find_keys(self, keys: Collection[bytes], size: int) -> Steps[Found]:
-        """Return the rows of those `keys` that exist. `size` is the sum of their `deleted_bytes`."""
+    def find_keys(self, keys: Sequence[bytes], size: int) -> Steps[Found]:
+        """Return the rows of those of the sorted `keys` that exist. `size` is the sum of their `deleted_bytes`."""
         cost = len(keys) * _ROW_COST + size
         if not self.allows_large or not keys or cost <= self._first_step_left:
             self._first_step_left -= cost
-            return Found([row for row in map(self._layers.get, sorted(keys)) if row is not None])
-        runs, found = [], list[Row]()
-        for part in _parts(list(keys)):
-            yield
-            runs.append(sorted(part))
-        in_order = merge(*runs)
-        while part := list(islice(in_order, STEP_KEYS // 2 + 1)):
+            return Found([row for row in map(self._layers.get, keys) if row is not None])
+        found = list[Row]()
+        for part in _parts(keys, STEP_KEYS // 2 + 1):
             yield
             found += self._layers.find(part)
         return Found(found, is_large=True)
@@ -161,16 +157,23 @@ class Deleter:
             yield
             digest.deleted(part)
             self._layers.delete_unread(part, revision)
+            self._removed += part
 
     def changed_span(self, after: int) -> Steps[tuple[bytes, bytes]]:
         """Return the lowest and the highest key that the entry has changed. `after` is the revision before it."""
-        extremes = []
-        changed: list[Row | PastFields] = [*self._layers.written, *self._layers.ended_after(after)]
-        for part in _parts(changed):
+        while self._removed:
             yield
-            keys = [row[0] for row in part]
-            extremes += [min(keys), max(keys)]
+            del self._removed[-STEP_KEYS:]
+        extremes: list[bytes] = []
+        changed: Iterable[Row | PastFields] = chain(self._layers.written, self._layers.ended_after(after))
+        keys = (row[0] for row in changed)
+        yield from in_parts(keys, STEP_KEYS, lambda part: extremes.extend((min(part), max(part))))
         return min(extremes), max(extremes)
+
+
+def in_lease_steps(items: Iterable[T], work: Callable[[list[T]], object]) -> Steps[None]:
+    """Call `work` with as many leases or attached keys at a time as one step can change."""
+    return in_parts(items, STEP_KEYS // 2 + 1, work)
 
 
 def parts_to_detach(found: Found) -> Iterator[list[bytes]]:

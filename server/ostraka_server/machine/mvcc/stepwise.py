@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Callable, Generator, Iterable
+from itertools import islice
 from types import GeneratorType
 from typing import TYPE_CHECKING, TypeVar
 
@@ -16,6 +17,15 @@ if TYPE_CHECKING:
     Unfinished = Generator
 else:
     Unfinished = GeneratorType
+
+
+def in_parts(items: Iterable[T], size: int, work: Callable[[list[T]], object]) -> Steps[None]:
+    """Call `work` with `size` items at a time, and pause after each full part."""
+    rest = iter(items)
+    while part := list(islice(rest, size)):
+        work(part)
+        if len(part) == size:
+            yield
 
 
 def finish(steps: Steps[T]) -> T:

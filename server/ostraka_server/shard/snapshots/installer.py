@@ -29,7 +29,7 @@ class Installer:
         store: Store,
         factory: ConnectionFactory,
         open_store: Callable[[], Store],
-        machine_over: Callable[[Store], Machine],
+        machine_over: Callable[[Store], Awaitable[Machine]],
         truncate_log: Callable[[int, int], Awaitable[None]],
         runner: Runner,
         clock: Clock,
@@ -61,7 +61,7 @@ class Installer:
             await self._runner.run(lambda: self._replace(image, suffix))
             await self._truncate_log(self._group.id, slot)
             self._store = self._flusher.store = self._open_store()
-            self._group.install(self._machine_over(self._store), self._clock.now())
+            self._group.install(await self._machine_over(self._store), self._clock.now())
             return True
 
     async def adopt_copy(self, image: Image) -> None:
@@ -74,7 +74,7 @@ class Installer:
         await self._runner.run(lambda: self._replace(image))
         self._store = self._flusher.store = self._open_store()
         if self._group.lost:
-            self._group.install(self._machine_over(self._store), self._clock.now())
+            self._group.install(await self._machine_over(self._store), self._clock.now())
         else:
             self._group.machine.rebase(self._store)
 

@@ -7,6 +7,8 @@ import asyncio
 import pytest
 
 from ostraka.txn import Put
+from ostraka_server.disk.store import Store
+from ostraka_server.hosting import delete_space, hosted_group
 from ostraka_server.machine import Machine
 from ostraka_server.machine.mvcc import deleting
 from ostraka_server.shard import applier
@@ -100,4 +102,51 @@ def test_a_node_holds_the_large_delete_of_one_shard_at_a_time(monkeypatch) -> No
         await asyncio.gather(*(client.delete(KEYS[first], KEYS[first + 19]) for first in (0, 20, 40)))
         assert most == [1]
 
+    run(scenario, size=1)
+
+
+def test_many_leased_keys_are_loaded_outside_the_event_loop_after_a_split_and_a_snapshot(monkeypatch) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client(timeout=20)
+        lease = client.lease(600)
+        await lease.grant()
+        await client.txn(then=[Put(key, key, lease=lease) for key in KEYS])
+        await client.split(KEYS[30])
+        await cluster.sleep(5)
+        assert loads.count(True) == 3
+        cluster.followers[0].up.replicas.hosted[1].rebuild()
+        await cluster.sleep(10)
+        assert loads.count(True) == 4
+        for number in cluster.group_numbers[1:]:
+            assert [len(group.machine.lessor.leases.attached) for group in cluster.groups(number)] == [30] * 3
+        await lease.revoke()
+        assert await client.count() == 0
+
+    def recorded(store, *, as_writer=False):
+        loads.append(as_writer)
+        return records(store, as_writer=as_writer)
+
+    loads, records = [], Store.records
+    monkeypatch.setattr(hosted_group, "LOOP_RECORDS_MAX", 20)
+    monkeypatch.setattr(Store, "records", recorded)
+    run(scenario)
+
+
+def test_the_floor_of_the_reserve_grows_if_the_largest_delete_would_not_fit(monkeypatch) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        host, client = cluster.must_lead, cluster.client()
+        reserve = host.up.replicas.reserve
+        floor, needed = reserve.floor_bytes, reserve.needed_bytes
+        await client.txn(then=[Put(key, key) for key in KEYS])
+        await host.up.replicas.hosted[1].flusher.flush()
+        await cluster.sleep(1)
+        assert reserve.floor_bytes > len(KEYS) << 24
+        assert reserve.needed_bytes - reserve.floor_bytes == needed - floor
+        host.disk.free_bytes = reserve.floor_bytes - 1
+        await cluster.sleep(2)
+        assert (await client.delete(prefix="k")).deleted == 60
+        await cluster.sleep(2)
+        await client.put("key", "value")
+
+    monkeypatch.setattr(delete_space, "ENDED_ROW_BYTES", 1 << 24)
     run(scenario, size=1)

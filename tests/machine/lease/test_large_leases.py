@@ -1,0 +1,127 @@
+"""No step visits all keys of a large lease."""
+
+from __future__ import annotations
+
+from random import Random
+from unittest.mock import patch
+
+import pytest
+
+from ostraka.v1.access_pb2 import WRITE
+from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka_server.access.lease_needs import LeaseNeeds
+from ostraka_server.access.rights import Grant, Need, Rights
+from ostraka_server.calls import lease_responses
+from ostraka_server.commands.table import LEASE_KEYS
+from ostraka_server.machine.key_range import KeyRange
+from ostraka_server.machine.lease import leases
+from ostraka_server.machine.lease.leases import Lease, Leases
+from ostraka_server.machine.mvcc import deleting
+from tests.machine.commands import delete
+from tests.machine.txn.staging import Shard, leased
+
+GRANT = Command(grant={"lease": 1, "ttl_ms": 60_000})
+
+
+class Compared(bytes):
+    """A key that counts how often keys of its type are compared."""
+
+    times = 0
+
+    def __lt__(self, other):
+        Compared.times += 1
+        return bytes.__lt__(self, other)
+
+    def __ge__(self, other):
+        return not self < other
+
+    def __gt__(self, other):
+        return self >= other and self != other
+
+
+def attach(lease, keys):
+    for key in keys:
+        lease.add_key(Compared(key), 1)
+    Compared.times = 0
+    return lease
+
+
+def need_to_end(lease, *prefixes):
+    rights = Rights(Grant(WRITE, prefix, prefix + b"\xff") for prefix in prefixes)
+    with patch.object(Rights, "allows", autospec=True, side_effect=Rights.allows) as allows:
+        return LeaseNeeds({}, None, None).to_end(rights, 1, lease), allows.call_count
+
+
+def test_the_permission_check_skips_the_keys_that_one_grant_covers():
+    lease = attach(Lease(1, 1, 1), (b"%c%d" % (prefix, number) for prefix in b"ace" for number in range(2000)))
+    assert need_to_end(lease, b"") == (None, 1)
+    need, checks = need_to_end(lease, b"a", b"c", b"e")
+    assert need is None and checks < 100
+    need, checks = need_to_end(lease, b"a", b"e")
+    assert need == Need(WRITE, b"c0", b"c0\0") and checks < 100
+    assert Compared.times < 1000
+
+
+def test_the_permission_check_finds_a_denied_key_at_every_position():
+    keys = [b"%02d" % number for number in range(20)]
+    for denied in keys:
+        rights = Rights([Grant(WRITE, b"", denied), Grant(WRITE, denied + b"\0")])
+        need = LeaseNeeds({}, None, None).to_end(rights, 1, attach(Lease(1, 1, 1), keys))
+        assert need == Need(WRITE, denied, denied + b"\0")
+
+
+def test_a_page_of_keys_visits_no_other_keys(monkeypatch):
+    monkeypatch.setattr(lease_responses, "KEY_PAGE_KEYS", 2)
+    machine, reply = Shard(GRANT).machine, Reply()
+    attach(machine.lessor.leases.get(1), (b"%04d" % number for number in range(5000)))
+    lease_responses.LEASE_READERS[LEASE_KEYS](reply, Command(lease_keys={"lease": 1, "after": b"3000"}), machine, 0)
+    assert reply.leases.leases[0].keys == [b"3001", b"3002"] and reply.leases.more
+    assert Compared.times < 50
+
+
+def test_the_order_follows_every_change_of_the_keys(monkeypatch):
+    monkeypatch.setattr(leases, "UNSORTED_KEYS_MAX", 3)
+    shard, random = Shard(GRANT), Random(1)
+    for _ in range(200):
+        key = b"%d" % random.randrange(12)
+        shard.apply(random.choice((leased(key, 1), leased(key, 1, b"longer"), delete(key))))
+        if random.random() < 0.1:
+            shard.restart()
+        lease = shard.machine.lessor.leases.get(1)
+        assert list(lease.sorted_keys()) == sorted(lease.keys)
+        assert (lease.size, lease.units) == (sum(lease.keys.values()), len(lease.keys))
+
+
+def test_a_flush_encodes_only_the_latest_attachments(monkeypatch):
+    monkeypatch.setattr(leases, "UNENCODED_MAX", 10)
+    shard = Shard(GRANT)
+    for number in range(100):
+        shard.apply(leased(b"%d" % number, 1), time_ms=1)
+    with patch.object(Leases, "_attachment", autospec=True, side_effect=Leases._attachment) as encoded:
+        records = shard.machine.begin_flush().records
+    assert sum(name.startswith(leases.KEY_PREFIX) for name in records) == 100 and encoded.call_count <= 11
+
+
+@pytest.mark.parametrize("has_own_leases", [False, True])
+def test_the_leased_keys_of_a_split_are_dropped_in_steps_with_the_same_result(has_own_leases):
+    def child():
+        puts = (
+            leased(b"%02d" % n, n + 2, ttl_ms=900) if has_own_leases else leased(b"%02d" % n, 1) for n in range(100)
+        )
+        return Shard(GRANT, *puts).split(b"70").machine
+
+    machine, reference, more = child(), child(), True
+    slot = machine.applied_slot + 1
+    with (
+        patch.object(deleting, "STEP_KEYS", 8),
+        patch.object(KeyRange, "has", autospec=True, side_effect=KeyRange.has) as examined,
+        patch.object(Leases, "_attachment", autospec=True, side_effect=Leases._attachment) as encoded,
+    ):
+        while more:
+            before = examined.call_count + encoded.call_count, len(machine.lessor.leases.attached)
+            more = machine.advance(slot, b"")
+            assert examined.call_count + encoded.call_count - before[0] <= 10
+            assert before[1] - len(machine.lessor.leases.attached) <= 5
+        assert encoded.call_count == 70
+    assert machine.apply(slot, b"") == reference.apply(slot, b"")
+    assert machine.begin_flush() == reference.begin_flush() and len(machine.lessor.leases.attached) == 30
