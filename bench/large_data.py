@@ -77,14 +77,14 @@ class Run:
     def load(self, name: str, cluster: Cluster, keys: int, put: Callable[[int], int]) -> None:
         """Load a cluster in stages. `put` writes about that many keys, and returns how many it wrote."""
         sizes, rates, loaded = [], [], 0
-        cpu_s, written = _cpu_s(cluster), _total(cluster, "io", "write_bytes")
+        cpu_s, before = _cpu_s(cluster), _total(cluster, "io", "write_bytes")
         for stage in range(1, STAGES + 1):
             began = time.perf_counter()
             added = put(keys * stage // STAGES - loaded)
             sizes.append(loaded := loaded + added)
             rates.append(round(added / (time.perf_counter() - began)))
             print(f"{name}: {loaded:,} keys, {rates[-1]:,} puts/s", file=sys.stderr, flush=True)
-        written = (_total(cluster, "io", "write_bytes") - written) / clusters.NODES
+        written = (_total(cluster, "io", "write_bytes") - before) / clusters.NODES
         self.figures |= {f"{name}, keys": sizes, f"{name}, puts/s": rates}
         self.record(f"{name}, last tenth / first", round(rates[-1] / rates[0], 2))
         self.record(f"{name}, CPU us per put", round(1e6 * (_cpu_s(cluster) - cpu_s) / loaded))
