@@ -491,14 +491,16 @@ class HostedGroup:
 
     def _machine_over(self, store: Store) -> Machine:
         state, number = store.state() or EMPTY_STATE, self._descriptor.group
-        return Machine(store, state, group=number, cache=self._node.caches.begin(number))
+        return Machine(store, state, group=number, cache=self._node.caches.begin(number), clock=self._node.clock)
 
     async def load_machine(self, store: Store) -> Machine:
         """Create this group's state machine from a store that is not being flushed, without blocking the node."""
         if store.record_rows <= LOOP_RECORDS_MAX:
             return self._machine_over(store)
         state, number = store.state() or EMPTY_STATE, self._descriptor.group
-        create = partial(Machine, store, state, group=number, cache=self._node.caches.begin(number))
+        create = partial(
+            Machine, store, state, group=number, cache=self._node.caches.begin(number), clock=self._node.clock
+        )
         return await self._node.store_runner.run(lambda: create(records=store.records(as_writer=True)))
 
     def _open_group(self, machine: Machine) -> Group:

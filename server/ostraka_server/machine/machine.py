@@ -10,6 +10,7 @@ from typing import Any, cast
 
 from google.protobuf.message import DecodeError
 
+from ostraka.clock import Clock
 from ostraka.v1 import common_pb2
 from ostraka.v1.exchange_pb2 import BatchRequest, Command, PinRequest
 from ostraka.v1.kv_pb2 import (
@@ -84,14 +85,22 @@ class Machine:
     """
 
     def __init__(
-        self, base: Base, state: MachineState, *, group: int = 1, cache: Cache | None = None, records: Stored = None
+        self,
+        base: Base,
+        state: MachineState,
+        *,
+        group: int = 1,
+        cache: Cache | None = None,
+        records: Stored = None,
+        clock: Clock | None = None,
     ) -> None:
         """Create the state machine of one shard from a checkpoint.
 
         `base` is the group's own checkpoint or, directly after a split, the checkpoint of its parent. If its
-        `records` are passed, this does not read from it, and may run in any thread.
+        `records` are passed, this does not read from it, and may run in any thread. With a `clock`, reads take
+        shorter steps while the disk is slow.
         """
-        self._layers = Layers(base, cache or Cache())
+        self._layers = Layers(base, cache or Cache(), clock)
         self.key_range = KeyRange(group)
         """The shard's key range. Callers must not modify it."""
         self._history, self._times, self._sessions = History(), RevisionTimes(), Sessions()

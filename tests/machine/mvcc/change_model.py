@@ -19,7 +19,8 @@ TTL_MS = 1000
 class Replica:
     """A state machine whose flushes, reclamation and restarts the test controls."""
 
-    def __init__(self, *, level=HIGHEST, cache_bytes=1 << 20, factory=None):
+    def __init__(self, *, level=HIGHEST, cache_bytes=1 << 20, factory=None, clock=None):
+        self._clock = clock
         self.level, self.log, self._cache_bytes = level, [], cache_bytes
         self.store = Store.open(factory or MemoryFactory(), Owner("c", "n1", GROUP))
         self.restart()
@@ -27,7 +28,8 @@ class Replica:
     def restart(self):
         """Lose the memory, and replay the entries that the store lacks."""
         state = self.store.state() or EMPTY_STATE
-        self.machine, self._delta = Machine(self.store, state, group=GROUP, cache=Cache(self._cache_bytes)), None
+        self.machine = Machine(self.store, state, group=GROUP, cache=Cache(self._cache_bytes), clock=self._clock)
+        self._delta = None
         for payload in self.log[state.applied_slot :]:
             apply(self.machine, payload)
 
@@ -66,11 +68,11 @@ class Replica:
         return all_changes(self.machine, ChangeQuery(start, end, after, self.machine.revision, prev=True), bytes_max)
 
 
-def large_replica(level=HIGHEST):
+def large_replica(level=HIGHEST, clock=None):
     """Return a replica whose store has the thresholds of a real one, with which it loads many keys quickly."""
     factory = MemoryFactory()
     factory.thresholds = Thresholds()
-    return Replica(level=level, factory=factory)
+    return Replica(level=level, factory=factory, clock=clock)
 
 
 def numbered(count):

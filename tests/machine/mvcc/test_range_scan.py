@@ -77,6 +77,9 @@ class ListOfRows:
     def count(self, start: bytes, end: bytes | None) -> int:
         return sum(row.key >= start and (end is None or row.key < end) for row in self._rows)
 
+    def now(self):
+        return 0.0
+
     def window(
         self, start: bytes, end: bytes | None, keys_max: int, bytes_max: int, *, values: bool, descending: bool
     ) -> Window:

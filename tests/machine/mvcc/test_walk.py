@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+import weakref
 from collections import Counter
 from random import Random
 
@@ -14,6 +16,7 @@ from ostraka_server.machine import RangeScan, ScanBudget
 from ostraka_server.machine.mvcc import overlay, walk
 from tests.machine.commands import delete
 from tests.machine.mvcc.change_model import Replica, Workload, large_replica, numbered
+from tests.rigs.clocks import ManualClock
 
 LAYOUTS = pytest.mark.parametrize("level", [Level.WATCHES, HIGHEST], ids=["inline", "indexed"])
 KEYS = 3000
@@ -197,3 +200,33 @@ def test_a_read_equals_the_model_although_flushes_merge_runs_between_its_steps(m
             random.choice([workload.write, replica.flush_step, replica.flush_step, *[tuple] * 3])()
         assert found.count == len(expected)
         assert list(found.rows) == ([] if "count_only" in options else expected[:: -1 if options else 1])
+
+
+@pytest.mark.parametrize("is_past", [False, True])
+def test_a_step_is_short_if_each_row_has_to_be_read_from_a_slow_disk(is_past):
+    replica, steps_s = large_replica(clock=(clock := ManualClock())), []
+    replica.put_all(numbered(KEYS))
+    replica.flush()
+    revision = replica.machine.revision
+    replica.put_all([b"later"] * is_past)
+    replica.store._reader.row_factory = lambda cursor, row: clock.advance(0.0002) or row
+    scan, found = RangeScan(RangeRequest(key=b"\0", range_end=b"\0", limit=KEYS, without_count=True), 4 << 20), None
+    while found is None:
+        began, found = clock.now(), scan.advance(replica.machine.rows_at(revision), ScanBudget(4000))
+        steps_s.append(clock.now() - began)
+    assert [row.key for row in found.rows] == list(numbered(KEYS))
+    assert max(steps_s) < 0.06 and sum(steps_s) > 0.6
+
+
+def test_an_abandoned_read_of_the_past_is_freed_without_the_garbage_collector():
+    replica = large_replica()
+    revision, _ = written_later(replica)
+    reading = walk.Walk((b"", None), values=True)
+    assert not reading.read(replica.machine.rows_at(revision), ScanBudget(STEP_ROWS)) and reading.rest
+    gc.disable()
+    try:
+        reference = weakref.ref(reading)
+        del reading
+        assert reference() is None
+    finally:
+        gc.enable()

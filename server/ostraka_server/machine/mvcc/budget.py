@@ -15,6 +15,9 @@ ROW_COST = 64
 Loading a row into Python and verifying it takes about 4 us, and counting a key about 0.1 us.
 """
 
+ROW_S = 10e-6
+"""Reading is charged by its duration if it takes longer than this per row, because the values are not in memory."""
+
 _BYTES_COST_BITS = 6
 """The shift that converts a row's size to extra scan cost: 1 per 64 bytes, as reading 1 MiB takes about 1 ms."""
 
@@ -55,6 +58,11 @@ class ScanBudget:
     @property
     def is_spent(self) -> bool:
         return self.left < 0
+
+    @property
+    def seconds_left(self) -> float:
+        """The time after which slow reads have spent the budget."""
+        return self.left / ROW_COST * ROW_S
 
     def charge_row(self, row: Row) -> None:
         """Subtract the cost of reading one row, which grows with its size, from the scan's budget."""

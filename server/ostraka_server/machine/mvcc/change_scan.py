@@ -17,6 +17,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from itertools import accumulate, islice
+from weakref import proxy
 
 from ostraka_server.machine.mvcc.budget import BLOCK_COST_ROWS, ScanBudget
 from ostraka_server.machine.mvcc.changes import (
@@ -71,7 +72,8 @@ class ChangeScan:
         """The result of `_truncate`, until another version is added."""
         self._cutoff: Place = query.through + 1, b""
         self._is_truncated = False
-        self._steps = self._scan(list(layers.overlays()), needs_checkpoint=needs_checkpoint)
+        # With a strong reference, an abandoned scan and its rows would wait for the cyclic garbage collector.
+        self._steps = ChangeScan._scan(proxy(self), list(layers.overlays()), needs_checkpoint=needs_checkpoint)
 
     def advance(self, budget: ScanBudget) -> ChangePage | None:
         """Continue for as much work as `budget` allows. Return the page if it is complete, or else None."""

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from itertools import chain, islice
 
+from ostraka.clock import Clock
 from ostraka_server.machine.mvcc.cache import Cache
 from ostraka_server.machine.mvcc.overlay import Overlay
 from ostraka_server.machine.mvcc.rows import UNKNOWN, Base, Unknown
@@ -23,8 +24,9 @@ class Layers:
     returns has its lease id, so a writer must read a key's previous row before it detaches the key from its lease.
     """
 
-    def __init__(self, base: Base, cache: Cache) -> None:
+    def __init__(self, base: Base, cache: Cache, clock: Clock | None = None) -> None:
         self._base = base
+        self._clock = clock
         self._cache = cache
         self.leases: dict[bytes, int] = {}
         """The lease of each current row that has one. `Leases` maintains it."""
@@ -33,6 +35,10 @@ class Layers:
         self._active = Overlay(keeps_leases=False)
         self._flushing: Overlay | None = None
         self._flushing_slot = 0
+
+    def now(self) -> float:
+        """Implement `Rows.now`. Without a clock, no time passes."""
+        return 0.0 if self._clock is None else self._clock.now()
 
     def rebase(self, base: Base) -> None:
         """Read rows from `base` from now on. It must have the same contents as the checkpoint that it replaces."""

@@ -69,6 +69,9 @@ class Rows(Protocol):
         call has instead indexed some unflushed changes, and must be repeated.
         """
 
+    def now(self) -> float:
+        """Return the time in seconds. It may decide where a read pauses, but never its result."""
+
 
 class Base(Protocol):
     """Read access to a shard's checkpoint: the rows and metadata records that have been written to disk.

@@ -7,6 +7,7 @@ Rule 1. A window has a bounded number of keys and bytes in the checkpoint's curr
 Rule 2. At a past revision, a walk first reads these layers, and then searches the checkpoint's history for the same
 keys, one block per step. A flush moves a version in the same direction, so the walk cannot miss it.
 Rule 3. No step leaves a cursor of the store open.
+Rule 4. Each value may need a read from the disk, so a step also ends when it has taken too long.
 """
 
 from __future__ import annotations
@@ -16,8 +17,9 @@ from contextlib import AbstractContextManager, nullcontext
 from itertools import chain
 from math import inf
 from typing import Any
+from weakref import proxy
 
-from ostraka_server.machine.mvcc.budget import BLOCK_COST_ROWS, ROW_COST, WINDOW_KEY_COST, ScanBudget
+from ostraka_server.machine.mvcc.budget import BLOCK_COST_ROWS, ROW_COST, ROW_S, WINDOW_KEY_COST, ScanBudget
 from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.mvcc.rows import Rows
 from ostraka_server.values import END, Bounds, PastFields, Row, Window, divide, row_of
@@ -29,6 +31,9 @@ WINDOW_ROWS_MAX = 4096
 WINDOW_KEYS_MAX = 8192
 WINDOW_BYTES_MAX = 512 << 10
 """The maximum numbers of rows that are read together and of keys that are counted together, and of their bytes."""
+
+TIMED_ROWS = 32
+"""The number of rows after which a step looks at the clock."""
 
 PAST_BYTES_MAX = 2 << 20
 PAST_KEYS_MAX = 1 << 18
@@ -63,6 +68,9 @@ class RowsAt:
     ) -> Window | None:
         return self.layers.window(start, end, keys_max, bytes_max, values=values, descending=descending)
 
+    def now(self) -> float:
+        return self.layers.now()
+
 
 class Walk:
     """The progress of reading or counting one key range at one revision.
@@ -94,7 +102,7 @@ class Walk:
         assert self.rest is not None, "the walk has ended"
         self._budget = budget
         if isinstance(rows, RowsAt):
-            found: Sequence[Row] = self._continue(self._read_past, rows) or ()
+            found: Sequence[Row] = self._continue(Walk._read_past, rows) or ()
         else:
             found, self.rest = self._read_window(rows, self.rest)
         return found
@@ -104,7 +112,7 @@ class Walk:
         assert self.rest is not None, "the walk has ended"
         self._budget = budget
         if isinstance(rows, RowsAt):
-            return self._continue(self._count_past, rows) or 0
+            return self._continue(Walk._count_past, rows) or 0
         window, self.rest = self._next_window(rows, self.rest, counts=True)
         return 0 if window is None else rows.count(*window)
 
@@ -144,21 +152,25 @@ class Walk:
             scan = rows.layers.scan(*window, values=values, descending=descending, revision=rows.revision)
         else:
             scan = rows.scan(*window, values=values, descending=descending)
+        began = rows.now()
+        deadline = began + max(0.0, self._budget.seconds_left)
         with scan as each:
-            for row in each:
+            for number, row in enumerate(each, 1):
                 found.append(row)
-                if (size := size + len(row[1])) > WINDOW_BYTES_MAX:  # The window does not limit the overlays' values.
+                size += len(row[1])  # The window does not limit the overlays' values.
+                if size > WINDOW_BYTES_MAX or (not number % TIMED_ROWS and rows.now() > deadline):
                     _, beyond = self._divide(rest, self._edge_after(row[0]))
                     break
-        self._budget.charge_rows(len(found))
+        self._budget.charge_rows(max(len(found), int((rows.now() - began) / ROW_S)))
         self._budget.charge_bytes(size)
         return found, beyond
 
-    def _continue(self, search: Callable[[RowsAt, Bounds], Generator[None, None, Any]], rows: RowsAt) -> Any:
+    def _continue(self, search: Callable[[Walk, RowsAt, Bounds], Generator[None, None, Any]], rows: RowsAt) -> Any:
         """Take one step of a search at a past revision. Return its result if that was the last step."""
         assert self.rest is not None
         if self._search is None or rows.layers is not self._layers:  # A snapshot may have replaced the machine.
-            self._search, self._layers, self._examined = search(rows, self.rest), rows.layers, 0
+            # With a strong reference, an abandoned search and its rows would wait for the cyclic garbage collector.
+            self._search, self._layers, self._examined = search(proxy(self), rows, self.rest), rows.layers, 0
         try:
             return next(self._search)
         except StopIteration as end:

@@ -86,6 +86,9 @@ class Workspace(Rows):
             start = max(start, last)
         return [*parts, (start, end)]
 
+    def now(self) -> float:
+        return self._below.now()
+
     def window(
         self, start: bytes, end: bytes | None, keys_max: int, bytes_max: int, *, values: bool, descending: bool
     ) -> Window | None:
