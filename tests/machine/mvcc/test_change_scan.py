@@ -314,6 +314,17 @@ def test_a_page_of_a_large_delete_reads_only_its_own_keys(work, monkeypatch):
     assert len(statements) <= 100, "the values of the deleted keys are not needed"
 
 
+def test_a_page_of_hot_keys_reads_several_blocks_per_query(monkeypatch):
+    allow_by_key(monkeypatch, 50)
+    replica, statements = large_replica(), []
+    replica.put_all(numbered(500) * 20)
+    replica.flush()
+    replica.store._reader.set_trace_callback(statements.append)
+    page = replica.machine.scan_changes(ChangeQuery(b"\0", None, 1, 10_001), 200 * 206).advance(ScanBudget.unlimited())
+    assert len(page.changes) == 200
+    assert sum("FROM past" in each for each in statements) <= 80, "the history has more than 150 blocks"
+
+
 def test_one_step_examines_a_bounded_part_of_an_overlay(work):
     replica = Replica()
     replica.put_all(numbered(10) * 500)

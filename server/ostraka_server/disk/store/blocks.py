@@ -108,9 +108,8 @@ class Block:
         head = _head(rows)
         numbers = head.unpack_from(block)
         self._block: bytes = block
-        self._created, self._modified, self._version, self._ended = (
-            numbers[first : first + rows] for first in range(0, 4 * rows, rows)
-        )
+        self._created, self._modified = numbers[:rows], numbers[rows : 2 * rows]
+        self._version, self._ended = numbers[2 * rows : 3 * rows], numbers[3 * rows : 4 * rows]
         self._ends = list(accumulate(numbers[4 * rows :], initial=head.size))  # Offsets of keys and values.
         self._places = range(rows)
         self._leases = _lease_column(rows).unpack_from(block, self._ends[-1]) if len(block) > self._ends[-1] else None
@@ -121,9 +120,16 @@ class Block:
 
     def row(self, place: int) -> PastFields:
         """Decode and return the old row version at index `place` of this block."""
-        lease = self._leases[place] if self._leases else 0
-        numbers = self._created[place], self._modified[place], self._version[place], lease, self._ended[place]
-        return self._key(place), self._text(len(self._places) + place), *numbers
+        block, ends, value = self._block, self._ends, len(self._places) + place
+        return (
+            block[ends[place] : ends[place + 1]],
+            block[ends[value] : ends[value + 1]],
+            self._created[place],
+            self._modified[place],
+            self._version[place],
+            self._leases[place] if self._leases else 0,
+            self._ended[place],
+        )
 
     def find(self, key: bytes, revision: int) -> PastFields | None:
         """Return the version of `key` that was current at `revision`, or None if it is not in this block of rows."""
@@ -141,8 +147,13 @@ class Block:
         return [
             self.row(place)
             for place, modified, ended in self._lifetimes(start, end)
-            if after < modified <= through or after < ended <= through
+            if modified <= through and (after < modified or after < ended <= through)
         ]
+
+    @property
+    def first_key(self) -> bytes:
+        """The key of the first row."""
+        return self._key(0)
 
     @property
     def last_mod_revision(self) -> int:
@@ -151,18 +162,18 @@ class Block:
 
     def _lifetimes(self, start: bytes, end: bytes | None) -> Iterator[tuple[int, int, int]]:
         """Return the index, mod revision and end revision of each row in `[start, end)`."""
-        first = bisect_left(self._places, start, key=self._key)
-        last = len(self._places) if end is None else bisect_left(self._places, end, key=self._key)
+        first, last = 0, len(self._places)
+        if self._key(0) < start:
+            first = bisect_left(self._places, start, key=self._key)
+        if end is not None and self._key(last - 1) >= end:
+            last = bisect_left(self._places, end, key=self._key)
         return zip(self._places[first:last], self._modified[first:last], self._ended[first:last], strict=True)
 
     def _name(self, place: int) -> tuple[bytes, int]:
         return self._key(place), self._ended[place]
 
     def _key(self, place: int) -> bytes:
-        return self._text(place)
-
-    def _text(self, number: int) -> bytes:
-        return self._block[self._ends[number] : self._ends[number + 1]]
+        return self._block[self._ends[place] : self._ends[place + 1]]
 
 
 def check(cells: Sequence[Any], name: str) -> None:

@@ -44,6 +44,9 @@ MERGED_BYTES_MAX = 16 << 20
 WRITTEN_BLOCKS_MAX = 128
 """The number of blocks that are packed and inserted together, so that a large run is never copied as a whole."""
 
+CHANGED_BLOCKS_MAX = 8
+"""The number of blocks that one search for changes reads if it finds few. A query costs more than a block."""
+
 PAGES_MAX = 256
 """The maximum number of free SQLite pages that one transaction returns to the file system."""
 
@@ -179,30 +182,34 @@ def changed(
     cursor: PastCursor | None,
     name: str,
 ) -> tuple[list[PastFields], PastCursor | None]:
-    """Read one block, and return its versions in `[start, end)` that were written or ended in `(after, through]`.
+    """Read a few blocks, and return their versions in `[start, end)` that were written or ended in `(after, through]`.
 
     Also return the cursor for the next call, or None if no block is left. The first call passes None. Flushes between
     the calls only move versions to later runs, so a version may be returned twice but is never skipped. The runs whose
     versions all ended after `ended_by` are not read. Raises DamagedStore, sqlite3.Error.
     """
     cursor = cursor or (after + 1, start, after)  # The versions of a key that ended by `after` are skipped.
-    cells = connection.execute(_NEXT_BLOCK, (*cursor, ended_by)).fetchone()
-    if cells is None:
-        return [], None
-    block, (run, key, end_revision) = Block(cells, name), cells[:3]
-    if key < start:  # This is the first block of another run.
-        return [], (run, start, after)
-    is_key_done = block.last_mod_revision > through  # The key's remaining versions are newer still.
-    if end is not None and (key + b"\0" if is_key_done else key) >= end:
-        cursor = run + 1, start, after
-    else:
-        cursor = run, key, _LAST_REVISION if is_key_done else max(end_revision, after)
-    return block.changed(start, end, after, through), cursor
+    found: list[PastFields] = []
+    with closing(connection.execute(_NEXT_BLOCKS, (*cursor, ended_by, CHANGED_BLOCKS_MAX))) as rows:
+        following: PastCursor | None = None
+        for cells in rows:
+            block, (run, key, end_revision) = Block(cells, name), cells[:3]
+            if key < start:  # This is the first block of another run.
+                return found, (run, start, after)
+            found += block.changed(start, end, after, through)
+            is_key_done = block.last_mod_revision > through  # The key's remaining versions are newer still.
+            if end is not None and (key + b"\0" if is_key_done else key) >= end:
+                return found, (run + 1, start, after)
+            following = run, key, _LAST_REVISION if is_key_done else max(end_revision, after)
+            # A key with many versions is skipped by a seek, and a referenced value may be large.
+            if block.first_key == key or len(found) >= blocks.BLOCK_ROWS_MAX or any(row[4] < 0 for row in found):
+                break
+    return found, following
 
 
-_NEXT_BLOCK = f"""SELECT {COLUMNS} FROM past WHERE (run, key, end_revision) > (?, ?, ?)
+_NEXT_BLOCKS = f"""SELECT {COLUMNS} FROM past WHERE (run, key, end_revision) > (?, ?, ?)
 AND run <= coalesce((SELECT min(run) FROM past WHERE run >= ?), {_LAST_REVISION})
-ORDER BY run, key, end_revision LIMIT 1"""
+ORDER BY run, key, end_revision LIMIT ?"""
 
 _NEXT_BLOCK_OF_RUN = f"""SELECT {COLUMNS} FROM past WHERE run = ? AND (key, end_revision) > (?, ?)
 ORDER BY key, end_revision LIMIT 1"""

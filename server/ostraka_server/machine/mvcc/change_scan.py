@@ -71,6 +71,8 @@ class ChangeScan:
         self._sorted: list[KeyChange] | None = []
         """The result of `_truncate`, until another version is added."""
         self._cutoff: Place = query.through + 1, b""
+        self._interval_end = self._cutoff
+        """Changes from this place on are left to a later interval of the scan by revision."""
         self._is_truncated = False
         # With a strong reference, an abandoned scan and its rows would wait for the cyclic garbage collector.
         self._steps = ChangeScan._scan(proxy(self), list(layers.overlays()), needs_checkpoint=needs_checkpoint)
@@ -127,10 +129,13 @@ class ChangeScan:
         """Scan intervals of revisions that double in length, until the page is full."""
         after, from_key = self._query.after, self._query.from_key
         # Each interval reads the same runs again, so the first should just fill the page if every revision counts.
-        expected_bytes = CHANGE_OVERHEAD_BYTES + self._content_bytes * 3 // 4 // max(1, self._count)
+        expected_bytes = CHANGE_OVERHEAD_BYTES + self._content_bytes * 7 // 8 // max(1, self._count)
         length = 1 if from_key else self._bytes_max // expected_bytes + 2
+        # Most changes that were found by key lie beyond the page, and the others are found again.
+        self._created, self._ended, self._content_bytes, self._sorted = {}, {}, 0, []
         while after < self._through:
             last = after + length
+            self._interval_end = last + 1, b""
             for overlay in reversed(self._layers.overlays()):
                 yield from self._filter_overlay(overlay, after, last)
             yield from self._scan_log(after, last)
@@ -228,7 +233,7 @@ class ChangeScan:
 
     def _add_old(self, versions: Sequence[PastFields]) -> None:
         """Add old versions. Each may belong to two changes: the one that wrote it and the one that ended it."""
-        first, cutoff, prev = self._query.first, self._cutoff, self._query.prev
+        first, cutoff, prev = self._query.first, min(self._cutoff, self._interval_end), self._query.prev
         created, ended, size, read_bytes = self._created, self._ended, 0, 0
         for past in versions:
             key, value, create_revision, mod_revision, version, lease, end = past
