@@ -64,4 +64,4 @@ def test_a_delete_fits_in_the_estimate_and_then_frees_its_space(tmp_path, key_by
             pass
         for _ in range(100):
             store.trim(256)
-        assert factory.size < before / 2
+        assert factory.size <= 160 << 10 < before, "the store is about as small as an empty one"

@@ -13,6 +13,7 @@ from ostraka_server.machine import Machine
 from ostraka_server.machine.mvcc import deleting
 from ostraka_server.shard import applier
 from ostraka_server.shard.budgets import APPLY_MS_MAX, ApplyBudget
+from ostraka_server.shard.checkpoint import flusher
 from tests.simulation.stack.simulator.cluster import Cluster, run
 
 pytestmark = pytest.mark.simulation
@@ -149,4 +150,24 @@ def test_the_floor_of_the_reserve_grows_if_the_largest_delete_would_not_fit(monk
         await client.put("key", "value")
 
     monkeypatch.setattr(delete_space, "ENDED_ROW_BYTES", 1 << 24)
+    run(scenario, size=1)
+
+
+def test_the_rows_of_a_large_delete_are_freed_by_the_thread_of_the_store(monkeypatch) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client()
+        await client.txn(then=[Put(key, key) for key in KEYS])
+        await client.delete(prefix="k")
+        await cluster.sleep(1)
+        assert freed == [len(KEYS)]
+        assert await client.count() == 0
+
+    def recorded(rows):
+        freed.append(len(rows))
+        free(rows)
+        assert not rows
+
+    freed, free = [], flusher._free
+    monkeypatch.setattr(flusher, "FREED_ROWS_MAX", len(KEYS) - 1)
+    monkeypatch.setattr(flusher, "_free", recorded)
     run(scenario, size=1)
