@@ -4,7 +4,7 @@ The load is repeated on the previous release, whose stores have the inline layou
 more memory as they grow, so their loads can be shorter. The previous release is then upgraded, which converts its
 stores. During each operation, another client sends a put and a get every 50 ms, and reports its longest wait.
 
-The benchmark needs Linux, and free disk space for about ten times the data.
+The benchmark needs Linux, and an otherwise idle disk for $TMPDIR with space for about ten times the data.
 """
 
 from __future__ import annotations
@@ -77,14 +77,14 @@ class Run:
     def load(self, name: str, cluster: Cluster, keys: int, put: Callable[[int], int]) -> None:
         """Load a cluster in stages. `put` writes about that many keys, and returns how many it wrote."""
         sizes, rates, loaded = [], [], 0
-        cpu_s, before = _cpu_s(cluster), _total(cluster, "io", "write_bytes")
+        cpu_s, before = _cpu_s(cluster), _written_bytes(cluster)
         for stage in range(1, STAGES + 1):
             began = time.perf_counter()
             added = put(keys * stage // STAGES - loaded)
             sizes.append(loaded := loaded + added)
             rates.append(round(added / (time.perf_counter() - began)))
             print(f"{name}: {loaded:,} keys, {rates[-1]:,} puts/s", file=sys.stderr, flush=True)
-        written = (_total(cluster, "io", "write_bytes") - before) / clusters.NODES
+        written = (_written_bytes(cluster) - before) / clusters.NODES
         self.figures |= {f"{name}, keys": sizes, f"{name}, puts/s": rates}
         self.record(f"{name}, last tenth / first", round(rates[-1] / rates[0], 2))
         self.record(f"{name}, CPU us per put", round(1e6 * (_cpu_s(cluster) - cpu_s) / loaded))
@@ -114,12 +114,12 @@ def measure_current(run: Run, directory: Path) -> None:
         with run.timed("count", cluster):
             client.count()
         _replay(run, cluster, client)
-        stores = sum(each.stat().st_size for each in cluster.data.glob("n1/**/group-*.db"))
-        run.record("space amplification", round(stores / (shape.keys * shape.row_bytes), 2))
         with run.timed("check", cluster):
             _ostraka(cluster, "check")
         with run.timed("backup", cluster):
             _ostraka(cluster, "backup", "create", str(backup))
+        stores = sum(each.stat().st_size for each in cluster.data.glob("n1/**/group-*.db*"))
+        run.record("space amplification", round(stores / (shape.keys * shape.row_bytes), 2))
         keys, peak_mib = client.count(), _peak_mib(cluster)
         _restart(run, cluster, client)
         _split(run, cluster)
@@ -246,16 +246,18 @@ def _directory_bytes(cluster: Cluster) -> int:
     return int(usage.stdout.split()[0]) << 10
 
 
-def _counter(pid: int, file: str, name: str) -> int:
-    return int(Path(f"/proc/{pid}/{file}").read_text().partition(f"\n{name}:")[2].split()[0])
+def _written_bytes(cluster: Cluster) -> int:
+    """Return what the cluster's disk has written, for any process.
 
-
-def _total(cluster: Cluster, file: str, name: str) -> int:
-    return sum(_counter(pid, file, name) for pid in cluster.pids)
+    A process's own counter is useless, because it counts a whole folio of up to 2 MiB whenever a part of it changes.
+    """
+    os.sync()
+    device = cluster.data.stat().st_dev
+    return 512 * int(Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat").read_text().split()[6])
 
 
 def _peak_mib(cluster: Cluster) -> int:
-    return max(_counter(pid, "status", "VmHWM") for pid in cluster.pids) >> 10
+    return max(map(machine.peak_mib, cluster.pids))
 
 
 def _cpu_s(cluster: Cluster) -> float:

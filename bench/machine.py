@@ -33,3 +33,8 @@ def _processor() -> str:
         if line.startswith("model name"):
             return line.partition(":")[2].strip()
     return platform.machine()
+
+
+def peak_mib(pid: int) -> int:
+    """Return the most memory that a process has had resident. This needs Linux."""
+    return int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0]) >> 10

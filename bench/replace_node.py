@@ -73,18 +73,14 @@ def measure(cluster: Cluster, case: str, workload: Workload) -> dict[str, float]
             "longest before ms": round(before.max_ms),
             "longest during ms": round(during.max_ms),
             "errors": during.errors,
-            "peak MiB, existing nodes": max(map(_peak_mib, pids)),
-            "peak MiB, new node": _peak_mib(new.pid),
+            "peak MiB, existing nodes": max(map(machine.peak_mib, pids)),
+            "peak MiB, new node": machine.peak_mib(new.pid),
         }
 
 
 async def _leader_address(endpoints: list[str]) -> str:
     async with Client(endpoints) as client:
         return (await client.shards()).shards[0].leader_address
-
-
-def _peak_mib(pid: int) -> int:
-    return int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0]) >> 10
 
 
 @contextmanager

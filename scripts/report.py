@@ -40,6 +40,17 @@ PARTS = (
     Part("scale-out", "bench.scale_out --plot=docs/scale-out.svg", "Measures the work per node on 3, 6 and 9 nodes."),
     Part("split-pause", "bench.split_pause", "Measures how long a split pauses writes."),
     Part("replace-node", "bench.replace_node", "Measures the replacement of a node that holds 1,000,000 keys."),
+    Part(
+        "ten-million-keys",
+        "bench.large_data --previous-keys=2000000 --etcd-keys=700000 --plot=docs/ten-million-keys.svg",
+        "Measures a shard with 10,000,000 small keys, and compares its load with release 0.3 and etcd.",
+    ),
+    Part(
+        "three-gigabytes",
+        "bench.large_data --keys=300000 --value-bytes=10000 --previous-keys=100000 --etcd-keys=100000 "
+        "--plot=docs/three-gigabytes.svg",
+        "Does the same with 300,000 values of 10 kB.",
+    ),
     Part("backup", "bench.backup", "Measures backups and restores of 100,000 and 1,000,000 keys, and checks them."),
     Part("txns-speed", "bench.txns_compare", "Compares cross-shard with single-shard transactions."),
     Part("locks", "bench.locks_compare --json", "Compares locks with those of redis-py."),
