@@ -24,6 +24,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
+from math import inf
 from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
@@ -190,8 +191,8 @@ def measure_previous(run: Run, keys: int, directory: Path) -> None:
 
 
 def measure_etcd(run: Run, keys: int, directory: Path) -> None:
-    """Load etcd through its Go client, in runs whose length follows from the rate so far."""
-    rate = 1000.0
+    """Load etcd through its Go client, in runs whose length follows from the rate of the previous one."""
+    rate = inf
 
     def put(wanted: int) -> int:
         nonlocal rate

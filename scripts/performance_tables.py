@@ -7,6 +7,7 @@ from scripts.results import Measurements, Results, Row
 
 OPERATIONS = ("put", "get")
 CALLERS = (100, 500)
+LARGE_PARTS = ("ten-million-keys", "three-gigabytes")
 
 
 def _etcd(operation: str, callers: int) -> Row:
@@ -104,27 +105,60 @@ TABLES = {
             for name in OPERATIONS
         ],
     ),
+    "large-loads": Measurements(
+        (
+            "System",
+            "Value bytes:",
+            "Keys:",
+            "Puts/s at the start:",
+            "Puts/s at the end:",
+            "CPU per put, all nodes (µs):",
+            "Bytes written per byte, each node:",
+            "Peak memory (MiB):",
+        ),
+        [
+            (
+                part,
+                label,
+                "{value bytes}",
+                *_cells(
+                    f"{name}, ", "keys[9]", "puts/s[0]", "puts/s[9]", "CPU us per put", "written per byte", "peak MiB"
+                ),
+            )
+            for part in LARGE_PARTS
+            for name, label in (("indexed", "Ostraka"), ("inline", "Ostraka 0.3"), ("etcd", "etcd {etcd, version}"))
+        ],
+    ),
+    **{
+        part: Measurements(
+            ("Operation", "Time (s):", "Longest wait of another client (s):"),
+            [
+                (part, label, f"{{{name}, s}}", f"{{{name}, longest wait s}}")
+                for name, label in (
+                    ("count", "Count all keys"),
+                    ("replay", "Replay 100,000 changes to a watch of all keys"),
+                    ("check", "`ostraka check`"),
+                    ("backup", "`ostraka backup create`"),
+                    (
+                        "split and cleanup",
+                        "Split in the middle, until the extra {split, extra space:.0%} of disk space is returned",
+                    ),
+                    ("replace", "Replace a node"),
+                    ("delete", "Delete {deleted keys} keys atomically"),
+                    ("conversion", "Convert {inline, keys[9]} keys after an upgrade from 0.3"),
+                )
+            ],
+            "After all nodes were killed, the cluster served again within {ready after s} s. Restoring the backup took "
+            "{restore, s} s. A store took {space amplification} times the size of its keys and values, and no node used "
+            "more than {peak MiB} MiB of memory.",
+        )
+        for part in LARGE_PARTS
+    },
     "sizes": Measurements(
         ("Situation", "Measurement", "Value:"),
         [
             ("idle", "Idle, 10,000 keys", "CPU use of all three nodes, as a share of one core", "{share of a core}"),
             ("idle", "Idle, 10,000 keys", "Resident memory of each node", "{resident MiB} MiB"),
-            ("many-keys", "1,000,000 keys", "Peak memory of each node while loading", "{peak MiB, filling} MiB"),
-            ("many-keys", "1,000,000 keys", "Peak memory of each node afterwards", "{peak MiB, all the rest} MiB"),
-            ("many-keys", "1,000,000 keys", "Time until ready after all nodes are killed", "{ready after s} s"),
-            ("many-keys", "1,000,000 keys", "Scan rate", "{scanned keys/s} keys/s"),
-            (
-                "many-keys",
-                "1,000,000 keys",
-                "p99 latency of other requests, without / with a scan",
-                "{p99 ms of others, alone and meanwhile} ms",
-            ),
-            (
-                "many-keys",
-                "1,000,000 keys",
-                "Put rate relative to 10,000 keys, over all rounds",
-                "{puts, share of the rate on few keys:range}",
-            ),
             ("compaction", "Compaction", "Revisions compacted under load", "{revisions compacted}"),
             (
                 "compaction",
