@@ -149,8 +149,8 @@ TABLES = {
                 )
             ],
             "After all nodes were killed, the cluster served again within {ready after s} s. Restoring the backup took "
-            "{restore, s} s. A store took {space amplification} times the size of its keys and values, and no node used "
-            "more than {peak MiB} MiB of memory.",
+            "{restore, s} s. A store took {space amplification} times the size of its keys and values, and no node "
+            "used more than {peak MiB} MiB of memory.",
         )
         for part in LARGE_PARTS
     },
