@@ -491,7 +491,7 @@ class HostedGroup:
 
     def _machine_over(self, store: Store) -> Machine:
         state, number = store.state() or EMPTY_STATE, self._descriptor.group
-        return Machine(store, state, group=number, cache=self._node.caches.begin(number), clock=self._node.clock)
+        return Machine(store, state, group=number, cache=self._node.caches.begin(number), now=self._node.clock.now)
 
     async def load_machine(self, store: Store) -> Machine:
         """Create this group's state machine from a store that is not being flushed, without blocking the node."""
@@ -499,7 +499,7 @@ class HostedGroup:
             return self._machine_over(store)
         state, number = store.state() or EMPTY_STATE, self._descriptor.group
         create = partial(
-            Machine, store, state, group=number, cache=self._node.caches.begin(number), clock=self._node.clock
+            Machine, store, state, group=number, cache=self._node.caches.begin(number), now=self._node.clock.now
         )
         return await self._node.store_runner.run(lambda: create(records=store.records(as_writer=True)))
 

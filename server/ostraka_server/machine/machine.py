@@ -10,7 +10,6 @@ from typing import Any, cast
 
 from google.protobuf.message import DecodeError
 
-from ostraka.clock import Clock
 from ostraka.v1 import common_pb2
 from ostraka.v1.exchange_pb2 import BatchRequest, Command, PinRequest
 from ostraka.v1.kv_pb2 import (
@@ -92,15 +91,15 @@ class Machine:
         group: int = 1,
         cache: Cache | None = None,
         records: Stored = None,
-        clock: Clock | None = None,
+        now: Callable[[], float] = float,
     ) -> None:
         """Create the state machine of one shard from a checkpoint.
 
         `base` is the group's own checkpoint or, directly after a split, the checkpoint of its parent. If its
-        `records` are passed, this does not read from it, and may run in any thread. With a `clock`, reads take
-        shorter steps while the disk is slow.
+        `records` are passed, this does not read from it, and may run in any thread. `now` returns the time, and only
+        makes reads take shorter steps while the disk is slow.
         """
-        self._layers = Layers(base, cache or Cache(), clock)
+        self._layers = Layers(base, cache or Cache(), now)
         self.key_range = KeyRange(group)
         """The shard's key range. Callers must not modify it."""
         self._history, self._times, self._sessions = History(), RevisionTimes(), Sessions()

@@ -19,8 +19,8 @@ TTL_MS = 1000
 class Replica:
     """A state machine whose flushes, reclamation and restarts the test controls."""
 
-    def __init__(self, *, level=HIGHEST, cache_bytes=1 << 20, factory=None, clock=None):
-        self._clock = clock
+    def __init__(self, *, level=HIGHEST, cache_bytes=1 << 20, factory=None, now=float):
+        self._now = now
         self.level, self.log, self._cache_bytes = level, [], cache_bytes
         self.store = Store.open(factory or MemoryFactory(), Owner("c", "n1", GROUP))
         self.restart()
@@ -28,7 +28,7 @@ class Replica:
     def restart(self):
         """Lose the memory, and replay the entries that the store lacks."""
         state = self.store.state() or EMPTY_STATE
-        self.machine = Machine(self.store, state, group=GROUP, cache=Cache(self._cache_bytes), clock=self._clock)
+        self.machine = Machine(self.store, state, group=GROUP, cache=Cache(self._cache_bytes), now=self._now)
         self._delta = None
         for payload in self.log[state.applied_slot :]:
             apply(self.machine, payload)
@@ -68,11 +68,11 @@ class Replica:
         return all_changes(self.machine, ChangeQuery(start, end, after, self.machine.revision, prev=True), bytes_max)
 
 
-def large_replica(level=HIGHEST, clock=None):
+def large_replica(level=HIGHEST, now=float):
     """Return a replica whose store has the thresholds of a real one, with which it loads many keys quickly."""
     factory = MemoryFactory()
     factory.thresholds = Thresholds()
-    return Replica(level=level, factory=factory, clock=clock)
+    return Replica(level=level, factory=factory, now=now)
 
 
 def numbered(count):

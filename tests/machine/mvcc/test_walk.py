@@ -204,7 +204,7 @@ def test_a_read_equals_the_model_although_flushes_merge_runs_between_its_steps(m
 
 @pytest.mark.parametrize("is_past", [False, True])
 def test_a_step_is_short_if_each_row_has_to_be_read_from_a_slow_disk(is_past):
-    replica, steps_s = large_replica(clock=(clock := ManualClock())), []
+    replica, steps_s = large_replica(now=(clock := ManualClock()).now), []
     replica.put_all(numbered(KEYS))
     replica.flush()
     revision = replica.machine.revision

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import chain, islice
 
-from ostraka.clock import Clock
 from ostraka_server.machine.mvcc.cache import Cache
 from ostraka_server.machine.mvcc.overlay import Overlay
 from ostraka_server.machine.mvcc.rows import UNKNOWN, Base, Unknown
@@ -24,9 +23,9 @@ class Layers:
     returns has its lease id, so a writer must read a key's previous row before it detaches the key from its lease.
     """
 
-    def __init__(self, base: Base, cache: Cache, clock: Clock | None = None) -> None:
+    def __init__(self, base: Base, cache: Cache, now: Callable[[], float] = float) -> None:
         self._base = base
-        self._clock = clock
+        self._now = now
         self._cache = cache
         self.leases: dict[bytes, int] = {}
         """The lease of each current row that has one. `Leases` maintains it."""
@@ -37,8 +36,8 @@ class Layers:
         self._flushing_slot = 0
 
     def now(self) -> float:
-        """Implement `Rows.now`. Without a clock, no time passes."""
-        return 0.0 if self._clock is None else self._clock.now()
+        """Implement `Rows.now`. By default, no time passes."""
+        return self._now()
 
     def rebase(self, base: Base) -> None:
         """Read rows from `base` from now on. It must have the same contents as the checkpoint that it replaces."""
