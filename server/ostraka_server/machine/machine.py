@@ -1,4 +1,4 @@
-"""The deterministic state machine of one shard. It never awaits, reads a clock or draws a random number.
+"""The deterministic state machine of one shard. It never awaits or draws a random number, and no result uses a clock.
 
 Every result follows from the payloads of slots 1, 2, 3, ... in that order. DESIGN.md lists the invariants.
 """
@@ -78,10 +78,7 @@ _SYSTEM_GROUP = 0
 
 
 class Machine:
-    """The replicated state machine of one shard.
-
-    It applies decided log entries on top of a checkpoint, and serves reads.
-    """
+    """The replicated state machine of one shard. It applies decided entries to a checkpoint, and serves reads."""
 
     def __init__(
         self,
