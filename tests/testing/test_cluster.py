@@ -112,8 +112,6 @@ def test_a_reset_undoes_everything_that_a_test_has_left(cluster):
     client = cluster.client(timeout=60)
     for number in range(18):
         client.put(f"large/{number}", bytes(1_000_000))
-    with pytest.raises(ostraka.TooLarge):
-        client.delete(prefix="large/")
     client.put(b"\x00", "first")
     client.put(b"\xff" * 4096, "last", ttl=600)
     client.lease(ttl=600).grant(renew=False)

@@ -23,13 +23,17 @@ from tests.simulation.stack.workloads.background import Load
 pytestmark = pytest.mark.simulation
 
 ROWS = {b"row %02d" % number: b"%02d" % number * 16 for number in range(40)}
+ROW_BYTES = 32 + 4 * 6
+"""What a conversion counts for each of these rows: its value, and four times its key."""
 STEP_ROWS = 8
 STEPS = len(ROWS) // STEP_ROWS
 
 
 @pytest.fixture(autouse=True)
 def slow_conversions(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(MemoryFactory, "thresholds", MemoryFactory.thresholds._replace(step_bytes=32 * STEP_ROWS))
+    monkeypatch.setattr(
+        MemoryFactory, "thresholds", MemoryFactory.thresholds._replace(step_bytes=ROW_BYTES * STEP_ROWS)
+    )
     monkeypatch.setattr(reclaimer, "PAUSE_S", 0.2)
 
 
