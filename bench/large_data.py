@@ -31,7 +31,7 @@ from typing import Any, NamedTuple
 
 import ostraka
 import ostraka.aio
-from bench import clusters, large_data_plot, machine
+from bench import clusters, cost, large_data_plot, machine
 from bench.clusters import Cluster, System
 from bench.trial import Trial
 
@@ -262,8 +262,7 @@ def _peak_mib(cluster: Cluster) -> int:
 
 
 def _cpu_s(cluster: Cluster) -> float:
-    stats = (Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in cluster.pids)
-    return sum(int(stat[11]) + int(stat[12]) for stat in stats) / os.sysconf("SC_CLK_TCK")
+    return sum(map(cost.cpu_s, cluster.pids))
 
 
 def main() -> None:
