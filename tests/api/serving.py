@@ -1,4 +1,4 @@
-"""Runs a real grpc.aio server on a free port for the duration of a test."""
+"""Runs a real gRPC server on a free port for the duration of a test."""
 
 from __future__ import annotations
 
@@ -8,8 +8,11 @@ from contextlib import asynccontextmanager
 import grpc
 
 from ostraka.clock import BootClock, Clock
+from ostraka_server.api.grpc import server as engines
 from ostraka_server.api.grpc.interceptor import Interceptor, RpcStats
 from ostraka_server.api.grpc.orca import Load
+from ostraka_server.api.grpc.policy import native_policy
+from ostraka_server.config import Address, Limits
 
 
 @asynccontextmanager
@@ -20,9 +23,13 @@ async def serving(
     clock: Clock | None = None,
 ) -> AsyncIterator[str]:
     """Serve the services that `add` registers, and yield the address."""
-    server = grpc.aio.server()
-    Interceptor(1000, clock or BootClock(), RpcStats() if stats is None else stats, load).install(server, add)
-    port = server.add_insecure_port("127.0.0.1:0")
+    interceptor, limits = (
+        Interceptor(1000, clock or BootClock(), RpcStats() if stats is None else stats, load),
+        Limits(),
+    )
+    interceptor.register(add)
+    server = engines.ENGINES[engines.DEFAULT_ENGINE](interceptor, limits, native_policy(limits), BootClock())
+    port = server.bind(Address("127.0.0.1", 0), None)
     await server.start()
     try:
         yield f"127.0.0.1:{port}"

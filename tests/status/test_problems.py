@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import grpc
 import pytest
 
-from ostraka_server.api.grpc.connections import COUNT_INTERVAL_S, ConnectionLimit
+from ostraka_server.api.grpc.grpcio_server import COUNT_INTERVAL_S, ConnectionLimit
 from ostraka_server.api.grpc.server import listen, new_server
 from ostraka_server.config import Address, Limits
 from ostraka_server.status.problems import of_certificate
@@ -35,7 +35,7 @@ def test_a_certificate_is_reported_in_its_last_week_or_quarter(lifetime_days, le
 
 def test_a_grpc_server_is_found_at_its_limit_of_connections():
     async def scenario():
-        server = new_server(Limits(connections_max=30), lambda server: None)
+        server = new_server(Limits(connections_max=30), lambda server: None, engine="grpcio")
         address = str(listen(server, Address("127.0.0.1", 0)))
         await server.start()
         clock = SimpleNamespace(now=lambda: COUNT_INTERVAL_S * len(reached))

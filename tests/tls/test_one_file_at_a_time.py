@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from ostraka.tls import Tls as ClientTls
 from ostraka.transport import TransportError
 from ostraka.transport.grpc import GrpcTransport
-from ostraka_server.api.grpc import server as rpc
+from ostraka_server.api.grpc import grpcio_server as rpc
 from ostraka_server.config import Address, Tls
 from ostraka_server.tls import listening
 from ostraka_server.tls.certificates import Certificates

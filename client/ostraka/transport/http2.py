@@ -86,9 +86,10 @@ class Rpc:
 class TlsSession:
     """Encrypts and decrypts one connection in memory. Its methods raise `ssl.SSLError`."""
 
-    def __init__(self, context: ssl.SSLContext, host: str) -> None:
+    def __init__(self, context: ssl.SSLContext, host: str | None) -> None:
+        """Begin the client's side of a connection to `host`, or the server's side if `host` is None."""
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._ssl = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
+        self.session = context.wrap_bio(self._incoming, self._outgoing, server_side=host is None, server_hostname=host)
         self.is_established = False
         self.decrypt(b"")  # This starts the handshake.
 
@@ -98,11 +99,11 @@ class TlsSession:
         chunks = []
         try:
             if not self.is_established:
-                self._ssl.do_handshake()
-                if self._ssl.selected_alpn_protocol() != "h2":
+                self.session.do_handshake()
+                if not self.session.server_side and self.session.selected_alpn_protocol() != "h2":
                     raise ssl.SSLError(0, "the server does not offer HTTP/2 (ALPN)")
                 self.is_established = True
-            while self._incoming.pending and (chunk := self._ssl.read(READ_BYTES)):
+            while self._incoming.pending and (chunk := self.session.read(READ_BYTES)):
                 chunks.append(chunk)
         except (ssl.SSLWantReadError, ssl.SSLZeroReturnError):
             pass
@@ -111,7 +112,7 @@ class TlsSession:
     def encrypt(self, data: bytes) -> bytes:
         """Return the bytes for the socket that carry `data` and any pending part of the handshake."""
         if data:
-            self._ssl.write(data)
+            self.session.write(data)
         return self._outgoing.read()
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, fields
 from itertools import combinations
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Literal
 
 from ostraka_server.config.parsers import (
     REPLICA_PORT,
@@ -152,7 +152,7 @@ class Config:
         Address | None,
         About(
             "Loopback address for gRPC channelz, a debugging service that lists every connection. Port 0 selects a "
-            "free port.",
+            "free port. The node then uses the RPC engine grpcio.",
             parse=parse_loopback,
             default="off",
         ),
@@ -172,6 +172,12 @@ class Config:
             "Serve a status page at / on the HTTP port. The page reveals lock names and the keys at shard boundaries."
         ),
     ] = True
+    rpc_engine: Annotated[
+        Literal["builtin", "grpcio"],
+        About(
+            "The implementation of HTTP/2 on the gRPC ports: the node's own, which is faster, or the grpcio library."
+        ),
+    ] = "builtin"
     reflection: Annotated[bool, About("Serve gRPC reflection, so that grpcurl works without .proto files.")] = True
     require_tls: Annotated[bool, About("Do not start without TLS unless every port listens on a loopback address.")] = (
         False
@@ -232,6 +238,11 @@ class Config:
     def is_in_members(self) -> bool:
         """Whether `members` lists this node, so that it can take part in forming a cluster."""
         return any(member.node == self.node for member in self.members)
+
+    @property
+    def effective_rpc_engine(self) -> str:
+        """The engine of the gRPC ports. channelz knows only the connections of grpcio."""
+        return self.rpc_engine if self.listen_channelz is None else "grpcio"
 
     @property
     def client_ports(self) -> list[Address]:

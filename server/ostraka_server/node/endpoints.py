@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 from ostraka_server.api import PortTaken
 from ostraka_server.api.grpc.channelz import channelz_server
-from ostraka_server.api.grpc.connections import ConnectionLimit
 from ostraka_server.api.grpc.health import Health
 from ostraka_server.api.grpc.interceptor import RpcStats
 from ostraka_server.api.grpc.orca import LoadService
@@ -60,8 +59,8 @@ class MachinePorts:
         )
         metric_definitions.show_access(self._metrics, node.access, node.audit, node.surroundings.wall)
         metric_definitions.show_clocks(self._metrics, node.clocks)
-        monitor, connections = node.status.monitor, ConnectionLimit(config.limits.connections_max, clock)
-        monitor.watch_limit("connections_max", "connections", connections.times_reached)
+        monitor = node.status.monitor
+        monitor.watch_limit("connections_max", "connections", self._times_full)
         monitor.watch_limit("rpcs_max", "RPCs", lambda: self._rpcs.rejected)
         self._certificates = certificates
         if certificates is not None:
@@ -79,6 +78,10 @@ class MachinePorts:
 
             self._etcd = etcd_ports.EtcdPorts(node, self._health, self._rpcs, certificates)
 
+    def _times_full(self) -> int:
+        etcd = self._etcd and self._etcd.grpc
+        return sum(server.times_full() for server in (*self._servers.values(), etcd) if server is not None)
+
     async def open(self) -> None:
         config, load = self._node.config, LoadService(self._load, self._node.surroundings.clock)
         bound: dict[str, Address] = {}
@@ -87,7 +90,13 @@ class MachinePorts:
                 add_services, front_end=front_end, health=self._health, load=load, reflection=config.reflection
             )
             self._servers[name] = new_server(
-                config.limits, add, self._rpcs, self._load, self._node.guard, certificates=self._certificates
+                config.limits,
+                add,
+                self._rpcs,
+                self._load,
+                self._node.guard,
+                engine=config.effective_rpc_engine,
+                certificates=self._certificates,
             )
             bound[name] = listen(self._servers[name], address, f"listen_{name}", self._certificates)
         if self._etcd is not None:  # The handshakes on the replica port advertise these addresses.

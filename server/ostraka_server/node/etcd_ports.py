@@ -48,16 +48,16 @@ class EtcdPorts:
         self._health = health
         self._stats = stats
         self._certificates = certificates
-        self._grpc: Server | None = None
+        self.grpc: Server | None = None
         self._http: HttpServer | None = None
 
     async def open(self) -> dict[str, Address]:
         """Start listening, and return the bound address of each port by its name. Raises PortTaken."""
         config, bound = self._node.config, dict[str, Address]()
         if config.listen_etcd is not None:
-            self._grpc = etcd_server(config, self.api, self._health, self._stats, self._node.guard, self._certificates)
-            bound["etcd"] = listen(self._grpc, config.listen_etcd, "listen_etcd", self._certificates)
-            await self._grpc.start()
+            self.grpc = etcd_server(config, self.api, self._health, self._stats, self._node.guard, self._certificates)
+            bound["etcd"] = listen(self.grpc, config.listen_etcd, "listen_etcd", self._certificates)
+            await self.grpc.start()
         if config.listen_etcd_http is not None:
             clock, certificates = self._node.surroundings.clock, self._certificates
             gateway = JsonGateway(self.api, self._node.guard, config.limits, clock, self._stats)
@@ -74,8 +74,8 @@ class EtcdPorts:
 
     async def close(self) -> None:
         """Stop listening, and end all streams. This is safe to call after `open` has failed."""
-        if self._grpc is not None:
-            await self._grpc.stop(grace=STOP_GRACE_S)
+        if self.grpc is not None:
+            await self.grpc.stop(grace=STOP_GRACE_S)
         if self._http is not None:
             await self._http.close(STOP_GRACE_S)
 

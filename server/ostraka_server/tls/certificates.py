@@ -16,7 +16,7 @@ from ostraka.tls import CertificateError, MadeOfFiles, Tls, show, trust
 from ostraka_server.config import Config
 from ostraka_server.config import Tls as Settings
 from ostraka_server.config.parsers import is_loopback
-from ostraka_server.tls.node_names import Check, NameCheck, descends, enforce, has_signed, parse
+from ostraka_server.tls.node_names import Check, NameCheck, descends, enforce, forbid_resumption, has_signed, parse
 
 
 class Certificates:
@@ -53,6 +53,20 @@ class Certificates:
         cert, key = self.as_client.cert, self.as_client.key
         assert cert is not None and key is not None
         return _contexts(ssl.PROTOCOL_TLS_SERVER, Path(cert), Path(key), self.client_authorities, self.check_client)
+
+    def for_grpc(self) -> MadeOfFiles[ssl.SSLContext]:
+        """Return the contexts for a gRPC port. It applies `check_client` to each RPC, to report the reason."""
+        cert, key = self.as_client.cert, self.as_client.key
+        assert cert is not None and key is not None
+
+        def make() -> ssl.SSLContext:
+            context = _context(ssl.PROTOCOL_TLS_SERVER, Path(cert), Path(key), self.client_authorities, None)
+            context.set_alpn_protocols(["h2"])
+            context.options |= ssl.OP_NO_RENEGOTIATION
+            forbid_resumption(context)
+            return context
+
+        return MadeOfFiles([Path(cert), Path(key), *self.client_authorities], make)
 
     def expiry(self) -> float:
         """Return the earliest expiry of the node's certificate and its intermediate CAs, in seconds since 1970."""

@@ -46,7 +46,7 @@ async def listen(
     With `contexts`, connections use TLS. As on the gRPC port, 0.0.0.0 and :: both include IPv4 and IPv6.
     """
     loop, serving = asyncio.get_running_loop(), contexts is None
-    if (dual_stack := _dual_stack_socket(address)) is not None:
+    if (dual_stack := dual_stack_socket(address)) is not None:
         bound = await loop.create_server(make, sock=dual_stack, start_serving=serving)
     else:
         bound = await loop.create_server(make, address.host, address.port, start_serving=serving)
@@ -57,7 +57,7 @@ async def listen(
     return server
 
 
-def _dual_stack_socket(address: Address) -> socket.socket | None:
+def dual_stack_socket(address: Address) -> socket.socket | None:
     """Bind one socket for IPv4 and IPv6 if `address` is a wildcard. Return None to use the address as it is."""
     if address.host not in ("0.0.0.0", "::") or not socket.has_dualstack_ipv6():
         return None

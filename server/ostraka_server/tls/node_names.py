@@ -57,18 +57,26 @@ def enforce(context: ssl.SSLContext, check: Check) -> None:
     class Checked(ssl.SSLObject):
         def do_handshake(self) -> None:
             super().do_handshake()
-            # The public method get_unverified_chain needs Python 3.13.
-            connection: Any = vars(self)["_sslobj"]
-            chain = "".join(each.public_bytes() for each in connection.get_unverified_chain() or ())
-            if problem := check(chain.encode()):
+            if problem := check(chain_in(self)):
                 error = ssl.SSLCertVerificationError(problem)
                 error.verify_message = problem
                 raise error
 
     context.sslobject_class = Checked
-    if context.protocol == ssl.PROTOCOL_TLS_SERVER:  # A session ticket does not preserve the intermediate CAs.
-        context.num_tickets = 0
-        context.options |= ssl.OP_NO_TICKET
+    if context.protocol == ssl.PROTOCOL_TLS_SERVER:
+        forbid_resumption(context)
+
+
+def forbid_resumption(context: ssl.SSLContext) -> None:
+    """Make a server issue no session tickets, because they do not preserve a client's intermediate CAs."""
+    context.num_tickets = 0
+    context.options |= ssl.OP_NO_TICKET
+
+
+def chain_in(session: ssl.SSLObject) -> bytes:
+    """Return the peer's certificate in PEM, followed by the intermediate CAs that it has sent."""
+    connection: Any = vars(session)["_sslobj"]  # The public method get_unverified_chain needs Python 3.13.
+    return "".join(each.public_bytes() for each in connection.get_unverified_chain() or ()).encode()
 
 
 def parse(pem: bytes, file: Path) -> list[x509.Certificate]:

@@ -42,7 +42,9 @@ async def calls_started(address: Address) -> dict[int, int]:
     return {server.ref.server_id: server.data.calls_started for server in response.server}
 
 
-def test_channelz_reports_the_calls_of_another_server_in_the_process() -> None:
+def test_channelz_reports_the_calls_of_another_server_in_the_process(monkeypatch) -> None:
+    monkeypatch.setattr("ostraka_server.api.grpc.server.DEFAULT_ENGINE", "grpcio")
+
     async def main() -> None:
         async with channelz() as address:
             before = await calls_started(address)

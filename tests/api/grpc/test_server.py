@@ -14,8 +14,9 @@ import grpc
 import pytest
 
 from ostraka_server.api import PortTaken
-from ostraka_server.api.grpc import server as module
-from ostraka_server.api.grpc.server import METADATA_BYTES_MAX, PING_STRIKES_MAX, listen, new_server
+from ostraka_server.api.grpc import policy as module
+from ostraka_server.api.grpc.policy import METADATA_BYTES_MAX, PING_STRIKES_MAX
+from ostraka_server.api.grpc.server import listen, new_server
 from ostraka_server.config import Address, Limits
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"

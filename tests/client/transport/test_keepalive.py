@@ -10,7 +10,7 @@ from hyperframe.frame import PingFrame, SettingsFrame
 from ostraka.transport import EXCHANGE
 from ostraka.transport.http2 import Http2
 from ostraka.transport.link import KEEPALIVE_INTERVAL_S, KEEPALIVE_TIMEOUT_S, TICK_S, Link
-from ostraka_server.api.grpc.server import PING_INTERVAL_MIN_MS
+from ostraka_server.api.grpc.policy import PING_INTERVAL_MIN_MS
 from tests.rigs.clocks import virtual_time
 
 PING, PONG = (PingFrame(0, bytes(8), flags=flags).serialize() for flags in ([], ["ACK"]))

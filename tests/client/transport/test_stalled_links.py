@@ -15,6 +15,7 @@ from ostraka.errors import Status
 from ostraka.transport import TransportError, connector
 from ostraka.transport import link as link_module
 from ostraka.transport.grpc import GrpcTransport
+from ostraka_server.api.grpc import policy
 from ostraka_server.api.grpc import server as server_module
 from ostraka_server.config import Limits
 from tests.client.transport.servers import answered, started
@@ -95,7 +96,7 @@ def test_a_handshake_continues_after_the_calls_that_waited_for_it_time_out(monke
             await transport.close()
         await server.stop(None)
 
-    assert connector.HANDSHAKE_TIMEOUT_S * 1000 >= server_module.HANDSHAKE_TIMEOUT_MS
+    assert connector.HANDSHAKE_TIMEOUT_S * 1000 >= policy.HANDSHAKE_TIMEOUT_MS
     monkeypatch.setattr(connector, "HANDSHAKE_TIMEOUT_S", 60)
     asyncio.run(main())
 
@@ -144,6 +145,6 @@ def test_a_node_ends_the_stream_of_a_hung_client(monkeypatch: pytest.MonkeyPatch
             await transport.close()
         await server.stop(None)
 
-    monkeypatch.setattr(server_module, "DEAD_AFTER_IDLE_MS", 100)
-    monkeypatch.setattr(server_module, "DEAD_UNANSWERED_MS", 1000)
+    monkeypatch.setattr(policy, "DEAD_AFTER_IDLE_MS", 100)
+    monkeypatch.setattr(policy, "DEAD_UNANSWERED_MS", 1000)
     asyncio.run(main())

@@ -23,6 +23,7 @@ from ostraka_server.api.grpc.context import Context, seconds_left, status_code
 from ostraka_server.api.grpc.credentials import credentials_with
 from ostraka_server.api.grpc.health import Health
 from ostraka_server.api.grpc.interceptor import Conventions, Handler, Malformed, RpcStats, lenient
+from ostraka_server.api.grpc.policy import native_policy
 from ostraka_server.api.grpc.server import Server, new_server
 from ostraka_server.calls.call import current_caller
 from ostraka_server.config import Config
@@ -31,17 +32,7 @@ from ostraka_server.tls.certificates import Certificates
 OVERHEAD_BYTES: Final = 512 << 10
 """A request may exceed its limit by this much and still get etcd's error. gRPC itself rejects a larger one."""
 
-_UNLIMITED: Final = 2**31 - 1
-
-_OPTIONS: Final = {
-    # Several of etcd's clients do not resume their watches on a new connection, so a live one is never closed.
-    "grpc.max_connection_age_ms": _UNLIMITED,
-    "grpc.max_connection_age_grace_ms": _UNLIMITED,
-    "grpc.http2.max_ping_strikes": 0,
-    "grpc.keepalive_time_ms": 30_000,
-    "grpc.keepalive_timeout_ms": 20_000,
-    "grpc.http2.ping_timeout_ms": 20_000,
-}
+PING_AFTER_MS, PING_TIMEOUT_MS = 30_000, 20_000
 
 _REQUIRES_LEADER: Final = ("hasleader", "true")
 
@@ -56,12 +47,26 @@ def etcd_server(
 ) -> Server:
     """Return a gRPC server, without ports, for etcd's methods and for health checks."""
 
-    def add(server: Server) -> None:
+    def add(server: grpc.aio.Server) -> None:
         server.add_generic_rpc_handlers((*services_of(api), health.handler()))
 
-    options = _OPTIONS | {"grpc.max_receive_message_length": config.etcd.request_bytes_max + OVERHEAD_BYTES}
+    policy = native_policy(config.limits)._replace(
+        request_bytes_max=config.etcd.request_bytes_max + OVERHEAD_BYTES,
+        age_ms=None,  # Several of etcd's clients do not resume their watches on a new connection.
+        ping_after_ms=PING_AFTER_MS,
+        ping_timeout_ms=PING_TIMEOUT_MS,
+        ping_strikes_max=0,
+    )
     return new_server(
-        config.limits, add, stats, None, guard, conventions=CONVENTIONS, options=options, certificates=certificates
+        config.limits,
+        add,
+        stats,
+        None,
+        guard,
+        engine=config.effective_rpc_engine,
+        conventions=CONVENTIONS,
+        policy=policy,
+        certificates=certificates,
     )
 
 

@@ -12,11 +12,11 @@ from grpc_channelz.v1.channelz_pb2 import DESCRIPTOR
 from grpc_channelz.v1.channelz_pb2_grpc import add_ChannelzServicer_to_server
 
 from ostraka_server.api.grpc.reflection import add_reflection
-from ostraka_server.api.grpc.server import listen, new_server
+from ostraka_server.api.grpc.server import Server, listen, new_server
 from ostraka_server.config import Address, Limits
 
 
-def channelz_server(limits: Limits, address: Address, *, reflection: bool) -> tuple[grpc.aio.Server, Address]:
+def channelz_server(limits: Limits, address: Address, *, reflection: bool) -> tuple[Server, Address]:
     """Return a server for channelz only, which is not started yet, and the address that it has bound.
 
     Raises PortTaken. `Config` has already checked that `address` is a loopback address.
@@ -27,5 +27,5 @@ def channelz_server(limits: Limits, address: Address, *, reflection: bool) -> tu
         if reflection:
             add_reflection(server, (DESCRIPTOR,))
 
-    server = new_server(limits, add)
+    server = new_server(limits, add, engine="grpcio")
     return server, listen(server, address, "listen_channelz")

@@ -147,10 +147,9 @@ class Interceptor(grpc.GenericRpcHandler):
         self._services: list[grpc.GenericRpcHandler] = []
         self._wrapped: dict[str, Handler] = {}
 
-    def install(self, server: grpc.aio.Server, add: Callable[[grpc.aio.Server], object]) -> None:
-        """Make `server` serve, through this interceptor, the services that `add` registers."""
+    def register(self, add: Callable[[grpc.aio.Server], object]) -> None:
+        """Dispatch to the services that `add` registers."""
         add(cast(grpc.aio.Server, self))
-        server.add_generic_rpc_handlers((self,))
 
     def add_generic_rpc_handlers(self, services: Iterable[grpc.GenericRpcHandler]) -> None:
         self._services.extend(services)

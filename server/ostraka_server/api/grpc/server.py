@@ -1,117 +1,72 @@
-"""Creates gRPC servers and their ports, with limits on everything that a client can consume."""
+"""Creates gRPC servers and their ports with either engine, with limits on everything that a client can consume."""
 
 from __future__ import annotations
 
 import errno
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
+from typing import Protocol
 
 import grpc
 
-from ostraka.clock import BootClock, SystemWallClock
-from ostraka.tls import GrpcCredentials, MadeOfFiles, Pem, Tls
+from ostraka.clock import BootClock
 from ostraka_server.access.guard import Guard
 from ostraka_server.api import PortTaken
+from ostraka_server.api.grpc.builtin.server import BuiltinServer
+from ostraka_server.api.grpc.grpcio_server import GrpcioServer
 from ostraka_server.api.grpc.interceptor import NATIVE, Conventions, Interceptor, RpcStats
 from ostraka_server.api.grpc.orca import Load
+from ostraka_server.api.grpc.policy import Policy, native_policy
 from ostraka_server.config import Address, Limits
 from ostraka_server.tls.certificates import Certificates
 
-Server = grpc.aio.Server
 
-AHEAD_BYTES_MAX = 32 << 10
-"""The flow-control window of a stream: how much a client may send beyond the message that is being read."""
+class Server(Protocol):
+    """A gRPC server of either engine."""
 
-METADATA_BYTES_MAX = 16 << 10
+    def bind(self, address: Address, certificates: Certificates | None) -> int:
+        """Listen on an IP address, with TLS if `certificates` is given, and return the port. Raises OSError."""
 
-PING_INTERVAL_MIN_MS = 1000
-"""The minimum interval between a client's HTTP/2 pings while it sends no data.
+    async def start(self) -> None:
+        """Begin to serve the bound ports."""
 
-A client is disconnected after `PING_STRIKES_MAX` violations.
-"""
+    async def stop(self, grace: float | None) -> None:
+        """Stop listening, give the RPCs in flight `grace` seconds to finish, and cancel the rest."""
 
-PING_STRIKES_MAX = 2
+    def times_full(self) -> int:
+        """Return a number that grows whenever the server is at its limit of connections."""
 
-HANDSHAKE_TIMEOUT_MS = 5000
-"""A connection that has not completed the HTTP/2 handshake within this time is closed."""
 
-DEAD_AFTER_IDLE_MS, DEAD_UNANSWERED_MS = 10_000, 5000
-"""The idle time after which a client is pinged, and the time within which it must respond to stay connected."""
+ENGINES = {"builtin": BuiltinServer, "grpcio": GrpcioServer}
+"""The engines, by their names in the setting `rpc_engine`."""
+
+DEFAULT_ENGINE = "builtin"
 
 
 def new_server(
     limits: Limits,
-    add: Callable[[Server], object],
+    add: Callable[[grpc.aio.Server], object],
     stats: RpcStats | None = None,
     load: Load | None = None,
     guard: Guard | None = None,
     *,
+    engine: str | None = None,
     conventions: Conventions = NATIVE,
-    options: Mapping[str, int] | None = None,
+    policy: Policy | None = None,
     certificates: Certificates | None = None,
 ) -> Server:
     """Return a server, without ports, for the services that `add` registers.
 
     Its RPCs are counted in `stats`, and reports from `load` go into the trailers of unary RPCs. Without a
-    `guard`, every RPC is allowed. `options` replace the gRPC channel arguments that suit `ostraka.v1`.
+    `guard`, every RPC is allowed. `policy` replaces the one that suits `ostraka.v1`.
     `certificates` must be those that are passed to `listen`.
     """
-    defaults = [
-        ("grpc.so_reuseport", 0),  # Otherwise a second node on the same port would silently get half of the RPCs.
-        ("grpc.max_receive_message_length", limits.request_bytes_max),
-        ("grpc.max_send_message_length", -1),  # The services limit the size of their responses.
-        ("grpc.max_concurrent_streams", limits.streams_per_connection_max),
-        # Admission control cannot see data in the flow-control window, so it holds only milliseconds of work.
-        ("grpc.http2.bdp_probe", 0),
-        ("grpc.http2.lookahead_bytes", AHEAD_BYTES_MAX),
-        ("grpc.max_metadata_size", METADATA_BYTES_MAX),
-        ("grpc.absolute_max_metadata_size", METADATA_BYTES_MAX),  # Otherwise larger metadata fails at random.
-        ("grpc.max_allowed_incoming_connections", limits.connections_max),
-        ("grpc.max_connection_idle_ms", limits.connection_idle_ms),
-        # At this age, with 10 % jitter, a connection stops accepting new RPCs. The Exchange service asks its
-        # clients to end their streams before the grace period is over.
-        ("grpc.max_connection_age_ms", limits.connection_age_ms),
-        ("grpc.max_connection_age_grace_ms", 2 * limits.connection_age_ms + limits.connection_age_grace_ms),
-        ("grpc.server_handshake_timeout_ms", HANDSHAKE_TIMEOUT_MS),
-        ("grpc.keepalive_time_ms", DEAD_AFTER_IDLE_MS),
-        # gRPC 1.76 applies only ping_timeout_ms, which defaults to a minute. The documented option is set to match.
-        ("grpc.http2.ping_timeout_ms", DEAD_UNANSWERED_MS),
-        ("grpc.keepalive_timeout_ms", DEAD_UNANSWERED_MS),
-        ("grpc.keepalive_permit_without_calls", 1),
-        ("grpc.http2.min_ping_interval_without_data_ms", PING_INTERVAL_MIN_MS),
-        ("grpc.http2.max_ping_strikes", PING_STRIKES_MAX),
-    ]
-    server = grpc.aio.server(options=list({**dict(defaults), **(options or {})}.items()))
-    stats = RpcStats() if stats is None else stats
+    stats, clock = RpcStats() if stats is None else stats, BootClock()
     check_client = None if certificates is None else certificates.check_client
-    Interceptor(limits.rpcs_max, BootClock(), stats, load, guard, conventions, check_client).install(server, add)
+    interceptor = Interceptor(limits.rpcs_max, clock, stats, load, guard, conventions, check_client)
+    interceptor.register(add)
+    server: Server = ENGINES[engine or DEFAULT_ENGINE](interceptor, limits, policy or native_policy(limits), clock)
     return server
-
-
-def _credentials(certificates: Certificates) -> grpc.ServerCredentials:
-    """Return the TLS credentials for a gRPC port. Changed certificate files are reloaded for later connections."""
-    own, authorities = certificates.as_client, certificates.client_authorities
-
-    def read() -> Pem:
-        return own.read()._replace(ca=b"\n".join(Tls(authority).read().ca for authority in authorities))
-
-    def make(pem: Pem) -> grpc.ServerCertificateConfiguration:
-        return grpc.ssl_server_certificate_configuration([(pem.key, pem.cert)], pem.ca or None)
-
-    current = GrpcCredentials(MadeOfFiles([*own.files, *authorities], read), make, SystemWallClock())
-    used = current.get()
-
-    def changed() -> grpc.ServerCertificateConfiguration | None:
-        """Return the new TLS configuration, or None if it is unchanged. gRPC calls this for each connection."""
-        nonlocal used
-        before, used = used, current.get()
-        return None if used is before else used
-
-    return grpc.dynamic_ssl_server_credentials(
-        used,
-        changed,  # type: ignore[arg-type]  # The type stubs omit None.
-        require_client_authentication=bool(authorities),
-    )
 
 
 def listen(
@@ -126,14 +81,10 @@ def listen(
     """
     port = address.port
     try:
-        # gRPC would succeed if it can bind any address of a name, and another server could receive the other clients.
+        # grpcio would succeed if it can bind any address of a name, and another server could receive the other clients.
         for host in _own_addresses(address):
-            own = str(Address(host, port))
-            if certificates is None:
-                port = server.add_insecure_port(own)
-            else:
-                port = server.add_secure_port(own, _credentials(certificates))
-    except (RuntimeError, OSError) as error:
+            port = server.bind(Address(host, port), certificates)
+    except OSError as error:
         raise PortTaken(
             f"cannot listen on {address}: the port is in use or the address is not this machine's. Stop what uses it, "
             f"or set {setting}"

@@ -1,0 +1,305 @@
+"""One client connection: it moves bytes between the socket, TLS and HTTP/2, and has one timer for all its deadlines."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import ssl
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import cached_property
+from math import inf
+from typing import TYPE_CHECKING, Final, cast
+
+from grpc import StatusCode
+
+from ostraka.clock import Timer
+from ostraka.transport.http2 import TlsSession
+from ostraka_server.api.grpc.builtin.rpc import Rpc
+from ostraka_server.api.grpc.builtin.wire import RpcFailure
+from ostraka_server.api.http2.frames import Headers
+from ostraka_server.api.http2.protocol import Http2, Stream
+from ostraka_server.logging_setup import fields
+from ostraka_server.tls.certificates import names_in
+from ostraka_server.tls.listening import reason
+from ostraka_server.tls.node_names import chain_in
+
+if TYPE_CHECKING:
+    from ostraka_server.api.grpc.builtin.server import BuiltinServer
+
+INPUT_BYTES_MAX: Final = 64 << 10
+"""The size of the unprocessed input above which the socket is not read."""
+
+HANDSHAKE_COST: Final = 50
+"""The cost of one step of a TLS handshake."""
+
+ASSURED_STREAMS: Final = 8
+"""The number of streams that a connection may open even if other connections have too many incomplete requests."""
+
+AGE_JITTER: Final = 0.1
+
+log = logging.getLogger("ostraka.tls")
+
+
+class Connection(asyncio.Protocol):
+    """Serves the RPCs of one socket. It implements `turns.Input`."""
+
+    _transport: asyncio.Transport
+
+    def __init__(self, server: BuiltinServer, peer: str, context: ssl.SSLContext | None) -> None:
+        """Create the connection. `peer` is the client's address in gRPC's notation."""
+        self.server, self.peer = server, peer
+        self.http = Http2(server.settings, self._accept)
+        self._tls = None if context is None else TlsSession(context, None)
+        self._encrypted = b""
+        self._rpcs: dict[Rpc, None] = {}
+        self._reserving: dict[Rpc, None] = {}
+        """The RPCs that wait until they may receive a large request."""
+        self._reserved_bytes = self._unsent_bytes = 0
+        """This connection's parts of the server's totals."""
+        self._is_flush_due = self._is_reading_paused = self._is_closing = False
+        self._is_writing_paused = True
+        policy, now = server.policy, server.clock.now()
+        self._opened_at = self._heard_at = self._idle_since = now
+        self._pinged_at = -inf
+        jitter = server.random.uniform(1 - AGE_JITTER, 1 + AGE_JITTER)
+        self._drain_at = inf if policy.age_ms is None else now + jitter * policy.age_ms / 1000
+        self._refuse_at = self._close_at = self._timer_at = inf
+        self._timer: Timer | None = None
+
+    @cached_property
+    def auth_context(self) -> Mapping[str, Sequence[bytes]]:
+        """What TLS has established about the client, with the names of grpcio's properties."""
+        if self._tls is None:
+            return {}
+        session = self._tls.session
+        names = [name.encode() for name in sorted(names_in(session.getpeercert() or {}))]
+        return {"transport_security_type": [b"ssl"], "peer_dns": names, "x509_pem_cert": [chain_in(session)]}
+
+    @cached_property
+    def inflating(self) -> asyncio.Lock:
+        """Lets one RPC of this connection at a time wait for the server's lock of the same name."""
+        return asyncio.Lock()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transports do not inherit from it.
+        self._is_writing_paused = False
+        self._on_timer()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._is_closing = self._is_writing_paused = True
+        self._set_timer(inf)
+        self.http.close()
+        self._count_unsent()
+        self.server.on_connection_lost(self)
+
+    def data_received(self, data: bytes) -> None:
+        if self._is_closing:
+            return
+        self._heard_at = self.server.clock.now()
+        if self._tls is None:
+            self.http.feed(data)
+        else:
+            self._encrypted += data
+        self.server.turns.request(self)
+        if self._input_bytes > INPUT_BYTES_MAX and not self._is_reading_paused and not self._is_closing:
+            self._is_reading_paused = True
+            self._transport.pause_reading()
+
+    def pause_writing(self) -> None:
+        self._is_writing_paused = True
+
+    def resume_writing(self) -> None:
+        self._is_writing_paused = False
+        self.flush_soon()
+
+    def take_turn(self, budget: int) -> int:
+        if self._is_closing:
+            return 0
+        cost = self._decrypt(self._tls) if self._tls is not None and self._encrypted else 0
+        cost += self.http.process(budget, self._heard_at)
+        if self.http.has_output or self.http.is_closed:
+            self.flush_soon()
+        if self._is_reading_paused and self._input_bytes <= INPUT_BYTES_MAX:
+            self._resume_reading()
+        return cost
+
+    def flush_soon(self) -> None:
+        """Write the output in the next iteration, so that one write carries all responses of this one."""
+        if not self._is_flush_due:
+            self._is_flush_due = True
+            self.server.loop.call_soon(self._flush)
+
+    def reserve(self, rpc: Rpc, size: int) -> bool:
+        """Return whether an RPC may receive a large request now. If not, it is woken when another one has arrived.
+
+        Each connection may always receive one, so that a client that stalls cannot block the others.
+        """
+        if not rpc.reserved_bytes:
+            server = self.server
+            if self._reserved_bytes and server.reserved_bytes + size > server.limits.calls_in_flight_bytes_max:
+                self._reserving[rpc] = None
+                return False
+            self._reserving.pop(rpc, None)
+            rpc.reserved_bytes = size
+            self._reserved_bytes += size
+            server.reserved_bytes += size
+            self._wake_next_to_reserve()
+        return True
+
+    def release(self, rpc: Rpc) -> None:
+        """Record that an RPC no longer receives a large request, or waits to do so."""
+        self._reserved_bytes -= rpc.reserved_bytes
+        self.server.reserved_bytes -= rpc.reserved_bytes
+        rpc.reserved_bytes = 0
+        self._reserving.pop(rpc, None)
+        self._wake_next_to_reserve()
+
+    def check_capacity_for_response(self) -> None:
+        """Raise RpcFailure if neither this client nor others read their large responses fast enough."""
+        self._count_unsent()
+        if self._unsent_bytes and self.server.unsent_bytes > (limit := self.server.limits.unsent_bytes_max):
+            why = f"this node's buffer for unread responses, unsent_bytes_max ({limit}), is full, so the response was "
+            raise RpcFailure(
+                StatusCode.RESOURCE_EXHAUSTED, why + "discarded: read responses faster, or send fewer RPCs"
+            )
+
+    def on_rpc_closed(self, rpc: Rpc) -> None:
+        """Forget an RPC whose stream has been closed."""
+        del self._rpcs[rpc]
+        if rpc.reserved_bytes or self._reserving:
+            self.release(rpc)
+        if not self._rpcs:
+            self._idle_since = self.server.clock.now()
+
+    def drain(self) -> None:
+        """Ask the client to move to another connection. This one closes when its RPCs have ended."""
+        self._drain_at = inf
+        if not self.http.is_ready:
+            return self.abort()
+        self._refuse_at = min(self._refuse_at, self.server.clock.now() + self.server.policy.ping_timeout_ms / 1000)
+        self.http.drain()
+        self.flush_soon()
+        self._set_timer(min(self._timer_at, self._refuse_at))
+
+    def terminate(self, why: str) -> None:
+        """End all RPCs with UNAVAILABLE, and close the connection immediately."""
+        for rpc in tuple(self._rpcs):
+            rpc.terminate(StatusCode.UNAVAILABLE, why)
+        self.http.close()
+        self._flush()
+        self.abort()
+
+    def abort(self) -> None:
+        """Close the socket, and discard the output."""
+        self._is_closing = self._is_writing_paused = True
+        self._transport.abort()
+
+    @property
+    def _input_bytes(self) -> int:
+        return len(self._encrypted) + self.http.input_bytes
+
+    def _resume_reading(self) -> None:
+        self._is_reading_paused = False
+        if not self._transport.is_closing():
+            self._transport.resume_reading()
+
+    def _accept(self, stream: Stream, headers: Headers) -> Rpc | None:
+        if self.server.has_too_many_incomplete_requests and len(self._rpcs) >= ASSURED_STREAMS:
+            return None
+        self._rpcs[rpc := Rpc(self, stream, headers, self._heard_at)] = None
+        if rpc.deadline < self._timer_at:
+            self._set_timer(rpc.deadline)
+        return rpc
+
+    def _wake_next_to_reserve(self) -> None:
+        if self._reserving:
+            next(iter(self._reserving)).wake_reader()
+
+    def _decrypt(self, tls: TlsSession) -> int:
+        """Pass the input through TLS, and return the cost of that."""
+        data, self._encrypted, cost = self._encrypted, b"", 0 if tls.is_established else HANDSHAKE_COST
+        try:
+            self.http.feed(tls.decrypt(data))
+        except ssl.SSLError as error:
+            if cost and self.server.log_limiter.is_due(self.peer.rpartition(":")[0], why := reason(error)):
+                log.warning("TLS handshake failed", extra=fields(peer=self.peer, why=why))
+            self.http.close()
+            self._write(tls.encrypt(b""))  # The alert tells the client what is wrong.
+            self._close()
+        else:
+            self._write(tls.encrypt(b""))
+        return cost + (len(data) >> 14)
+
+    def _count_unsent(self) -> None:
+        self.server.unsent_bytes += self.http.unsent_bytes - self._unsent_bytes
+        self._unsent_bytes = self.http.unsent_bytes
+
+    def _flush(self) -> None:
+        http, tls, self._is_flush_due = self.http, self._tls, False
+        if not (self._is_writing_paused or self._is_closing or (tls is not None and not tls.is_established)):
+            data = http.take_output()
+            try:
+                self._write(data if tls is None else tls.encrypt(data))
+            except ssl.SSLError:
+                return self.abort()
+            if http.has_output:
+                self.flush_soon()
+            elif http.is_closed:
+                self._close()
+            if http.input_bytes:  # It may have been waiting for the output to shrink.
+                self.server.turns.request(self)
+        if http.unsent_bytes != self._unsent_bytes:
+            self._count_unsent()
+
+    def _write(self, data: bytes) -> None:
+        if data and not self._transport.is_closing():
+            self._transport.write(data)
+
+    def _close(self) -> None:
+        """Send the end of the output, and discard input until the client closes the connection too.
+
+        Closing a socket that has unread input resets the connection, and the client could lose the last responses.
+        """
+        self._is_closing = True
+        self._close_at = self.server.clock.now() + self.server.policy.ping_timeout_ms / 1000
+        self._set_timer(self._close_at)
+        self._resume_reading()
+        with suppress(OSError, RuntimeError):  # The client has closed the connection already.
+            self._transport.write_eof()
+
+    def _set_timer(self, when: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer_at, self._timer = when, None if when == inf else self.server.clock.call_at(when, self._on_timer)
+
+    def _on_timer(self) -> None:
+        policy, now = self.server.policy, self.server.clock.now()
+        handshake_by = inf if self.http.is_ready else self._opened_at + policy.handshake_timeout_ms / 1000
+        has_pinged = self._pinged_at > self._heard_at
+        if self._is_closing or now >= handshake_by or (has_pinged and now >= self._dead_at):
+            return self.abort()
+        if now >= self._close_at:
+            return self.terminate("the connection has reached its maximum age")
+        for rpc in [each for each in self._rpcs if each.deadline <= now]:
+            rpc.terminate(StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
+        if not has_pinged and now >= self._heard_at + policy.ping_after_ms / 1000:
+            self._pinged_at, has_pinged = now, True
+            self.http.ping()
+        idle_by = (now if self._rpcs else self._idle_since) + self.server.limits.connection_idle_ms / 1000
+        if now >= self._drain_at:
+            self._close_at = now + policy.age_grace_ms / 1000
+        if now >= min(idle_by, self._drain_at):
+            self._idle_since, idle_by = now, inf
+            self.drain()
+        if now >= self._refuse_at:
+            self._refuse_at = inf
+            self.http.refuse_streams()
+        self.flush_soon()
+        silent_by = self._dead_at if has_pinged else self._heard_at + policy.ping_after_ms / 1000
+        own = handshake_by, silent_by, idle_by, self._drain_at, self._refuse_at, self._close_at
+        self._set_timer(min(*own, *(rpc.deadline for rpc in self._rpcs)))
+
+    @property
+    def _dead_at(self) -> float:
+        return self._pinged_at + self.server.policy.ping_timeout_ms / 1000

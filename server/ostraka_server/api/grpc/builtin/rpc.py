@@ -1,0 +1,362 @@
+"""One RPC: it runs the method's handler in a task, and is the context that the handler receives."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import zlib
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import aclosing
+from itertools import chain
+from math import inf
+from typing import TYPE_CHECKING, Any, Final, NoReturn
+
+import grpc
+from grpc import StatusCode
+
+from ostraka.clock import next_turn
+from ostraka_server.api.grpc.builtin import wire
+from ostraka_server.api.grpc.builtin.wire import PREFIX, Metadata, RpcFailure
+from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX, METADATA_BYTES_MAX
+from ostraka_server.api.http2.frames import ErrorCode, Headers
+from ostraka_server.api.http2.protocol import Stream
+from ostraka_server.logging_setup import fields
+
+if TYPE_CHECKING:
+    from ostraka_server.api.grpc.builtin.connection import Connection
+
+SMALL_BYTES: Final = 4096
+"""The size up to which a response is sent even if too many others are unread, and is copied into one frame."""
+
+INFLATED_BYTES: Final = 64 << 10
+"""The size up to which a compressed request is inflated immediately."""
+INFLATED_STEP_BYTES: Final = 1 << 20
+"""How much of the larger requests is inflated in one iteration of the event loop, on all connections together."""
+
+WRITE_AHEAD_BYTES: Final = 64 << 10
+"""The size of a connection's output above which `write` waits until it has been passed to the socket."""
+
+_HEADER_OVERHEAD_BYTES: Final = 32
+"""What HTTP/2 adds to each header when it computes their size."""
+
+log = logging.getLogger("ostraka.node")
+
+
+class Rpc:
+    """Implements `Context` for the handler, and `Receiver` for the stream."""
+
+    __slots__ = (
+        "_buffer",
+        "_callbacks",
+        "_code",
+        "_connection",
+        "_details",
+        "_encoding",
+        "_handler",
+        "_has_responded",
+        "_headers",
+        "_http",
+        "_is_over",
+        "_metadata",
+        "_readable",
+        "_stream",
+        "_task",
+        "_trailing",
+        "_wants_data",
+        "_writable",
+        "deadline",
+        "reserved_bytes",
+    )
+
+    _handler: Any
+    """The method's `grpc.RpcMethodHandler`, once the task has started."""
+
+    def __init__(self, connection: Connection, stream: Stream, headers: Headers, now: float) -> None:
+        """Start the RPC. Its task first runs in the next iteration, by when a small request has usually arrived."""
+        self._connection, self._http, self._stream, self._headers = connection, connection.http, stream, headers
+        self._buffer: bytes | bytearray = b""
+        self._readable: asyncio.Future[None] | None = None
+        self._writable: asyncio.Future[None] | None = None
+        self._wants_data = True
+        self._has_responded = self._is_over = False
+        self._code: StatusCode | None = None
+        self._details = ""
+        self._trailing: Metadata = ()
+        self._metadata: tuple[tuple[str, str | bytes], ...] | None = None
+        self._callbacks: tuple[Callable[[Any], object], ...] = ()
+        self.reserved_bytes = 0
+        """The size of the request that is being received, if it exceeds the stream's usual window."""
+        named = dict(headers)
+        self._encoding = named.get(b"grpc-encoding")
+        timeout_s = wire.timeout_s(named[b"grpc-timeout"]) if b"grpc-timeout" in named else None
+        self.deadline = inf if timeout_s is None else now + timeout_s
+        self._task: asyncio.Task[None] | None = connection.server.start_task(self._run(named))
+
+    def invocation_metadata(self) -> Sequence[tuple[str, str | bytes]]:
+        if self._metadata is None:
+            self._metadata = wire.metadata_of(self._headers)
+        return self._metadata
+
+    def peer(self) -> str:
+        return self._connection.peer
+
+    def auth_context(self) -> Mapping[str, Sequence[bytes]]:
+        return self._connection.auth_context
+
+    def time_remaining(self) -> float | None:
+        return None if self.deadline == inf else max(0.0, self.deadline - self._connection.server.clock.now())
+
+    def code(self) -> StatusCode | None:
+        return self._code
+
+    def set_code(self, code: StatusCode) -> None:
+        self._code = code
+
+    def set_details(self, details: str) -> None:
+        self._details = details
+
+    def set_trailing_metadata(self, trailing_metadata: Metadata) -> None:
+        self._trailing = trailing_metadata
+
+    def add_done_callback(self, callback: Callable[[Any], object]) -> None:
+        if self._stream.id in self._http.streams:
+            self._callbacks += (callback,)
+        else:
+            asyncio.get_running_loop().call_soon(callback, self)
+
+    async def abort(self, code: StatusCode, details: str = "", trailing_metadata: Metadata = ()) -> NoReturn:
+        self._code, self._details, self._trailing = code, details or self._details, trailing_metadata or self._trailing
+        self._end()
+        raise grpc.aio.AbortError("the RPC was aborted")
+
+    async def read(self) -> Any:
+        """Return the next request of a stream, or `grpc.aio.EOF`."""
+        return await self._read(is_only=False)
+
+    async def write(self, message: Any) -> None:
+        """Send a response on a stream, and wait while the client is not reading."""
+        if self._is_over:
+            raise asyncio.CancelledError
+        self._send(message, is_only=False)
+        self._connection.flush_soon()
+        if self._stream.unsent:
+            self._writable = asyncio.get_running_loop().create_future()
+            await self._writable
+        elif self._http.output_bytes >= WRITE_AHEAD_BYTES:
+            await next_turn()
+
+    def on_data(self, data: bytes, is_last: bool) -> None:
+        if not self._wants_data:
+            return
+        if not self._buffer:
+            self._buffer = data
+        elif isinstance(self._buffer, bytearray):
+            self._buffer += data
+        else:
+            self._buffer = bytearray(self._buffer) + data
+        if self._readable is not None and (is_last or not self._missing_bytes() or self._stream.window <= 0):
+            self.wake_reader()
+
+    def on_sent(self) -> None:
+        _wake(self._writable)
+
+    def on_closed(self) -> None:
+        if not self._is_over:
+            self._is_over = True
+            self._cancel()
+        self._buffer, self._wants_data, self._task = b"", False, None
+        self._connection.on_rpc_closed(self)
+        for callback in self._callbacks:
+            asyncio.get_running_loop().call_soon(callback, self)
+        self._callbacks = ()
+
+    def wake_reader(self) -> None:
+        """Make a waiting `read` look at the stream again."""
+        _wake(self._readable)
+
+    def terminate(self, code: StatusCode, details: str) -> None:
+        """End the RPC from outside its handler, without waiting for the client to read."""
+        if self._stream.unsent:
+            self._http.reset(self._stream, ErrorCode.CANCEL)
+            self._connection.flush_soon()
+        elif not self._is_over:
+            self._cancel()
+            self._code, self._details, self._trailing = code, details, ()
+            self._end()
+
+    def _cancel(self) -> None:
+        for waiting in (self._task, self._readable, self._writable):  # Other tasks of the handler may be waiting too.
+            if waiting is not None:
+                waiting.cancel()
+
+    async def _run(self, named: Mapping[bytes, bytes]) -> None:
+        http_status = 200
+        try:
+            handler = self._handler = self._check(named)
+            if handler.request_streaming:
+                request: Any = self._requests()
+            elif (request := await self._read(is_only=True)) is grpc.aio.EOF:
+                raise RpcFailure(StatusCode.UNIMPLEMENTED, "this method needs exactly one request message")
+            if not handler.response_streaming:
+                response = await (handler.unary_unary or handler.stream_unary)(request, self)
+                if self._code is None or self._code is StatusCode.OK:
+                    self._send(response, is_only=True)
+            elif inspect.isasyncgen(result := (handler.unary_stream or handler.stream_stream)(request, self)):
+                async with aclosing(result):
+                    async for response in result:
+                        await self.write(response)
+            else:
+                await result
+        except grpc.aio.AbortError:
+            pass
+        except RpcFailure as failure:
+            self._code, self._details, http_status = failure.code, failure.details, failure.http_status
+        except asyncio.CancelledError:
+            self._code = StatusCode.CANCELLED
+        except Exception as error:
+            log.exception("an RPC failed unexpectedly", extra=fields(method=named[b":path"].decode()))
+            self._code, self._details = self._code or StatusCode.UNKNOWN, f"Unexpected {type(error)}: {error}"
+        self._end(http_status)
+
+    def _check(self, named: Mapping[bytes, bytes]) -> Any:
+        """Return the handler of the request. Raises RpcFailure."""
+        headers = self._headers
+        size = sum(map(len, chain.from_iterable(headers))) + _HEADER_OVERHEAD_BYTES * len(headers)
+        if size > METADATA_BYTES_MAX:
+            why = f"received metadata size exceeds hard limit ({size} vs. {METADATA_BYTES_MAX}): send less metadata"
+            raise RpcFailure(StatusCode.RESOURCE_EXHAUSTED, why)
+        if named.get(b":method") != b"POST":
+            raise RpcFailure(StatusCode.INTERNAL, "this port serves gRPC, whose method is POST", 405)
+        if not named.get(b"content-type", b"").startswith(b"application/grpc"):
+            raise RpcFailure(StatusCode.INTERNAL, "this port serves gRPC, whose content type is application/grpc", 415)
+        if self.deadline == inf and b"grpc-timeout" in named:
+            raise RpcFailure(StatusCode.INTERNAL, "grpc-timeout must be a number and a unit, such as 500m")
+        return self._connection.server.handler_of(named.get(b":path", b""))
+
+    async def _requests(self) -> AsyncIterator[Any]:
+        while (request := await self.read()) is not grpc.aio.EOF:
+            yield request
+
+    def _missing_bytes(self) -> int:
+        """Return how many bytes must arrive before the length of the next message is known, or then all of it."""
+        if len(self._buffer) < PREFIX.size:
+            return PREFIX.size - len(self._buffer)
+        size: int = PREFIX.unpack_from(self._buffer)[1]
+        is_known = self.reserved_bytes or PREFIX.size + size <= AHEAD_BYTES_MAX
+        return max(0, PREFIX.size + size - len(self._buffer)) if is_known else 0
+
+    async def _read(self, *, is_only: bool) -> Any:
+        if not is_only:
+            await self._connection.server.turns.share()  # A window can hold thousands of empty messages.
+        buffer = self._buffer
+        if len(buffer) < PREFIX.size or len(buffer) < PREFIX.size + PREFIX.unpack_from(buffer)[1]:
+            if not await self._receive_message(is_only=is_only):
+                return grpc.aio.EOF
+            buffer = self._buffer
+        is_compressed, size = PREFIX.unpack_from(buffer)
+        self._check_size(size)
+        end = PREFIX.size + size
+        data = bytes(memoryview(buffer)[PREFIX.size : end]) if size > SMALL_BYTES else bytes(buffer[PREFIX.size : end])
+        self._buffer, self._wants_data = (b"", False) if is_only else (buffer[end:], True)
+        if self.reserved_bytes:
+            self._connection.release(self)
+        if not is_only:
+            self._open_window(AHEAD_BYTES_MAX)
+        if is_compressed:
+            data = await self._inflate(data)
+        parse = self._handler.request_deserializer
+        return data if parse is None else parse(data)
+
+    async def _receive_message(self, *, is_only: bool) -> bool:
+        """Wait until the buffer starts with a whole message. Return False if the client has sent its last one."""
+        with self._connection.server.waiting_for_request(is_only):
+            while not self._is_over:
+                end = PREFIX.size
+                if len(self._buffer) >= end:
+                    end += self._check_size(PREFIX.unpack_from(self._buffer)[1])
+                    if len(self._buffer) >= end:
+                        return True
+                if self._stream.has_request_ended:
+                    if self._buffer:
+                        raise RpcFailure(StatusCode.INTERNAL, "the request ended in the middle of a message")
+                    return False
+                if end <= AHEAD_BYTES_MAX:
+                    self._open_window(AHEAD_BYTES_MAX)
+                elif self._connection.reserve(self, end):
+                    self._open_window(end + AHEAD_BYTES_MAX)
+                self._readable = asyncio.get_running_loop().create_future()
+                try:
+                    await self._readable
+                finally:
+                    self._readable = None
+        raise asyncio.CancelledError
+
+    def _open_window(self, buffer_bytes: int) -> None:
+        """Let the client fill the buffer up to this size. Small grants are postponed while it can still send."""
+        stream = self._stream
+        size = buffer_bytes - len(self._buffer) - stream.window
+        is_due = size >= AHEAD_BYTES_MAX // 4 or (size > 0 and stream.window < self._missing_bytes())
+        if is_due and not stream.has_request_ended and not self._is_over:
+            self._http.grant(stream, size)
+            self._connection.flush_soon()
+
+    def _check_size(self, size: int) -> int:
+        if size > (limit := self._connection.server.policy.request_bytes_max):
+            raise RpcFailure(StatusCode.RESOURCE_EXHAUSTED, f"Received message larger than max ({size} vs. {limit})")
+        return size
+
+    async def _inflate(self, data: bytes) -> bytes:
+        if (window_bits := wire.WINDOW_BITS.get(self._encoding or b"")) is None:
+            code = StatusCode.INTERNAL if self._encoding in (None, b"identity") else StatusCode.UNIMPLEMENTED
+            raise RpcFailure(code, "the request is compressed, so grpc-encoding must be gzip or deflate")
+        inflater = zlib.decompressobj(window_bits)
+        try:
+            inflated = bytearray(inflater.decompress(data, INFLATED_BYTES))
+            if len(inflated) == INFLATED_BYTES:
+                async with self._connection.inflating, self._connection.server.inflating:
+                    while not inflater.eof and (
+                        piece := inflater.decompress(inflater.unconsumed_tail, INFLATED_STEP_BYTES)
+                    ):
+                        self._check_size(len(inflated) + len(piece))
+                        inflated += piece
+                        await next_turn()
+        except zlib.error as error:
+            raise RpcFailure(StatusCode.INTERNAL, f"the request cannot be decompressed: {error}") from None
+        if not inflater.eof:
+            raise RpcFailure(StatusCode.INTERNAL, "the request cannot be decompressed, because it is incomplete")
+        self._check_size(len(inflated))
+        return bytes(inflated)
+
+    def _send(self, message: Any, *, is_only: bool) -> None:
+        if self._is_over:
+            return
+        serialize = self._handler.response_serializer
+        http, stream, data = self._http, self._stream, message if serialize is None else serialize(message)
+        if is_only and len(data) > SMALL_BYTES:
+            self._connection.check_capacity_for_response()
+        if not self._has_responded:
+            self._has_responded = True
+            http.send_headers(stream, wire.RESPONSE_HEADERS)
+        if len(data) <= SMALL_BYTES:
+            http.send_data(stream, PREFIX.pack(0, len(data)) + data)
+        else:
+            http.send_data(stream, PREFIX.pack(0, len(data)) + data[:SMALL_BYTES])
+            http.send_data(stream, memoryview(data)[SMALL_BYTES:])
+
+    def _end(self, http_status: int = 200) -> None:
+        """Send the status, unless the RPC has ended already."""
+        if self._is_over:
+            return
+        self._is_over, self._wants_data = True, False
+        if self._code is None and not self._trailing:
+            block = wire.OK_TRAILERS
+        else:
+            block = wire.trailers(self._code or StatusCode.OK, self._details, self._trailing)
+        self._http.end(self._stream, block if self._has_responded else wire.response_headers(http_status) + block)
+        self._connection.flush_soon()
+
+
+def _wake(waiting: asyncio.Future[None] | None) -> None:
+    if waiting is not None and not waiting.done():
+        waiting.set_result(None)

@@ -1,0 +1,185 @@
+"""Accepts the connections of a gRPC port, and holds what they share."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+import ssl
+from collections.abc import Coroutine, Iterator
+from contextlib import contextmanager, suppress
+from random import Random
+from typing import Any, Final, NamedTuple
+from urllib.parse import quote
+
+import grpc
+
+from ostraka._shared.waiting import within
+from ostraka.clock import Clock
+from ostraka.tls import MadeOfFiles
+from ostraka_server.api.grpc.builtin.connection import Connection
+from ostraka_server.api.grpc.builtin.turns import Turns
+from ostraka_server.api.grpc.builtin.wire import RpcFailure
+from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX, METADATA_BYTES_MAX, PING_INTERVAL_MIN_MS, Policy
+from ostraka_server.api.http2.protocol import Settings
+from ostraka_server.config import Address, Limits
+from ostraka_server.logging_setup import LogLimiter, fields
+from ostraka_server.tls import listening
+from ostraka_server.tls.certificates import Certificates
+
+BACKLOG: Final = 16_384
+"""The number of connections that may wait to be accepted. The kernel may allow fewer (`net.core.somaxconn`)."""
+
+ACCEPTS_MAX: Final = 32
+"""The number of connections that a socket accepts in one iteration of the event loop."""
+
+INCOMPLETE_REQUESTS_MAX: Final = 4096
+"""The number of RPCs that may wait for their request. `rpcs_max` counts an RPC only when that has arrived."""
+
+CLEANUP_S: Final = 1.0
+"""How long a server that stops waits for the handlers that it has cancelled."""
+
+log = logging.getLogger("ostraka.node")
+
+
+class _Call(NamedTuple):
+    """The `grpc.HandlerCallDetails` with which the services are asked for a method."""
+
+    method: str
+    invocation_metadata: tuple[()] = ()
+
+
+class BuiltinServer:
+    """A gRPC server on the running event loop. It implements `server.Server`."""
+
+    def __init__(self, services: grpc.GenericRpcHandler, limits: Limits, policy: Policy, clock: Clock) -> None:
+        self.limits, self.policy, self.clock = limits, policy, clock
+        self.settings = Settings(
+            limits.streams_per_connection_max,
+            AHEAD_BYTES_MAX,
+            METADATA_BYTES_MAX,
+            PING_INTERVAL_MIN_MS / 1000,
+            policy.ping_strikes_max,
+        )
+        self.loop = asyncio.get_running_loop()
+        self.turns, self.random, self.log_limiter = Turns(), Random(), LogLimiter(clock)
+        self.inflating = asyncio.Lock()
+        """Held while a large compressed request is inflated."""
+        self.reserved_bytes = self.unsent_bytes = 0
+        """The size of the large requests that are being received, and of the responses that wait for their clients."""
+        self.connections_rejected = 0
+        self._services: Any = services
+        self._handlers: dict[bytes, Any] = {}
+        self._sockets: dict[socket.socket, MadeOfFiles[ssl.SSLContext] | None] = {}
+        self._connections: set[Connection] = set()
+        self._opening: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._incomplete_requests = 0
+        self._has_no_connections = asyncio.Event()
+
+    def bind(self, address: Address, certificates: Certificates | None) -> int:
+        bound = listening.dual_stack_socket(address)
+        family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
+        bound = bound or socket.create_server((address.host, address.port), family=family)
+        self._sockets[bound] = None if certificates is None else certificates.for_grpc()
+        bound.setblocking(False)
+        bound.listen(BACKLOG)
+        return int(bound.getsockname()[1])
+
+    async def start(self) -> None:
+        for each in self._sockets:
+            self._resume_accepting(each)
+
+    async def stop(self, grace: float | None) -> None:
+        while self._sockets:
+            each, _ = self._sockets.popitem()
+            self.loop.remove_reader(each)
+            each.close()
+        if self._opening:
+            await asyncio.wait(self._opening)
+        if grace and self._connections:
+            for connection in tuple(self._connections):
+                connection.drain()
+            await within(self.clock, self.clock.now() + grace, self._has_no_connections.wait())
+        if self._connections:
+            for connection in tuple(self._connections):
+                connection.terminate("the node is stopping")
+            await self._has_no_connections.wait()
+        if self._tasks:
+            await within(self.clock, self.clock.now() + CLEANUP_S, asyncio.wait(self._tasks))
+
+    def times_full(self) -> int:
+        return self.connections_rejected
+
+    def handler_of(self, path: bytes) -> Any:
+        """Return the `grpc.RpcMethodHandler` of a method. Raises RpcFailure."""
+        if (handler := self._handlers.get(path)) is None:
+            if (handler := self._services.service(_Call(path.decode("latin-1")))) is None:
+                raise RpcFailure(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
+            self._handlers[path] = handler
+        return handler
+
+    def start_task(self, handler: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run the handler of an RPC. Its task has a context of its own, and thus its own current caller."""
+        self._tasks.add(task := self.loop.create_task(handler))
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    @property
+    def has_too_many_incomplete_requests(self) -> bool:
+        return self._incomplete_requests >= INCOMPLETE_REQUESTS_MAX
+
+    @contextmanager
+    def waiting_for_request(self, is_only: bool) -> Iterator[None]:
+        """Count an RPC as incomplete while it waits for its only request."""
+        self._incomplete_requests += is_only
+        try:
+            yield
+        finally:
+            self._incomplete_requests -= is_only
+
+    def on_connection_lost(self, connection: Connection) -> None:
+        self._connections.discard(connection)
+        if not self._connections:
+            self._has_no_connections.set()
+
+    def _resume_accepting(self, listener: socket.socket) -> None:
+        if listener in self._sockets:
+            self.loop.add_reader(listener, self._accept, listener)
+
+    def _accept(self, listener: socket.socket) -> None:
+        for _ in range(ACCEPTS_MAX):
+            try:
+                accepted, (host, port, *_) = listener.accept()
+            except (BlockingIOError, ConnectionAbortedError):
+                return
+            except OSError as error:
+                log.warning("cannot accept a connection", extra=fields(why=str(error)))
+                self.loop.remove_reader(listener)
+                self.clock.call_at(self.clock.now() + listening.PAUSE_S, lambda: self._resume_accepting(listener))
+                return
+            if len(self._connections) >= self.limits.connections_max:
+                self.connections_rejected += 1
+                accepted.close()
+                continue
+            contexts = self._sockets[listener]
+            connection = Connection(self, _peer_name(host, port), None if contexts is None else contexts.get())
+            self._connections.add(connection)
+            self._has_no_connections.clear()
+            self._opening.add(task := self.loop.create_task(self._open(connection, accepted)))
+            task.add_done_callback(self._opening.discard)
+
+    async def _open(self, connection: Connection, accepted: socket.socket) -> None:
+        with suppress(OSError):  # The client may have closed the connection already.
+            accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        try:
+            await self.loop.connect_accepted_socket(lambda: connection, accepted)
+        except OSError:
+            accepted.close()
+            connection.connection_lost(None)
+
+
+def _peer_name(host: str, port: int) -> str:
+    """Return a client's address as grpcio reports it."""
+    host = host.removeprefix("::ffff:")  # This is how an IPv4 client of a wildcard address appears.
+    return f"ipv6:{quote(f'[{host}]', ':')}:{port}" if ":" in host else f"ipv4:{host}:{port}"

@@ -1,0 +1,136 @@
+"""The RPC engine that uses grpcio's server."""
+
+from __future__ import annotations
+
+import os
+from math import inf
+from types import SimpleNamespace
+
+import grpc
+from grpc_channelz.v1.channelz import ChannelzServicer
+from grpc_channelz.v1.channelz_pb2 import GetServerSocketsRequest, GetServersRequest
+
+from ostraka.clock import Clock, SystemWallClock
+from ostraka.tls import GrpcCredentials, MadeOfFiles, Pem, Tls
+from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX, METADATA_BYTES_MAX, PING_INTERVAL_MIN_MS, Policy
+from ostraka_server.config import Address, Limits
+from ostraka_server.tls.certificates import Certificates
+
+COUNT_INTERVAL_S = 5.0
+"""The shortest time between two counts. A count takes time in proportion to the number of connections."""
+
+_IGNORES_ERRORS = SimpleNamespace(set_code=lambda code: None, set_details=lambda details: None)
+"""The context of a call to channelz. The call then returns None if it fails, as it does for a stopped server."""
+
+
+_UNLIMITED = 2**31 - 1
+
+
+class GrpcioServer:
+    """A `grpc.aio.Server` with this node's limits. It implements `server.Server`."""
+
+    def __init__(self, services: grpc.GenericRpcHandler, limits: Limits, policy: Policy, clock: Clock) -> None:
+        self._server = grpc.aio.server(handlers=(services,), options=list(_options(limits, policy).items()))
+        self.times_full = ConnectionLimit(limits.connections_max, clock).times_reached
+
+    def bind(self, address: Address, certificates: Certificates | None) -> int:
+        try:
+            if certificates is None:
+                return self._server.add_insecure_port(str(address))
+            return self._server.add_secure_port(str(address), _credentials(certificates))
+        except RuntimeError as error:
+            raise OSError(str(error)) from error
+
+    async def start(self) -> None:
+        await self._server.start()
+
+    async def stop(self, grace: float | None) -> None:
+        await self._server.stop(grace)
+
+
+def _options(limits: Limits, policy: Policy) -> dict[str, int]:
+    return {
+        "grpc.so_reuseport": 0,  # Otherwise a second node on the same port would silently get half of the RPCs.
+        "grpc.max_receive_message_length": policy.request_bytes_max,
+        "grpc.max_send_message_length": -1,  # The services limit the size of their responses.
+        "grpc.max_concurrent_streams": limits.streams_per_connection_max,
+        "grpc.http2.bdp_probe": 0,
+        "grpc.http2.lookahead_bytes": AHEAD_BYTES_MAX,
+        "grpc.max_metadata_size": METADATA_BYTES_MAX,
+        "grpc.absolute_max_metadata_size": METADATA_BYTES_MAX,  # Otherwise larger metadata fails at random.
+        "grpc.max_allowed_incoming_connections": limits.connections_max,
+        "grpc.max_connection_idle_ms": limits.connection_idle_ms,
+        "grpc.max_connection_age_ms": _UNLIMITED if policy.age_ms is None else policy.age_ms,
+        "grpc.max_connection_age_grace_ms": _UNLIMITED if policy.age_ms is None else policy.age_grace_ms,
+        "grpc.server_handshake_timeout_ms": policy.handshake_timeout_ms,
+        "grpc.keepalive_time_ms": policy.ping_after_ms,
+        # gRPC 1.76 applies only ping_timeout_ms, which defaults to a minute. The documented option is set to match.
+        "grpc.http2.ping_timeout_ms": policy.ping_timeout_ms,
+        "grpc.keepalive_timeout_ms": policy.ping_timeout_ms,
+        "grpc.keepalive_permit_without_calls": 1,
+        "grpc.http2.min_ping_interval_without_data_ms": PING_INTERVAL_MIN_MS,
+        "grpc.http2.max_ping_strikes": policy.ping_strikes_max,
+    }
+
+
+def _credentials(certificates: Certificates) -> grpc.ServerCredentials:
+    """Return the TLS credentials for a gRPC port. Changed certificate files are reloaded for later connections."""
+    own, authorities = certificates.as_client, certificates.client_authorities
+
+    def read() -> Pem:
+        return own.read()._replace(ca=b"\n".join(Tls(authority).read().ca for authority in authorities))
+
+    def make(pem: Pem) -> grpc.ServerCertificateConfiguration:
+        return grpc.ssl_server_certificate_configuration([(pem.key, pem.cert)], pem.ca or None)
+
+    current = GrpcCredentials(MadeOfFiles([*own.files, *authorities], read), make, SystemWallClock())
+    used = current.get()
+
+    def changed() -> grpc.ServerCertificateConfiguration | None:
+        """Return the new TLS configuration, or None if it is unchanged. gRPC calls this for each connection."""
+        nonlocal used
+        before, used = used, current.get()
+        return None if used is before else used
+
+    return grpc.dynamic_ssl_server_credentials(
+        used,
+        changed,  # type: ignore[arg-type]  # The type stubs omit None.
+        require_client_authentication=bool(authorities),
+    )
+
+
+class ConnectionLimit:
+    """Counts the connections of grpcio's servers from time to time. At the limit, it closes further ones silently."""
+
+    def __init__(self, connections_max: int, clock: Clock) -> None:
+        self._connections_max = connections_max
+        self._clock = clock
+        self._counted_at = -inf
+        self._times_reached = 0
+
+    def times_reached(self) -> int:
+        """Return how often a server has been found at the limit."""
+        if self._clock.now() >= self._counted_at + COUNT_INTERVAL_S:
+            self._counted_at = self._clock.now()
+            self._times_reached += self._may_be_reached() and _most_connections() >= self._connections_max
+        return self._times_reached
+
+    def _may_be_reached(self) -> bool:
+        """Return whether the process has enough open files. That is much cheaper to find out."""
+        try:
+            return len(os.listdir("/dev/fd")) >= self._connections_max
+        except OSError:
+            return True
+
+
+def _most_connections() -> int:
+    found = ChannelzServicer.GetServers(GetServersRequest(), _IGNORES_ERRORS)
+    return max((_connections_of(server.ref.server_id) for server in (found.server if found else ())), default=0)
+
+
+def _connections_of(server: int) -> int:
+    count, request = 0, GetServerSocketsRequest(server_id=server)
+    while (page := ChannelzServicer.GetServerSockets(request, _IGNORES_ERRORS)) is not None and page.socket_ref:
+        count += len(page.socket_ref)
+        request.start_socket_id = page.socket_ref[-1].socket_id + 1
+    return count

@@ -1,0 +1,57 @@
+"""The limits and timers of a gRPC port, which both engines enforce."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from ostraka_server.config import Limits
+
+AHEAD_BYTES_MAX = 32 << 10
+"""The flow-control window of a stream: how much a client may send beyond the message that is being read.
+
+Admission control cannot see the data in the window, so it holds only milliseconds of work.
+"""
+
+METADATA_BYTES_MAX = 16 << 10
+
+PING_INTERVAL_MIN_MS = 1000
+"""The minimum interval between a client's HTTP/2 pings while it is sent no data.
+
+A client is disconnected after `PING_STRIKES_MAX` violations.
+"""
+
+PING_STRIKES_MAX = 2
+
+HANDSHAKE_TIMEOUT_MS = 5000
+"""A connection that has not completed the HTTP/2 handshake within this time is closed."""
+
+DEAD_AFTER_IDLE_MS, DEAD_UNANSWERED_MS = 10_000, 5000
+"""The idle time after which a client is pinged, and the time within which it must respond to stay connected."""
+
+
+class Policy(NamedTuple):
+    """What a port allows each client, in addition to `Limits`."""
+
+    request_bytes_max: int
+    age_ms: int | None
+    """At this age, with 10 % jitter, a connection stops accepting new RPCs. None means never."""
+    age_grace_ms: int
+    """How long the RPCs of such a connection may continue."""
+    ping_after_ms: int
+    ping_timeout_ms: int
+    ping_strikes_max: int
+    """0 allows any number of pings."""
+    handshake_timeout_ms: int
+
+
+def native_policy(limits: Limits) -> Policy:
+    """Return the policy for `ostraka.v1`. Exchange streams are asked to end within the grace period."""
+    return Policy(
+        limits.request_bytes_max,
+        limits.connection_age_ms,
+        2 * limits.connection_age_ms + limits.connection_age_grace_ms,
+        DEAD_AFTER_IDLE_MS,
+        DEAD_UNANSWERED_MS,
+        PING_STRIKES_MAX,
+        HANDSHAKE_TIMEOUT_MS,
+    )

@@ -1,0 +1,485 @@
+"""The state of one HTTP/2 connection at a server. Bytes go in through `feed`, and come out of `take_output`.
+
+Rule 1. No input raises an exception. A violation of the protocol ends the connection with GOAWAY.
+Rule 2. `process` stops when it has spent its budget, in which every frame has a cost.
+Rule 3. The output holds about `OUTPUT_BYTES` of DATA. The rest waits in its streams, which take turns.
+Rule 4. Input is not processed while `OUTPUT_BYTES_MAX` wait to be taken, because each frame may cause more output.
+Rule 5. A stream's window grows only through `grant`. That is what bounds the memory for requests, so the window of the
+connection is replenished as soon as data arrives.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from math import inf
+from typing import Final, NamedTuple, Protocol, cast
+
+from hpack import Decoder, HPACKError
+
+from ostraka_server.api.http2 import frames
+from ostraka_server.api.http2.frames import (
+    ACK,
+    DATA,
+    END_HEADERS,
+    END_STREAM,
+    HEAD,
+    HEADERS,
+    NUMBER_MAX,
+    PADDED,
+    ErrorCode,
+    Headers,
+    Violation,
+    frame,
+)
+
+OUTPUT_BYTES: Final = 256 << 10
+OUTPUT_BYTES_MAX: Final = 1 << 20
+
+CONNECTION_WINDOW_BYTES: Final = 16 << 20
+
+BLOCK_FRAMES_MAX: Final = 64
+"""The maximum number of frames into which one block of headers may be divided."""
+
+STREAM_COST: Final = 4
+"""The cost of a new stream, including the usual work of its request. A frame costs 1, which is up to about 20 us."""
+
+_BLOCK_BYTES_PER_COST: Final = 16
+_STREAMS_PER_COST: Final = 64
+
+_NO_DYNAMIC_TABLE: Final = b"\x20"
+"""Starts the first block of headers. A client may then announce any table size (RFC 7541, section 4.2)."""
+
+_DRAINING_PING: Final = b"draining"
+
+logging.getLogger("hpack").setLevel(logging.INFO)  # Its debug messages contain every header, including tokens.
+
+
+class Settings(NamedTuple):
+    """The limits that a server announces or enforces on each connection."""
+
+    streams_max: int
+    window_bytes: int
+    """The initial window of a stream."""
+    header_bytes_max: int
+    """The announced size of a request's headers. The application rejects larger ones. Twice as much is a violation."""
+    ping_interval_min_s: float
+    ping_strikes_max: int
+    """The number of early pings that are tolerated while the server sends nothing, or 0 for any number."""
+
+
+class Receiver(Protocol):
+    """The application's side of one stream. Its methods may call those of `Http2`."""
+
+    def on_data(self, data: bytes, is_last: bool) -> None:
+        """Receive a part of the request's body, which may be empty."""
+
+    def on_sent(self) -> None:
+        """Learn that the data which had to wait has been moved to the output."""
+
+    def on_closed(self) -> None:
+        """Learn that the stream was completed or reset, or that its connection has ended. This is the last call."""
+
+
+class Stream:
+    """One request and its response."""
+
+    __slots__ = ("credit", "has_request_ended", "id", "receiver", "trailers", "unsent", "window")
+
+    receiver: Receiver
+
+    def __init__(self, number: int, window: int) -> None:
+        self.id = number
+        self.window = window
+        """The number of bytes that the client may still send."""
+        self.credit = 0
+        """The window for sending, relative to the client's initial window."""
+        self.unsent: list[memoryview] = []
+        self.trailers: bytes | None = None
+        """The block that ends the stream after `unsent`."""
+        self.has_request_ended = False
+
+
+class Http2:
+    """One connection. `accept` returns the receiver of a new stream, and must not send on that stream yet."""
+
+    def __init__(self, settings: Settings, accept: Callable[[Stream, Headers], Receiver | None]) -> None:
+        self.streams: dict[int, Stream] = {}
+        self.is_ready = False
+        """Whether the client's preface and settings have arrived."""
+        self.is_closed = False
+        """Whether the connection must be closed after the remaining output."""
+        self.output_bytes = self.unsent_bytes = 0
+        """The size of the output, and of the data that still waits in the streams."""
+        self._settings = settings
+        self._accept: Callable[[Stream, Headers], Receiver | None] | None = accept
+        self._input, self._position = b"", 0
+        self._has_preface = self._is_draining = False
+        self._output: list[bytes | memoryview] = []
+        self._sending: dict[Stream, None] = {}
+        """The streams that have unsent data and may have a window for it, in the order of their turns."""
+        self._decoder = Decoder(2 * settings.header_bytes_max)
+        self._block: list[bytes] = []
+        self._block_stream = self._block_flags = 0
+        """The stream and the flags of a HEADERS frame whose block is incomplete."""
+        self._block_prefix = _NO_DYNAMIC_TABLE
+        self._last_id, self._accepted_id_max = 0, NUMBER_MAX
+        self._window = self._initial_window = frames.DEFAULT_WINDOW_BYTES
+        self._frame_bytes_max = frames.DEFAULT_FRAME_BYTES
+        self._unacknowledged = 0
+        self._early_bytes = max(0, frames.DEFAULT_WINDOW_BYTES - settings.window_bytes)
+        """How far a client that has not seen the settings yet may exceed a stream's window."""
+        self._now, self._pinged_at, self._strikes = 0.0, -inf, 0
+        self._cost = 0
+        announced = (
+            (frames.MAX_CONCURRENT_STREAMS, settings.streams_max),
+            (frames.INITIAL_WINDOW_SIZE, settings.window_bytes),
+            (frames.MAX_HEADER_LIST_SIZE, settings.header_bytes_max),
+        )
+        self._emit(frame(frames.SETTINGS, 0, 0, b"".join(frames.SETTING.pack(*each) for each in announced)))
+        self._emit_number(frames.WINDOW_UPDATE, 0, CONNECTION_WINDOW_BYTES - frames.DEFAULT_WINDOW_BYTES)
+
+    @property
+    def input_bytes(self) -> int:
+        """The size of the input that has not been processed."""
+        return len(self._input) - self._position
+
+    @property
+    def has_output(self) -> bool:
+        """Whether `take_output` has work to do."""
+        return bool(self._output or (self._sending and self._window > 0))
+
+    def feed(self, data: bytes) -> None:
+        """Add bytes from the client. `process` handles them."""
+        if not self.is_closed:
+            self._input, self._position = self._input[self._position :] + data, 0
+
+    def process(self, budget: int, now: float) -> int:
+        """Handle frames until none is complete or their cost has reached `budget`. Return that cost."""
+        self._cost, self._now = 0, now
+        try:
+            if self._has_preface or self._read_preface():
+                self._read_frames(budget)
+        except Violation as violation:
+            self.close(violation.code, str(violation))
+        if self.is_closed or self._position == len(self._input):
+            self._input, self._position = b"", 0
+        return self._cost
+
+    def take_output(self) -> bytes:
+        """Return the next bytes for the client."""
+        if self._sending:
+            self._move_unsent()
+        data, self._output, self.output_bytes = b"".join(self._output), [], 0
+        return data
+
+    def send_headers(self, stream: Stream, block: bytes, flags: int = 0) -> None:
+        """Send the encoded headers of a response on an open stream."""
+        self._pinged_at, self._strikes = -inf, 0
+        block, self._block_prefix, kind = self._block_prefix + block, b"", HEADERS
+        while len(block) > self._frame_bytes_max:
+            self._emit(frame(kind, flags, stream.id, block[: self._frame_bytes_max]))
+            block, kind, flags = block[self._frame_bytes_max :], frames.CONTINUATION, 0
+        self._output += HEAD.pack(len(block) << 8 | kind, flags | END_HEADERS, stream.id), block
+        self.output_bytes += HEAD.size + len(block)
+
+    def send_data(self, stream: Stream, data: bytes | memoryview) -> None:
+        """Send a part of the response's body on an open stream. What cannot be sent now stays in `stream.unsent`."""
+        size = len(data)
+        fits = size <= self._window and size <= self._initial_window + stream.credit and size <= self._frame_bytes_max
+        if fits and not stream.unsent and self.output_bytes < OUTPUT_BYTES:
+            self._emit_data(stream, data)
+        elif data:
+            stream.unsent.append(memoryview(data))
+            self.unsent_bytes += size
+            self._sending[stream] = None
+
+    def end(self, stream: Stream, block: bytes) -> None:
+        """End the response on an open stream with encoded trailers, after its unsent data."""
+        if stream.unsent:
+            stream.trailers = block
+            return
+        self.send_headers(stream, block, END_STREAM)
+        if stream.has_request_ended:
+            self._remove(stream)
+        else:
+            self.reset(stream, ErrorCode.NO_ERROR)
+
+    def reset(self, stream: Stream, code: ErrorCode) -> None:
+        """Close an open stream immediately, and discard its unsent data."""
+        self._emit_number(frames.RST_STREAM, stream.id, code)
+        self._remove(stream)
+
+    def grant(self, stream: Stream, size: int) -> None:
+        """Let the client send `size` more bytes on an open stream."""
+        stream.window += size
+        self._emit_number(frames.WINDOW_UPDATE, stream.id, size)
+
+    def ping(self) -> None:
+        """Ask the client for a sign of life."""
+        if not self.is_closed:
+            self._emit(frame(frames.PING, 0, 0, bytes(8)))
+
+    def drain(self) -> None:
+        """Ask the client to open no more streams. The connection closes when the existing ones have ended.
+
+        Streams that are already on their way are still accepted, until the client has acknowledged a ping.
+        """
+        if not self._is_draining and not self.is_closed:
+            self._is_draining = True
+            self._go_away(NUMBER_MAX, ErrorCode.NO_ERROR)
+            self._emit(frame(frames.PING, 0, 0, _DRAINING_PING))
+
+    def refuse_streams(self) -> None:
+        """Tell the client which of its streams were accepted, and accept no later one. This completes `drain`."""
+        if self._accepted_id_max == NUMBER_MAX and not self.is_closed:
+            self._is_draining, self._accepted_id_max = True, min(self._last_id, NUMBER_MAX - 1)
+            self._go_away(self._last_id, ErrorCode.NO_ERROR)
+            self.is_closed = not self.streams
+
+    def close(self, code: ErrorCode = ErrorCode.NO_ERROR, why: str = "") -> None:
+        """End the connection and all its streams."""
+        if not self.is_closed:
+            self.is_closed = True
+            self._go_away(min(self._last_id, self._accepted_id_max), code, why)
+        self._accept = None  # This breaks the reference cycle with the application.
+        for stream in tuple(self.streams.values()):
+            self._remove(stream)
+
+    def _emit(self, data: bytes) -> None:
+        self._output.append(data)
+        self.output_bytes += len(data)
+
+    def _emit_number(self, kind: int, stream: int, number: int) -> None:
+        self._emit(frame(kind, 0, stream, number.to_bytes(4)))
+
+    def _emit_data(self, stream: Stream, data: bytes | memoryview) -> None:
+        size = len(data)
+        self._output += HEAD.pack(size << 8 | DATA, 0, stream.id), data
+        self.output_bytes += HEAD.size + size
+        self._window -= size
+        stream.credit -= size
+        self._pinged_at, self._strikes = -inf, 0
+
+    def _go_away(self, last_id: int, code: ErrorCode, why: str = "") -> None:
+        self._emit(frame(frames.GOAWAY, 0, 0, last_id.to_bytes(4) + code.to_bytes(4) + why.encode()))
+
+    def _move_unsent(self) -> None:
+        sending = self._sending
+        while sending and self._window > 0 and self.output_bytes < OUTPUT_BYTES:
+            del sending[stream := next(iter(sending))]
+            first, window = stream.unsent[0], min(self._window, self._initial_window + stream.credit)
+            if (size := min(len(first), window, self._frame_bytes_max)) <= 0:
+                continue
+            self._emit_data(stream, first[:size])
+            self.unsent_bytes -= size
+            stream.unsent[:1] = [first[size:]] if size < len(first) else []
+            if stream.unsent:
+                sending[stream] = None
+            elif stream.trailers is not None:
+                self.end(stream, stream.trailers)
+            else:
+                stream.receiver.on_sent()
+
+    def _remove(self, stream: Stream) -> None:
+        if self.streams.pop(stream.id, None) is None:
+            return
+        if stream.unsent:
+            self.unsent_bytes -= sum(map(len, stream.unsent))
+            self._sending.pop(stream, None)
+            stream.unsent.clear()
+        if not self.streams and self._accepted_id_max < NUMBER_MAX:
+            self.is_closed = True
+        receiver = stream.receiver
+        del stream.receiver  # This breaks a reference cycle.
+        receiver.on_closed()
+
+    def _read_preface(self) -> bool:
+        if not frames.PREFACE.startswith(self._input[: len(frames.PREFACE)]):
+            raise Violation("this port speaks HTTP/2")
+        if len(self._input) >= len(frames.PREFACE):
+            self._has_preface, self._position = True, len(frames.PREFACE)
+        return self._has_preface
+
+    def _read_frames(self, budget: int) -> None:
+        data, available = self._input, len(self._input)
+        while (start := self._position + HEAD.size) <= available and self._cost < budget:
+            if self.is_closed or self.output_bytes >= OUTPUT_BYTES_MAX:
+                return
+            size_and_kind, flags, number = HEAD.unpack_from(data, self._position)
+            size, kind, number = size_and_kind >> 8, size_and_kind & 0xFF, number & NUMBER_MAX
+            if size > frames.DEFAULT_FRAME_BYTES:
+                raise Violation("a frame is larger than SETTINGS_MAX_FRAME_SIZE", ErrorCode.FRAME_SIZE_ERROR)
+            if (end := start + size) > available:
+                return
+            self._position = end
+            self._cost += 1
+            if self._block_stream and kind != frames.CONTINUATION:
+                raise Violation("a block of headers was interrupted")
+            if not self.is_ready and (kind != frames.SETTINGS or flags & ACK):
+                raise Violation("the first frame must be SETTINGS")
+            if kind < len(_HANDLERS):
+                _HANDLERS[kind](self, flags, number, data[start:end])
+
+    def _find(self, number: int) -> Stream | None:
+        """Return the stream that a frame names, or None if it is closed. Raises Violation."""
+        stream = self.streams.get(number)
+        if stream is None and (number > self._last_id or not number & 1):
+            raise Violation(f"the stream {number} has not been opened")
+        return stream
+
+    def _on_data(self, flags: int, number: int, payload: bytes) -> None:
+        stream, data = self._find(number), frames.unpadded(payload) if flags & PADDED else payload
+        self._unacknowledged += len(payload)
+        if self._unacknowledged >= CONNECTION_WINDOW_BYTES // 4:
+            self._emit_number(frames.WINDOW_UPDATE, 0, self._unacknowledged)
+            self._unacknowledged = 0
+        if stream is None:
+            return
+        stream.window -= len(payload)
+        if stream.has_request_ended:
+            self.reset(stream, ErrorCode.STREAM_CLOSED)
+        elif stream.window < -self._early_bytes:
+            self.reset(stream, ErrorCode.FLOW_CONTROL_ERROR)
+        else:
+            stream.has_request_ended = is_last = bool(flags & END_STREAM)
+            stream.receiver.on_data(data, is_last)
+
+    def _on_headers(self, flags: int, number: int, payload: bytes) -> None:
+        if not number & 1:
+            raise Violation("a client's streams must have odd ids")
+        if flags & PADDED:
+            payload = frames.unpadded(payload)
+        if flags & frames.HAS_PRIORITY:
+            _check_size("the priority", payload[:5], 5)
+            payload = payload[5:]
+        if flags & END_HEADERS:
+            self._on_block(flags, number, payload)
+        else:
+            self._block, self._block_stream, self._block_flags = [payload], number, flags
+
+    def _on_continuation(self, flags: int, number: int, payload: bytes) -> None:
+        if not number or number != self._block_stream:
+            raise Violation("CONTINUATION does not follow the headers of its stream")
+        self._block.append(payload)
+        if len(self._block) > BLOCK_FRAMES_MAX or sum(map(len, self._block)) > 2 * self._settings.header_bytes_max:
+            raise Violation("the headers are larger than SETTINGS_MAX_HEADER_LIST_SIZE", ErrorCode.ENHANCE_YOUR_CALM)
+        if flags & END_HEADERS:
+            block, self._block, self._block_stream = b"".join(self._block), [], 0
+            self._on_block(self._block_flags, number, block)
+
+    def _on_block(self, flags: int, number: int, block: bytes) -> None:
+        self._cost += STREAM_COST + len(block) // _BLOCK_BYTES_PER_COST
+        try:
+            headers = cast(Headers, self._decoder.decode(block, raw=True))
+        except (HPACKError, ValueError):  # The library's messages could quote a token.
+            raise Violation("the headers are invalid or too large", ErrorCode.COMPRESSION_ERROR) from None
+        if number > self._last_id:
+            self._last_id = number
+            stream = self._open(number, headers) if number <= self._accepted_id_max else None
+        elif (stream := self.streams.get(number)) is not None and (stream.has_request_ended or not flags & END_STREAM):
+            return self.reset(stream, ErrorCode.STREAM_CLOSED if stream.has_request_ended else ErrorCode.PROTOCOL_ERROR)
+        if stream is not None and flags & END_STREAM:
+            stream.has_request_ended = True
+            stream.receiver.on_data(b"", True)
+
+    def _open(self, number: int, headers: Headers) -> Stream | None:
+        stream = Stream(number, self._settings.window_bytes)
+        accept = self._accept if len(self.streams) < self._settings.streams_max else None
+        if accept is None or (receiver := accept(stream, headers)) is None:
+            self._emit_number(frames.RST_STREAM, number, ErrorCode.REFUSED_STREAM)
+            return None
+        stream.receiver, self.streams[number] = receiver, stream
+        return stream
+
+    def _on_priority(self, flags: int, number: int, payload: bytes) -> None:
+        _check_size("PRIORITY", payload, 5)
+        if not number:
+            raise Violation("PRIORITY must name a stream")
+
+    def _on_reset(self, flags: int, number: int, payload: bytes) -> None:
+        _check_size("RST_STREAM", payload, 4)
+        if (stream := self._find(number)) is not None:
+            self._remove(stream)
+
+    def _on_settings(self, flags: int, number: int, payload: bytes) -> None:
+        _check_no_stream("SETTINGS", number)
+        _check_size("SETTINGS", payload, 0 if flags & ACK else len(payload) - len(payload) % frames.SETTING.size)
+        if flags & ACK:
+            return
+        for name, value in frames.SETTING.iter_unpack(payload):
+            if name == frames.INITIAL_WINDOW_SIZE:
+                self._initial_window = _checked_window(value)
+            elif name == frames.MAX_FRAME_SIZE and frames.DEFAULT_FRAME_BYTES <= value < 1 << 24:
+                self._frame_bytes_max = min(value, OUTPUT_BYTES)
+            elif name == frames.MAX_FRAME_SIZE or (name == frames.ENABLE_PUSH and value > 1):
+                raise Violation(f"the setting {name} has the invalid value {value}")
+        self._sending.update((each, None) for each in self.streams.values() if each.unsent)
+        self._cost += (len(payload) + len(self.streams)) // _STREAMS_PER_COST
+        self._emit(frame(frames.SETTINGS, ACK, 0, b""))
+        self.is_ready = True
+
+    def _on_push_promise(self, flags: int, number: int, payload: bytes) -> None:
+        raise Violation("a client must not push")
+
+    def _on_ping(self, flags: int, number: int, payload: bytes) -> None:
+        _check_no_stream("PING", number)
+        _check_size("PING", payload, 8)
+        if flags & ACK:
+            if self._is_draining and payload == _DRAINING_PING:
+                self.refuse_streams()
+            return
+        self._strikes += self._now < self._pinged_at + self._settings.ping_interval_min_s
+        self._pinged_at = self._now
+        if 0 < self._settings.ping_strikes_max < self._strikes:
+            raise Violation("too_many_pings", ErrorCode.ENHANCE_YOUR_CALM)  # gRPC's clients slow down after this text.
+        self._emit(frame(frames.PING, ACK, 0, payload))
+
+    def _on_goaway(self, flags: int, number: int, payload: bytes) -> None:
+        """Check the frame only, because the client closes the connection when its streams have ended."""
+        _check_no_stream("GOAWAY", number)
+        _check_size("GOAWAY", payload[:8], 8)
+
+    def _on_window_update(self, flags: int, number: int, payload: bytes) -> None:
+        _check_size("WINDOW_UPDATE", payload, 4)
+        if not (size := int.from_bytes(payload) & NUMBER_MAX):
+            raise Violation("WINDOW_UPDATE must not be 0")
+        if not number:
+            self._window = _checked_window(self._window + size)
+        elif (stream := self._find(number)) is not None:
+            stream.credit += size
+            if self._initial_window + stream.credit > NUMBER_MAX:
+                self.reset(stream, ErrorCode.FLOW_CONTROL_ERROR)
+            elif stream.unsent:
+                self._sending[stream] = None
+
+
+_HANDLERS: Final = (
+    Http2._on_data,
+    Http2._on_headers,
+    Http2._on_priority,
+    Http2._on_reset,
+    Http2._on_settings,
+    Http2._on_push_promise,
+    Http2._on_ping,
+    Http2._on_goaway,
+    Http2._on_window_update,
+    Http2._on_continuation,
+)
+"""The handler of each type of frame, by its number. Frames of other types are ignored."""
+
+
+def _check_size(what: str, payload: bytes, size: int) -> None:
+    if len(payload) != size:
+        raise Violation(f"{what} has the wrong size", ErrorCode.FRAME_SIZE_ERROR)
+
+
+def _check_no_stream(what: str, number: int) -> None:
+    if number:
+        raise Violation(f"{what} must not name a stream")
+
+
+def _checked_window(size: int) -> int:
+    if size > NUMBER_MAX:
+        raise Violation("a flow-control window is too large", ErrorCode.FLOW_CONTROL_ERROR)
+    return size
