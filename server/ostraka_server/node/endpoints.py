@@ -79,7 +79,7 @@ class MachinePorts:
             self._etcd = etcd_ports.EtcdPorts(node, self._health, self._rpcs, certificates)
 
     def _times_full(self) -> int:
-        etcd = self._etcd and self._etcd.grpc
+        etcd = None if self._etcd is None else self._etcd.grpc
         return sum(server.times_full() for server in (*self._servers.values(), etcd) if server is not None)
 
     async def open(self) -> None:

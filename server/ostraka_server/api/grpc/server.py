@@ -9,7 +9,7 @@ from typing import Protocol
 
 import grpc
 
-from ostraka.clock import BootClock
+from ostraka.clock import BootClock, Clock
 from ostraka_server.access.guard import Guard
 from ostraka_server.api import PortTaken
 from ostraka_server.api.grpc.builtin.server import BuiltinServer
@@ -37,7 +37,10 @@ class Server(Protocol):
         """Return a number that grows whenever the server is at its limit of connections."""
 
 
-ENGINES = {"builtin": BuiltinServer, "grpcio": GrpcioServer}
+ENGINES: dict[str, Callable[[Interceptor, Limits, Policy, Clock], Server]] = {
+    "builtin": BuiltinServer,
+    "grpcio": GrpcioServer,
+}
 """The engines, by their names in the setting `rpc_engine`."""
 
 DEFAULT_ENGINE = "builtin"
@@ -65,8 +68,7 @@ def new_server(
     check_client = None if certificates is None else certificates.check_client
     interceptor = Interceptor(limits.rpcs_max, clock, stats, load, guard, conventions, check_client)
     interceptor.register(add)
-    server: Server = ENGINES[engine or DEFAULT_ENGINE](interceptor, limits, policy or native_policy(limits), clock)
-    return server
+    return ENGINES[engine or DEFAULT_ENGINE](interceptor, limits, policy or native_policy(limits), clock)
 
 
 def listen(
