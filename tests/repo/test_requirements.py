@@ -47,13 +47,11 @@ def test_a_cluster_and_its_tests_have_the_same_packages() -> None:
     assert {_version(pin) for pin in _pins(RUN)} - {_version(pin) for pin in _pins(DEV)} == set()
 
 
-@pytest.mark.parametrize(("python", "version"), [("3.11", "1.76.0"), ("3.14", "1.76.0"), ("3.15", "1.86.0")])
-def test_the_server_extra_selects_a_grpcio_that_has_wheels(python: str, version: str) -> None:
-    extra = tomllib.loads((sources.ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]["server"]
-    requirements = [Requirement(text) for text in extra if text.startswith("grpcio")]
-    selected = [each for each in requirements if each.marker.evaluate({"python_version": python})]
-    assert sorted(each.name for each in selected) == sorted({each.name for each in requirements})
-    assert all(version in each.specifier for each in selected)
+def test_an_application_may_have_any_later_grpcio() -> None:
+    """Stubs do not load with a grpcio that is older than their generator, and the test kit needs the server extra."""
+    project = tomllib.loads((sources.ROOT / "pyproject.toml").read_text())["project"]
+    wanted = map(Requirement, [*project["dependencies"], *project["optional-dependencies"]["server"]])
+    assert {str(each.specifier) for each in wanted if each.name.startswith("grpcio")} == {">=1.76"}
 
 
 def _version(pin: str) -> str:
