@@ -56,7 +56,7 @@ USERS_PER_CHANGE = 20
 REAL_WAIT_S = 60.0
 
 
-def real_node(directory: Path) -> Node:
+def real_node(directory: Path, engine: Any = "builtin") -> Node:
     """Return a cluster of one node that uses the real disk and clock, and free loopback ports."""
     free = Address("127.0.0.1", 0)
     (like,) = simulated.configs(1, simulated.STORE, simulated.LIMITS, simulated.LOG, simulated.PAXOS)
@@ -64,6 +64,7 @@ def real_node(directory: Path) -> Node:
     config = replace(
         like, data_dir=directory, members=(Member("n1", free, free),), reflection=True, listen_etcd=free, **addresses
     )
+    config = replace(config, rpc_engine=engine)
     return Node(config, this_machine(config, None))
 
 
@@ -273,7 +274,7 @@ def test_every_request_needs_valid_credentials(guarded: list[str]) -> None:
 
 
 def test_a_real_grpc_server_denies_every_rpc_to_strangers_and_to_users_without_roles(
-    guarded: list[str], tmp_path: Path
+    guarded: list[str], tmp_path: Path, engine: str
 ) -> None:
     addresses = asyncio.Queue[Address]()
     changes = [*new_user("root", [access.AccessGrant(permission=access.ADMIN)]), *new_user("nobody", [])]
@@ -296,7 +297,7 @@ def test_a_real_grpc_server_denies_every_rpc_to_strangers_and_to_users_without_r
         return await rpc.code()
 
     async def scenario() -> None:
-        node = real_node(tmp_path)
+        node = real_node(tmp_path, engine)
         clock = node.surroundings.clock
         deadline = clock.now() + REAL_WAIT_S
         running = asyncio.create_task(node.run(MachinePorts(node)))

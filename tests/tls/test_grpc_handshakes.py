@@ -27,6 +27,7 @@ from ostraka_server.api.grpc.server import listen, new_server
 from ostraka_server.tls.certificates import Certificates
 from tests.certificates import create_certs, node_ca
 from tests.e2e.harness import tool
+from tests.rigs.engines import both_engines
 
 EC = "ec -pkeyopt ec_paramgen_curve:"
 NEW_KEY = {
@@ -90,6 +91,7 @@ def certs(tmp_path: Path) -> Path:
     ("of_ca", "own"),
     [*((each, "ECDSA P-256") for each in FOR_CAS), *(("ECDSA P-256", each) for each in FOR_HANDSHAKES)],
 )
+@both_engines
 def test_every_accepted_key_type_works_for_nodes_and_clients(tmp_path: Path, of_ca: str, own: str) -> None:
     issue(tmp_path, "ca", NEW_KEY[of_ca])
     issue(tmp_path, "n1", NEW_KEY[own])
@@ -115,6 +117,7 @@ def test_other_key_types_are_rejected_at_startup_and_on_renewal(
 
 @pytest.mark.long
 @pytest.mark.parametrize("key_type", TYPES[len(FOR_CAS) :])
+@both_engines
 def test_an_unsupported_ca_is_rejected_unless_it_is_one_of_several(certs: Path, tmp_path: Path, key_type: str) -> None:
     issue(tmp_path, "ca", NEW_KEY[key_type])
     unsupported = (tmp_path / "ca.crt").read_bytes()
@@ -146,6 +149,7 @@ def reissued_ca(certs: Path, from_day: int, to_day: int) -> bytes:
 
 @pytest.mark.parametrize("order", [1, -1])
 @pytest.mark.parametrize("days", [(-9, -1), (1, 9)], ids=["expired", "not yet valid"])
+@both_engines
 def test_an_invalid_copy_of_a_ca_does_not_hide_the_valid_one(certs: Path, days: tuple[int, int], order: int) -> None:
     copies = [(certs / "ca.crt").read_bytes(), reissued_ca(certs, *days)]
     (certs / "ca.crt").write_bytes(b"".join(copies[::order]))
@@ -156,6 +160,7 @@ def test_an_invalid_copy_of_a_ca_does_not_hide_the_valid_one(certs: Path, days: 
 @pytest.mark.parametrize(
     ("anchor", "trusted"), [("root.crt", True), ("ca.crt", True), ("n1.crt", True), ("n2.crt", False)]
 )
+@both_engines
 def test_a_client_may_trust_any_certificate_of_the_chain(tmp_path: Path, anchor: str, trusted: bool) -> None:
     command = f"{tool('openssl')} req -x509 -newkey {EC}P-256 -nodes -subj /CN={{0}}"
     command += " -keyout {0}.key -out {0}.crt"

@@ -23,6 +23,7 @@ from ostraka_server.peers.sockets import TcpSockets
 from ostraka_server.tls.certificates import Certificates, shared_ca_problem
 from ostraka_server.tls.node_names import NameCheck
 from tests.certificates import create_certs
+from tests.rigs.engines import both_engines
 from tests.tls.organization import NODE_NAMES, Organization
 
 Contexts = MadeOfFiles[ssl.SSLContext]
@@ -119,6 +120,7 @@ def test_http_ports_accept_only_clients_and_nodes(
         ("", "mail", 0),
     ],
 )
+@both_engines
 def test_grpc_ports_accept_only_clients_and_nodes(
     organization: Organization, clients: str, name: str, status: int
 ) -> None:
@@ -170,6 +172,7 @@ def test_ostraka_certs_gives_the_shared_name_only_to_nodes(tmp_path: Path) -> No
     assert check((certs / "shop.crt").read_bytes())
 
 
+@both_engines
 def test_every_port_accepts_an_intermediate_ca_as_its_trust_anchor(organization: Organization) -> None:
     node = organization.node("n1", "nodes", clients="clients")
     for name in ("n2", "shop"):

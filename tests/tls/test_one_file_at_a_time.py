@@ -18,11 +18,12 @@ from cryptography.hazmat.primitives import hashes, serialization
 from ostraka.tls import Tls as ClientTls
 from ostraka.transport import TransportError
 from ostraka.transport.grpc import GrpcTransport
-from ostraka_server.api.grpc import grpcio_server as rpc
-from ostraka_server.config import Address, Tls
+from ostraka_server.api.grpc.server import listen, new_server
+from ostraka_server.config import Address, Limits, Tls
 from ostraka_server.tls import listening
 from ostraka_server.tls.certificates import Certificates
 from tests.certificates import create_certs
+from tests.rigs.engines import both_engines
 from tests.tls.test_listening import Echo
 
 HOST = "127.0.0.1"
@@ -77,8 +78,9 @@ async def serving(port: str, certificates: Certificates) -> AsyncIterator[int]:
         return request
 
     handlers = {"Echo": grpc.unary_unary_rpc_method_handler(echo)}
-    server = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler("test.Echo", handlers)])
-    address = rpc.listen(server, Address(HOST, 0), certificates=certificates)
+    service = grpc.method_handlers_generic_handler("test.Echo", handlers)
+    server = new_server(Limits(), lambda each: each.add_generic_rpc_handlers((service,)))
+    address = listen(server, Address(HOST, 0), certificates=certificates)
     await server.start()
     try:
         yield address.port
@@ -120,6 +122,7 @@ async def connects(port: str, number: int, ca: Path, own: Path) -> bool:
 
 
 @pytest.mark.parametrize("port", PORTS)
+@both_engines
 def test_a_port_presents_a_certificate_that_was_renewed_with_the_same_key(
     port: str, certs: Path, tmp_path: Path
 ) -> None:
@@ -138,6 +141,7 @@ def test_a_port_presents_a_certificate_that_was_renewed_with_the_same_key(
 
 @pytest.mark.parametrize("order", [("n1.crt", "n1.key"), ("n1.key", "n1.crt")], ids=["key last", "key first"])
 @pytest.mark.parametrize("port", PORTS)
+@both_engines
 def test_a_port_keeps_the_old_pair_until_both_files_are_new(
     port: str, order: tuple[str, str], certs: Path, tmp_path: Path
 ) -> None:
@@ -157,6 +161,7 @@ def test_a_port_keeps_the_old_pair_until_both_files_are_new(
 
 @pytest.mark.parametrize("changed", CA_OF.values())
 @pytest.mark.parametrize("port", PORTS)
+@both_engines
 def test_a_ca_file_changes_which_certificates_its_ports_accept(
     port: str, changed: str, certs: Path, tmp_path: Path
 ) -> None:
@@ -175,6 +180,7 @@ def test_a_ca_file_changes_which_certificates_its_ports_accept(
 
 @pytest.mark.parametrize("name", ["n1.crt", "n1.key", "ca.crt", "own CA"])
 @pytest.mark.parametrize("port", PORTS)
+@both_engines
 def test_a_port_works_while_one_file_is_empty_or_missing(port: str, name: str, certs: Path, tmp_path: Path) -> None:
     file, trusted = certs / (CA_OF[port] if name == "own CA" else name), shutil.copytree(certs, tmp_path / "trusted")
     other = create_certs(tmp_path / "other", "n2")

@@ -19,6 +19,7 @@ from ostraka_server.api.grpc.channelz import channelz_server
 from ostraka_server.config import Address, Limits
 from tests.api.grpc.test_reflection import add_all, grpcurl
 from tests.api.serving import serving
+from tests.rigs.engines import both_engines
 
 LOOPBACK, OTHER_LOOPBACK = "127.0.0.1", "127.0.0.2"
 CHANNELZ = "grpc.channelz.v1.Channelz"
@@ -87,6 +88,7 @@ def test_channelz_is_unreachable_on_other_local_addresses() -> None:
     asyncio.run(main())
 
 
+@both_engines
 def test_client_port_does_not_serve_channelz() -> None:
     async def main() -> None:
         async with serving(add_all) as node, grpc.aio.insecure_channel(node) as channel:

@@ -17,6 +17,7 @@ from ostraka_server.api.grpc.credentials import credentials_of
 from ostraka_server.api.grpc.server import listen, new_server
 from ostraka_server.tls.certificates import Certificates
 from tests.access.guarded_node import GuardedNode, token_of
+from tests.rigs.engines import both_engines
 from tests.tls.test_grpc_handshakes import EC, issue
 
 BEARER = "authorization", f"Bearer {token_of('b')}"
@@ -44,6 +45,7 @@ def test_a_token_needs_tls_or_a_loopback_peer(peer: str, security: bytes, is_acc
 
 
 @pytest.mark.long
+@both_engines
 def test_a_service_runs_as_the_user_of_the_token_or_else_of_the_certificate(tmp_path: Path) -> None:
     for name in ("ca", "n1", "a.example"):
         issue(tmp_path, name, EC + "P-256")

@@ -23,8 +23,11 @@ from ostraka_server.status.node_load import NodeLoad
 from tests.api.cluster_node import ClusterNode
 from tests.api.serving import serving
 from tests.e2e.harness import tool
+from tests.rigs.engines import both_engines
 from tests.rigs.node.base import hosting
 from tests.rigs.node.stepped import Cluster
+
+pytestmark = both_engines
 
 V1 = "grpc.reflection.v1.ServerReflection"
 V1ALPHA = "grpc.reflection.v1alpha.ServerReflection"

@@ -18,6 +18,9 @@ from ostraka_server.api.grpc import policy as module
 from ostraka_server.api.grpc.policy import METADATA_BYTES_MAX, PING_STRIKES_MAX
 from ostraka_server.api.grpc.server import listen, new_server
 from ostraka_server.config import Address, Limits
+from tests.rigs.engines import both_engines
+
+pytestmark = both_engines
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 SETTINGS, PING, GOAWAY = 4, 6, 7

@@ -18,6 +18,7 @@ from ostraka_server.config import Limits
 from tests.api.serving import serving
 from tests.api.v1.exchange_streams import Stream, exchange_service, leading
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
+from tests.rigs.engines import both_engines
 from tests.rigs.node.stepped import ScriptedNode
 from tests.shard.calls import get, local_get, put
 
@@ -293,6 +294,7 @@ async def read_to_the_end(stream: grpc.aio.StreamStreamCall[bytes, bytes]) -> No
         pass
 
 
+@both_engines
 def test_real_stream_of_a_client_that_never_reads_is_terminated() -> None:
     asyncio.run(send_and_never_read())
 

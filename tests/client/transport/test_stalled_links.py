@@ -17,8 +17,9 @@ from ostraka.transport import link as link_module
 from ostraka.transport.grpc import GrpcTransport
 from ostraka_server.api.grpc import policy
 from ostraka_server.api.grpc import server as server_module
-from ostraka_server.config import Limits
+from ostraka_server.config import Address, Limits
 from tests.client.transport.servers import answered, started
+from tests.rigs.engines import both_engines
 
 BELOW_GRPC_DEFAULT_S = 45
 """Without the right option, gRPC waits 60 s for the acknowledgement of a ping."""
@@ -119,6 +120,7 @@ def test_a_client_ends_the_stream_to_a_hung_node(monkeypatch: pytest.MonkeyPatch
     asyncio.run(main())
 
 
+@both_engines
 def test_a_node_ends_the_stream_of_a_hung_client(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         began, ended = asyncio.Event(), asyncio.Event()
@@ -133,7 +135,7 @@ def test_a_node_ends_the_stream_of_a_hung_client(monkeypatch: pytest.MonkeyPatch
         methods = {"Exchange": grpc.stream_stream_rpc_method_handler(exchange)}
         handlers = (grpc.method_handlers_generic_handler("ostraka.v1.Exchange", methods),)
         server = server_module.new_server(Limits(), lambda server: server.add_generic_rpc_handlers(handlers))
-        port = server.add_insecure_port("127.0.0.1:0")
+        port = server.bind(Address("127.0.0.1", 0), None)
         await server.start()
         transport = GrpcTransport()
         async with link_to(port) as link:
