@@ -10,14 +10,12 @@ connection is replenished as soon as data arrives.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from math import inf
-from typing import Final, NamedTuple, Protocol, cast
-
-from hpack import Decoder, HPACKError
+from typing import Final, NamedTuple, Protocol
 
 from ostraka_server.api.http2 import frames
+from ostraka_server.api.http2.fields import Decoder, size_of
 from ostraka_server.api.http2.frames import (
     ACK,
     DATA,
@@ -52,7 +50,7 @@ _NO_DYNAMIC_TABLE: Final = b"\x20"
 
 _DRAINING_PING: Final = b"draining"
 
-logging.getLogger("hpack").setLevel(logging.INFO)  # Its debug messages contain every header, including tokens.
+_HEAD_BYTES: Final = HEAD.size
 
 
 class Settings(NamedTuple):
@@ -84,12 +82,14 @@ class Receiver(Protocol):
 class Stream:
     """One request and its response."""
 
-    __slots__ = ("credit", "has_request_ended", "id", "receiver", "trailers", "unsent", "window")
+    __slots__ = ("credit", "has_request_ended", "header_bytes", "id", "receiver", "trailers", "unsent", "window")
 
     receiver: Receiver
 
-    def __init__(self, number: int, window: int) -> None:
+    def __init__(self, number: int, window: int, header_bytes: int) -> None:
         self.id = number
+        self.header_bytes = header_bytes
+        """The size of the request's headers, as SETTINGS_MAX_HEADER_LIST_SIZE defines it."""
         self.window = window
         """The number of bytes that the client may still send."""
         self.credit = 0
@@ -118,7 +118,7 @@ class Http2:
         self._output: list[bytes | memoryview] = []
         self._sending: dict[Stream, None] = {}
         """The streams that have unsent data and may have a window for it, in the order of their turns."""
-        self._decoder = Decoder(2 * settings.header_bytes_max)
+        self._decoder = Decoder()
         self._block: list[bytes] = []
         self._block_stream = self._block_flags = 0
         """The stream and the flags of a HEADERS frame whose block is incomplete."""
@@ -181,7 +181,7 @@ class Http2:
             self._emit(frame(kind, flags, stream.id, block[: self._frame_bytes_max]))
             block, kind, flags = block[self._frame_bytes_max :], frames.CONTINUATION, 0
         self._output += HEAD.pack(len(block) << 8 | kind, flags | END_HEADERS, stream.id), block
-        self.output_bytes += HEAD.size + len(block)
+        self.output_bytes += _HEAD_BYTES + len(block)
 
     def send_data(self, stream: Stream, data: bytes | memoryview) -> None:
         """Send a part of the response's body on an open stream. What cannot be sent now stays in `stream.unsent`."""
@@ -193,6 +193,29 @@ class Http2:
             stream.unsent.append(memoryview(data))
             self.unsent_bytes += size
             self._sending[stream] = None
+
+    def respond(self, stream: Stream, headers: bytes, data: bytes, trailers: bytes) -> None:
+        """Send a whole response on an open stream. This is a faster way to call the three other methods."""
+        size, number = len(data), stream.id
+        total = len(headers) + size + len(trailers)
+        fits = size <= self._window and size <= self._initial_window + stream.credit and total <= self._frame_bytes_max
+        if fits and stream.has_request_ended and self.output_bytes < OUTPUT_BYTES and not self._block_prefix:
+            self._output += (
+                HEAD.pack(len(headers) << 8 | HEADERS, END_HEADERS, number),
+                headers,
+                HEAD.pack(size << 8 | DATA, 0, number),
+                data,
+                HEAD.pack(len(trailers) << 8 | HEADERS, END_HEADERS | END_STREAM, number),
+                trailers,
+            )
+            self.output_bytes += 3 * _HEAD_BYTES + total
+            self._window -= size
+            self._pinged_at, self._strikes = -inf, 0
+            self._remove(stream)
+        else:
+            self.send_headers(stream, headers)
+            self.send_data(stream, data)
+            self.end(stream, trailers)
 
     def end(self, stream: Stream, block: bytes) -> None:
         """End the response on an open stream with encoded trailers, after its unsent data."""
@@ -256,7 +279,7 @@ class Http2:
     def _emit_data(self, stream: Stream, data: bytes | memoryview) -> None:
         size = len(data)
         self._output += HEAD.pack(size << 8 | DATA, 0, stream.id), data
-        self.output_bytes += HEAD.size + size
+        self.output_bytes += _HEAD_BYTES + size
         self._window -= size
         stream.credit -= size
         self._pinged_at, self._strikes = -inf, 0
@@ -302,24 +325,23 @@ class Http2:
         return self._has_preface
 
     def _read_frames(self, budget: int) -> None:
-        data, available = self._input, len(self._input)
-        while (start := self._position + HEAD.size) <= available and self._cost < budget:
+        data, available, end = self._input, len(self._input), self._position
+        while (start := end + _HEAD_BYTES) <= available and self._cost < budget:
             if self.is_closed or self.output_bytes >= OUTPUT_BYTES_MAX:
                 return
-            size_and_kind, flags, number = HEAD.unpack_from(data, self._position)
-            size, kind, number = size_and_kind >> 8, size_and_kind & 0xFF, number & NUMBER_MAX
-            if size > frames.DEFAULT_FRAME_BYTES:
+            size_and_kind, flags, number = HEAD.unpack_from(data, end)
+            if (size := size_and_kind >> 8) > frames.DEFAULT_FRAME_BYTES:
                 raise Violation("a frame is larger than SETTINGS_MAX_FRAME_SIZE", ErrorCode.FRAME_SIZE_ERROR)
             if (end := start + size) > available:
                 return
-            self._position = end
+            self._position, kind = end, size_and_kind & 0xFF
             self._cost += 1
             if self._block_stream and kind != frames.CONTINUATION:
                 raise Violation("a block of headers was interrupted")
             if not self.is_ready and (kind != frames.SETTINGS or flags & ACK):
                 raise Violation("the first frame must be SETTINGS")
-            if kind < len(_HANDLERS):
-                _HANDLERS[kind](self, flags, number, data[start:end])
+            if kind <= frames.CONTINUATION:
+                _HANDLERS[kind](self, flags, number & NUMBER_MAX, data[start:end])
 
     def _find(self, number: int) -> Stream | None:
         """Return the stream that a frame names, or None if it is closed. Raises Violation."""
@@ -370,21 +392,19 @@ class Http2:
 
     def _on_block(self, flags: int, number: int, block: bytes) -> None:
         self._cost += STREAM_COST + len(block) // _BLOCK_BYTES_PER_COST
-        try:
-            headers = cast(Headers, self._decoder.decode(block, raw=True))
-        except (HPACKError, ValueError):  # The library's messages could quote a token.
-            raise Violation("the headers are invalid or too large", ErrorCode.COMPRESSION_ERROR) from None
+        if (size := size_of(headers := self._decoder.decode(block))) > 2 * self._settings.header_bytes_max:
+            raise Violation("the headers are larger than SETTINGS_MAX_HEADER_LIST_SIZE", ErrorCode.COMPRESSION_ERROR)
         if number > self._last_id:
             self._last_id = number
-            stream = self._open(number, headers) if number <= self._accepted_id_max else None
+            stream = self._open(number, headers, size) if number <= self._accepted_id_max else None
         elif (stream := self.streams.get(number)) is not None and (stream.has_request_ended or not flags & END_STREAM):
             return self.reset(stream, ErrorCode.STREAM_CLOSED if stream.has_request_ended else ErrorCode.PROTOCOL_ERROR)
         if stream is not None and flags & END_STREAM:
             stream.has_request_ended = True
             stream.receiver.on_data(b"", True)
 
-    def _open(self, number: int, headers: Headers) -> Stream | None:
-        stream = Stream(number, self._settings.window_bytes)
+    def _open(self, number: int, headers: Headers, header_bytes: int) -> Stream | None:
+        stream = Stream(number, self._settings.window_bytes, header_bytes)
         accept = self._accept if len(self.streams) < self._settings.streams_max else None
         if accept is None or (receiver := accept(stream, headers)) is None:
             self._emit_number(frames.RST_STREAM, number, ErrorCode.REFUSED_STREAM)

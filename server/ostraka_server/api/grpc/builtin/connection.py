@@ -33,6 +33,9 @@ INPUT_BYTES_MAX: Final = 64 << 10
 HANDSHAKE_COST: Final = 50
 """The cost of one step of a TLS handshake."""
 
+INCOMPLETE_REQUESTS_MAX: Final = 4096
+"""The number of RPCs that may wait for their request. `rpcs_max` counts an RPC only when that has arrived."""
+
 ASSURED_STREAMS: Final = 8
 """The number of streams that a connection may open even if other connections have too many incomplete requests."""
 
@@ -60,7 +63,7 @@ class Connection(asyncio.Protocol):
         self._is_flush_due = self._is_reading_paused = self._is_closing = False
         self._is_writing_paused = True
         policy, now = server.policy, server.clock.now()
-        self._opened_at = self._heard_at = self._idle_since = now
+        self._opened_at = self._heard_at = self._flushed_at = self._idle_since = now
         self._pinged_at = -inf
         jitter = server.random.uniform(1 - AGE_JITTER, 1 + AGE_JITTER)
         self._drain_at = inf if policy.age_ms is None else now + jitter * policy.age_ms / 1000
@@ -129,6 +132,15 @@ class Connection(asyncio.Protocol):
         if not self._is_flush_due:
             self._is_flush_due = True
             self.server.loop.call_soon(self._flush)
+
+    def flush_response(self, rpc: Rpc) -> None:
+        """Like `flush_soon`, but write immediately if this is the only RPC and its client has just sent something."""
+        if self._is_flush_due:
+            return
+        if self._heard_at > self._flushed_at and len(self._rpcs) == (rpc in self._rpcs):
+            self._flush()
+        else:
+            self.flush_soon()
 
     def reserve(self, rpc: Rpc, size: int) -> bool:
         """Return whether an RPC may receive a large request now. If not, it is woken when another one has arrived.
@@ -205,7 +217,7 @@ class Connection(asyncio.Protocol):
             self._transport.resume_reading()
 
     def _accept(self, stream: Stream, headers: Headers) -> Rpc | None:
-        if self.server.has_too_many_incomplete_requests and len(self._rpcs) >= ASSURED_STREAMS:
+        if self.server.incomplete_requests >= INCOMPLETE_REQUESTS_MAX and len(self._rpcs) >= ASSURED_STREAMS:
             return None
         self._rpcs[rpc := Rpc(self, stream, headers, self._heard_at)] = None
         if rpc.deadline < self._timer_at:
@@ -236,7 +248,7 @@ class Connection(asyncio.Protocol):
         self._unsent_bytes = self.http.unsent_bytes
 
     def _flush(self) -> None:
-        http, tls, self._is_flush_due = self.http, self._tls, False
+        http, tls, self._is_flush_due, self._flushed_at = self.http, self._tls, False, self._heard_at
         if not (self._is_writing_paused or self._is_closing or (tls is not None and not tls.is_established)):
             data = http.take_output()
             try:

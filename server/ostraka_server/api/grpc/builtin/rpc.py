@@ -8,7 +8,6 @@ import logging
 import zlib
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import aclosing
-from itertools import chain
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
@@ -36,9 +35,6 @@ INFLATED_STEP_BYTES: Final = 1 << 20
 
 WRITE_AHEAD_BYTES: Final = 64 << 10
 """The size of a connection's output above which `write` waits until it has been passed to the socket."""
-
-_HEADER_OVERHEAD_BYTES: Final = 32
-"""What HTTP/2 adds to each header when it computes their size."""
 
 log = logging.getLogger("ostraka.node")
 
@@ -138,8 +134,9 @@ class Rpc:
         """Send a response on a stream, and wait while the client is not reading."""
         if self._is_over:
             raise asyncio.CancelledError
-        self._send(message, is_only=False)
-        self._connection.flush_soon()
+        serialize = self._handler.response_serializer
+        self._send(message if serialize is None else serialize(message))
+        self._connection.flush_response(self)
         if self._stream.unsent:
             self._writable = asyncio.get_running_loop().create_future()
             await self._writable
@@ -201,7 +198,7 @@ class Rpc:
             if not handler.response_streaming:
                 response = await (handler.unary_unary or handler.stream_unary)(request, self)
                 if self._code is None or self._code is StatusCode.OK:
-                    self._send(response, is_only=True)
+                    self._respond(response)
             elif inspect.isasyncgen(result := (handler.unary_stream or handler.stream_stream)(request, self)):
                 async with aclosing(result):
                     async for response in result:
@@ -221,9 +218,7 @@ class Rpc:
 
     def _check(self, named: Mapping[bytes, bytes]) -> Any:
         """Return the handler of the request. Raises RpcFailure."""
-        headers = self._headers
-        size = sum(map(len, chain.from_iterable(headers))) + _HEADER_OVERHEAD_BYTES * len(headers)
-        if size > METADATA_BYTES_MAX:
+        if (size := self._stream.header_bytes) > METADATA_BYTES_MAX:
             why = f"received metadata size exceeds hard limit ({size} vs. {METADATA_BYTES_MAX}): send less metadata"
             raise RpcFailure(StatusCode.RESOURCE_EXHAUSTED, why)
         if named.get(b":method") != b"POST":
@@ -240,11 +235,10 @@ class Rpc:
 
     def _missing_bytes(self) -> int:
         """Return how many bytes must arrive before the length of the next message is known, or then all of it."""
-        if len(self._buffer) < PREFIX.size:
-            return PREFIX.size - len(self._buffer)
-        size: int = PREFIX.unpack_from(self._buffer)[1]
-        is_known = self.reserved_bytes or PREFIX.size + size <= AHEAD_BYTES_MAX
-        return max(0, PREFIX.size + size - len(self._buffer)) if is_known else 0
+        if (received := len(self._buffer)) < PREFIX.size:
+            return PREFIX.size - received
+        end: int = PREFIX.size + PREFIX.unpack_from(self._buffer)[1]
+        return end - received if received < end and (self.reserved_bytes or end <= AHEAD_BYTES_MAX) else 0
 
     async def _read(self, *, is_only: bool) -> Any:
         if not is_only:
@@ -261,7 +255,7 @@ class Rpc:
         self._buffer, self._wants_data = (b"", False) if is_only else (buffer[end:], True)
         if self.reserved_bytes:
             self._connection.release(self)
-        if not is_only:
+        if self._buffer:  # Otherwise the next read opens the window.
             self._open_window(AHEAD_BYTES_MAX)
         if is_compressed:
             data = await self._inflate(data)
@@ -270,7 +264,9 @@ class Rpc:
 
     async def _receive_message(self, *, is_only: bool) -> bool:
         """Wait until the buffer starts with a whole message. Return False if the client has sent its last one."""
-        with self._connection.server.waiting_for_request(is_only):
+        server = self._connection.server
+        server.incomplete_requests += is_only
+        try:
             while not self._is_over:
                 end = PREFIX.size
                 if len(self._buffer) >= end:
@@ -286,10 +282,10 @@ class Rpc:
                 elif self._connection.reserve(self, end):
                     self._open_window(end + AHEAD_BYTES_MAX)
                 self._readable = asyncio.get_running_loop().create_future()
-                try:
-                    await self._readable
-                finally:
-                    self._readable = None
+                await self._readable
+        finally:
+            self._readable = None
+            server.incomplete_requests -= is_only
         raise asyncio.CancelledError
 
     def _open_window(self, buffer_bytes: int) -> None:
@@ -328,13 +324,21 @@ class Rpc:
         self._check_size(len(inflated))
         return bytes(inflated)
 
-    def _send(self, message: Any, *, is_only: bool) -> None:
+    def _respond(self, message: Any) -> None:
+        """Send the only response. The usual small one ends the RPC in the same step."""
         if self._is_over:
             return
         serialize = self._handler.response_serializer
-        http, stream, data = self._http, self._stream, message if serialize is None else serialize(message)
-        if is_only and len(data) > SMALL_BYTES:
+        if (size := len(data := message if serialize is None else serialize(message))) > SMALL_BYTES:
             self._connection.check_capacity_for_response()
+            self._send(data)
+        else:
+            trailers, self._is_over, self._wants_data = self._trailers(), True, False
+            self._http.respond(self._stream, wire.RESPONSE_HEADERS, PREFIX.pack(0, size) + data, trailers)
+            self._connection.flush_response(self)
+
+    def _send(self, data: bytes) -> None:
+        http, stream = self._http, self._stream
         if not self._has_responded:
             self._has_responded = True
             http.send_headers(stream, wire.RESPONSE_HEADERS)
@@ -349,12 +353,14 @@ class Rpc:
         if self._is_over:
             return
         self._is_over, self._wants_data = True, False
-        if self._code is None and not self._trailing:
-            block = wire.OK_TRAILERS
-        else:
-            block = wire.trailers(self._code or StatusCode.OK, self._details, self._trailing)
+        block = self._trailers()
         self._http.end(self._stream, block if self._has_responded else wire.response_headers(http_status) + block)
         self._connection.flush_soon()
+
+    def _trailers(self) -> bytes:
+        if self._code is None and not self._trailing:
+            return wire.OK_TRAILERS
+        return wire.trailers(self._code or StatusCode.OK, self._details, self._trailing)
 
 
 def _wake(waiting: asyncio.Future[None] | None) -> None:

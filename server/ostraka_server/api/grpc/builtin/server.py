@@ -6,8 +6,8 @@ import asyncio
 import logging
 import socket
 import ssl
-from collections.abc import Coroutine, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Coroutine
+from contextlib import suppress
 from random import Random
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
@@ -32,9 +32,6 @@ BACKLOG: Final = 16_384
 
 ACCEPTS_MAX: Final = 32
 """The number of connections that a socket accepts in one iteration of the event loop."""
-
-INCOMPLETE_REQUESTS_MAX: Final = 4096
-"""The number of RPCs that may wait for their request. `rpcs_max` counts an RPC only when that has arrived."""
 
 CLEANUP_S: Final = 1.0
 """How long a server that stops waits for the handlers that it has cancelled."""
@@ -67,6 +64,8 @@ class BuiltinServer:
         """Held while a large compressed request is inflated."""
         self.reserved_bytes = self.unsent_bytes = 0
         """The size of the large requests that are being received, and of the responses that wait for their clients."""
+        self.incomplete_requests = 0
+        """The number of RPCs that wait for their only request."""
         self.connections_rejected = 0
         self._services: Any = services
         self._handlers: dict[bytes, Any] = {}
@@ -74,7 +73,6 @@ class BuiltinServer:
         self._connections: set[Connection] = set()
         self._opening: set[asyncio.Task[None]] = set()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._incomplete_requests = 0
         self._has_no_connections = asyncio.Event()
 
     def bind(self, address: Address, certificates: Certificates | None) -> int:
@@ -124,19 +122,6 @@ class BuiltinServer:
         self._tasks.add(task := self.loop.create_task(handler))
         task.add_done_callback(self._tasks.discard)
         return task
-
-    @property
-    def has_too_many_incomplete_requests(self) -> bool:
-        return self._incomplete_requests >= INCOMPLETE_REQUESTS_MAX
-
-    @contextmanager
-    def waiting_for_request(self, is_only: bool) -> Iterator[None]:
-        """Count an RPC as incomplete while it waits for its only request."""
-        self._incomplete_requests += is_only
-        try:
-            yield
-        finally:
-            self._incomplete_requests -= is_only
 
     def on_connection_lost(self, connection: Connection) -> None:
         self._connections.discard(connection)
