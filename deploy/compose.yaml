@@ -15,6 +15,7 @@ x-node: &node
   depends_on: {certs: {condition: service_completed_successfully}}
   tmpfs: [/tmp] # SQLite's temporary files
   stop_grace_period: 90s
+  ulimits: {nofile: 262144} # Each client connection needs a file descriptor.
   healthcheck: # `docker compose up --wait` waits for this check.
     test: [CMD, python, /opt/ostraka/healthcheck.py, /readyz]
     interval: 5s

@@ -14,6 +14,7 @@ import logging
 import os
 import signal
 import sys
+from dataclasses import replace
 
 from ostraka.clock import SystemWallClock
 from ostraka.parsing.paths import literal_reason, path
@@ -28,8 +29,8 @@ from ostraka_server.file_system import is_disk_full
 from ostraka_server.levels import UnknownLevel
 from ostraka_server.logging_setup import fields
 from ostraka_server.node.endpoints import MachinePorts
+from ostraka_server.node.memory import available_bytes
 from ostraka_server.node.node import Node
-from ostraka_server.node.open_files import raise_open_files_limit, warn_about_open_files_limit
 from ostraka_server.node.surroundings import this_machine
 from ostraka_server.paxos.formation import FormationError
 from ostraka_server.tls.certificates import Certificates, shared_ca_problem
@@ -96,7 +97,9 @@ def _log_data_directory(config: Config) -> None:
 
 
 async def _run(config: Config) -> None:
-    configured, config = config.limits.connections_max, raise_open_files_limit(config)
+    config = replace(
+        config, limits=replace(config.limits, memory_bytes=config.limits.memory_bytes or available_bytes())
+    )
     certificates = Certificates(config.tls) if config.tls.cert else None
     node = Node(config, this_machine(config, certificates))
     _tune_garbage_collector()
@@ -104,8 +107,6 @@ async def _run(config: Config) -> None:
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signal_number, node.stop)
     _log_data_directory(config)  # The first log line implies that the signal handlers are installed.
-    if config.limits.connections_max != configured:
-        warn_about_open_files_limit(configured, config.limits.connections_max)
     if certificates is not None and certificates.expiry() * 1000 < SystemWallClock().unix_ms():
         what = "this node's certificate has expired, so clients and peers will reject it: replace tls.cert and tls.key"
         log.error(what, extra=fields(cert=str(config.tls.cert)))

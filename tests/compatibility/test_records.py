@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from ostraka_server.config import Config
+from ostraka_server.api.grpc.builtin.server import REQUESTS_PER_CONNECTION
+from ostraka_server.config import Config, Limits
 from tests.compatibility import (
     cluster_output,
     command_line,
@@ -21,6 +22,15 @@ from tests.node.test_metric_definitions import exposed
 from tests.repo.sources import ROOT
 
 RECORDS = sorted((Path(__file__).parent / "records").iterdir())
+
+_LEAST_MEMORY = Limits(memory_bytes=1)
+DERIVED_LIMITS = {
+    "limits.connections_max": _LEAST_MEMORY.connections_allowed,
+    "limits.rpcs_max": min(_LEAST_MEMORY.requests_allowed, _LEAST_MEMORY.long_rpcs_allowed),
+    "limits.streams_max": _LEAST_MEMORY.exchange_streams_allowed,
+    "limits.streams_per_connection_max": REQUESTS_PER_CONNECTION,
+}
+"""The lowest effective value of each limit whose default is 0 since 0.4. Raising a limit breaks no program."""
 
 
 @pytest.fixture(params=RECORDS, ids=lambda folder: folder.name)
@@ -70,7 +80,14 @@ def test_messages_of_programs_of_nodes_and_in_data_directories(record):
 
 
 def test_the_configuration(record):
-    compare(load(record / "configuration.json"), configuration.described(Config.describe()))
+    recorded = load(record / "configuration.json")
+    derived = {key: {**recorded[key], "default": "0"} for key in DERIVED_LIMITS}
+    compare({**recorded, **derived}, configuration.described(Config.describe()))
+
+
+def test_derived_limits_are_never_below_their_earlier_defaults(record):
+    recorded = load(record / "configuration.json")
+    assert [key for key, lowest in DERIVED_LIMITS.items() if lowest < int(recorded[key]["default"])] == []
 
 
 def test_the_metrics(record):

@@ -7,11 +7,11 @@ from dataclasses import replace
 
 import pytest
 
-from ostraka_server.config import Address
-from ostraka_server.node.open_files import RESERVED_FILES, raise_open_files_limit, warn_about_open_files_limit
+from ostraka_server.config import Address, Limits
+from ostraka_server.node.open_files import RESERVED_MAX, RESERVED_MIN, OpenFiles
 from tests.rigs.node.base import CONFIG
 
-WANTED = CONFIG.limits.connections_max + RESERVED_FILES
+WANTED = CONFIG.limits.connections_allowed + RESERVED_MAX
 UNLIMITED = resource.RLIM_INFINITY
 
 
@@ -35,23 +35,24 @@ def limits(monkeypatch):
 )
 def test_soft_limit_is_raised_if_it_is_too_low(limits, before, soft):
     limits[:] = before
-    assert raise_open_files_limit(CONFIG) is CONFIG
+    assert OpenFiles(CONFIG).quota.limit >= CONFIG.limits.connections_allowed
     assert limits == [soft, before[1]]
 
 
-def test_the_ports_for_clients_share_the_open_files(limits):
-    limits[:] = 256, 1000
-    config = replace(CONFIG, listen_etcd=Address("127.0.0.1", 2379))
-    assert raise_open_files_limit(config).limits.connections_max == (1000 - RESERVED_FILES) // 2
+@pytest.mark.parametrize(("engine", "parts"), [("builtin", 1), ("grpcio", 2)])
+def test_the_ports_for_clients_share_the_open_files(limits, engine, parts):
+    limits[:] = 256, 20_000
+    config = replace(CONFIG, listen_etcd=Address("127.0.0.1", 2379), rpc_engine=engine)
+    assert OpenFiles(config).quota.limit == (20_000 - RESERVED_MAX) // parts
 
 
 def test_low_hard_limit_reduces_the_connection_limit(limits):
     limits[:] = 256, 1000
-    assert raise_open_files_limit(CONFIG).limits.connections_max == 1000 - RESERVED_FILES
+    assert OpenFiles(CONFIG).quota.limit == 1000 - RESERVED_MIN
     assert limits == [1000, 1000]
 
 
-@pytest.mark.parametrize("ceiling", [256, 257, 1000, WANTED - 1])
+@pytest.mark.parametrize("ceiling", [256, 257, 1000, 2047])
 def test_a_ceiling_below_the_hard_limit_is_found_as_on_macos(limits, monkeypatch, ceiling):
     def setrlimit(which, new):
         if new[0] > ceiling:
@@ -60,10 +61,15 @@ def test_a_ceiling_below_the_hard_limit_is_found_as_on_macos(limits, monkeypatch
 
     limits[:] = 256, UNLIMITED
     monkeypatch.setattr(resource, "setrlimit", setrlimit)
-    assert raise_open_files_limit(CONFIG).limits.connections_max == max(1, ceiling - RESERVED_FILES)
+    assert OpenFiles(CONFIG).quota.limit == max(1, ceiling - RESERVED_MIN)
     assert limits == [ceiling, UNLIMITED]
 
 
-def test_the_warning_names_the_remedy(caplog):
-    warn_about_open_files_limit(1024, 744)
-    assert "LimitNOFILE" in str(vars(caplog.records[0]))
+@pytest.mark.parametrize(
+    ("hard", "connections_max", "warns"),
+    [(4096, 0, True), (20_000, 0, False), (20_000, 19_000, True), (1024, 500, False)],
+)
+def test_a_warning_names_the_remedy_if_the_files_are_too_few(limits, caplog, hard, connections_max, warns):
+    limits[:] = 256, hard
+    OpenFiles(replace(CONFIG, limits=Limits(connections_max=connections_max))).warn_if_scarce()
+    assert ["LimitNOFILE" in str(vars(record)) for record in caplog.records] == [True] * warns

@@ -338,8 +338,8 @@ class Config:
             yield f"log.segment_bytes must be a multiple of {BLOCK_BYTES}"
         if limits.calls_in_flight_bytes_max < limits.request_bytes_max:
             yield "limits.calls_in_flight_bytes_max must be at least limits.request_bytes_max"
-        if limits.streams_max >= limits.rpcs_max:
-            yield "limits.rpcs_max must exceed limits.streams_max, so that unary RPCs remain possible"
+        if limits.streams_max >= limits.rpcs_max > 0:
+            yield "limits.rpcs_max must exceed limits.streams_max, because it also limits the Exchange streams"
         if limits.default_timeout_ms > limits.timeout_ms_max:
             yield "limits.timeout_ms_max must be at least limits.default_timeout_ms"
         if limits.connection_age_grace_ms <= limits.timeout_ms_max:

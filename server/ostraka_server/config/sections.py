@@ -16,6 +16,13 @@ WEEK_MS = 7 * 24 * 3600 * 1000
 REPLICATION_FACTORS = (1, 3, 5, 7)
 """An even number of voters tolerates no more failures than the odd number below it."""
 
+CLIENT_BYTES = 160 * KiB
+"""The memory that a node needs for each client. A TLS connection with its streams uses about two thirds of it."""
+
+CLIENTS_MIN, CLIENTS_MAX = 1024, 50_000
+STREAMS_PER_CLIENT = 2
+REQUESTS_MIN, REQUESTS_MAX = 2048, 16_384
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Paxos:
@@ -304,15 +311,43 @@ class Limits:
             "Maximum size of the unread responses on all Exchange streams. Above it, reads are rejected as overloaded."
         ),
     ] = 128 * MiB
-    streams_max: Annotated[int, About("Maximum number of open Exchange streams.")] = 512
-    rpcs_max: Annotated[int, About("Maximum number of concurrent RPCs. An Exchange stream counts as one.")] = 2048
+    memory_bytes: Annotated[
+        int,
+        About(
+            "Memory from which the node derives the number of clients that it accepts: one for every 160 KiB, from "
+            "1,024 to 50,000. With 0, it is the memory limit of the node's container, or else the "
+            "machine's memory.",
+            low=0,
+        ),
+    ] = 0
+    streams_max: Annotated[
+        int, About("Maximum number of open Exchange streams. With 0, it is twice the number of clients.", low=0)
+    ] = 0
+    rpcs_max: Annotated[
+        int,
+        About(
+            "Maximum number of concurrent RPCs on a port. Each method that streams or waits for a lock is counted "
+            "separately from the requests. With 0, such a method may have two RPCs for each client, and the requests "
+            "are limited to one for each client, but to at least 2,048 and at most 16,384.",
+            low=0,
+        ),
+    ] = 0
     streams_per_connection_max: Annotated[
         int,
-        About("Maximum number of concurrent RPCs on one connection. Further RPCs wait in the client or are rejected."),
-    ] = 1024
+        About(
+            "Maximum number of concurrent RPCs on one connection. Further RPCs wait in the client or are rejected. "
+            "With 0, a connection may have about 1,024 requests, and its idle streams are not counted.",
+            low=0,
+        ),
+    ] = 0
     connections_max: Annotated[
-        int, About("Maximum number of client connections. Further connections are closed immediately.")
-    ] = 1024
+        int,
+        About(
+            "Maximum number of client connections on a port. Further connections are closed. With 0, it is the number "
+            "of clients, or three times that on etcd's JSON port.",
+            low=0,
+        ),
+    ] = 0
     disk_reserve_bytes: Annotated[
         int,
         About(
@@ -340,6 +375,38 @@ class Limits:
     timeout_ms_max: Annotated[int, About("Maximum timeout of a request. Longer deadlines are shortened to it.")] = (
         60_000
     )
+
+    @property
+    def clients(self) -> int:
+        """The number of clients for which there is memory. A node sets `memory_bytes` when it starts."""
+        if not self.memory_bytes:
+            return CLIENTS_MAX
+        return min(max(self.memory_bytes // CLIENT_BYTES, CLIENTS_MIN), CLIENTS_MAX)
+
+    @property
+    def connections_allowed(self) -> int:
+        """The limit on the connections of a gRPC port."""
+        return self.connections_max or self.clients
+
+    @property
+    def http_connections_allowed(self) -> int:
+        """The limit on the connections of an HTTP/1.1 port, where each stream needs a connection of its own."""
+        return self.connections_max or (1 + STREAMS_PER_CLIENT) * self.clients
+
+    @property
+    def requests_allowed(self) -> int:
+        """The limit on the concurrent unary RPCs of a port that do not wait for an event."""
+        return self.rpcs_max or min(max(self.clients, REQUESTS_MIN), REQUESTS_MAX)
+
+    @property
+    def long_rpcs_allowed(self) -> int:
+        """The limit on the concurrent RPCs of each other method of a port."""
+        return self.rpcs_max or max(STREAMS_PER_CLIENT * self.clients, self.streams_max + 1)
+
+    @property
+    def exchange_streams_allowed(self) -> int:
+        """The limit on Exchange streams. A client has two while it replaces one."""
+        return self.streams_max or STREAMS_PER_CLIENT * self.clients
 
 
 def _file(meaning: str) -> About:

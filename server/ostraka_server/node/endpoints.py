@@ -21,6 +21,7 @@ from ostraka_server.logging_setup import fields
 from ostraka_server.metrics.registry import Metrics
 from ostraka_server.node import metric_definitions
 from ostraka_server.node.node import Node
+from ostraka_server.node.open_files import REMEDY, OpenFiles
 from ostraka_server.status.node_load import OrcaLoad
 from ostraka_server.status.overview import Overview
 from ostraka_server.status.problems import of_certificate
@@ -41,6 +42,8 @@ class MachinePorts:
         """Create the object that opens a node's network ports. Without `certificates`, no port uses TLS."""
         config, clock = node.config, node.surroundings.clock
         self._node = node
+        self._files = OpenFiles(config)
+        self._files.warn_if_scarce()
         self._front_ends: dict[str, tuple[FrontEnd, Address]] = {"client": (node.services, config.listen_client)}
         """The protocol front ends. Each has its own gRPC server, on the address in the setting `listen_<key>`."""
         names = [name for front_end, _ in self._front_ends.values() for name in service_names(front_end)]
@@ -62,6 +65,12 @@ class MachinePorts:
         monitor = node.status.monitor
         monitor.watch_limit("connections_max", "connections", self._times_full)
         monitor.watch_limit("rpcs_max", "RPCs", lambda: self._rpcs.rejected)
+        monitor.watch_limit("streams_per_connection_max", "streams", lambda: self._rpcs.rejected_on_connection)
+        monitor.watch_rejections(
+            f"{config.node} has reached its limit on open files within the last minute, and rejects further "
+            f"connections at that limit. Spread the clients over more nodes, or {REMEDY}.",
+            lambda: self._files.quota.rejected,
+        )
         self._certificates = certificates
         if certificates is not None:
             monitor.checks.append(partial(of_certificate, config.node, certificates, node.surroundings.wall))
@@ -76,7 +85,7 @@ class MachinePorts:
         if config.listen_etcd is not None or config.listen_etcd_http is not None:
             from ostraka_server.node import etcd_ports  # A node without these ports does not load etcd's API.
 
-            self._etcd = etcd_ports.EtcdPorts(node, self._health, self._rpcs, certificates)
+            self._etcd = etcd_ports.EtcdPorts(node, self._health, self._rpcs, certificates, self._files.quota)
 
     def _times_full(self) -> int:
         etcd = None if self._etcd is None else self._etcd.grpc
@@ -97,6 +106,7 @@ class MachinePorts:
                 self._node.guard,
                 engine=config.effective_rpc_engine,
                 certificates=self._certificates,
+                files=self._files.quota,
             )
             bound[name] = listen(self._servers[name], address, f"listen_{name}", self._certificates)
         if self._etcd is not None:  # The handshakes on the replica port advertise these addresses.
@@ -118,6 +128,8 @@ class MachinePorts:
         for server in self._servers.values():
             await server.start()
         log.info("listening", extra=fields(**{name: str(address) for name, address in bound.items()}))
+        clients = min(config.limits.connections_allowed, self._files.quota.limit)
+        log.info("accepting clients", extra=fields(connections_max=clients, memory_bytes=config.limits.memory_bytes))
 
     def serve(self, serving: Serving) -> None:
         metric_definitions.show_serving(self._metrics, serving)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from ostraka_server.api.capacity import ConnectionQuota
 from ostraka_server.api.etcd.front_end import EtcdApi
 from ostraka_server.api.etcd.grpc_port import etcd_server
 from ostraka_server.api.etcd.http.gateway import JsonGateway
@@ -42,12 +43,15 @@ def etcd_api(node: Node) -> EtcdApi:
 class EtcdPorts:
     """Opens and closes the ports `listen_etcd` and `listen_etcd_http`."""
 
-    def __init__(self, node: Node, health: Health, stats: RpcStats, certificates: Certificates | None) -> None:
+    def __init__(
+        self, node: Node, health: Health, stats: RpcStats, certificates: Certificates | None, files: ConnectionQuota
+    ) -> None:
         self.api = etcd_api(node)
         self._node = node
         self._health = health
         self._stats = stats
         self._certificates = certificates
+        self._files = files
         self.grpc: Server | None = None
         self._http: HttpServer | None = None
 
@@ -55,15 +59,17 @@ class EtcdPorts:
         """Start listening, and return the bound address of each port by its name. Raises PortTaken."""
         config, bound = self._node.config, dict[str, Address]()
         if config.listen_etcd is not None:
-            self.grpc = etcd_server(config, self.api, self._health, self._stats, self._node.guard, self._certificates)
+            self.grpc = etcd_server(
+                config, self.api, self._health, self._stats, self._node.guard, self._certificates, self._files
+            )
             bound["etcd"] = listen(self.grpc, config.listen_etcd, "listen_etcd", self._certificates)
             await self.grpc.start()
         if config.listen_etcd_http is not None:
             clock, certificates = self._node.surroundings.clock, self._certificates
             gateway = JsonGateway(self.api, self._node.guard, config.limits, clock, self._stats)
-            http = self._http = HttpServer(gateway, config.limits, clock)
+            http = self._http = HttpServer(gateway, config.limits, clock, self._files)
             monitor = self._node.status.monitor
-            monitor.watch_limit("connections_max", "HTTP connections", lambda: http.connections_rejected)
+            monitor.watch_limit("connections_max", "HTTP connections", lambda: http.quota.rejected)
             contexts = None if certificates is None else certificates.for_clients()
             bound["etcd_http"] = await self._http.listen(config.listen_etcd_http, contexts)
         self.api.members.own = EtcdAddresses(

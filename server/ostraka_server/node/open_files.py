@@ -1,36 +1,52 @@
-"""Adapts the process's limit on open files and the node's limit on connections to each other."""
+"""Raises the process's limit on open files, and divides it between the node itself and its clients."""
 
 from __future__ import annotations
 
 import logging
 import resource
-from dataclasses import replace
 
+from ostraka_server.api.capacity import ConnectionQuota
 from ostraka_server.config import Config
 from ostraka_server.logging_setup import fields
 
-RESERVED_FILES = 256
-"""The file descriptors that are reserved for the log, the stores, snapshots, other nodes and HTTP."""
+RESERVED_MIN, RESERVED_MAX, RESERVED_SHARE = 256, 2048, 8
+"""An eighth of the descriptors, within these bounds, is kept for the log, the stores, other nodes and operators."""
+
+CLIENTS_EXPECTED = 10_000
+"""Without a configured limit on connections, a node warns only if it has too few files for this many clients."""
+
+REMEDY = "raise the hard limit with LimitNOFILE= (systemd), --ulimit nofile= (Docker) or ulimit -Hn"
 
 log = logging.getLogger("ostraka.node")
 
 
-def raise_open_files_limit(config: Config) -> Config:
-    """Raise the soft limit as far as `limits.connections_max` requires, and return the configuration to use.
+class OpenFiles:
+    """The file descriptors for the connections of clients. A node that ran out of them could not write its log."""
 
-    If the hard limit is too low, `connections_max` is reduced, because a node that runs out of file descriptors cannot
-    write its log and must stop. Each port for clients accepts that many connections.
-    """
-    ports = len(config.client_ports)
-    wanted = ports * config.limits.connections_max + RESERVED_FILES
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft == resource.RLIM_INFINITY or soft >= wanted:
-        return config
-    granted = _raise_soft_limit(soft, wanted if hard == resource.RLIM_INFINITY else min(wanted, hard), hard)
-    if granted == wanted:
-        return config
-    connections_max = max(1, (granted - RESERVED_FILES) // ports)
-    return replace(config, limits=replace(config.limits, connections_max=connections_max))
+    def __init__(self, config: Config) -> None:
+        """Raise the soft limit as far as the limits on connections require, and as the system allows."""
+        self._config = config
+        limits, grpc_ports = config.limits, 1 + (config.listen_etcd is not None)
+        wanted = grpc_ports * limits.connections_allowed
+        wanted += 0 if config.listen_etcd_http is None else limits.http_connections_allowed
+        granted, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        needed = wanted + RESERVED_MAX
+        if granted == resource.RLIM_INFINITY:
+            granted = needed
+        granted = _raise_soft_limit(granted, needed if hard == resource.RLIM_INFINITY else min(needed, hard), hard)
+        reserved = min(max(granted // RESERVED_SHARE, RESERVED_MIN), RESERVED_MAX)
+        # grpcio cannot count its connections in a shared quota, so each port then has an equal part.
+        self._parts = len(config.client_ports) if config.effective_rpc_engine == "grpcio" else 1
+        self.quota = ConnectionQuota(max(1, (granted - reserved) // self._parts))
+        """The quota to pass to each port for clients."""
+
+    def warn_if_scarce(self) -> None:
+        """Warn if the node accepts fewer connections than the operator expects, and name the remedy."""
+        limits, sharing_ports = self._config.limits, len(self._config.client_ports) // self._parts
+        expected = sharing_ports * limits.connections_max or min(limits.clients, CLIENTS_EXPECTED)
+        if self.quota.limit < expected:
+            details = fields(connections_max=self.quota.limit, configured=expected, remedy=REMEDY)
+            log.warning("the limit on open files allows fewer connections than configured", extra=details)
 
 
 def _raise_soft_limit(soft: int, wanted: int, hard: int) -> int:
@@ -47,10 +63,3 @@ def _raise_soft_limit(soft: int, wanted: int, hard: int) -> int:
             wanted = attempt - 1
         attempt = (soft + wanted + 1) // 2
     return soft
-
-
-def warn_about_open_files_limit(wanted: int, connections_max: int) -> None:
-    """Warn that the node accepts fewer connections than configured, and name the remedy."""
-    remedy = "raise the hard limit with LimitNOFILE= (systemd), --ulimit nofile= (Docker) or ulimit -Hn"
-    details = fields(connections_max=connections_max, configured=wanted, remedy=remedy)
-    log.warning("the limit on open files allows fewer connections than configured", extra=details)

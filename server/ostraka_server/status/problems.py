@@ -59,6 +59,7 @@ class ProblemMonitor:
         self._node = node
         self._clock = clock
         self._logged: set[str] = set()
+        self._messages: set[str] = set()
 
     def current(self) -> list[Problem]:
         """Return the problems that the node has now."""
@@ -69,17 +70,26 @@ class ProblemMonitor:
         while True:
             problems = self.current()
             for each in problems:
-                if each.kind not in self._logged:
+                is_new_limit = each.kind == Kind.LIMIT_REACHED and each.message not in self._messages
+                if each.kind not in self._logged or is_new_limit:
                     level = logging.WARNING if each.warning else logging.ERROR
                     log.log(level, "problem found", extra=fields(kind=each.kind, why=each.message))
             kinds = {each.kind for each in problems}
             for kind in sorted(self._logged - kinds):
                 log.info("problem resolved", extra=fields(kind=kind))
-            self._logged = kinds
+            self._logged, self._messages = kinds, {each.message for each in problems}
             await self._clock.sleep(CHECK_INTERVAL_S)
 
     def watch_limit(self, setting: str, what: str, rejections: Callable[[], int]) -> None:
         """Report the limit `setting` for some time after the counter `rejections` has increased."""
+        self.watch_rejections(
+            f"{self._node} has reached limits.{setting} within the last minute, and rejects further {what} at that "
+            "limit. Raise the setting, or spread the clients over more nodes.",
+            rejections,
+        )
+
+    def watch_rejections(self, message: str, rejections: Callable[[], int]) -> None:
+        """Report a limit with this message for some time after the counter `rejections` has increased."""
         seen, reported_until = 0, -inf
 
         def check() -> Iterator[Problem]:
@@ -87,10 +97,7 @@ class ProblemMonitor:
             if (count := rejections()) != seen:
                 seen, reported_until = count, self._clock.now() + LIMIT_REPORTED_S
             if self._clock.now() < reported_until:
-                yield Kind.LIMIT_REACHED.problem(
-                    f"{self._node} has reached limits.{setting} within the last minute, and rejects further {what} at "
-                    "that limit. Raise the setting, or spread the clients over more nodes."
-                )
+                yield Kind.LIMIT_REACHED.problem(message)
 
         self.checks.append(check)
 

@@ -22,6 +22,8 @@ from ostraka_server.logging_setup import LogLimiter, fields
 HANDSHAKE_TIMEOUT_S: Final = 5.0
 HANDSHAKES_MAX: Final = 64
 """The maximum number of concurrent handshakes on one port. Further connections are closed."""
+BACKLOG: Final = 16_384
+"""The number of clients that may wait to be accepted. The kernel may allow fewer (`net.core.somaxconn`)."""
 PAUSE_S: Final = 1.0
 """The pause after a failure to accept a connection, for example because too many files are open."""
 
@@ -39,20 +41,29 @@ class Server(Protocol):
 
 
 async def listen(
-    make: Callable[[], asyncio.Protocol], address: Address, contexts: MadeOfFiles[ssl.SSLContext] | None
+    make: Callable[[], asyncio.Protocol],
+    address: Address,
+    contexts: MadeOfFiles[ssl.SSLContext] | None,
+    *,
+    has_queue: bool = False,
 ) -> Server:
     """Listen on `address`, and call `make` to create the protocol of each connection. Raises OSError.
 
     With `contexts`, connections use TLS. As on the gRPC port, 0.0.0.0 and :: both include IPv4 and IPv6.
+    With `has_queue`, many clients can connect at the same time, and those beyond `HANDSHAKES_MAX` wait for their turn.
     """
-    loop, serving = asyncio.get_running_loop(), contexts is None
+    loop, serving, backlog = asyncio.get_running_loop(), contexts is None, BACKLOG if has_queue else 128
     if (dual_stack := dual_stack_socket(address)) is not None:
-        bound = await loop.create_server(make, sock=dual_stack, start_serving=serving)
+        bound = await loop.create_server(make, sock=dual_stack, backlog=backlog, start_serving=serving)
     else:
-        bound = await loop.create_server(make, address.host, address.port, start_serving=serving)
+        bound = await loop.create_server(make, address.host, address.port, backlog=backlog, start_serving=serving)
     if contexts is None:
         return bound
-    server = _SecureServer(make, contexts, [socket.socket(fileno=os.dup(each.fileno())) for each in bound.sockets])
+    sockets = [socket.socket(fileno=os.dup(each.fileno())) for each in bound.sockets]
+    for each in sockets:
+        each.setblocking(False)
+        each.listen(backlog)
+    server = _SecureServer(make, contexts, sockets, has_queue)
     bound.close()
     return server
 
@@ -74,6 +85,7 @@ class _SecureServer:
         make: Callable[[], asyncio.Protocol],
         contexts: MadeOfFiles[ssl.SSLContext],
         sockets: list[socket.socket],
+        has_queue: bool,
     ) -> None:
         self.sockets = tuple(sockets)
         self._loop = asyncio.get_running_loop()
@@ -81,9 +93,7 @@ class _SecureServer:
         self._contexts = contexts
         self._log_limiter = LogLimiter(BootClock())
         self._handshakes: set[asyncio.Task[None]] = set()
-        for each in sockets:
-            each.setblocking(False)
-            each.listen()
+        self._has_queue = has_queue
         self._accepting = [asyncio.create_task(self._accept(each)) for each in sockets]
 
     def close(self) -> None:
@@ -96,13 +106,15 @@ class _SecureServer:
 
     async def _accept(self, listening: socket.socket) -> None:
         while True:
+            while self._has_queue and len(self._handshakes) >= HANDSHAKES_MAX:
+                await asyncio.wait(self._handshakes, return_when=asyncio.FIRST_COMPLETED)
             try:
                 accepted, _ = await self._loop.sock_accept(listening)
             except OSError as error:
                 log.warning("cannot accept a connection", extra=fields(why=str(error)))
                 await BootClock().sleep(PAUSE_S)
                 continue
-            if len(self._handshakes) >= HANDSHAKES_MAX:
+            if len(self._handshakes) >= HANDSHAKES_MAX and not self._has_queue:
                 accepted.close()
                 continue
             handshake = self._loop.create_task(self._secure(accepted))

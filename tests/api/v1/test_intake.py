@@ -6,7 +6,7 @@ import asyncio
 from unittest.mock import patch
 
 from ostraka.clock import next_turn
-from ostraka_server.api.v1.exchange_service import Intake
+from ostraka_server.calls.intake import Intake
 
 
 class Flood:

@@ -6,7 +6,7 @@ import pytest
 
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import ExchangeRequest
-from ostraka_server.api.v1.exchange_service import Intake
+from ostraka_server.calls.intake import Intake
 from tests.api.v1.exchange_streams import Stream, leading
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.rigs.node.stepped import LIMITS

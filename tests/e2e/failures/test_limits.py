@@ -1,18 +1,19 @@
-"""A real node rejects the streams beyond its limit, and reports that."""
+"""A real node rejects the streams and connections beyond its limits, and reports that."""
 
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections import Counter
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 
 import grpc
 import pytest
 
 from ostraka.v1.exchange_pb2 import ExchangeRequest
-from ostraka_server.config import Limits
-from tests.e2e.harness import Cluster
+from tests.e2e.harness import running
+from tests.e2e.member import environment
 from tests.e2e.workloads.background_load import undisturbed
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
@@ -30,15 +31,17 @@ async def status_of_a_get(stream):
     return await stream.code()
 
 
-def test_streams_beyond_the_limit_are_rejected_without_affecting_other_clients(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+def test_streams_beyond_the_limit_are_rejected_without_affecting_other_clients(tmp_path: Path) -> None:
     async def flood() -> None:
-        async with undisturbed(cluster, tmp_path), grpc.aio.insecure_channel(cluster.endpoints[0]) as channel:
+        async with (
+            running(tmp_path / "cluster", settings="[limits]\nstreams_max = 512\n") as cluster,
+            undisturbed(cluster, tmp_path),
+            grpc.aio.insecure_channel(cluster.endpoints[0]) as channel,
+        ):
             streams = [channel.stream_stream(EXCHANGE)() for _ in range(1000)]
             statuses = Counter(await asyncio.gather(*map(status_of_a_get, streams)))
             assert statuses.keys() == {grpc.StatusCode.OK, grpc.StatusCode.RESOURCE_EXHAUSTED}
-            assert statuses[grpc.StatusCode.OK] <= Limits().streams_max
+            assert statuses[grpc.StatusCode.OK] <= 512
             for stream in streams:
                 stream.cancel()
             async with cluster.client() as client:
@@ -46,3 +49,24 @@ def test_streams_beyond_the_limit_are_rejected_without_affecting_other_clients(
             assert ["limits.streams_max" in each.message for each in problems] == [True]
 
     asyncio.run(flood())
+
+
+def test_an_operator_sees_that_a_node_has_no_connections_left(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        settings = "[limits]\nconnections_max = 8\n"
+        async with running(tmp_path, size=1, settings=settings) as cluster, AsyncExitStack() as stack:
+            (node,) = cluster
+
+            async def connect() -> grpc.StatusCode:
+                channel = grpc.aio.insecure_channel(node.endpoint, [("grpc.use_local_subchannel_pool", 1)])
+                await stack.enter_async_context(channel)
+                return await channel.unary_unary("/grpc.health.v1.Health/Check")(b"").code()
+
+            while await connect() is grpc.StatusCode.OK:
+                pass
+            command = sys.executable, "-m", "ostraka", "health", f"--endpoints={node.endpoint}", "--timeout=60"
+            health = await asyncio.create_subprocess_exec(*command, env=environment(), stdout=asyncio.subprocess.PIPE)
+            assert b"limits.connections_max" in (await health.communicate())[0]
+            assert health.returncode == 0
+
+    asyncio.run(scenario())

@@ -14,6 +14,7 @@ from google.protobuf.message import Message
 
 from ostraka.v1.exchange_pb2 import Error, Reply
 from ostraka_server.access.guard import Credentials, Guard
+from ostraka_server.api.capacity import ConnectionQuota
 from ostraka_server.api.etcd.auth import authorization_of
 from ostraka_server.api.etcd.errors import EtcdError, from_reply
 from ostraka_server.api.etcd.front_end import EtcdApi, admission_error
@@ -44,6 +45,7 @@ def etcd_server(
     stats: RpcStats,
     guard: Guard,
     certificates: Certificates | None = None,
+    files: ConnectionQuota | None = None,
 ) -> Server:
     """Return a gRPC server, without ports, for etcd's methods and for health checks."""
 
@@ -67,6 +69,7 @@ def etcd_server(
         conventions=CONVENTIONS,
         policy=policy,
         certificates=certificates,
+        files=files,
     )
 
 

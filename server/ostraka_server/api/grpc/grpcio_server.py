@@ -12,6 +12,7 @@ from grpc_channelz.v1.channelz_pb2 import GetServerSocketsRequest, GetServersReq
 
 from ostraka.clock import Clock, SystemWallClock
 from ostraka.tls import GrpcCredentials, MadeOfFiles, Pem, Tls
+from ostraka_server.api.capacity import ConnectionQuota
 from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX, METADATA_BYTES_MAX, PING_INTERVAL_MIN_MS, Policy
 from ostraka_server.config import Address, Limits
 from ostraka_server.tls.certificates import Certificates
@@ -29,9 +30,19 @@ _UNLIMITED = 2**31 - 1
 class GrpcioServer:
     """A `grpc.aio.Server` with this node's limits. It implements `server.Server`."""
 
-    def __init__(self, services: grpc.GenericRpcHandler, limits: Limits, policy: Policy, clock: Clock) -> None:
-        self._server = grpc.aio.server(handlers=(services,), options=list(_options(limits, policy).items()))
-        self.times_full = ConnectionLimit(limits.connections_max, clock).times_reached
+    def __init__(
+        self,
+        services: grpc.GenericRpcHandler,
+        limits: Limits,
+        policy: Policy,
+        clock: Clock,
+        files: ConnectionQuota | None = None,
+    ) -> None:
+        """Create the server. It cannot count its connections in `files`, so no other server may share that quota."""
+        connections_max = min(limits.connections_allowed, _UNLIMITED if files is None else files.limit)
+        options = _options(limits, policy, connections_max)
+        self._server = grpc.aio.server(handlers=(services,), options=list(options.items()))
+        self.times_full = ConnectionLimit(connections_max, clock).times_reached
 
     def bind(self, address: Address, certificates: Certificates | None) -> int:
         try:
@@ -48,17 +59,17 @@ class GrpcioServer:
         await self._server.stop(grace)
 
 
-def _options(limits: Limits, policy: Policy) -> dict[str, int]:
+def _options(limits: Limits, policy: Policy, connections_max: int) -> dict[str, int]:
     return {
         "grpc.so_reuseport": 0,  # Otherwise a second node on the same port would silently get half of the RPCs.
         "grpc.max_receive_message_length": policy.request_bytes_max,
         "grpc.max_send_message_length": -1,  # The services limit the size of their responses.
-        "grpc.max_concurrent_streams": limits.streams_per_connection_max,
+        "grpc.max_concurrent_streams": limits.streams_per_connection_max or _UNLIMITED,  # It cannot change later.
         "grpc.http2.bdp_probe": 0,
         "grpc.http2.lookahead_bytes": AHEAD_BYTES_MAX,
         "grpc.max_metadata_size": METADATA_BYTES_MAX,
         "grpc.absolute_max_metadata_size": METADATA_BYTES_MAX,  # Otherwise larger metadata fails at random.
-        "grpc.max_allowed_incoming_connections": limits.connections_max,
+        "grpc.max_allowed_incoming_connections": connections_max,
         "grpc.max_connection_idle_ms": limits.connection_idle_ms,
         "grpc.max_connection_age_ms": _UNLIMITED if policy.age_ms is None else policy.age_ms,
         "grpc.max_connection_age_grace_ms": _UNLIMITED if policy.age_ms is None else policy.age_grace_ms,

@@ -24,12 +24,14 @@ from google.protobuf.message import DecodeError
 from ostraka.clock import Clock, next_turn
 from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.access.guard import ClientCaller, Credentials, Guard
+from ostraka_server.api.capacity import LongRpcs, is_request
 from ostraka_server.api.grpc.context import Context, abort, seconds_left
 from ostraka_server.api.grpc.credentials import chain_of, credentials_of
 from ostraka_server.api.grpc.orca import Load, Trailers
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import set_caller
 from ostraka_server.calls.conditions import Condition
+from ostraka_server.config import Limits
 from ostraka_server.logging_setup import LogLimiter, fields
 from ostraka_server.metrics.histogram import seconds
 from ostraka_server.tls.node_names import Check
@@ -81,6 +83,8 @@ class RpcStats(dict[str, MethodStats]):
 
     rejected = 0
     """The number of RPCs that were rejected because of `rpcs_max`."""
+    rejected_on_connection = 0
+    """The same for `streams_per_connection_max`."""
 
     def unary_rpcs(self) -> Counter[int]:
         """Return the number of completed unary RPCs of all methods, by status code."""
@@ -128,10 +132,12 @@ class Interceptor(grpc.GenericRpcHandler):
         guard: Guard | None = None,
         conventions: Conventions = NATIVE,
         check_client: Check | None = None,
+        long_rpcs: LongRpcs | None = None,
     ) -> None:
         """Create the dispatcher that counts, limits and checks the RPCs of one gRPC server.
 
-        `rpcs_max` limits the number of concurrent RPCs. Reports from `load` go into the trailers of unary RPCs.
+        `rpcs_max` limits the number of concurrent requests, and `long_rpcs` the other RPCs.
+        Reports from `load` go into the trailers of unary RPCs.
         Without a `guard`, every RPC is allowed. `check_client` is applied to each RPC, because gRPC has no hook for
         handshakes.
         """
@@ -141,6 +147,7 @@ class Interceptor(grpc.GenericRpcHandler):
         self.conventions = conventions
         self.rpcs_max = rpcs_max
         self.running = 0
+        self.long_rpcs = long_rpcs or LongRpcs(Limits(rpcs_max=rpcs_max))
         self.clock = clock
         self.stats = stats
         self._trailers = None if load is None else Trailers(load)
@@ -170,10 +177,11 @@ class Interceptor(grpc.GenericRpcHandler):
         kind, make_handler = _KINDS[handler.request_streaming, handler.response_streaming]
         stats = self.stats.setdefault(method, MethodStats(kind))
         trailers = self._trailers if kind == "unary" else None
+        counted = _Rpc if is_request(method, is_stream=kind != "unary") else _LongRpc
         inner: Any = handler.unary_unary or handler.stream_unary or handler.unary_stream or handler.stream_stream
 
         async def coroutine(request: Any, context: Context) -> Any:
-            with _Rpc(self, stats, context) as rpc:
+            with counted(self, stats, context) as rpc:
                 if (error := rpc.admit(method, request)) is not None:
                     await self.conventions.abort(context, error)
                 response = await inner(request, context)
@@ -184,7 +192,7 @@ class Interceptor(grpc.GenericRpcHandler):
                 return response
 
         async def generator(request: Any, context: Context) -> AsyncIterator[Any]:
-            with _Rpc(self, stats, context) as rpc:
+            with counted(self, stats, context) as rpc:
                 if (error := rpc.admit(method, request)) is not None:
                     await self.conventions.abort(context, error)
                 async for response in inner(request, context):
@@ -233,6 +241,10 @@ class _Rpc:
                 return rejection.error
         if isinstance(request, Malformed):
             return request.error()
+        return self._count(method)
+
+    def _count(self, method: str) -> Error | None:
+        interceptor = self._interceptor
         if interceptor.running >= interceptor.rpcs_max:
             interceptor.stats.rejected += 1
             return errors.overloaded(f"this node's quota of concurrent RPCs, rpcs_max ({interceptor.rpcs_max}),").error
@@ -254,3 +266,32 @@ class _Rpc:
             code = grpc.StatusCode.UNKNOWN  # This is how gRPC reports an exception.
         self._stats.handled[code.value[0]] += 1
         self._stats.seconds.observe(self._interceptor.clock.now() - self._started_at)
+
+
+class _LongRpc(_Rpc):
+    """An RPC that is counted in `LongRpcs`, and therefore takes no capacity from the requests."""
+
+    __slots__ = ("_entered",)
+
+    def __init__(self, interceptor: Interceptor, stats: MethodStats, context: Context) -> None:
+        super().__init__(interceptor, stats, context)
+        self._entered: tuple[str, str] | None = None
+
+    def _count(self, method: str) -> Error | None:
+        interceptor, peer = self._interceptor, self._context.peer()
+        if (exceeded := interceptor.long_rpcs.enter(method, peer)) is None:
+            self._entered = method, peer
+            return None
+        setting, limit = exceeded
+        if setting == "rpcs_max":
+            interceptor.stats.rejected += 1
+        else:
+            interceptor.stats.rejected_on_connection += 1
+        return errors.overloaded(
+            f"the quota of concurrent {method.rpartition('/')[2]} RPCs, {setting} ({limit}),"
+        ).error
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if self._entered is not None:
+            self._interceptor.long_rpcs.leave(*self._entered)
+        super().__exit__(kind, error, traceback)

@@ -12,6 +12,7 @@ import grpc
 from ostraka.clock import BootClock, Clock
 from ostraka_server.access.guard import Guard
 from ostraka_server.api import PortTaken
+from ostraka_server.api.capacity import ConnectionQuota, LongRpcs
 from ostraka_server.api.grpc.builtin.server import BuiltinServer
 from ostraka_server.api.grpc.grpcio_server import GrpcioServer
 from ostraka_server.api.grpc.interceptor import NATIVE, Conventions, Interceptor, RpcStats
@@ -37,7 +38,7 @@ class Server(Protocol):
         """Return a number that grows whenever the server is at its limit of connections."""
 
 
-ENGINES: dict[str, Callable[[Interceptor, Limits, Policy, Clock], Server]] = {
+ENGINES: dict[str, Callable[[Interceptor, Limits, Policy, Clock, ConnectionQuota | None], Server]] = {
     "builtin": BuiltinServer,
     "grpcio": GrpcioServer,
 }
@@ -57,18 +58,22 @@ def new_server(
     conventions: Conventions = NATIVE,
     policy: Policy | None = None,
     certificates: Certificates | None = None,
+    files: ConnectionQuota | None = None,
 ) -> Server:
     """Return a server, without ports, for the services that `add` registers.
 
     Its RPCs are counted in `stats`, and reports from `load` go into the trailers of unary RPCs. Without a
     `guard`, every RPC is allowed. `policy` replaces the one that suits `ostraka.v1`.
-    `certificates` must be those that are passed to `listen`.
+    `certificates` must be those that are passed to `listen`. `files` is the quota of connections that the limit on
+    open files leaves to the server, which other servers may share.
     """
     stats, clock = RpcStats() if stats is None else stats, BootClock()
     check_client = None if certificates is None else certificates.check_client
-    interceptor = Interceptor(limits.rpcs_max, clock, stats, load, guard, conventions, check_client)
+    interceptor = Interceptor(
+        limits.requests_allowed, clock, stats, load, guard, conventions, check_client, LongRpcs(limits)
+    )
     interceptor.register(add)
-    return ENGINES[engine or DEFAULT_ENGINE](interceptor, limits, policy or native_policy(limits), clock)
+    return ENGINES[engine or DEFAULT_ENGINE](interceptor, limits, policy or native_policy(limits), clock, files)
 
 
 def listen(

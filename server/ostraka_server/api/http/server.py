@@ -23,7 +23,9 @@ from ostraka.clock import Clock, next_turn, time_limit
 from ostraka.tls import MadeOfFiles
 from ostraka_server.access.guard import Credentials
 from ostraka_server.api import PortTaken
+from ostraka_server.api.capacity import ConnectionQuota
 from ostraka_server.calls.call import Caller, acting_as
+from ostraka_server.calls.intake import Intake
 from ostraka_server.config import Address, Limits
 from ostraka_server.config.parsers import is_loopback
 from ostraka_server.logging_setup import fields
@@ -47,6 +49,9 @@ LINGER_S: Final = 2.0
 could lose the response."""
 
 JSON: Final = "application/json"
+
+ITERATION_STEPS_MAX: Final = 64
+"""The number of requests that start, or of connections that end, in one iteration of the event loop."""
 
 _KEEPALIVE: Final = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 5}
 """These options detect within 15 s that the host of an idle watch has disappeared."""
@@ -112,12 +117,17 @@ class Application(Protocol):
 
 
 class HttpServer:
-    """Accepts up to `limits.connections_max` connections, and passes their requests to an application."""
+    """Accepts a limited number of connections, and passes their requests to an application."""
 
-    def __init__(self, application: Application, limits: Limits, clock: Clock) -> None:
+    def __init__(
+        self, application: Application, limits: Limits, clock: Clock, files: ConnectionQuota | None = None
+    ) -> None:
+        """Create the server. `files` is the quota of connections that it shares with other ports for clients."""
         self.application, self.limits, self.clock = application, limits, clock
         self.connections: set[Connection] = set()
-        self.connections_rejected = 0
+        self.quota = ConnectionQuota(limits.http_connections_allowed, files)
+        self.intake = Intake(ITERATION_STEPS_MAX)
+        self._is_for_clients = files is not None
         self._listener: listening.Server | None = None
 
     def new_connection(self) -> Connection:
@@ -127,7 +137,9 @@ class HttpServer:
     async def listen(self, address: Address, contexts: MadeOfFiles[ssl.SSLContext] | None = None) -> Address:
         """Start accepting connections, with TLS if `contexts` is given. Return the bound address. Raises PortTaken."""
         try:
-            self._listener = await listening.listen(self.new_connection, address, contexts)
+            self._listener = await listening.listen(
+                self.new_connection, address, contexts, has_queue=self._is_for_clients
+            )
         except OSError as error:
             raise PortTaken(
                 f"cannot listen on {address} ({error.strerror}): stop what uses it, or set {self.application.setting}"
@@ -167,8 +179,7 @@ class Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's transports do not inherit from it.
-        if len(self._server.connections) >= self._server.limits.connections_max:
-            self._server.connections_rejected += 1
+        if not self._server.quota.take():
             self._is_discarding = True
             return self._transport.abort()
         self._server.connections.add(self)
@@ -176,9 +187,10 @@ class Connection(asyncio.Protocol):
         self._task = asyncio.create_task(self._run(_peer_of(transport)))
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._server.connections.discard(self)
         if self._task is not None:
-            self._task.cancel()
+            self._server.connections.discard(self)
+            self._server.quota.release()
+            self._server.intake.run(self._task.cancel)
 
     def data_received(self, data: bytes) -> None:
         if not self._is_discarding:
@@ -204,6 +216,10 @@ class Connection(asyncio.Protocol):
     def has_whole_request(self) -> bool:
         """Whether the current request has been read to its end. An offer to switch protocols is ignored."""
         return self.http.their_state not in (h11.IDLE, h11.SEND_BODY, h11.ERROR)
+
+    def allows_waiting(self) -> bool:
+        """Return whether the port keeps enough connections for other requests if this one waits for an event."""
+        return self._server.quota.allows_waiting()
 
     def retire(self) -> asyncio.Task[None]:
         """Close the connection as soon as it has no request in flight. Return its task."""
@@ -279,6 +295,7 @@ class Connection(asyncio.Protocol):
         application, exchange = self._server.application, None
         self._is_busy = True
         try:
+            await self._server.intake.enter()
             exchange = Exchange(self, await self._receive_head(), peer)
             exchange.check()
             with acting_as(application.identify(exchange)):
@@ -340,7 +357,7 @@ class Connection(asyncio.Protocol):
         if self._is_discarding or self._unread or self.http.their_state in (h11.SEND_BODY, h11.ERROR):
             self._discard_input()
             if self._transport.can_write_eof():
-                with suppress(OSError):
+                with suppress(OSError, RuntimeError):  # The client has closed the connection already.
                     self._transport.write_eof()
             await self._clock.sleep(LINGER_S)
         self._transport.close()
@@ -354,6 +371,7 @@ class Exchange:
         self.peer = peer
         self.method = request.method.decode("latin-1")
         self.path = request.target.decode("latin-1").partition("?")[0]
+        self.allows_waiting = connection.allows_waiting
         self._connection = connection
         self.headers: dict[str, list[str]] = {}
         for name, value in request.headers:

@@ -111,6 +111,8 @@ class Http2:
         """Whether the connection must be closed after the remaining output."""
         self.output_bytes = self.unsent_bytes = 0
         """The size of the output, and of the data that still waits in the streams."""
+        self.streams_max = settings.streams_max
+        """The limit on concurrent streams that was announced last."""
         self._settings = settings
         self._accept: Callable[[Stream, Headers], Receiver | None] | None = accept
         self._input, self._position = b"", 0
@@ -237,6 +239,12 @@ class Http2:
         """Let the client send `size` more bytes on an open stream."""
         stream.window += size
         self._emit_number(frames.WINDOW_UPDATE, stream.id, size)
+
+    def allow_streams(self, streams_max: int) -> None:
+        """Announce another limit on concurrent streams."""
+        if not self.is_closed:
+            self.streams_max = streams_max
+            self._emit(frame(frames.SETTINGS, 0, 0, frames.SETTING.pack(frames.MAX_CONCURRENT_STREAMS, streams_max)))
 
     def ping(self) -> None:
         """Ask the client for a sign of life."""
@@ -405,7 +413,7 @@ class Http2:
 
     def _open(self, number: int, headers: Headers, header_bytes: int) -> Stream | None:
         stream = Stream(number, self._settings.window_bytes, header_bytes)
-        accept = self._accept if len(self.streams) < self._settings.streams_max else None
+        accept = self._accept if len(self.streams) < self.streams_max else None
         if accept is None or (receiver := accept(stream, headers)) is None:
             self._emit_number(frames.RST_STREAM, number, ErrorCode.REFUSED_STREAM)
             return None

@@ -31,6 +31,7 @@ from ostraka_server.api.grpc.orca import Load
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call, current_caller
 from ostraka_server.calls.conditions import carries_rows, is_overloaded
+from ostraka_server.calls.intake import Intake
 from ostraka_server.commands.table import CHANGES
 from ostraka_server.config import Limits
 from ostraka_server.gateway.gateway import Gateway
@@ -106,11 +107,11 @@ class ExchangeService:
     async def exchange(self, _: Any, context: Context) -> None:
         """Serve one stream until it breaks, or until the client has half-closed it and received all replies."""
         limits, clock = self._limits, self._clock
-        if self.streams >= limits.streams_max:
+        if self.streams >= (limit := limits.exchange_streams_allowed):
             self.streams_rejected += 1
             await abort(
                 context,
-                errors.overloaded(f"this node's quota of open streams, streams_max ({limits.streams_max}),").error,
+                errors.overloaded(f"this node's quota of open streams, streams_max ({limit}),").error,
             )
         stream = _Stream(self, self._gateway, limits)
         writer = asyncio.create_task(stream.write(context, self._load))
@@ -163,44 +164,6 @@ class ExchangeService:
                 raise
             return stream.termination
         return None
-
-
-class Intake:
-    """Limits how many calls from client streams are admitted per event loop iteration. Excess batches wait in order.
-
-    Hundreds of busy streams could otherwise delay the node's heartbeats until the other nodes start an election.
-    Batches are not divided, so the last batch of an iteration may exceed the limit. The allowance is renewed only once
-    it is used up, so a lone call schedules no callback.
-    """
-
-    def __init__(self, calls_max: int) -> None:
-        self._calls_max = self._calls_left = calls_max
-        self._waiting: deque[tuple[int, asyncio.Future[None]]] = deque()
-
-    async def enter(self, calls: int) -> None:
-        """Wait until a batch of `calls` calls fits the limit per event loop iteration.
-
-        Submit it without awaiting anything.
-        """
-        if self._calls_left > 0:  # Batches wait only while the allowance is used up.
-            self._charge(calls)
-        else:
-            entered: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._waiting.append((calls, entered))
-            await entered
-
-    def _charge(self, calls: int) -> None:
-        self._calls_left -= calls
-        if self._calls_left <= 0:
-            asyncio.get_running_loop().call_soon(self._renew)
-
-    def _renew(self) -> None:
-        self._calls_left = self._calls_max
-        while self._waiting and self._calls_left > 0:
-            calls, entered = self._waiting.popleft()
-            if not entered.done():  # Otherwise its stream has ended.
-                self._charge(calls)
-                entered.set_result(None)
 
 
 class _Stream:

@@ -142,12 +142,30 @@ async def test_concurrent_calls_are_limited_and_counted(clock: VirtualClock) -> 
     watcher = node.connect()
     watcher.send(request("/v3/watch", WATCH))
     await watcher.head()
+    assert (await node.connect().post("/v3/watch", WATCH)).status == 429
+    slow = node.connect()
+    slow.send(request("/v3/kv/range", KEY)[:-1])
+    await turns()
     assert (await node.connect().post("/v3/kv/put", KEY)).status == 429
-    watcher.disconnect()
+    slow.disconnect()
     await turns()
     assert (await node.connect().post("/v3/kv/put", KEY)).status == 200
     assert (await node.connect().post("/v3/kv/put", b"{")).status == 400
     assert (node.stats[PUT].started, node.stats[PUT].handled) == (3, {8: 1, 0: 1, 3: 1})
+
+
+@virtual_time
+async def test_watches_leave_connections_for_requests(clock: VirtualClock) -> None:
+    node = JsonNode(clock, Limits(connections_max=3))
+    for watcher in node.connect(), node.connect():
+        watcher.send(request("/v3/watch", WATCH))
+        await watcher.head()
+    rejected = node.connect()
+    assert (await rejected.post("/v3/watch", WATCH)).status == 429
+    rejected.disconnect()
+    await turns()
+    assert (await node.connect().post("/v3/kv/put", KEY)).status == 200
+    assert node.server.quota.rejected == 1
 
 
 @pytest.mark.parametrize("is_stream", [False, True])

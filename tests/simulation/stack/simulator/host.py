@@ -306,10 +306,11 @@ class Life:
         self._process = process
         self.node = process.call(Node, host.config, surroundings)
         self.node.access.exposure = lambda: ""  # The simulated network has no TLS, and nobody can overhear it.
-        self._interceptor = Interceptor(host.config.limits.rpcs_max, process.clock, RpcStats(), guard=self.node.guard)
+        rpcs_max = host.config.limits.requests_allowed
+        self._interceptor = Interceptor(rpcs_max, process.clock, RpcStats(), guard=self.node.guard)
         self.node.services.add_to(cast(Any, self._interceptor))
         self._etcd_interceptor = Interceptor(
-            host.config.limits.rpcs_max, process.clock, RpcStats(), guard=self.node.guard, conventions=CONVENTIONS
+            rpcs_max, process.clock, RpcStats(), guard=self.node.guard, conventions=CONVENTIONS
         )
         if host.config.listen_etcd is not None:
             self._etcd_interceptor.add_generic_rpc_handlers(services_of(process.call(etcd_api, self.node)))

@@ -17,6 +17,7 @@ from google.protobuf.message import Message
 from ostraka.clock import Clock, next_turn, time_limit
 from ostraka.errors import Status
 from ostraka_server.access.guard import ClientCaller, Guard, client_caller
+from ostraka_server.api.capacity import LongRpcs, is_request, only_waits
 from ostraka_server.api.etcd.auth import authorization_of
 from ostraka_server.api.etcd.errors import EtcdError, Known, deadline_exceeded, from_reply
 from ostraka_server.api.etcd.front_end import EtcdApi, admission_error
@@ -73,6 +74,7 @@ class JsonGateway:
             "/health": self._health,
         }
         self._running = 0
+        self._long_rpcs = LongRpcs(limits)
 
     def identify(self, exchange: Exchange) -> ClientCaller:
         return self._guard.caller(exchange.peer.credentials(authorization_of(_metadata(exchange))))
@@ -140,12 +142,26 @@ class JsonGateway:
         cleanup.callback(caller.close)
         if (rejection := caller.open(method.path, is_stream=method.streams_responses)) is not None:
             raise admission_error(rejection)
-        if self._running >= self._limits.rpcs_max:
+        if is_request(method.path, is_stream=method.streams_responses):
+            self._count_request(cleanup)
+        else:
+            self._count_long_rpc(method.path, exchange, cleanup)
+        self._api.check_enabled(method)
+
+    def _count_request(self, cleanup: ExitStack) -> None:
+        if self._running >= self._limits.requests_allowed:
             self._stats.rejected += 1
             raise Known.TOO_MANY_REQUESTS.error()
-        self._api.check_enabled(method)
         self._running += 1
         cleanup.callback(self._count_end)
+
+    def _count_long_rpc(self, path: str, exchange: Exchange, cleanup: ExitStack) -> None:
+        if only_waits(path) and not exchange.allows_waiting():
+            raise Known.TOO_MANY_REQUESTS.error()
+        if self._long_rpcs.enter(path, exchange.peer.address) is not None:
+            self._stats.rejected += 1
+            raise Known.TOO_MANY_REQUESTS.error()
+        cleanup.callback(self._long_rpcs.leave, path, exchange.peer.address)
 
     def _count_end(self) -> None:
         self._running -= 1

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 from math import inf
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from grpc import StatusCode
 
@@ -39,6 +39,9 @@ INCOMPLETE_REQUESTS_MAX: Final = 4096
 ASSURED_STREAMS: Final = 8
 """The number of streams that a connection may open even if other connections have too many incomplete requests."""
 
+LONG_RPCS_STEP: Final = 128
+"""The change in the number of a connection's long RPCs after which it announces another limit on its streams."""
+
 AGE_JITTER: Final = 0.1
 
 log = logging.getLogger("ostraka.tls")
@@ -60,7 +63,8 @@ class Connection(asyncio.Protocol):
         """The RPCs that wait until they may receive a large request."""
         self._reserved_bytes = self._unsent_bytes = 0
         """This connection's parts of the server's totals."""
-        self._is_flush_due = self._is_reading_paused = self._is_closing = False
+        self._long_rpcs = 0
+        self._is_flush_due = self._is_reading_paused = self._is_closing = self._is_made = False
         self._is_writing_paused = True
         policy, now = server.policy, server.clock.now()
         self._opened_at = self._heard_at = self._flushed_at = self._idle_since = now
@@ -84,9 +88,14 @@ class Connection(asyncio.Protocol):
         """Lets one RPC of this connection at a time wait for the server's lock of the same name."""
         return asyncio.Lock()
 
+    @property
+    def is_open(self) -> bool:
+        """Whether the connection has its socket, and has not been aborted."""
+        return self._is_made and not self._transport.is_closing()
+
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's transports do not inherit from it.
-        self._is_writing_paused = False
+        self._is_writing_paused, self._is_made = False, True
         self._on_timer()
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -176,6 +185,12 @@ class Connection(asyncio.Protocol):
                 StatusCode.RESOURCE_EXHAUSTED, why + "discarded: read responses faster, or send fewer RPCs"
             )
 
+    def exempt(self, task: asyncio.Task[Any]) -> None:
+        """Keep the stream of a long RPC from counting toward the connection's default limit while its task runs."""
+        if not self.server.limits.streams_per_connection_max:
+            self._count_long_rpcs(1)
+            task.add_done_callback(lambda _: self._count_long_rpcs(-1))
+
     def on_rpc_closed(self, rpc: Rpc) -> None:
         """Forget an RPC whose stream has been closed."""
         del self._rpcs[rpc]
@@ -223,6 +238,13 @@ class Connection(asyncio.Protocol):
         if rpc.deadline < self._timer_at:
             self._set_timer(rpc.deadline)
         return rpc
+
+    def _count_long_rpcs(self, change: int) -> None:
+        self._long_rpcs += change
+        streams_max = self.server.settings.streams_max + self._long_rpcs
+        if abs(streams_max - self.http.streams_max) >= LONG_RPCS_STEP:
+            self.http.allow_streams(streams_max)
+            self.flush_soon()
 
     def _wake_next_to_reserve(self) -> None:
         if self._reserving:

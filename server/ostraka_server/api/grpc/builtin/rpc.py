@@ -8,18 +8,22 @@ import logging
 import zlib
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import aclosing
+from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
 
 import grpc
 from grpc import StatusCode
 
 from ostraka.clock import next_turn
+from ostraka_server.api.capacity import WAITING_METHODS
 from ostraka_server.api.grpc.builtin import wire
 from ostraka_server.api.grpc.builtin.wire import PREFIX, Metadata, RpcFailure
+from ostraka_server.api.grpc.context import abort
 from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX, METADATA_BYTES_MAX
 from ostraka_server.api.http2.frames import ErrorCode, Headers
 from ostraka_server.api.http2.protocol import Stream
+from ostraka_server.calls.conditions import Condition
 from ostraka_server.logging_setup import fields
 
 if TYPE_CHECKING:
@@ -35,6 +39,13 @@ INFLATED_STEP_BYTES: Final = 1 << 20
 
 WRITE_AHEAD_BYTES: Final = 64 << 10
 """The size of a connection's output above which `write` waits until it has been passed to the socket."""
+
+_WAITING_PATHS: Final = frozenset(map(str.encode, WAITING_METHODS))
+
+_TOO_MANY_CONNECTIONS: Final = Condition.TOO_MANY_CONNECTIONS.reply(
+    "this node has reached limits.connections_max or its limit on open files, and accepts new connections only for "
+    "administration: use another node, or close unused clients"
+)
 
 log = logging.getLogger("ostraka.node")
 
@@ -165,7 +176,7 @@ class Rpc:
         self._buffer, self._wants_data, self._task = b"", False, None
         self._connection.on_rpc_closed(self)
         for callback in self._callbacks:
-            asyncio.get_running_loop().call_soon(callback, self)
+            self._connection.server.cancellations.run(partial(asyncio.get_running_loop().call_soon, callback, self))
         self._callbacks = ()
 
     def wake_reader(self) -> None:
@@ -183,14 +194,17 @@ class Rpc:
             self._end()
 
     def _cancel(self) -> None:
-        for waiting in (self._task, self._readable, self._writable):  # Other tasks of the handler may be waiting too.
-            if waiting is not None:
-                waiting.cancel()
+        waiting = self._task, self._readable, self._writable  # Other tasks of the handler may be waiting too.
+        self._connection.server.cancellations.run(partial(_cancel_all, waiting))
 
     async def _run(self, named: Mapping[bytes, bytes]) -> None:
         http_status = 200
         try:
             handler = self._handler = self._check(named)
+            if self._connection in self._connection.server.spare:
+                await self._check_spare(named[b":path"].decode())
+            if (handler.response_streaming or named[b":path"] in _WAITING_PATHS) and self._task is not None:
+                self._connection.exempt(self._task)
             if handler.request_streaming:
                 request: Any = self._requests()
             elif (request := await self._read(is_only=True)) is grpc.aio.EOF:
@@ -228,6 +242,12 @@ class Rpc:
         if self.deadline == inf and b"grpc-timeout" in named:
             raise RpcFailure(StatusCode.INTERNAL, "grpc-timeout must be a number and a unit, such as 500m")
         return self._connection.server.handler_of(named.get(b":path", b""))
+
+    async def _check_spare(self, method: str) -> None:
+        """End the RPC and its connection, unless the connection may call this method although the port is full."""
+        if not self._connection.server.admits_on_spare(self._connection, method):
+            self._connection.drain()
+            await abort(cast(Any, self), _TOO_MANY_CONNECTIONS.error)
 
     async def _requests(self) -> AsyncIterator[Any]:
         while (request := await self.read()) is not grpc.aio.EOF:
@@ -361,6 +381,12 @@ class Rpc:
         if self._code is None and not self._trailing:
             return wire.OK_TRAILERS
         return wire.trailers(self._code or StatusCode.OK, self._details, self._trailing)
+
+
+def _cancel_all(waiting: Sequence[asyncio.Future[None] | None]) -> None:
+    for each in waiting:
+        if each is not None:
+            each.cancel()
 
 
 def _wake(waiting: asyncio.Future[None] | None) -> None:

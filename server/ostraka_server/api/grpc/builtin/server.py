@@ -17,21 +17,23 @@ import grpc
 from ostraka._shared.waiting import within
 from ostraka.clock import Clock
 from ostraka.tls import MadeOfFiles
+from ostraka_server.api.capacity import OPERATOR_METHODS, SPARE_CONNECTIONS, ConnectionQuota
 from ostraka_server.api.grpc.builtin.connection import Connection
 from ostraka_server.api.grpc.builtin.turns import Turns
 from ostraka_server.api.grpc.builtin.wire import RpcFailure
 from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX, METADATA_BYTES_MAX, PING_INTERVAL_MIN_MS, Policy
 from ostraka_server.api.http2.protocol import Settings
+from ostraka_server.calls.intake import Intake
 from ostraka_server.config import Address, Limits
 from ostraka_server.logging_setup import LogLimiter, fields
 from ostraka_server.tls import listening
 from ostraka_server.tls.certificates import Certificates
 
-BACKLOG: Final = 16_384
-"""The number of connections that may wait to be accepted. The kernel may allow fewer (`net.core.somaxconn`)."""
-
 ACCEPTS_MAX: Final = 32
 """The number of connections that a socket accepts in one iteration of the event loop."""
+
+REQUESTS_PER_CONNECTION: Final = 1024
+"""The number of streams that a connection may have besides its long RPCs, unless its limit is configured."""
 
 CLEANUP_S: Final = 1.0
 """How long a server that stops waits for the handlers that it has cancelled."""
@@ -49,10 +51,17 @@ class _Call(NamedTuple):
 class BuiltinServer:
     """A gRPC server on the running event loop. It implements `server.Server`."""
 
-    def __init__(self, services: grpc.GenericRpcHandler, limits: Limits, policy: Policy, clock: Clock) -> None:
+    def __init__(
+        self,
+        services: grpc.GenericRpcHandler,
+        limits: Limits,
+        policy: Policy,
+        clock: Clock,
+        files: ConnectionQuota | None = None,
+    ) -> None:
         self.limits, self.policy, self.clock = limits, policy, clock
         self.settings = Settings(
-            limits.streams_per_connection_max,
+            limits.streams_per_connection_max or REQUESTS_PER_CONNECTION,
             AHEAD_BYTES_MAX,
             METADATA_BYTES_MAX,
             PING_INTERVAL_MIN_MS / 1000,
@@ -66,7 +75,11 @@ class BuiltinServer:
         """The size of the large requests that are being received, and of the responses that wait for their clients."""
         self.incomplete_requests = 0
         """The number of RPCs that wait for their only request."""
-        self.connections_rejected = 0
+        self.cancellations = Intake()
+        self.spare: dict[Connection, bool] = {}
+        """The connections beyond the limit, oldest first, and whether each has called one of `OPERATOR_METHODS`."""
+        self._quota = ConnectionQuota(limits.connections_allowed, files)
+        self._serves_operators = False
         self._services: Any = services
         self._handlers: dict[bytes, Any] = {}
         self._sockets: dict[socket.socket, MadeOfFiles[ssl.SSLContext] | None] = {}
@@ -81,10 +94,11 @@ class BuiltinServer:
         bound = bound or socket.create_server((address.host, address.port), family=family)
         self._sockets[bound] = None if certificates is None else certificates.for_grpc()
         bound.setblocking(False)
-        bound.listen(BACKLOG)
+        bound.listen(listening.BACKLOG)
         return int(bound.getsockname()[1])
 
     async def start(self) -> None:
+        self._serves_operators = any(self._services.service(_Call(each)) for each in OPERATOR_METHODS)
         for each in self._sockets:
             self._resume_accepting(each)
 
@@ -107,7 +121,7 @@ class BuiltinServer:
             await within(self.clock, self.clock.now() + CLEANUP_S, asyncio.wait(self._tasks))
 
     def times_full(self) -> int:
-        return self.connections_rejected
+        return self._quota.rejected
 
     def handler_of(self, path: bytes) -> Any:
         """Return the `grpc.RpcMethodHandler` of a method. Raises RpcFailure."""
@@ -123,7 +137,19 @@ class BuiltinServer:
         task.add_done_callback(self._tasks.discard)
         return task
 
+    def admits_on_spare(self, connection: Connection, method: str) -> bool:
+        """Return whether one of the `spare` connections may call a method. It becomes a regular one if it can."""
+        if method in OPERATOR_METHODS:
+            self.spare[connection] = True
+        elif self._quota.take():
+            del self.spare[connection]
+        else:
+            return False
+        return True
+
     def on_connection_lost(self, connection: Connection) -> None:
+        if self.spare.pop(connection, None) is None and connection in self._connections:
+            self._quota.release()
         self._connections.discard(connection)
         if not self._connections:
             self._has_no_connections.set()
@@ -143,16 +169,26 @@ class BuiltinServer:
                 self.loop.remove_reader(listener)
                 self.clock.call_at(self.clock.now() + listening.PAUSE_S, lambda: self._resume_accepting(listener))
                 return
-            if len(self._connections) >= self.limits.connections_max:
-                self.connections_rejected += 1
+            is_regular = self._quota.take()
+            if not (is_regular or self._make_room_for_spare()):
                 accepted.close()
                 continue
             contexts = self._sockets[listener]
             connection = Connection(self, _peer_name(host, port), None if contexts is None else contexts.get())
             self._connections.add(connection)
+            if not is_regular:
+                self.spare[connection] = False
             self._has_no_connections.clear()
             self._opening.add(task := self.loop.create_task(self._open(connection, accepted)))
             task.add_done_callback(self._opening.discard)
+
+    def _make_room_for_spare(self) -> bool:
+        """Return whether a connection beyond the limit can be accepted. It may replace the oldest unused one."""
+        if len(self.spare) < SPARE_CONNECTIONS:
+            return self._serves_operators
+        if oldest := min((each for each in self.spare if each.is_open), key=self.spare.__getitem__, default=None):
+            oldest.terminate("this node has too many connections")
+        return oldest is not None
 
     async def _open(self, connection: Connection, accepted: socket.socket) -> None:
         with suppress(OSError):  # The client may have closed the connection already.

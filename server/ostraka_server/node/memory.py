@@ -1,0 +1,29 @@
+"""Finds out how much memory the process may use."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path, PurePosixPath
+
+_LIMIT_FILES = {"": ("", "memory.max"), "memory": ("memory", "memory.limit_in_bytes")}
+"""The directory and the file of the limit, by the name of the controller. Version 2 of control groups has no name."""
+
+
+def available_bytes(root: Path = Path("/")) -> int:
+    """Return the machine's memory, or the lowest limit of the process's control groups if that is less."""
+    return min((os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"), *_group_limits(root)))
+
+
+def _group_limits(root: Path) -> Iterator[int]:
+    try:
+        memberships = (root / "proc/self/cgroup").read_text().splitlines()
+    except OSError:
+        return
+    for _, controller, name in (line.split(":", 2) for line in memberships):
+        if controller in _LIMIT_FILES:
+            (directory, file), group = _LIMIT_FILES[controller], PurePosixPath(name.lstrip("/"))
+            for each in (group, *group.parents):
+                with suppress(OSError, ValueError):  # A container sees only its own group, and "max" means no limit.
+                    yield int((root / "sys/fs/cgroup" / directory / each / file).read_text())
