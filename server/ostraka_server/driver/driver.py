@@ -179,7 +179,8 @@ class Driver:
     async def iterate(self) -> bool:
         """Persist, sync, send and apply once for all groups that have work. Return whether the log was synced."""
         began = self._clock.now()
-        self._send_idle_heartbeats(began)
+        if self._outbox.batches_heartbeats and began >= self._schedule.next_deadline:
+            self._send_idle_heartbeats(began)
         groups = self._schedule.start_iteration(began)
         steps = [(group, ready) for group in groups if (ready := group.step(began)) or group.has_changed]
         for group, ready in steps:
@@ -269,12 +270,11 @@ class Driver:
 
     def _send_idle_heartbeats(self, now: float) -> None:
         """Send the heartbeats of idle groups without stepping them. They are aligned in time to share one message."""
-        if self._outbox.batches_heartbeats:
-            for group in self._schedule.due_and_idle(now):
-                interval_s = group.replica.config.idle_heartbeat_s
-                next_at = ((now + interval_s / 4) // interval_s + 1) * interval_s
-                self._post(group, group.idle_heartbeats(now, next_at))
-                self._schedule.update(group)
+        for group in self._schedule.due_and_idle(now):
+            interval_s = group.replica.config.idle_heartbeat_s
+            next_at = ((now + interval_s / 4) // interval_s + 1) * interval_s
+            self._post(group, group.idle_heartbeats(now, next_at))
+            self._schedule.update(group)
 
     def _step_scans(self) -> bool:
         """Advance the range reads that take several steps. Return whether any of them is unfinished."""

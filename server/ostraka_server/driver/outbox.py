@@ -49,7 +49,10 @@ class Outbox:
         self._is_send_scheduled = False
         if self._heartbeats:
             for (node, sender, to, _), heartbeats in self._heartbeats.items():
-                self._messages[node].append(codec.encode_beats(sender, to, heartbeats))
+                if len(heartbeats) == 1:  # A batch costs three times as much, and a lone read waits for it.
+                    self._messages[node].append(codec.encode(heartbeats[0][0], sender, to, heartbeats[0][1]))
+                else:
+                    self._messages[node].append(codec.encode_beats(sender, to, heartbeats))
             self._heartbeats.clear()
         if self._messages:
             for node, messages in self._messages.items():
