@@ -15,7 +15,17 @@ from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
 
-from tests.fuzz import from_access, from_backups, from_clients, from_disk, from_etcd, from_nodes, from_peers, traffic
+from tests.fuzz import (
+    from_access,
+    from_backups,
+    from_clients,
+    from_connections,
+    from_disk,
+    from_etcd,
+    from_nodes,
+    from_peers,
+    traffic,
+)
 from tests.fuzz.bounds import bounded_memory, bounded_time
 from tests.fuzz.decoder import Decoder
 from tests.fuzz.lives import HOSTILE_MESSAGES, Life, kind_of
@@ -45,6 +55,7 @@ def all_decoders() -> Iterator[list[Decoder]]:
         yield [
             *from_peers.decoders(recorded),
             *from_clients.decoders(recorded),
+            *from_connections.decoders(),
             *from_nodes.decoders(recorded),
             *from_disk.decoders(Path(directory)),
             *from_etcd.decoders(),

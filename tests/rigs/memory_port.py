@@ -1,0 +1,213 @@
+"""The built-in RPC engine without sockets and in virtual time, so that a test controls every read and every timer.
+
+port = MemoryPort(clock)
+client = Http2Client(*port.connect().ends)
+await client.handshake()
+assert (await client.call(UNARY, b"hello")).messages == [b"hello"]
+await port.close()
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections import Counter
+from collections.abc import AsyncIterator, Callable
+from types import SimpleNamespace
+from typing import Any
+
+import grpc
+
+from ostraka.clock import Clock
+from ostraka_server.api.grpc.builtin.connection import Connection
+from ostraka_server.api.grpc.builtin.server import BuiltinServer
+from ostraka_server.api.grpc.interceptor import Interceptor, RpcStats
+from ostraka_server.api.grpc.policy import native_policy
+from ostraka_server.config import Limits
+
+UNARY, UPLOAD, DOWNLOAD, CHAT = METHODS = tuple(f"/t.T/{name}" for name in ("Unary", "Upload", "Download", "Chat"))
+
+READ_BYTES = 256 << 10
+"""The largest read of an event loop."""
+
+WRITE_BUFFER_BYTES = 64 << 10
+"""The size of the unread output above which a transport asks its protocol to pause."""
+
+SLEEP_S = 1.0
+
+
+class Service:
+    """Has a method of each kind. A response repeats its request, unless the request starts with one of these letters.
+
+    `s` sleeps for `SLEEP_S`. `a` aborts, with the request as the message and as a trailer.
+    `k` responds with as many KiB as the next byte states.
+    """
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self.requests = self.largest_request = self.sleeping = 0
+        self.metadata: Counter[object] = Counter()
+        """The metadata of all RPCs whose handlers have started."""
+
+    def add_to(self, server: Any) -> None:
+        handlers = {
+            "Unary": grpc.unary_unary_rpc_method_handler(self._unary),
+            "Upload": grpc.stream_unary_rpc_method_handler(self._upload),
+            "Download": grpc.unary_stream_rpc_method_handler(self._download),
+            "Chat": grpc.stream_stream_rpc_method_handler(self._chat),
+        }
+        server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("t.T", handlers)])
+
+    async def _respond(self, request: bytes, context: Any) -> bytes:
+        self.requests += 1
+        self.largest_request = max(self.largest_request, len(request))
+        match request[:1]:
+            case b"s":
+                self.sleeping += 1
+                try:
+                    await self._clock.sleep(SLEEP_S)
+                finally:
+                    self.sleeping -= 1
+            case b"a":
+                await context.abort(
+                    grpc.StatusCode.ABORTED, request[1:5000].decode("latin-1"), [("x-bin", request[:20_000])]
+                )
+            case b"k":
+                return bytes(int.from_bytes(request[1:2]) << 10)
+        return request
+
+    def _start(self, context: Any) -> None:
+        self.metadata[tuple(context.invocation_metadata())] += 1
+
+    async def _unary(self, request: bytes, context: Any) -> bytes:
+        self._start(context)
+        return await self._respond(request, context)
+
+    async def _upload(self, requests: AsyncIterator[bytes], context: Any) -> bytes:
+        self._start(context)
+        size = 0
+        async for request in requests:
+            size += len(await self._respond(request, context))
+        return b"%d" % size
+
+    async def _download(self, request: bytes, context: Any) -> AsyncIterator[bytes]:
+        self._start(context)
+        for _ in range(3):
+            yield await self._respond(request, context)
+
+    async def _chat(self, requests: object, context: Any) -> None:
+        self._start(context)
+        context.add_done_callback(lambda _: None)
+        while (request := await context.read()) is not grpc.aio.EOF:
+            await context.write(await self._respond(request, context))
+
+
+class MemorySocket:
+    """The transport of a `Connection`. It delivers the client's bytes with one read per iteration of the event loop."""
+
+    def __init__(self, connection: Connection) -> None:
+        self.connection: Any = connection
+        """The server's side, or None when the socket is closed."""
+        self.unread = bytearray()
+        """What the client has written and the server has not read."""
+        self.read_size: Callable[[], int] = lambda: READ_BYTES
+        self.written_bytes = 0
+        self._is_paused = self._is_read_due = self._is_closing = self._has_written_eof = False
+        self._reader = asyncio.StreamReader(WRITE_BUFFER_BYTES // 2)
+        backpressure: Any = SimpleNamespace(
+            pause_reading=lambda: self.connection and self.connection.pause_writing(),
+            resume_reading=lambda: self.connection and self.connection.resume_writing(),
+        )
+        self._reader.set_transport(backpressure)
+        self.ends: tuple[asyncio.StreamReader, Any] = (
+            self._reader,
+            SimpleNamespace(write=self._send, is_closing=self.is_closing),
+        )
+        """The client's reader and writer."""
+        connection.connection_made(self)
+
+    def write(self, data: bytes) -> None:
+        assert not self._has_written_eof, "the server wrote after the end of its output"
+        self.written_bytes += len(data)
+        self._reader.feed_data(data)
+
+    def write_eof(self) -> None:
+        self._has_written_eof = True
+        self._reader.feed_eof()
+
+    def pause_reading(self) -> None:
+        self._is_paused = True
+
+    def resume_reading(self) -> None:
+        self._is_paused = False
+        self._read_soon()
+
+    def is_closing(self) -> bool:
+        return self._is_closing
+
+    def abort(self) -> None:
+        if not self._is_closing:
+            self._is_closing = True
+            asyncio.get_running_loop().call_soon(self._lose)
+
+    def _lose(self) -> None:
+        connection, self.connection = self.connection, None
+        self.write_eof()
+        connection.connection_lost(None)
+
+    def _send(self, data: bytes) -> None:
+        self.unread += data
+        self._read_soon()
+
+    def _read_soon(self) -> None:
+        if self.unread and not self._is_read_due:
+            self._is_read_due = True
+            asyncio.get_running_loop().call_soon(self._read)
+
+    def _read(self) -> None:
+        self._is_read_due = False
+        if not self._is_paused and not self._is_closing:
+            data = bytes(self.unread[: self.read_size()])
+            del self.unread[: len(data)]
+            self.connection.data_received(data)
+            self._read_soon()
+
+
+class MemoryPort:
+    """A server with a `Service`. The clock must be a `VirtualClock`."""
+
+    def __init__(self, clock: Clock, limits: Limits | None = None) -> None:
+        limits, self.clock, self.service = limits or Limits(), clock, Service(clock)
+        self._interceptor = Interceptor(limits.rpcs_max, clock, RpcStats())
+        self._interceptor.register(self.service.add_to)
+        # The event loop runs a timer up to a nanosecond early, which the production clock never does.
+        punctual: Any = SimpleNamespace(now=clock.now, call_at=lambda when, call: clock.call_at(when + 2e-9, call))
+        self.server = BuiltinServer(self._interceptor, limits, native_policy(limits), punctual)
+        self.server.random.seed(0)
+        self.sockets: list[MemorySocket] = []
+        self._totals_at_start = self._totals()
+
+    def connect(self, tls: ssl.SSLContext | None = None) -> MemorySocket:
+        self.sockets.append(socket := MemorySocket(Connection(self.server, "ipv4:127.0.0.1:1", tls)))
+        return socket
+
+    async def settle(self) -> None:
+        """Wait until the event loop is idle, because only then does virtual time advance."""
+        await self.clock.sleep(1e-6)
+
+    async def close(self) -> None:
+        """Close all sockets, and check that the server's totals have returned to their initial values."""
+        for socket in self.sockets:
+            socket.abort()
+        await self.settle()
+        assert self._totals() == self._totals_at_start, f"the server's totals are {self._totals()}"
+
+    def _totals(self) -> dict[str, int]:
+        """Return every counter of the server and the size of each of its sets, so that new ones are checked too."""
+        found = {"running": self._interceptor.running}
+        for name, value in vars(self.server).items():
+            if isinstance(value, int | set):
+                found[name] = value if isinstance(value, int) else len(value)
+            elif isinstance(value, asyncio.Lock):
+                found[name] = value.locked()
+        return found
