@@ -202,8 +202,6 @@ class Connection(asyncio.Protocol):
     def drain(self) -> None:
         """Ask the client to move to another connection. This one closes when its RPCs have ended."""
         self._drain_at = inf
-        if not self.http.is_ready:
-            return self.abort()
         self._refuse_at = min(self._refuse_at, self.server.clock.now() + self.server.policy.ping_timeout_ms / 1000)
         self.http.drain()
         self.flush_soon()
@@ -256,8 +254,8 @@ class Connection(asyncio.Protocol):
         try:
             self.http.feed(tls.decrypt(data))
         except ssl.SSLError as error:
-            if cost and self.server.log_limiter.is_due(self.peer.rpartition(":")[0], why := reason(error)):
-                log.warning("TLS handshake failed", extra=fields(peer=self.peer, why=why))
+            if not tls.is_established and self.server.log_limiter.is_due(self.peer.rpartition(":")[0], reason(error)):
+                log.warning("TLS handshake failed", extra=fields(peer=self.peer, why=reason(error)))
             self.http.close()
             self._write(tls.encrypt(b""))  # The alert tells the client what is wrong.
             self._close()

@@ -163,8 +163,8 @@ class Rpc:
             self._buffer += data
         else:
             self._buffer = bytearray(self._buffer) + data
-        if self._readable is not None and (is_last or not self._missing_bytes() or self._stream.window <= 0):
-            self.wake_reader()
+        if self._readable is not None and (is_last or not self._missing_bytes() or self._stream.window < SMALL_BYTES):
+            self.wake_reader()  # Padding can use up the window, which the reader then opens again.
 
     def on_sent(self) -> None:
         _wake(self._writable)
@@ -339,8 +339,8 @@ class Rpc:
                         await next_turn()
         except zlib.error as error:
             raise RpcFailure(StatusCode.INTERNAL, f"the request cannot be decompressed: {error}") from None
-        if not inflater.eof:
-            raise RpcFailure(StatusCode.INTERNAL, "the request cannot be decompressed, because it is incomplete")
+        if not inflater.eof or inflater.unused_data:
+            raise RpcFailure(StatusCode.INTERNAL, "the compressed request is truncated, or is followed by other data")
         self._check_size(len(inflated))
         return bytes(inflated)
 

@@ -111,7 +111,10 @@ class BuiltinServer:
             await asyncio.wait(self._opening)
         if grace and self._connections:
             for connection in tuple(self._connections):
-                connection.drain()
+                if connection.http.is_ready:
+                    connection.drain()
+                else:
+                    connection.abort()
             await within(self.clock, self.clock.now() + grace, self._has_no_connections.wait())
         if self._connections:
             for connection in tuple(self._connections):
