@@ -175,8 +175,8 @@ class Http2Client:
         return stream
 
     def send_window(self, stream: int) -> int:
-        """Return how many bytes the server allows on a stream now."""
-        initial = self.server_settings.get(INITIAL_WINDOW_SIZE, WINDOW_BYTES)
+        """Return how many bytes the server allows now on a stream, or on the connection (0)."""
+        initial = self.server_settings.get(INITIAL_WINDOW_SIZE, WINDOW_BYTES) if stream else WINDOW_BYTES
         return min(WINDOW_BYTES + self._may_send[0], initial + self._may_send[stream])
 
     def send_data(self, stream: int, payload: bytes, flags: int = 0) -> None:

@@ -103,8 +103,10 @@ class TlsSession:
                 if not self.session.server_side and self.session.selected_alpn_protocol() != "h2":
                     raise ssl.SSLError(0, "the server does not offer HTTP/2 (ALPN)")
                 self.is_established = True
-            while self._incoming.pending and (chunk := self.session.read(READ_BYTES)):
-                chunks.append(chunk)
+            while self._incoming.pending:
+                chunks.append(chunk := self.session.read(READ_BYTES))
+                if not chunk and self._incoming.pending:  # OpenSSL would never consume these bytes.
+                    raise ssl.SSLError(0, "the peer has sent data after the end of the TLS session")
         except (ssl.SSLWantReadError, ssl.SSLZeroReturnError):
             pass
         return b"".join(chunks)

@@ -56,7 +56,7 @@ def test_each_call_carries_its_own_token_and_no_log_contains_it(caplog, monkeypa
             await transport.close()
         assert received == [f"Bearer {TOKEN}", None, "Bearer " + "b" * 256]
 
-    with caplog.at_level(logging.DEBUG), caplog.at_level(logging.DEBUG, "hpack"):  # The server raises that level.
+    with caplog.at_level(logging.DEBUG):
         asyncio.run(main())
     assert "hpack" in caplog.text
     assert "Zq7" not in caplog.text and "authorization" not in caplog.text
