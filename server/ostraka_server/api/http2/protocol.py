@@ -43,7 +43,8 @@ STREAM_COST: Final = 4
 """The cost of a new stream, including the usual work of its request. A frame costs 1, which is up to about 20 us."""
 
 _BLOCK_BYTES_PER_COST: Final = 16
-_STREAMS_PER_COST: Final = 64
+_HEADERS_PER_COST: Final = 16
+_STREAMS_PER_COST: Final = 32
 
 _NO_DYNAMIC_TABLE: Final = b"\x20"
 """Starts the first block of headers. A client may then announce any table size (RFC 7541, section 4.2)."""
@@ -402,6 +403,7 @@ class Http2:
         self._cost += STREAM_COST + len(block) // _BLOCK_BYTES_PER_COST
         if (size := size_of(headers := self._decoder.decode(block))) > 2 * self._settings.header_bytes_max:
             raise Violation("the headers are larger than SETTINGS_MAX_HEADER_LIST_SIZE", ErrorCode.COMPRESSION_ERROR)
+        self._cost += len(headers) // _HEADERS_PER_COST
         if number > self._last_id:
             self._last_id = number
             stream = self._open(number, headers, size) if number <= self._accepted_id_max else None
@@ -442,6 +444,7 @@ class Http2:
                 self._frame_bytes_max = min(value, OUTPUT_BYTES)
             elif name == frames.MAX_FRAME_SIZE or (name == frames.ENABLE_PUSH and value > 1):
                 raise Violation(f"the setting {name} has the invalid value {value}")
+        _checked_window(self._initial_window + max((each.credit for each in self.streams.values()), default=0))
         self._sending.update((each, None) for each in self.streams.values() if each.unsent)
         self._cost += (len(payload) + len(self.streams)) // _STREAMS_PER_COST
         self._emit(frame(frames.SETTINGS, ACK, 0, b""))

@@ -18,7 +18,7 @@ from ostraka.transport.http2 import TlsSession
 from ostraka_server.api.grpc.builtin.rpc import Rpc
 from ostraka_server.api.grpc.builtin.wire import RpcFailure
 from ostraka_server.api.http2.frames import Headers
-from ostraka_server.api.http2.protocol import Http2, Stream
+from ostraka_server.api.http2.protocol import STREAM_COST, Http2, Stream
 from ostraka_server.logging_setup import fields
 from ostraka_server.tls.certificates import names_in
 from ostraka_server.tls.listening import reason
@@ -42,6 +42,8 @@ ASSURED_STREAMS: Final = 8
 LONG_RPCS_STEP: Final = 128
 """The change in the number of a connection's long RPCs after which it announces another limit on its streams."""
 
+INFLATING_MAX: Final = 4
+
 AGE_JITTER: Final = 0.1
 
 log = logging.getLogger("ostraka.tls")
@@ -59,6 +61,8 @@ class Connection(asyncio.Protocol):
         self._tls = None if context is None else TlsSession(context, None)
         self._encrypted = b""
         self._rpcs: dict[Rpc, None] = {}
+        self._expired: list[Rpc] = []
+        """The RPCs whose deadline has passed. They end in this connection's turns."""
         self._reserving: dict[Rpc, None] = {}
         """The RPCs that wait until they may receive a large request."""
         self._reserved_bytes = self._unsent_bytes = 0
@@ -84,9 +88,9 @@ class Connection(asyncio.Protocol):
         return {"transport_security_type": [b"ssl"], "peer_dns": names, "x509_pem_cert": [chain_in(session)]}
 
     @cached_property
-    def inflating(self) -> asyncio.Lock:
-        """Lets one RPC of this connection at a time wait for the server's lock of the same name."""
-        return asyncio.Lock()
+    def inflating(self) -> asyncio.Semaphore:
+        """Limits the requests that this connection inflates concurrently, and thus their memory and their turns."""
+        return asyncio.Semaphore(INFLATING_MAX)
 
     @property
     def is_open(self) -> bool:
@@ -101,6 +105,7 @@ class Connection(asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         self._is_closing = self._is_writing_paused = True
         self._set_timer(inf)
+        self._expired.clear()
         self.http.close()
         self._count_unsent()
         self.server.on_connection_lost(self)
@@ -129,7 +134,10 @@ class Connection(asyncio.Protocol):
         if self._is_closing:
             return 0
         cost = self._decrypt(self._tls) if self._tls is not None and self._encrypted else 0
-        cost += self.http.process(budget, self._heard_at)
+        while self._expired and cost < budget:
+            self._expired.pop().terminate(StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
+            cost += STREAM_COST
+        cost += self.http.process(budget - cost, self._heard_at)
         if self.http.has_output or self.http.is_closed:
             self.flush_soon()
         if self._is_reading_paused and self._input_bytes <= INPUT_BYTES_MAX:
@@ -252,7 +260,7 @@ class Connection(asyncio.Protocol):
         """Pass the input through TLS, and return the cost of that."""
         data, self._encrypted, cost = self._encrypted, b"", 0 if tls.is_established else HANDSHAKE_COST
         try:
-            self.http.feed(tls.decrypt(data))
+            self.http.feed(plain := tls.decrypt(data))
         except ssl.SSLError as error:
             if not tls.is_established and self.server.log_limiter.is_due(self.peer.rpartition(":")[0], reason(error)):
                 log.warning("TLS handshake failed", extra=fields(peer=self.peer, why=reason(error)))
@@ -261,6 +269,7 @@ class Connection(asyncio.Protocol):
             self._close()
         else:
             self._write(tls.encrypt(b""))
+            cost += max(0, len(data) - len(plain)) >> 7  # Each record adds about 22 bytes, and may hold only one.
         return cost + (len(data) >> 14)
 
     def _count_unsent(self) -> None:
@@ -313,8 +322,6 @@ class Connection(asyncio.Protocol):
             return self.abort()
         if now >= self._close_at:
             return self.terminate("the connection has reached its maximum age")
-        for rpc in [each for each in self._rpcs if each.deadline <= now]:
-            rpc.terminate(StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
         if not has_pinged and now >= self._heard_at + policy.ping_after_ms / 1000:
             self._pinged_at, has_pinged = now, True
             self.http.ping()
@@ -330,7 +337,10 @@ class Connection(asyncio.Protocol):
         self.flush_soon()
         silent_by = self._dead_at if has_pinged else self._heard_at + policy.ping_after_ms / 1000
         own = handshake_by, silent_by, idle_by, self._drain_at, self._refuse_at, self._close_at
-        self._set_timer(min(*own, *(rpc.deadline for rpc in self._rpcs)))
+        self._set_timer(min(*own, *(rpc.deadline for rpc in self._rpcs if rpc.deadline > now)))
+        self._expired = [rpc for rpc in self._rpcs if rpc.deadline <= now]
+        if self._expired:
+            self.server.turns.request(self)
 
     @property
     def _dead_at(self) -> float:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-import zlib
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
@@ -18,6 +17,7 @@ from grpc import StatusCode
 from ostraka.clock import next_turn
 from ostraka_server.api.capacity import WAITING_METHODS
 from ostraka_server.api.grpc.builtin import wire
+from ostraka_server.api.grpc.builtin.inflater import Inflater
 from ostraka_server.api.grpc.builtin.wire import PREFIX, Metadata, RpcFailure
 from ostraka_server.api.grpc.context import abort
 from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX, METADATA_BYTES_MAX
@@ -33,9 +33,7 @@ SMALL_BYTES: Final = 4096
 """The size up to which a response is sent even if too many others are unread, and is copied into one frame."""
 
 INFLATED_BYTES: Final = 64 << 10
-"""The size up to which a compressed request is inflated immediately."""
-INFLATED_STEP_BYTES: Final = 1 << 20
-"""How much of the larger requests is inflated in one iteration of the event loop, on all connections together."""
+"""The size beyond which only one compressed request of a port is inflated at a time."""
 
 WRITE_AHEAD_BYTES: Final = 64 << 10
 """The size of a connection's output above which `write` waits until it has been passed to the socket."""
@@ -273,12 +271,13 @@ class Rpc:
         end = PREFIX.size + size
         data = bytes(memoryview(buffer)[PREFIX.size : end]) if size > SMALL_BYTES else bytes(buffer[PREFIX.size : end])
         self._buffer, self._wants_data = (b"", False) if is_only else (buffer[end:], True)
+        if is_compressed:
+            del buffer  # It holds a second copy of the message.
+            data = await self._inflate(data)
         if self.reserved_bytes:
             self._connection.release(self)
         if self._buffer:  # Otherwise the next read opens the window.
             self._open_window(AHEAD_BYTES_MAX)
-        if is_compressed:
-            data = await self._inflate(data)
         parse = self._handler.request_deserializer
         return data if parse is None else parse(data)
 
@@ -326,23 +325,23 @@ class Rpc:
         if (window_bits := wire.WINDOW_BITS.get(self._encoding or b"")) is None:
             code = StatusCode.INTERNAL if self._encoding in (None, b"identity") else StatusCode.UNIMPLEMENTED
             raise RpcFailure(code, "the request is compressed, so grpc-encoding must be gzip or deflate")
-        inflater = zlib.decompressobj(window_bits)
+        server, inflater = self._connection.server, Inflater(data, window_bits)
+        server.incomplete_requests += 1
         try:
-            inflated = bytearray(inflater.decompress(data, INFLATED_BYTES))
-            if len(inflated) == INFLATED_BYTES:
-                async with self._connection.inflating, self._connection.server.inflating:
-                    while not inflater.eof and (
-                        piece := inflater.decompress(inflater.unconsumed_tail, INFLATED_STEP_BYTES)
-                    ):
-                        self._check_size(len(inflated) + len(piece))
-                        inflated += piece
-                        await next_turn()
-        except zlib.error as error:
-            raise RpcFailure(StatusCode.INTERNAL, f"the request cannot be decompressed: {error}") from None
-        if not inflater.eof or inflater.unused_data:
-            raise RpcFailure(StatusCode.INTERNAL, "the compressed request is truncated, or is followed by other data")
-        self._check_size(len(inflated))
-        return bytes(inflated)
+            async with self._connection.inflating:
+                await self._inflate_up_to(inflater, INFLATED_BYTES)
+                if not inflater.is_done:
+                    async with server.inflating:
+                        await self._inflate_up_to(inflater, inf)
+        finally:
+            server.incomplete_requests -= 1
+        return bytes(inflater.output)
+
+    async def _inflate_up_to(self, inflater: Inflater, size: float) -> None:
+        while not inflater.is_done and len(inflater.output) < size:
+            await self._connection.server.turns.share(inflater.next_cost)
+            inflater.step()
+            self._check_size(len(inflater.output))
 
     def _respond(self, message: Any) -> None:
         """Send the only response. The usual small one ends the RPC in the same step."""

@@ -43,12 +43,12 @@ class Turns:
             self._waiting[source] = None
         self._charge(cost)
 
-    async def share(self) -> None:
-        """Wait until the current task may process one request of a stream."""
+    async def share(self, cost: int = MESSAGE_COST) -> None:
+        """Wait until the current task may do work of this cost, which must be below `TURN_COST_MAX`."""
         if self._allowance > 0:
-            self._charge(MESSAGE_COST)
+            self._charge(cost)
         else:
-            self._waiting[turn := _TaskTurn()] = None
+            self._waiting[turn := _TaskTurn(cost)] = None
             await turn.future
 
     def _charge(self, cost: int) -> None:
@@ -66,10 +66,11 @@ class Turns:
 
 
 class _TaskTurn:
-    def __init__(self) -> None:
+    def __init__(self, cost: int) -> None:
+        self._cost = cost
         self.future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def take_turn(self, budget: int) -> int:
         if not self.future.done():
             self.future.set_result(None)
-        return MESSAGE_COST
+        return self._cost

@@ -29,6 +29,9 @@ OK_TRAILERS: Final = header_block([(b"grpc-status", b"0")])
 DETAILS_BYTES_MAX: Final = 6 << 10
 """The size at which the encoded message of a status is cut. Many clients reject trailers above 8 KiB."""
 
+_BINARY_VALUES_MAX: Final = 32
+"""The number of a request's binary values that are decoded. With HPACK, a few bytes can stand for thousands."""
+
 _UNITS_S: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
 _UNESCAPED: Final = bytes(each for each in range(0x20, 0x7F) if each != ord("%"))
 _RESERVED: Final = {b"te", b"content-type", b"grpc-timeout", b"grpc-encoding", b"grpc-accept-encoding"}
@@ -49,14 +52,17 @@ def timeout_s(text: bytes) -> float | None:
 
 
 def metadata_of(headers: Headers) -> tuple[tuple[str, str | bytes], ...]:
-    """Return the headers of a request that belong to the application. Invalid binary values are omitted."""
+    """Return the headers of a request that belong to the application. Invalid or excess binary values are omitted."""
     metadata: list[tuple[str, str | bytes]] = []
+    binary_values = 0
     for name, value in headers:
         if name in _RESERVED or name.startswith(b":"):
             continue
         key = name.decode("latin-1")
         if not key.endswith("-bin"):
             metadata.append((key, value.decode(errors="replace")))
+            continue
+        if (binary_values := binary_values + 1 + value.count(b",")) > _BINARY_VALUES_MAX:
             continue
         try:
             metadata += [(key, base64.b64decode(each + b"==")) for each in value.split(b",")]
