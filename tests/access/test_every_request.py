@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from dataclasses import replace
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -27,16 +26,12 @@ from ostraka.v1.exchange_pb2 import Command, Error, ExchangeResponse
 from ostraka_server.access import permissions
 from ostraka_server.admin.methods import AUDIENCES
 from ostraka_server.api.grpc.interceptor import Interceptor
-from ostraka_server.api.grpc.server import listen as grpc_listen
-from ostraka_server.config import Address, Member
 from ostraka_server.node.endpoints import MachinePorts
-from ostraka_server.node.node import Node
-from ostraka_server.node.surroundings import this_machine
 from tests.access import request_cases as cases
 from tests.access.request_cases import Grant, Probe, messages_in
 from tests.access.request_fields import FIELDS, NEUTRAL, NODES, PUBLIC
+from tests.rigs.node.listening import guarded_node, real_node
 from tests.simulation.stack.helpers.access_setup import (
-    CHANGE_POLICY,
     ROOT,
     as_user,
     change,
@@ -45,7 +40,6 @@ from tests.simulation.stack.helpers.access_setup import (
     turn_on,
 )
 from tests.simulation.stack.helpers.rpcs import EXCHANGE, call, is_etcd, method_at
-from tests.simulation.stack.simulator import cluster as simulated
 from tests.simulation.stack.simulator.cluster import Cluster, run
 from tests.simulation.stack.simulator.streams import Credentials, RpcContext
 
@@ -54,18 +48,6 @@ pytestmark = pytest.mark.simulation
 EVERYTHING_BUT_ADMIN = frozenset(map(Grant, (access.READ, access.WRITE, access.LOCK, access.MONITOR)))
 USERS_PER_CHANGE = 20
 REAL_WAIT_S = 60.0
-
-
-def real_node(directory: Path, engine: Any = "builtin") -> Node:
-    """Return a cluster of one node that uses the real disk and clock, and free loopback ports."""
-    free = Address("127.0.0.1", 0)
-    (like,) = simulated.configs(1, simulated.STORE, simulated.LIMITS, simulated.LOG, simulated.PAXOS)
-    addresses = {f"{use}_{port}": free for use in ("listen", "advertise") for port in ("client", "replica", "http")}
-    config = replace(
-        like, data_dir=directory, members=(Member("n1", free, free),), reflection=True, listen_etcd=free, **addresses
-    )
-    config = replace(config, rpc_engine=engine)
-    return Node(config, this_machine(config, None))
 
 
 @pytest.fixture(scope="module")
@@ -276,14 +258,6 @@ def test_every_request_needs_valid_credentials(guarded: list[str]) -> None:
 def test_a_real_grpc_server_denies_every_rpc_to_strangers_and_to_users_without_roles(
     guarded: list[str], tmp_path: Path, engine: str
 ) -> None:
-    addresses = asyncio.Queue[Address]()
-    changes = [*new_user("root", [access.AccessGrant(permission=access.ADMIN)]), *new_user("nobody", [])]
-    enable = access.ChangePolicyRequest(changes=[*changes, {"set_mode": access.ACCESS_ON}])
-
-    def listen(*arguments: Any) -> Address:
-        addresses.put_nowait(address := grpc_listen(*arguments))
-        return address
-
     async def status_of(channel: Any, path: str, request: Message, credentials: Credentials) -> grpc.StatusCode:
         metadata = RpcContext(credentials).invocation_metadata()
         rpc = channel.unary_stream(path)(
@@ -297,28 +271,17 @@ def test_a_real_grpc_server_denies_every_rpc_to_strangers_and_to_users_without_r
         return await rpc.code()
 
     async def scenario() -> None:
-        node = real_node(tmp_path, engine)
-        clock = node.surroundings.clock
-        deadline = clock.now() + REAL_WAIT_S
-        running = asyncio.create_task(node.run(MachinePorts(node)))
-        try:
-            async with grpc.aio.insecure_channel(str(await addresses.get())) as channel:
-                while await status_of(channel, CHANGE_POLICY, enable, ROOT) is not grpc.StatusCode.OK:
-                    assert clock.now() < deadline, "access control was not turned on"
-                    await clock.sleep(0.05)
-                for path, request, needs in {probe.path: probe for probe in cases.probes(guarded)}.values():
-                    assert await status_of(channel, path, request, Credentials()) is grpc.StatusCode.UNAUTHENTICATED, (
-                        path
-                    )
-                    if needs:
-                        status = await status_of(channel, path, request, as_user("nobody"))
-                        assert status is grpc.StatusCode.PERMISSION_DENIED, path
-        finally:
-            node.stop()
-            await running
+        async with (
+            guarded_node(tmp_path, engine, *new_user("nobody", [])) as config,
+            grpc.aio.insecure_channel(str(config.listen_client)) as channel,
+        ):
+            for path, request, needs in {probe.path: probe for probe in cases.probes(guarded)}.values():
+                assert await status_of(channel, path, request, Credentials()) is grpc.StatusCode.UNAUTHENTICATED, path
+                if needs:
+                    status = await status_of(channel, path, request, as_user("nobody"))
+                    assert status is grpc.StatusCode.PERMISSION_DENIED, path
 
-    with patch("ostraka_server.node.endpoints.listen", listen):
-        asyncio.run(scenario())
+    asyncio.run(scenario())
 
 
 @pytest.mark.parametrize("mode", access.AccessMode.keys())
