@@ -19,6 +19,7 @@ import ssl
 import struct
 from collections import deque
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from typing import Any, Final, cast
 from urllib.parse import unquote
 
@@ -91,6 +92,8 @@ class TlsSession:
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self.session = context.wrap_bio(self._incoming, self._outgoing, server_side=host is None, server_hostname=host)
         self.is_established = False
+        self.has_peer_closed = False
+        """Whether the peer has ended the session with the alert close_notify."""
         self.decrypt(b"")  # This starts the handshake.
 
     def decrypt(self, data: bytes | memoryview) -> bytes:
@@ -105,6 +108,7 @@ class TlsSession:
                 self.is_established = True
             while self._incoming.pending:
                 chunks.append(chunk := self.session.read(READ_BYTES))
+                self.has_peer_closed = not chunk
                 if not chunk and self._incoming.pending:  # OpenSSL would never consume these bytes.
                     raise ssl.SSLError(0, "the peer has sent data after the end of the TLS session")
         except (ssl.SSLWantReadError, ssl.SSLZeroReturnError):
@@ -115,6 +119,12 @@ class TlsSession:
         """Return the bytes for the socket that carry `data` and any pending part of the handshake."""
         if data:
             self.session.write(data)
+        return self._outgoing.read()
+
+    def close(self) -> bytes:
+        """Return the last bytes for the socket: close_notify, or the alert of an earlier error. It does not raise."""
+        with suppress(ssl.SSLError):
+            self.session.unwrap()
         return self._outgoing.read()
 
 

@@ -265,11 +265,13 @@ class Connection(asyncio.Protocol):
             if not tls.is_established and self.server.log_limiter.is_due(self.peer.rpartition(":")[0], reason(error)):
                 log.warning("TLS handshake failed", extra=fields(peer=self.peer, why=reason(error)))
             self.http.close()
-            self._write(tls.encrypt(b""))  # The alert tells the client what is wrong.
             self._close()
         else:
             self._write(tls.encrypt(b""))
             cost += max(0, len(data) - len(plain)) >> 7  # Each record adds about 22 bytes, and may hold only one.
+            if tls.has_peer_closed:
+                self.http.close()
+                self._close()
         return cost + (len(data) >> 14)
 
     def _count_unsent(self) -> None:
@@ -306,6 +308,8 @@ class Connection(asyncio.Protocol):
         self._close_at = self.server.clock.now() + self.server.policy.ping_timeout_ms / 1000
         self._set_timer(self._close_at)
         self._resume_reading()
+        if self._tls is not None:
+            self._write(self._tls.close())
         with suppress(OSError, RuntimeError):  # The client has closed the connection already.
             self._transport.write_eof()
 

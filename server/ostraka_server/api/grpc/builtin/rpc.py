@@ -271,7 +271,7 @@ class Rpc:
         end = PREFIX.size + size
         data = bytes(memoryview(buffer)[PREFIX.size : end]) if size > SMALL_BYTES else bytes(buffer[PREFIX.size : end])
         self._buffer, self._wants_data = (b"", False) if is_only else (buffer[end:], True)
-        if is_compressed:
+        if is_compressed and size:  # Some clients also mark empty messages, which grpcio accepts.
             del buffer  # It holds a second copy of the message.
             data = await self._inflate(data)
         if self.reserved_bytes:
