@@ -70,12 +70,9 @@ class Connection(asyncio.Protocol):
         self._long_rpcs = 0
         self._is_flush_due = self._is_reading_paused = self._is_closing = self._is_made = False
         self._is_writing_paused = True
-        policy, now = server.policy, server.clock.now()
-        self._opened_at = self._heard_at = self._flushed_at = self._idle_since = now
+        self._opened_at = self._heard_at = self._flushed_at = server.clock.now()
         self._pinged_at = -inf
-        jitter = server.random.uniform(1 - AGE_JITTER, 1 + AGE_JITTER)
-        self._drain_at = inf if policy.age_ms is None else now + jitter * policy.age_ms / 1000
-        self._refuse_at = self._close_at = self._timer_at = inf
+        self._idle_since = self._drain_at = self._refuse_at = self._close_at = self._timer_at = inf
         self._timer: Timer | None = None
 
     @cached_property
@@ -137,7 +134,10 @@ class Connection(asyncio.Protocol):
         while self._expired and cost < budget:
             self._expired.pop().terminate(StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
             cost += STREAM_COST
+        was_ready = self.http.is_ready
         cost += self.http.process(budget - cost, self._heard_at)
+        if not was_ready and self.http.is_ready:
+            self._start_aging()
         if self.http.has_output or self.http.is_closed:
             self.flush_soon()
         if self._is_reading_paused and self._input_bytes <= INPUT_BYTES_MAX:
@@ -210,6 +210,8 @@ class Connection(asyncio.Protocol):
     def drain(self) -> None:
         """Ask the client to move to another connection. This one closes when its RPCs have ended."""
         self._drain_at = inf
+        if not self.http.is_ready:
+            return self.abort()
         self._refuse_at = min(self._refuse_at, self.server.clock.now() + self.server.policy.ping_timeout_ms / 1000)
         self.http.drain()
         self.flush_soon()
@@ -312,6 +314,15 @@ class Connection(asyncio.Protocol):
             self._write(self._tls.close())
         with suppress(OSError, RuntimeError):  # The client has closed the connection already.
             self._transport.write_eof()
+
+    def _start_aging(self) -> None:
+        """Count the age and the idle time from the end of the handshakes, which can be slow on a busy node."""
+        server = self.server
+        now = self._idle_since = server.clock.now()
+        if (age_ms := server.policy.age_ms) is not None:
+            self._drain_at = now + server.random.uniform(1 - AGE_JITTER, 1 + AGE_JITTER) * age_ms / 1000
+        if (due := min(self._drain_at, now + server.limits.connection_idle_ms / 1000)) < self._timer_at:
+            self._set_timer(due)
 
     def _set_timer(self, when: float) -> None:
         if self._timer is not None:

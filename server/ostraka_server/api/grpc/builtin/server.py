@@ -111,10 +111,7 @@ class BuiltinServer:
             await asyncio.wait(self._opening)
         if grace and self._connections:
             for connection in tuple(self._connections):
-                if connection.http.is_ready:
-                    connection.drain()
-                else:
-                    connection.abort()
+                connection.drain()
             await within(self.clock, self.clock.now() + grace, self._has_no_connections.wait())
         if self._connections:
             for connection in tuple(self._connections):
