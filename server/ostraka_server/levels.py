@@ -59,6 +59,9 @@ class Level(IntEnum):
     LARGE_DELETES = 11
     """Deletes and leases that are limited by their number of keys instead of the size of their values."""
 
+    MANY_SESSIONS = 11
+    """A limit on the sessions of a shard that suits 10,000 clients on each of several nodes."""
+
     INDEXED_STORE = 11
     """The store layout with a narrow key index. A store is converted in the background once it has this level."""
 

@@ -8,6 +8,7 @@ from ostraka.v1 import common_pb2
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import Compare, GetRequest, RangeRequest
 from ostraka_server.commands.results import AnswerLost, DeleteResult, Done, PutResult, Rejected, Result, TxnResult
+from ostraka_server.levels import Level
 from ostraka_server.machine import Machine, sessions
 from ostraka_server.machine.sessions import encode_session
 from tests.machine.bases import DictBase, apply, empty, flush
@@ -197,6 +198,13 @@ def test_operations_of_a_transaction_count_even_if_its_result_has_no_rows(monkey
     )
     done = [one(machine, write) for write in (few, many)]
     assert [one(machine, write) for write in (few, many)] == [done[0], AnswerLost()]
+
+
+@pytest.mark.parametrize(("level", "kept"), [(Level.WATCHES, 10_000), (Level.MANY_SESSIONS, 10_002)])
+def test_a_shard_keeps_more_than_10000_sessions_only_after_the_upgrade(level: Level, kept: int) -> None:
+    machine = empty()
+    apply(machine, entry(*map(register, range(1, 10_003)), level=level))
+    assert machine.sessions == kept
 
 
 class TestEviction:

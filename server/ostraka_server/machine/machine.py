@@ -288,8 +288,7 @@ class Machine:
         self._revision_before_entry = before
         if skip_to_revision > before:
             self._skip_to(skip_to_revision, digest)
-        if follows_loss:
-            self._sessions.is_incomplete = True
+        self._sessions.begin_entry(self._level, follows_loss=follows_loss)
         self._layers.begin_entry()
         self._deleter.begin_entry(allows_large=self._allows_large_deletes)
         self.lessor.locks.changes.clear()

@@ -24,12 +24,16 @@ from ostraka.v1 import common_pb2
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.commands.result_codec import decode_result, encode_result
 from ostraka_server.commands.results import AnswerLost, Rejected, Result, StagedResult, content_bytes
+from ostraka_server.levels import Level
 from ostraka_server.machine.records import decoded, named
 from ostraka_server.machine.state_digest import StateDigest
 from ostraka_server.wire.record_pb2 import Session as Record
 
-SESSIONS_MAX = 10_000
+SESSIONS_MAX = 50_000
 """The maximum number of sessions. Beyond it, the least recently used session is evicted."""
+
+OLDER_SESSIONS_MAX = 10_000
+"""A further limit on the number of sessions below `Level.MANY_SESSIONS`."""
 
 SESSION_WINDOW = 16_384
 """How far a write's sequence number may be ahead of the oldest write for which its client still awaits a response.
@@ -95,7 +99,7 @@ class Sessions:
     def __init__(self) -> None:
         self._table: OrderedDict[int, Session] = OrderedDict()
         self._gone: dict[bytes, None] = {}
-        self._bytes = 0
+        self._bytes = self._level = 0
         self.evicted = 0
         """The number of client sessions that were evicted since this replica loaded the shard's state."""
         self.repeats = 0
@@ -119,6 +123,11 @@ class Sessions:
         """Return the number of registered clients."""
         return len(self._table)
 
+    def begin_entry(self, level: int, *, follows_loss: bool) -> None:
+        """Prepare for an entry at the shard's feature `level`. `follows_loss` means that earlier entries are lost."""
+        self._level = level
+        self.is_incomplete |= follows_loss
+
     def has_result(self, client: int, sequence: int) -> bool:
         """Return whether a client's session has saved the result of the write with this sequence number."""
         session = self._table.get(client)
@@ -131,7 +140,8 @@ class Sessions:
         self._uses += 1
         self._table[client] = Session(self._uses)
         digest.registered(client)
-        if len(self._table) > SESSIONS_MAX:
+        count = len(self._table)
+        if count > SESSIONS_MAX or (count > OLDER_SESSIONS_MAX and self._level < Level.MANY_SESSIONS):
             self._evict(digest)
         return None
 
