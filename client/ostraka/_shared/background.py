@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
+from contextlib import suppress
 from typing import Any, TypeVar
 
 Result = TypeVar("Result")
@@ -15,6 +16,16 @@ def ignore_outcome(future: asyncio.Future[Any]) -> None:
     Use this for work whose result may turn out not to be needed, such as a prefetch or the loser of a race.
     """
     future.add_done_callback(lambda done: done.cancelled() or done.exception())
+
+
+def forget_cancellation(task: asyncio.Task[Any]) -> None:
+    """Make a finished task drop its CancelledError, whose traceback forms a reference cycle with the task's owner.
+
+    A node almost never collects old cycles, so each stream that it cancels would leak.
+    """
+    if task.cancelled():
+        with suppress(asyncio.CancelledError):
+            task.result()  # A task keeps the exception only until it has raised it once.
 
 
 async def shielded(future: asyncio.Future[Result]) -> Result:
@@ -46,7 +57,7 @@ class Background:
         """
         task = asyncio.create_task(coroutine)
         self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(self._on_done)
         return task
 
     async def ended(self) -> None:
@@ -58,3 +69,7 @@ class Background:
         for task in self._tasks:
             task.cancel()
         await self.ended()
+
+    def _on_done(self, task: asyncio.Task[Any]) -> None:
+        self._tasks.discard(task)
+        forget_cancellation(task)

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from itertools import chain
 
+from ostraka._shared.background import forget_cancellation
 from ostraka.errors import Status
 from ostraka.v1.common_pb2 import PERMISSION_DENIED
 from ostraka.v1.exchange_pb2 import Command, Reply
@@ -147,6 +148,7 @@ class _Backlog:
         self._changed, self._taken = asyncio.Event(), asyncio.Event()
         self._reader = asyncio.create_task(self._read(requests))
         self._reader.add_done_callback(lambda _: self._changed.set())
+        self._reader.add_done_callback(forget_cancellation)
 
     async def take(self) -> list[int]:
         """Wait for requests and return the ids of all that have arrived, or an empty list at the end of the stream."""

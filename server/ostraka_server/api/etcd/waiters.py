@@ -132,11 +132,12 @@ class Waiters:
             keys, after = (predecessors[0].key, own.key), response.header.revision
             polls = [self._background.start(self._wait_for_delete(reader, key, after)) for key in keys]
             try:
-                done, _ = await asyncio.wait(polls, return_when=asyncio.FIRST_COMPLETED)
-                await asyncio.gather(*(poll for poll in polls if poll in done))
+                await asyncio.wait(polls, return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.gather(*(poll for poll in polls if poll.done()))
             finally:
                 for poll in polls:
                     poll.cancel()
+                del polls, poll  # The traceback of a failed one refers to this frame.
         raise RecipeFailure.SESSION_EXPIRED.error()
 
     async def _wait_for_delete(self, reader: ChangeReader, key: bytes, after: int) -> None:

@@ -9,8 +9,12 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
+from math import inf
 from typing import Any, Final
 
+from ostraka._shared.background import forget_cancellation
+from ostraka.clock import Timer
 from ostraka.errors import Status
 from ostraka.v1.common_pb2 import COMPACTED
 from ostraka.v1.watch_pb2 import ChangesRequest, ChangesResponse, Event
@@ -48,16 +52,51 @@ class WatchService:
     def __init__(self, keyspace: Keyspace, progress_interval_s: float) -> None:
         self._keyspace = keyspace
         self._progress_interval_s = progress_interval_s
+        self._leader_check = _LeaderCheck(keyspace)
 
     async def watch(self, requests: AsyncIterator[etcd.WatchRequest], rpc: Rpc) -> AsyncGenerator[etcd.WatchResponse]:
         """Serve one stream. It continues after the last request, until it fails or the generator is closed."""
         stream = _Stream(self._keyspace, rpc, self._progress_interval_s)
         try:
             stream.start(requests)
+            if rpc.requires_leader:
+                self._leader_check.add(stream)
             while True:
                 yield await stream.next_response()
         finally:
+            self._leader_check.discard(stream)
             stream.close()
+
+
+class _LeaderCheck:
+    """Ends the streams that require a leader when there is none. Their watches notice that too, but they may have none.
+
+    All streams share one timer, so an idle stream costs no CPU time.
+    """
+
+    def __init__(self, keyspace: Keyspace) -> None:
+        self._keyspace = keyspace
+        self._added_at: dict[_Stream, float] = {}
+        self._led_at = -inf
+        self._timer: Timer | None = None
+
+    def add(self, stream: _Stream) -> None:
+        self._added_at[stream] = self._keyspace.clock.now()
+        if self._timer is None:
+            self._check()
+
+    def discard(self, stream: _Stream) -> None:
+        self._added_at.pop(stream, None)
+
+    def _check(self) -> None:
+        keyspace, now = self._keyspace, self._keyspace.clock.now()
+        if keyspace.has_leader:
+            self._led_at = now
+        elif now >= self._led_at + LEADERLESS_S:
+            for stream in [each for each, added_at in self._added_at.items() if now >= added_at + LEADERLESS_S]:
+                del self._added_at[stream]
+                keyspace.gateway.stream_intake.run(partial(stream.fail, outage_error(keyspace)))
+        self._timer = keyspace.clock.call_at(now + LEADER_CHECK_INTERVAL_S, self._check) if self._added_at else None
 
 
 @dataclass(slots=True, eq=False)
@@ -96,7 +135,7 @@ class _Outbox:
     def __init__(self) -> None:
         self._queue: deque[tuple[_Watch | None, etcd.WatchResponse, int]] = deque()
         self._size_bytes = 0
-        self._failure: BaseException | None = None
+        self._failures: list[BaseException] = []
         self._filled, self._drained = asyncio.Event(), asyncio.Event()
 
     @property
@@ -110,7 +149,7 @@ class _Outbox:
 
     def fail(self, failure: BaseException) -> None:
         """Make `take` raise an exception once the queued responses have been taken."""
-        self._failure = self._failure or failure
+        self._failures = self._failures or [failure]
         self._filled.set()
 
     async def wait_for_space(self) -> None:
@@ -120,8 +159,8 @@ class _Outbox:
 
     async def take(self) -> tuple[_Watch | None, etcd.WatchResponse]:
         while not self._queue:
-            if self._failure is not None:
-                raise self._failure
+            if self._failures:
+                raise self._failures.pop()  # Its traceback refers to this object.
             self._filled.clear()
             await self._filled.wait()
         watch, response, size = self._queue.popleft()
@@ -136,7 +175,6 @@ class _Stream:
 
     def __init__(self, keyspace: Keyspace, rpc: Rpc, progress_interval_s: float) -> None:
         self._keyspace = keyspace
-        self._rpc = rpc
         self._progress_interval_s = progress_interval_s
         self._caller = current_caller()
         self._reader = ChangeReader(keyspace, rpc)
@@ -160,12 +198,17 @@ class _Stream:
     def start(self, requests: AsyncIterator[etcd.WatchRequest]) -> None:
         self._run(self._receive(requests))
         self._run(self._handle_requests())
-        if self._rpc.requires_leader:
-            self._run(self._require_leader())
+
+    def fail(self, failure: BaseException) -> None:
+        """End the stream with an error, after the responses that are already queued."""
+        self._outbox.fail(failure)
+        self.close()
 
     def close(self) -> None:
         for task in self._tasks:
             task.cancel()
+        for watch in self._watches.values():
+            watch.task = None  # The exception of a failed task refers to its watch.
 
     async def next_response(self) -> etcd.WatchResponse:
         """Wait for the next response that the client may receive now."""
@@ -189,19 +232,9 @@ class _Stream:
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.remove(task)
+        forget_cancellation(task)
         if not task.cancelled() and (failure := task.exception()) is not None:
-            self._outbox.fail(failure)
-            self.close()
-
-    async def _require_leader(self) -> None:
-        """End the stream when there is no leader. Its watches notice that too, but it may have none."""
-        keyspace, led_at = self._keyspace, self._keyspace.clock.now()
-        while True:
-            if keyspace.has_leader:
-                led_at = keyspace.clock.now()
-            elif keyspace.clock.now() >= led_at + LEADERLESS_S:
-                raise outage_error(keyspace)
-            await keyspace.clock.sleep(LEADER_CHECK_INTERVAL_S)
+            self.fail(failure)
 
     def _denial(self, request: ChangesRequest) -> str:
         """Return why the caller may not watch a range now, or "". Raise EtcdError if this node cannot decide that."""

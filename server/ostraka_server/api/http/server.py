@@ -18,6 +18,7 @@ from typing import Final, NamedTuple, Protocol, cast
 
 import h11
 
+from ostraka._shared.background import forget_cancellation
 from ostraka._shared.waiting import within
 from ostraka.clock import Clock, next_turn, time_limit
 from ostraka.tls import MadeOfFiles
@@ -185,6 +186,7 @@ class Connection(asyncio.Protocol):
         self._server.connections.add(self)
         _enable_keepalive(transport)
         self._task = asyncio.create_task(self._run(_peer_of(transport)))
+        self._task.add_done_callback(forget_cancellation)
 
     def connection_lost(self, error: Exception | None) -> None:
         if self._task is not None:

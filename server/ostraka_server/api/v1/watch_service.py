@@ -74,6 +74,7 @@ class WatchService(WatchServicer):
             await abort(context, source.errors.get(failure) or errors.other_cluster(failure.why).error)
         finally:
             feed.close()
+            source.errors.clear()  # Their tracebacks refer to the source.
 
 
 class _GatewaySource:

@@ -127,6 +127,7 @@ class JsonGateway:
             code = error.code
             await caller.push_back()
             await _send_error(exchange, error, failure.status if isinstance(failure, HttpError) else None)
+            del error  # Its traceback refers to this frame.
         finally:
             stats.handled[code] += 1
             stats.seconds.observe(self._clock.now() - started_at)
