@@ -3,13 +3,14 @@
 Rule 1. A call is in at most one queue. Adding it to another queue moves it, so only the owner that currently holds the
 call chooses its timeout reply. A proposed write is therefore never reported as "definitely not applied".
 Rule 2. A call leaves its queue as soon as it has a reply from any source. A queue holds no finished calls.
-Rule 3. A call never times out early, and at most `RESOLUTION_S` late.
+Rule 3. A call never times out early, and at most `RESOLUTION_S` late, or more in a queue with thousands of calls.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from math import inf
+from operator import itemgetter
 from typing import Generic, TypeVar
 
 from ostraka.clock import Clock, Timer
@@ -17,6 +18,9 @@ from ostraka_server.calls.call import Call
 
 RESOLUTION_S = 0.025
 """The minimum time between two scans of a queue for calls that have timed out."""
+
+RESOLUTION_PER_CALL_S = 0.000_01
+"""A long queue is scanned less often, so that scanning takes about 1 % of the CPU time however many calls wait."""
 
 V = TypeVar("V")
 
@@ -110,11 +114,12 @@ class DeadlineQueue(Generic[V]):
 
     def _scan(self) -> None:
         now = self._clock.now()
-        self._timer, self._earliest, self._next_scan_from = None, inf, now + RESOLUTION_S
-        for call, entry in list(self._calls.items()):
-            if entry[0] <= now and self._calls.get(call) is entry:  # An earlier timeout may have moved this call.
+        interval_s = max(RESOLUTION_S, len(self._calls) * RESOLUTION_PER_CALL_S)
+        self._timer, self._earliest, self._next_scan_from = None, inf, now + interval_s
+        for call, entry in [(call, entry) for call, entry in self._calls.items() if entry[0] <= now]:
+            if self._calls.get(call) is entry:  # An earlier timeout may have moved this call.
                 self.drop(call)
                 self._on_timeout(call)
-        earliest = min((until for until, _ in self._calls.values()), default=inf)
+        earliest = min(map(itemgetter(0), self._calls.values()), default=inf)
         if earliest < self._earliest:
             self._set_timer(earliest)

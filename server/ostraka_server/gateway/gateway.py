@@ -21,6 +21,7 @@ from ostraka.v1.transaction_pb2 import Attempt, OutcomeResponse
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import NODE, Call, Caller, current_caller
 from ostraka_server.calls.deadlines import DeadlineQueue
+from ostraka_server.calls.intake import Intake
 from ostraka_server.calls.request_levels import has_unknown_fields
 from ostraka_server.commands.prefix_limits import validate
 from ostraka_server.commands.spec import CrossShard, Routing
@@ -105,6 +106,8 @@ class Gateway:
         self.watches_rejected = 0
         self.random = random
         """The source of jitter for the retries of the gateway's users."""
+        self.stream_intake = Intake()
+        """Paces the requests and replies of the streams that loop on this node, and the retries of waiting RPCs."""
         self._node = node
         self._limits = limits
         self._etcd_prefix = etcd_prefix

@@ -8,7 +8,7 @@ has forwarded it usually times out first.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from functools import partial
 from math import inf
 
@@ -22,7 +22,7 @@ from ostraka.v1.lock_pb2 import (
     ReleaseRequest,
     WaitRequest,
 )
-from ostraka_server.calls.call import NODE, Caller, await_reply, current_caller
+from ostraka_server.calls.call import NODE, Call, Caller, await_reply, current_caller
 from ostraka_server.calls.conditions import is_timeout
 from ostraka_server.commands.table import request_in
 from ostraka_server.gateway.gateway import Gateway
@@ -43,10 +43,21 @@ async def execute(gateway: Gateway, command: Command, timeout_s: float | None, c
 
 
 async def execute_for_stream(gateway: Gateway, command: Command, timeout_ms: int, caller: Caller) -> Reply:
-    """Like `execute`, for one of the many commands of a watch, whose client could also use another node."""
+    """Like `execute`, for one of the many commands of a watch, whose client could also use another node.
+
+    The request and the reply are both paced, because one change or one election can wake all watches of the node.
+    """
+    intake, data = gateway.stream_intake, command.SerializeToString()
+
+    def start(on_reply: Callable[[Reply], None]) -> Call | None:
+        def pace(reply: Reply) -> None:
+            intake.run(partial(on_reply, reply))
+
+        return gateway.submit(data, timeout_ms, pace, prefers_other_node=True, caller=caller)
+
     await next_turn()  # Replies from memory are immediate, so a series of them would block the event loop.
-    data = command.SerializeToString()
-    return await await_reply(partial(gateway.submit, data, timeout_ms, prefers_other_node=True, caller=caller))
+    await intake.enter()
+    return await await_reply(start)
 
 
 async def acquire(
@@ -108,6 +119,7 @@ async def observe(gateway: Gateway, request: LocksRequest) -> AsyncIterator[Lock
 async def _poll(gateway: Gateway, command: Command, timeout_s: float | None) -> Reply:
     """Execute a long poll. The caller is checked again, because the policy may change before this task resumes."""
     reply = await execute(gateway, command, timeout_s)
+    await gateway.stream_intake.enter()
     return reply if reply.HasField("error") else current_caller().recheck(*request_in(command)) or reply
 
 

@@ -20,6 +20,7 @@ from ostraka_server.config import Address
 from ostraka_server.logging_setup import fields
 from ostraka_server.metrics.registry import Metrics
 from ostraka_server.node import metric_definitions
+from ostraka_server.node.garbage import StreamAging
 from ostraka_server.node.node import Node
 from ostraka_server.node.open_files import REMEDY, OpenFiles
 from ostraka_server.status.node_load import OrcaLoad
@@ -81,6 +82,7 @@ class MachinePorts:
         if config.status_page:
             handlers |= status_page(self._overview.document, node.guard, lambda: node.status.header.cluster != 0)
         self._http = PageServer(handlers, clock)
+        self._aging: StreamAging | None = None
         self._etcd: EtcdPorts | None = None
         if config.listen_etcd is not None or config.listen_etcd_http is not None:
             from ostraka_server.node import etcd_ports  # A node without these ports does not load etcd's API.
@@ -91,7 +93,11 @@ class MachinePorts:
         etcd = None if self._etcd is None else self._etcd.grpc
         return sum(server.times_full() for server in (*self._servers.values(), etcd) if server is not None)
 
+    def _streams_started(self) -> int:
+        return sum(method.started for method in self._rpcs.values() if method.kind != "unary")
+
     async def open(self) -> None:
+        self._aging = StreamAging(self._node.surroundings.clock, self._streams_started)
         config, load = self._node.config, LoadService(self._load, self._node.surroundings.clock)
         bound: dict[str, Address] = {}
         for name, (front_end, address) in self._front_ends.items():
@@ -141,6 +147,8 @@ class MachinePorts:
         self._health.retire()
 
     async def close(self) -> None:
+        if self._aging is not None:
+            self._aging.close()
         if self._etcd is not None:
             await self._etcd.close()
         for server in self._servers.values():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from unittest.mock import patch
 
 from ostraka.clock import next_turn
@@ -65,6 +66,18 @@ def test_cancelled_waiter_does_not_block_others() -> None:
         await next_turn()
         first.cancel()
         await second
+
+    asyncio.run(check())
+
+
+def test_callbacks_beyond_the_allowance_run_in_order_in_later_iterations() -> None:
+    async def check() -> None:
+        intake, done = Intake(2), list[int]()
+        for number in range(5):
+            intake.run(partial(done.append, number))
+        for count in (2, 4, 5):
+            assert done == list(range(count))
+            await next_turn()
 
     asyncio.run(check())
 

@@ -228,6 +228,7 @@ class Keyspace:
                 raise from_reply(reply)
         if not await Retry(self.clock, RETRY_BACKOFF, deadline, rng=self.random).pause(detail.retry_after_ms):
             raise from_reply(reply)
+        await self.gateway.stream_intake.enter()
 
 
 def _is_read(command: Command) -> bool:

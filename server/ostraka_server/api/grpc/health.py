@@ -18,6 +18,7 @@ from typing import Any
 import grpc
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 
+from ostraka_server.calls.intake import Intake
 from ostraka_server.gateway.routing import SYSTEM_GROUP, RoutingTable
 
 NODE = ""
@@ -43,6 +44,7 @@ class Health:
         self._shards: dict[str, bool] = {}
         """Whether each shard has a known leader, by service name."""
         self._retired = False
+        self._intake = Intake()
         self._changed = asyncio.Event()
 
     def serve(self, table: RoutingTable) -> None:
@@ -109,10 +111,10 @@ class Health:
         sent = None
         while True:
             changed = self._changed  # Read this before the status, so that no change is missed.
-            status = self.status(request.service)
-            if status != sent:
-                await context.write(HealthCheckResponse(status=status))
-                sent = status
+            if self.status(request.service) != sent:
+                await self._intake.enter()
+                sent = self.status(request.service)
+                await context.write(HealthCheckResponse(status=sent))
             await changed.wait()
 
     def _wake_watchers(self) -> None:

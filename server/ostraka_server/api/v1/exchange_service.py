@@ -83,6 +83,8 @@ class ExchangeService:
         self._clock = clock
         self._random = random
         self._intake = Intake(ITERATION_CALLS_MAX)
+        self.output = Intake()
+        """Limits the number of streams that write in one event loop iteration."""
         self._open: dict[_Stream, None] = {}
         self.streams = 0
         """The number of open streams."""
@@ -239,6 +241,7 @@ class _Stream:
         last_report = 0
         while True:
             await self._has_output.wait()
+            await self._service.output.enter()  # One change can wake the watches on thousands of streams.
             self._has_output.clear()
             while self._replies or self._must_ask_to_retire:
                 replies, size = self._take_frame()
