@@ -6,8 +6,7 @@ import pytest
 
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import ExchangeRequest
-from ostraka_server.calls.intake import Intake
-from tests.api.v1.exchange_streams import Stream, leading
+from tests.api.v1.exchange_streams import Stream, exchange_service, leading
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.rigs.node.stepped import LIMITS
 from tests.shard.calls import put
@@ -50,10 +49,11 @@ async def test_rejections_do_not_wait_for_the_intake(clock: VirtualClock) -> Non
         raise AssertionError("a rejected frame entered the intake")
 
     rig = leading(clock)
-    full, late = Stream(rig), Stream(rig)
+    service = exchange_service(rig)
+    full, late = Stream(rig), Stream(rig, service)
     await full.send(*[put()] * FULL)
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(Intake, "enter", never)
+        patched.setattr(service._intake, "enter", never)
         await late.send(put())
     await turns()
     assert late.replies[1].HasField("error")
