@@ -30,7 +30,10 @@ from ostraka_server.tls import listening
 from ostraka_server.tls.certificates import Certificates
 
 ACCEPTS_MAX: Final = 32
-"""The number of connections that a socket accepts in one iteration of the event loop."""
+"""The number of connections that a socket accepts in one iteration of the event loop.
+
+While as many wait for a turn, it accepts only one. The others stay in the kernel, where no handshake times out.
+"""
 
 REQUESTS_PER_CONNECTION: Final = 1024
 """The number of streams that a connection may have besides its long RPCs, unless its limit is configured."""
@@ -159,7 +162,7 @@ class BuiltinServer:
             self.loop.add_reader(listener, self._accept, listener)
 
     def _accept(self, listener: socket.socket) -> None:
-        for _ in range(ACCEPTS_MAX):
+        for _ in range(ACCEPTS_MAX if self.turns.backlog < ACCEPTS_MAX else 1):
             try:
                 accepted, (host, port, *_) = listener.accept()
             except (BlockingIOError, ConnectionAbortedError):

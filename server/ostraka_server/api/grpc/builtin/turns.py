@@ -34,6 +34,11 @@ class Turns:
         self._waiting: dict[Input, None] = {}
         self._is_renewing = False
 
+    @property
+    def backlog(self) -> int:
+        """The number of connections and tasks that wait for a turn."""
+        return len(self._waiting)
+
     def request(self, source: Input) -> None:
         """Give `source` a turn now if possible, and further turns in later iterations until it has finished."""
         if self._allowance <= 0 or source in self._waiting:
