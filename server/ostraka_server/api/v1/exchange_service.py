@@ -65,7 +65,7 @@ no longer than that requires, because the renewals of the client's leases arrive
 RETIRE_AGE_FACTORS = 1.1, 1.2
 """A client is asked to replace (retire) a stream at a random age between these multiples of `connection_age_ms`.
 
-By then gRPC allows no new RPCs on its connection (`api/grpc/server.py`), so the next stream gets a new connection.
+By then gRPC allows no new RPCs on its connection (`api/grpc/policy.py`), so the next stream gets a new connection.
 """
 
 
