@@ -186,7 +186,7 @@ SPECIFIED = "gRPC's specification requires this."
 HARMLESS = "The header is not needed to serve the request, and some proxies change it."
 EXPLAINED = "A status tells the client what is wrong, and a reset does not."
 UNUSED = "No service reads this metadata, so it does not have to fail the request."
-OWN_WORDS = "Only the message differs. grpcio's wording is not part of the API."
+OWN_WORDS = "Only the message differs, and it keeps the words by which the SDK recognizes a node."
 NO_WAIT = "grpcio does not respond before the deadline, although no request can arrive any more."
 SOON, BROTLI = [("grpc-timeout", "200m")], [("grpc-encoding", "br")]
 

@@ -135,7 +135,9 @@ async def test_plain_text_is_not_served(organization: Organization) -> None:
 @both_engines
 @pytest.mark.parametrize("version", VERSIONS, ids=lambda version: version.name)
 @on_new_loop
-async def test_only_a_valid_client_certificate_is_accepted(organization: Organization, version: ssl.TLSVersion) -> None:
+async def test_only_a_valid_client_certificate_is_accepted(
+    organization: Organization, version: ssl.TLSVersion, engine: str, caplog: pytest.LogCaptureFixture
+) -> None:
     organization.issue("strangers", "strangers")
     organization.issue("stranger", "strangers", "shop.example.com")
     organization.issue("expired", "clients", "shop.example.com", days=0)
@@ -144,6 +146,8 @@ async def test_only_a_valid_client_certificate_is_accepted(organization: Organiz
         served = [name for name in names if await is_served(echo, context_of(organization, name, version))]
         assert served == ["shop", "n2"]
         assert len(echo.requests) == 2
+    logged = [each for each in caplog.records if each.message == "TLS handshake failed"]
+    assert len(logged) == (3 if engine == "builtin" else 0), "grpcio does not report failed handshakes"
 
 
 @both_engines

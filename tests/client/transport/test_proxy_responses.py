@@ -19,6 +19,7 @@ from ostraka.transport.identity import OneCluster
 from ostraka_server import config
 from ostraka_server.api.grpc.server import listen, new_server
 from ostraka_server.tls.certificates import Certificates
+from tests.api.grpc.echo import FAIL, UNARY, echo_server
 from tests.certificates import create_certs
 from tests.client.transport.name_server import NAME, NameServer
 from tests.client.transport.servers import HTTP_1, NODE, answered, error_of, message_of, responding, started
@@ -86,11 +87,16 @@ def test_a_stream_that_the_proxy_has_rejected_is_not_handed_out(status):
 @both_engines
 def test_the_errors_of_a_nodes_grpc_library_keep_their_status():
     async def main():
-        server = new_server(config.Limits(), lambda _: None)
-        address, transport = f"{NODE}:{listen(server, config.Address(NODE, 0)).port}", GrpcTransport(FrozenClock())
-        await server.start()
-        assert (await error_of(transport.unary(address, SPLIT.path, b"", 60.0))).code == Status.UNIMPLEMENTED
-        await server.stop(None)
+        transport = GrpcTransport(FrozenClock())
+        async with echo_server(request_bytes_max=10) as echo:
+            for path, request, token, status in (
+                (SPLIT.path, b"", None, Status.UNIMPLEMENTED),
+                (UNARY, bytes(11), None, Status.RESOURCE_EXHAUSTED),
+                (UNARY, b"", "t" * 16_300, Status.RESOURCE_EXHAUSTED),
+                (FAIL, b"\xff", None, Status.UNKNOWN),  # The handler raises an exception.
+            ):
+                call = transport.unary(str(echo.address), path, request, 60.0, token=token)
+                assert (await error_of(call)).code == status
         server, port = await started(NODE)
         stream = await transport.open(f"{NODE}:{port}")
         await asyncio.gather(stream.send(bytes(5 * 2**20)), return_exceptions=True)

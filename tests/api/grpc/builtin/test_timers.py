@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from ostraka_server.api.grpc.policy import DEAD_AFTER_IDLE_MS, DEAD_UNANSWERED_MS
+from ostraka_server.config import Limits
 from tests.api.grpc.echo import CHAT, echo_server, on_new_loop
 from tests.api.grpc.test_lifetime import expect_first_step, hold, pings
 from tests.rigs.clocks import ManualClock
@@ -59,3 +62,22 @@ async def test_draining_continues_without_an_answer_and_ends_after_the_grace_per
         clock.advance(MOMENT_S)
         await client.until_closed()
         assert client.responses[stream].status == 14
+
+
+@pytest.mark.parametrize("setting", ["connection_age_ms", "connection_idle_ms"])
+@on_new_loop
+async def test_the_age_and_the_idle_time_start_after_the_handshake(clock: ManualClock, setting: str) -> None:
+    """Otherwise a busy node with a short limit would drain every connection before its first RPC."""
+    async with (
+        echo_server(replace(Limits(), **{setting: 1000})) as echo,
+        connect(echo.address, handshake=False) as client,
+    ):
+        async with connect(echo.address):
+            pass  # The first connection has been accepted too.
+        clock.advance(2)
+        await client.handshake()
+        clock.advance(0.9 - MOMENT_S)
+        await client.round_trip()
+        assert not client.goaways
+        clock.advance(0.2 + MOMENT_S)
+        await expect_first_step(client)
