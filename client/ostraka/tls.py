@@ -3,7 +3,7 @@
 1. An object built from files is rebuilt when one of the files changes. The new object applies to new connections.
 2. If the files are unreadable or do not match, the previous object stays in use. This is necessary because a
    certificate and its key are two files, which cannot be replaced atomically.
-3. Clients use OpenSSL. A node's client port uses grpcio's TLS library, which accepts less and does not say why a
+3. Clients use OpenSSL. A node's client port may use grpcio's TLS library, which accepts less and does not say why a
    handshake failed. Key types that it cannot use are therefore rejected when the files are read, and it is never given
    an expired CA next to a valid one of that name.
 """
