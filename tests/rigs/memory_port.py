@@ -19,6 +19,7 @@ from typing import Any
 import grpc
 
 from ostraka.clock import Clock
+from ostraka_server.api.capacity import LongRpcs
 from ostraka_server.api.grpc.builtin.connection import Connection
 from ostraka_server.api.grpc.builtin.server import BuiltinServer
 from ostraka_server.api.grpc.interceptor import Interceptor, RpcStats
@@ -178,7 +179,7 @@ class MemoryPort:
 
     def __init__(self, clock: Clock, limits: Limits | None = None) -> None:
         limits, self.clock, self.service = limits or Limits(), clock, Service(clock)
-        self._interceptor = Interceptor(limits.rpcs_max, clock, RpcStats())
+        self._interceptor = Interceptor(limits.requests_allowed, clock, RpcStats(), long_rpcs=LongRpcs(limits))
         self._interceptor.register(self.service.add_to)
         # The event loop runs a timer up to a nanosecond early, which the production clock never does.
         punctual: Any = SimpleNamespace(now=clock.now, call_at=lambda when, call: clock.call_at(when + 2e-9, call))
