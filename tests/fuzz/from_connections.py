@@ -143,9 +143,7 @@ async def _check_end(port: MemoryPort, clients: list[_Client]) -> None:
     await clients[-1].finish(port)
     sent = sum((each.metadata for each in clients), Counter[object]())
     assert port.service.metadata <= sent, "a handler received metadata that was not sent for it"
-    other = Http2Client(*port.connect().ends)
-    await other.handshake()
-    response = await other.call(UNARY, b"hello")
+    response = await (await port.client()).call(UNARY, b"hello")
     assert response.messages == [b"hello"] or "rpcs_max" in response.details, "another client was not served"
     assert port.service.largest_request <= LIMITS.request_bytes_max, "a handler received too large a request"
     for client in clients:

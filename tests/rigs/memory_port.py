@@ -1,8 +1,7 @@
 """The built-in RPC engine without sockets and in virtual time, so that a test controls every read and every timer.
 
 port = MemoryPort(clock)
-client = Http2Client(*port.connect().ends)
-await client.handshake()
+client = await port.client()
 assert (await client.call(UNARY, b"hello")).messages == [b"hello"]
 await port.close()
 """
@@ -12,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from types import SimpleNamespace
 from typing import Any
 
@@ -25,6 +24,7 @@ from ostraka_server.api.grpc.builtin.server import BuiltinServer
 from ostraka_server.api.grpc.interceptor import Interceptor, RpcStats
 from ostraka_server.api.grpc.policy import native_policy
 from ostraka_server.config import Limits
+from tests.rigs.http2_client import Http2Client
 
 UNARY, UPLOAD, DOWNLOAD, CHAT = METHODS = tuple(f"/t.T/{name}" for name in ("Unary", "Upload", "Download", "Chat"))
 
@@ -112,7 +112,6 @@ class MemorySocket:
         self.unread = bytearray()
         """What the client has written and the server has not read."""
         self.read_size: Callable[[], int] = lambda: READ_BYTES
-        self.written_bytes = 0
         self._is_paused = self._is_read_due = self._is_closing = self._has_written_eof = False
         self._reader = asyncio.StreamReader(WRITE_BUFFER_BYTES // 2)
         backpressure: Any = SimpleNamespace(
@@ -129,7 +128,6 @@ class MemorySocket:
 
     def write(self, data: bytes) -> None:
         assert not self._has_written_eof, "the server wrote after the end of its output"
-        self.written_bytes += len(data)
         self._reader.feed_data(data)
 
     def write_eof(self) -> None:
@@ -191,6 +189,12 @@ class MemoryPort:
     def connect(self, tls: ssl.SSLContext | None = None) -> MemorySocket:
         self.sockets.append(socket := MemorySocket(Connection(self.server, "ipv4:127.0.0.1:1", tls)))
         return socket
+
+    async def client(self, settings: Mapping[int, int] | None = None) -> Http2Client:
+        """Connect a client and exchange settings. Its socket is the last of `sockets`."""
+        client = Http2Client(*self.connect().ends)
+        await client.handshake(settings)
+        return client
 
     async def settle(self) -> None:
         """Wait until the event loop is idle, because only then does virtual time advance."""
