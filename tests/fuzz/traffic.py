@@ -13,9 +13,9 @@ from ostraka.aio import Client
 from ostraka.errors import DeadlineExceeded, OutcomeUnknown
 from ostraka.txn import Put
 from ostraka.v1.exchange_pb2 import ExchangeRequest
-from ostraka_server.driver.codec import encode
+from ostraka_server.driver.codec import encode, encode_beats
 from ostraka_server.epochs import encode_seal, round_before
-from ostraka_server.paxos.messages import Probe, Progress
+from ostraka_server.paxos.messages import Heartbeat, HeartbeatAck, Probe, Progress
 from ostraka_server.peers.frames import FrameReader
 from ostraka_server.values import Ballot, Entry
 from ostraka_server.wire.replica_pb2 import Message
@@ -86,12 +86,12 @@ _NOT_SAMPLED = {
 """Snapshot messages are too large to be samples, and the others are exchanged only with older releases."""
 
 
-_MULTI_SHARD_ONLY = {"beats"}
-"""These messages are sent only when there are several shards."""
-
 _OPENING = Ballot(2, round_before(2), 0)
 _LEARNER_MESSAGES = (Probe(_OPENING, 4), Progress(_OPENING, 4, (Entry(5, Ballot(1, 2, 3), encode_seal(1, {2: "n2"})),)))
 """The recorded cluster has no learners, so the samples of these messages are built by hand."""
+
+_BATCHES = [[(group, kind(Ballot(1, 2, 1), 7, 4)) for group in (1, 2)] for kind in (Heartbeat, HeartbeatAck)]
+"""The same holds for batches of heartbeats, which are sent only if those of several groups happen to coincide."""
 
 
 @cache
@@ -100,6 +100,8 @@ def record() -> Traffic:
     traffic = Traffic()
     for message in _LEARNER_MESSAGES:
         traffic.note_replica(encode(1, 1, 2, message))
+    for batch in _BATCHES:
+        traffic.note_replica(encode_beats(1, 2, batch))
     send = Line.send
 
     def note(line: Line, what: str, data: bytes, take: Callable[[bytes], object]) -> None:
@@ -112,7 +114,7 @@ def record() -> Traffic:
         async with load:
             for _ in range(ROUNDS_MAX):
                 await _round(cluster, client)
-                if not traffic.missing - _MULTI_SHARD_ONLY:
+                if not traffic.missing:
                     break
             await client.split("~")
             for number in range(20):  # until the two shards have leaders on different nodes
