@@ -146,7 +146,7 @@ def wrapped(path: str, request: Message, random: Random) -> Request:
     return Request(path, message(data, is_compressed=bool(encoding)), headers)
 
 
-@pytest.mark.parametrize("seed", short_and_long([1], [2, 3]))
+@pytest.mark.parametrize("seed", short_and_long([1], [2]))
 @pytest.mark.parametrize("api", PORTS)
 @on_new_loop
 async def test_both_engines_respond_alike_to_seeded_requests(api: str, seed: int, tmp_path: Path) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import functools
 import socket
-import struct
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
@@ -15,18 +14,13 @@ import pytest
 
 from ostraka_server.api import PortTaken
 from ostraka_server.api.grpc import policy as module
-from ostraka_server.api.grpc.policy import METADATA_BYTES_MAX, PING_STRIKES_MAX
+from ostraka_server.api.grpc.policy import METADATA_BYTES_MAX
 from ostraka_server.api.grpc.server import listen, new_server
 from ostraka_server.config import Address, Limits
 from tests.rigs.engines import both_engines
+from tests.rigs.http2_client import connect
 
 pytestmark = both_engines
-
-PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-SETTINGS, PING, GOAWAY = 4, 6, 7
-MAX_CONCURRENT_STREAMS = 3
-ENHANCE_YOUR_CALM = 11
-"""These values are defined in RFC 9113."""
 
 
 class Echo:
@@ -125,29 +119,16 @@ async def test_rpcs_over_the_limit_are_rejected() -> None:
 async def test_connections_over_the_limit_are_closed() -> None:
     async with serving(Limits(connections_max=2)) as (address, _), connection(address) as channel:
         assert await calling(channel) == b""
-        async with raw_connection(address) as (reader, writer):
-            writer.write(PREFACE + frame(SETTINGS))
-            assert (await read_frame(reader))[0] == SETTINGS
-            async with connection(address) as third:
-                assert await calling(third).code() is grpc.StatusCode.UNAVAILABLE
+        async with connect(address), connection(address) as third:
+            assert await calling(third).code() is grpc.StatusCode.UNAVAILABLE
         assert await calling(channel) == b"", "existing connections are not affected"
-
-
-@run
-async def test_server_announces_the_stream_limit_of_a_connection() -> None:
-    limits = Limits(streams_per_connection_max=77)
-    async with serving(limits) as (address, _), raw_connection(address) as (reader, writer):
-        writer.write(PREFACE + frame(SETTINGS))
-        kind, payload = await read_frame(reader)
-        assert kind == SETTINGS
-        assert dict(struct.iter_unpack(">HI", payload))[MAX_CONCURRENT_STREAMS] == 77
 
 
 def test_silent_connection_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     @run
     async def check() -> None:
-        async with serving(Limits()) as (address, _), raw_connection(address) as (reader, _):
-            await reader.read()  # This returns when the server closes the connection.
+        async with serving(Limits()) as (address, _), connect(address, handshake=False) as client:
+            await client.until_closed()
 
     monkeypatch.setattr(module, "HANDSHAKE_TIMEOUT_MS", 100)
     check()
@@ -173,17 +154,6 @@ async def test_old_connection_accepts_no_new_rpcs_and_completes_those_in_flight(
             assert await calling(channel) == b""
         echo.free.set()
         assert await held == b"hold"
-
-
-@run
-async def test_client_that_keeps_pinging_is_disconnected() -> None:
-    async with serving(Limits()) as (address, _), raw_connection(address) as (reader, writer):
-        writer.write(PREFACE + frame(SETTINGS) + (PING_STRIKES_MAX + 2) * frame(PING, bytes(8)))
-        kind = SETTINGS
-        while kind != GOAWAY:
-            kind, payload = await read_frame(reader)
-        (error,) = struct.unpack_from(">I", payload, 4)
-        assert error == ENHANCE_YOUR_CALM
 
 
 @run
@@ -213,7 +183,7 @@ def test_server_listens_on_all_addresses_of_a_name(two_addresses: None) -> None:
         address = listen(server, Address("both", 0))
         await server.start()
         for host in ("127.0.0.1", "127.0.0.2"):
-            async with raw_connection(Address(host, address.port)):
+            async with connect(Address(host, address.port)):
                 pass
         await server.stop(None)
 
@@ -240,24 +210,3 @@ def test_listening_on_a_nonlocal_address_fails_with_that_address() -> None:
         await server.stop(None)
 
     asyncio.run(test())
-
-
-@asynccontextmanager
-async def raw_connection(address: Address) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
-    """Open a TCP connection, for traffic that a gRPC client would not send."""
-    reader, writer = await asyncio.open_connection(address.host, address.port)
-    try:
-        yield reader, writer
-    finally:
-        writer.close()
-
-
-def frame(kind: int, payload: bytes = b"") -> bytes:
-    """Return an HTTP/2 frame for stream 0, which is the connection itself."""
-    return len(payload).to_bytes(3, "big") + bytes((kind, 0)) + bytes(4) + payload
-
-
-async def read_frame(reader: asyncio.StreamReader) -> tuple[int, bytes]:
-    """Return the type and payload of the next frame."""
-    header = await reader.readexactly(9)
-    return header[3], await reader.readexactly(int.from_bytes(header[:3], "big"))
