@@ -446,7 +446,7 @@ class Http2:
                 raise Violation(f"the setting {name} has the invalid value {value}")
         _checked_window(self._initial_window + max((each.credit for each in self.streams.values()), default=0))
         self._sending.update((each, None) for each in self.streams.values() if each.unsent)
-        self._cost += (len(payload) + len(self.streams)) // _STREAMS_PER_COST
+        self._cost += len(self._sending) + (len(payload) + len(self.streams)) // _STREAMS_PER_COST
         self._emit(frame(frames.SETTINGS, ACK, 0, b""))
         self.is_ready = True
 
