@@ -37,7 +37,7 @@ UNSORTED_KEYS_MAX = 256
 """A lease with more keys keeps them sorted, so that no request has to visit all of them. No result depends on it."""
 
 UNENCODED_MAX = 2048
-"""The number of changed attachments above which the next entry encodes their records, instead of the next flush."""
+"""The number of changed attachments or locks above which the next entry encodes them, instead of the next flush."""
 
 STALE_MAX = 1000
 

@@ -7,7 +7,9 @@ lock is released under a single revision.
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Sequence
+from functools import partial
 from hashlib import blake2b
+from itertools import filterfalse
 from struct import Struct
 from typing import Any, NamedTuple
 
@@ -90,7 +92,9 @@ class Lessor:
         """
         leases, locks, key_range = self.leases, self.locks, self._key_range
         moved: list[bytes] = []
+        moved_locks: list[bytes] = []
         shared: dict[int, None] = {}
+        holders: dict[int, None] = {}
 
         def find_moved(keys: Sequence[bytes]) -> None:
             moved.extend(keys := [key for key in keys if not key_range.has(key)])
@@ -108,19 +112,19 @@ class Lessor:
             leases.detach(keys)
             leases.encode_changes()
 
-        def share(some: Sequence[int]) -> None:
+        def share(some: Sequence[int], *, had_lock: bool) -> None:
             for lease in some:
-                if lease not in holders:
-                    leases.share(lease, key_range.sibling, had_lock=False)
+                if (lease in holders) == had_lock:
+                    leases.share(lease, key_range.sibling, had_lock=had_lock)
             leases.encode_changes()
 
         yield from in_lease_steps(leases.attached, find_moved)
         yield from in_lease_steps(leases.after(0), mark)
         yield from in_lease_steps(moved, detach)
-        holders = dict.fromkeys(locks.remove([name for name in locks.names if not key_range.has(name)]))
-        yield from in_lease_steps(shared, share)
-        for owner in holders:
-            leases.share(owner, key_range.sibling, had_lock=True)
+        yield from in_lease_steps(locks.names, lambda names: moved_locks.extend(filterfalse(key_range.has, names)))
+        yield from in_lease_steps(moved_locks, lambda names: holders.update(dict.fromkeys(locks.remove(names))))
+        yield from in_lease_steps(shared, partial(share, had_lock=False))
+        yield from in_lease_steps(holders, partial(share, had_lock=True))
 
     def _mark_for_split(self, lease: Lease, *, has_keys_there: bool) -> None:
         """Record what shows later that the lease has ended in the other shard (rules 7 and 9 of the lease protocol).
@@ -141,6 +145,7 @@ class Lessor:
         """
         leases = self.leases
         leases.advance(time_ms)
+        self.locks.encode_if_many()
         ended = size = units = 0
         while (lease := leases.due()) is not None and ended < ENDED_MAX:
             size, units = size + lease.size, units + lease.units

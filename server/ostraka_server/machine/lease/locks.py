@@ -11,7 +11,7 @@ Before feature level 10 that was the generation, in hours. Now it is the base, i
 2^53 for 250 years. A token floor raises the base.
 Rule 4. A free lock and its previous holders are remembered until `FREE_MAX` other locks have been freed.
 
-All limits in this module are part of the entry format.
+All limits that this module defines are part of the entry format.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 from sortedcontainers import SortedList
 
-from ostraka_server.machine.lease.leases import Leases
+from ostraka_server.machine.lease.leases import UNENCODED_MAX, Leases
 from ostraka_server.machine.records import MalformedRecord, decoded, named
 from ostraka_server.wire.record_pb2 import Lock as Record
 from ostraka_server.wire.record_pb2 import LockClaim, TokenBase
@@ -119,7 +119,6 @@ class Locks:
         self.changes: list[LockChange] = []
         """The lock events, such as grants and releases, caused by the most recently applied log entry, in order."""
         self.held = 0
-        self.waiting = 0
         self.token_base = 0
         self._stored_token_base = 0
         self._leases = leases
@@ -129,8 +128,12 @@ class Locks:
         self._ranking = SortedList()
         self._ranks: dict[bytes, tuple[int, int, bytes]] = {}
         """The held locks in ascending order of contention, and the item of each in that list."""
+        self._waiters: dict[tuple[bytes, int], None] = {}
+        """The lock name and owner of every waiter, so that a new leader does not have to visit the locks."""
         self._free: OrderedDict[bytes, None] = OrderedDict()
         self._touched: dict[bytes, None] = {}
+        self._encoded: dict[bytes, bytes | None] = {}
+        """The changed records that have been encoded already, and are no longer tracked in `_touched`."""
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
         """Load the locks from the records of a checkpoint. The leases must be loaded first."""
@@ -147,7 +150,7 @@ class Locks:
                 )
             self._table[name] = lock
             self.held += lock.holder is not None
-            self.waiting += len(lock.queue)
+            self._waiters.update({(name, owner): None for owner in lock.queue})
             self._rank(name)
         self._names.update(self._table)
         free = (lock for lock in self._table.values() if lock.holder is None)
@@ -155,12 +158,21 @@ class Locks:
 
     def changed(self) -> dict[bytes, bytes | None]:
         """Return the lock records that changed since the previous call, with None for a deleted record."""
-        changed = {PREFIX + name: _encoded(self._table.get(name)) for name in self._touched}
-        self._touched.clear()
+        self._encode_changes()
+        changed, self._encoded = self._encoded, {}
         if self.token_base != self._stored_token_base:
             changed[TOKEN_BASE] = TokenBase(base=self.token_base).SerializeToString()
             self._stored_token_base = self.token_base
         return changed
+
+    def encode_if_many(self) -> None:
+        """Encode the changed records now if they are many, so that `changed` does not take too long."""
+        if len(self._touched) > UNENCODED_MAX:
+            self._encode_changes()
+
+    def _encode_changes(self) -> None:
+        self._encoded.update({PREFIX + name: _encoded(self._table.get(name)) for name in self._touched})
+        self._touched.clear()
 
     def token_at(self, revision: int) -> int:
         """Return the fencing token of a grant at `revision`."""
@@ -186,9 +198,14 @@ class Locks:
         """Return up to `count` held locks, ordered by longest queue and then by longest hold."""
         return [self._table[name] for *_, name in islice(reversed(self._ranking), count)]
 
+    @property
+    def waiting(self) -> int:
+        """The number of waiters of all locks."""
+        return len(self._waiters)
+
     def queues(self) -> Iterable[tuple[bytes, int]]:
         """Return the lock name and owner of every waiter."""
-        return [(lock.name, owner) for lock in self._table.values() for owner in lock.queue]
+        return self._waiters.copy()
 
     def token(self, name: bytes) -> int:
         """Return the holder's fencing token, or 0 if the lock is free or the holder's lease has expired."""
@@ -208,12 +225,12 @@ class Locks:
     def queue(self, lock: Lock, contender: Contender) -> None:
         """Append a waiter to the lock's queue."""
         lock.queue[contender.owner] = contender
-        self.waiting += 1
+        self._waiters[lock.name, contender.owner] = None
         self._note(lock, Change.QUEUED, contender)
 
     def leave(self, lock: Lock, owner: int) -> None:
         """Remove a waiter from the lock's queue."""
-        self.waiting -= 1
+        del self._waiters[lock.name, owner]
         self._note(lock, Change.LEFT, lock.queue.pop(owner))
 
     def note_repeat(self, lock: Lock, holder: Contender) -> None:
@@ -238,7 +255,7 @@ class Locks:
         while lock.queue and lock.holder is None:
             owner = next(iter(lock.queue))
             if self._leases.is_free(owner):
-                self.waiting -= 1
+                del self._waiters[name, owner]
                 self._hold(lock, lock.queue.pop(owner), revision)
             else:  # The waiter's id has been used for another lease in the meantime.
                 self.leave(lock, owner)
@@ -261,9 +278,11 @@ class Locks:
             self._names.remove(lock.name)
             self._rank(lock.name)
             self._touched[lock.name] = None
-            self.waiting -= len(lock.queue)
+            for owner in lock.queue:
+                del self._waiters[lock.name, owner]
         holders = [lock.holder.owner for lock in gone if lock.holder is not None]
         self.held -= len(holders)
+        self._encode_changes()
         return holders
 
     @property

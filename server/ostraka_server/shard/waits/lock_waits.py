@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from itertools import takewhile
+from itertools import islice, takewhile
 from math import inf
 
 from ostraka.clock import Clock
@@ -24,6 +24,9 @@ from ostraka_server.commands.table import LOCKS, WAIT
 from ostraka_server.machine import Change, LockChange, Locks
 
 ABSENT_S = 3.0
+
+EVICTED_MAX = 500
+"""The maximum number of waiters that one log entry evicts."""
 
 Waiter = tuple[bytes, int]
 """Identifies a client that waits for a lock: the lock's name and the client's owner id."""
@@ -99,11 +102,12 @@ class LockWaits:
         return next(iter(self._absent.values()), inf) + ABSENT_S
 
     def take_absent(self, now: float) -> Sequence[ReleaseRequest]:
-        """Return release commands for lock waiters that have stopped polling.
+        """Return release commands for up to `EVICTED_MAX` lock waiters that have stopped polling.
 
         They are returned again after `ABSENT_S` unless they have been applied.
         """
-        evicted = list(takewhile(lambda waiter: self._absent[waiter] + ABSENT_S <= now, self._absent))
+        oldest = islice(self._absent, EVICTED_MAX)
+        evicted = list(takewhile(lambda waiter: self._absent[waiter] + ABSENT_S <= now, oldest))
         for waiter in evicted:
             del self._absent[waiter]
             self._absent[waiter] = now
