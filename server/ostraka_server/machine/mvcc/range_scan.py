@@ -157,6 +157,10 @@ class RangeScan:
             if limit is not None:
                 limit.charge_row(row)
         self._seen += len(found)
+        # The next window would be twice as large as the last, even if the page lacks only one row.
+        missing = self._request.limit + 1 - self._seen
+        if 0 < missing <= len(found) and wanted is None and self._request.sort_target == BY_KEY:
+            self._walk.expect(2 * missing)
 
     def _count(self, keys: int) -> None:
         self._seen += keys

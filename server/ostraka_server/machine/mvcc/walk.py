@@ -116,6 +116,10 @@ class Walk:
         window, self.rest = self._next_window(rows, self.rest, counts=True)
         return 0 if window is None else rows.count(*window)
 
+    def expect(self, keys: int) -> None:
+        """Read at most `keys` keys next, because the caller needs only a few more rows. Later windows grow again."""
+        self._window_keys, self._past_keys = min(self._window_keys, keys), min(self._past_keys, keys)
+
     def to_end(self) -> Iterator[ScanBudget]:
         """Yield an unlimited budget for each remaining step."""
         budget = ScanBudget.unlimited()
