@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import re
 import sqlite3
 from contextlib import closing
 from pathlib import Path
 
 from ostraka_server.disk.store import FileFactory, Store
+from ostraka_server.disk.store.layout import Thresholds
+from ostraka_server.levels import Level
 from ostraka_server.values import Delta, MachineState, Row
 from tests.disk.store.test_snapshot import RECEIVER, SENDER, transfer
 
@@ -38,6 +41,22 @@ def test_a_kept_store_replaces_the_earlier_one_and_can_be_read_with_sqlite(tmp_p
     assert [each.name for each in tmp_path.iterdir()] == ["group-1.db.kept"]
     with closing(sqlite3.connect(tmp_path / "group-1.db.kept")) as kept:
         assert kept.execute("SELECT key, value FROM kv ORDER BY key").fetchall() == [(b"key", b"second")]
+
+
+def test_the_query_in_the_manual_lists_the_current_rows_of_the_indexed_layout(tmp_path: Path) -> None:
+    manual = (Path(__file__).parents[3] / "docs" / "operations.md").read_text()
+    (query,) = re.findall(r"group-1\.db\.kept '([^']*FROM version[^']*)'", manual)
+    factory, with_tail = FileFactory(tmp_path / "group-1.db"), "x" * 5000 + "end"
+    factory.thresholds = Thresholds(one_tier_rows=2)
+    values = {b"deleted": b"", b"empty": b"", b"long": with_tail.encode(), b"replaced": b"old"}
+    first = {key: Row(key, value, 2, 2, 1) for key, value in values.items()}
+    second = {b"deleted": None, b"replaced": Row(b"replaced", b"new", 2, 3, 2)}
+    with closing(Store.open(factory, SENDER)) as store:
+        store.write(Delta(first, (), {}, MachineState(1, 2, b"digest", Level.INDEXED_STORE)))
+        past = [(*first[key], 3) for key in second]
+        store.write(Delta(second, past, {}, MachineState(2, 3, b"digest", Level.INDEXED_STORE)))
+    with closing(sqlite3.connect(factory.name)) as kept:
+        assert kept.execute(query).fetchall() == [("empty", "", 2), ("long", with_tail, 2), ("replaced", "new", 3)]
 
 
 def test_a_store_from_a_snapshot_has_only_the_metadata_that_release_0_1_knows(tmp_path: Path) -> None:

@@ -14,6 +14,7 @@ from ostraka_server.disk.store import (
     Store,
     child_bytes,
     copy_for_child,
+    sweeping,
 )
 from ostraka_server.levels import Level
 from ostraka_server.values import EMPTY_STATE, Delta, Row
@@ -51,9 +52,11 @@ def test_a_conversion_that_finds_the_disk_full_changes_nothing_and_can_be_repeat
         assert store.count(b"", None)[0] == 2000
 
 
-def test_a_sweep_does_not_mistake_a_row_with_a_corrupted_key_for_garbage():
+@pytest.mark.parametrize(("key", "garbage_share"), [(b"\0", -1), (b"\xff", 1)], ids=["compacted", "foreign"])
+def test_a_sweep_does_not_mistake_a_row_with_a_corrupted_key_for_garbage(monkeypatch, key, garbage_share):
+    monkeypatch.setattr(sweeping, "GARBAGE_SHARE", garbage_share)
     with closing(filled(MemoryFactory())) as store:
-        store._writer.execute("UPDATE version SET key = x'00' WHERE id = 1")
+        store._writer.execute("UPDATE version SET key = ? WHERE id = 1", (key,))
         store.delete_outside(b"", b"5", 2000)
         with pytest.raises(DamagedStore):
             store.sweep(2, b"", b"5", 100)

@@ -12,7 +12,15 @@ from collections.abc import Sequence
 from typing import Any
 
 from ostraka_server.disk.store import key_index
-from ostraka_server.disk.store.layout import INDEX_WEIGHT, VALUE, VERSION_WEIGHT, Ledger, key_sum, sizes_with_tail
+from ostraka_server.disk.store.layout import (
+    INDEX_WEIGHT,
+    VALUE,
+    VERSION_WEIGHT,
+    WITH_TAIL,
+    Ledger,
+    key_sum,
+    sizes_with_tail,
+)
 from ostraka_server.disk.store.schema import remove
 from ostraka_server.disk.store.statements import first_within, marks, parts, select_columns
 
@@ -63,7 +71,8 @@ def _move(connection: sqlite3.Connection, ledger: Ledger, which: str, bounds: Se
     tail = f"SELECT substr(value, {kept} + 1) FROM kv WHERE kv.key = version.key"
     connection.execute(f"INSERT INTO tail SELECT id, ({tail}) FROM {moved} AND {has_tail}")
     head = key_index.COLUMNS.removesuffix("size")
-    connection.execute(f"INSERT OR REPLACE INTO settled SELECT {head} length({VALUE}) FROM {moved}")
+    whole = f"version {WITH_TAIL} WHERE id > {first}"
+    connection.execute(f"INSERT OR REPLACE INTO settled SELECT {head} length({VALUE}) FROM {whole}")
     keys, in_index, in_versions = select_columns(connection, ("key",), (INDEX_WEIGHT, VERSION_WEIGHT), moved, (), name)
     key_index.account(ledger, key_index.Summary(len(keys), sum(in_index), key_sum(keys)))
     ledger.next_id += len(keys) + 1

@@ -8,7 +8,7 @@ Rule 3: The ledger's totals cover exactly the rows that are not hidden.
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from math import isqrt
 from typing import Any, Final, NamedTuple
 
@@ -23,6 +23,7 @@ from ostraka_server.disk.store.layout import (
     key_sum,
 )
 from ostraka_server.disk.store.statements import insert, marks, parts, select_columns
+from ostraka_server.values import Bounds
 
 COLUMNS: Final = "key, mod_revision, age, version, value_crc, crc, id, size"
 
@@ -181,25 +182,43 @@ def summarize(
     recent, settled = f"{schema}.recent", f"{schema}.settled"
     hidden = f"(SELECT key FROM {recent}) CROSS JOIN {settled} USING (key)"
     total = Summary()
-    for source, sign in ((recent, 1), (settled, 1), (hidden, -1)):
-        total = total.plus(_summarize(connection, source, start, end, name), sign)
+    for tier, source, sign in ((recent, recent, 1), (settled, settled, 1), (recent, hidden, -1)):
+        for part in _parts_of(connection, tier, start, end, name):
+            total = total.plus(_summarize(connection, source, *part, name), sign)
     return total
+
+
+def _parts_of(
+    connection: sqlite3.Connection, tier: str, start: bytes, end: bytes | None, name: str
+) -> Iterator[Bounds]:
+    """Divide a range into parts of `_SUMMED_ROWS` rows. Skipping rows is much cheaper than a subquery with a limit."""
+    query = f"SELECT key FROM {tier} WHERE {_within(end)} ORDER BY key LIMIT 1 OFFSET {_SUMMED_ROWS}"
+    while (found := connection.execute(query, {"start": start, "end": end}).fetchone()) is not None:
+        if not isinstance(edge := found[0], bytes) or edge <= start:
+            raise _invalid_rows(start, name)
+        yield start, edge
+        start = edge
+    yield start, end
 
 
 def _summarize(connection: sqlite3.Connection, source: str, start: bytes, end: bytes | None, name: str) -> Summary:
     padded = f"key || zeroblob(-length(key) & {KEY_WORD_BYTES - 1})"
-    query = f"""SELECT count(*), sum(weight), CAST(group_concat({padded}, '') AS BLOB), max(key) FROM (
-        SELECT key, {INDEX_WEIGHT} AS weight FROM {source} WHERE key >= :start {"" if end is None else "AND key < :end"}
-        ORDER BY key LIMIT {_SUMMED_ROWS})"""
-    total = Summary()
-    while True:
-        match connection.execute(query, {"start": start, "end": end}).fetchone():
-            case (0, *_):
-                return total
-            case (keys, int(weights), bytes(words), bytes(last)) if last >= start:
-                total, start = total.plus(Summary(keys, weights, _sum_of_words(words))), last + b"\0"
-            case _:
-                raise DamagedStore(name, f"the key index has invalid rows after the key {start!r:.80}")
+    totals = f"count(*), sum({INDEX_WEIGHT}), CAST(group_concat({padded}, '') AS BLOB)"
+    query = f"SELECT {totals} FROM {source} WHERE {_within(end)}"
+    match connection.execute(query, {"start": start, "end": end}).fetchone():
+        case (0, *_):
+            return Summary()
+        case (keys, int(weights), bytes(words)):
+            return Summary(keys, weights, _sum_of_words(words))
+    raise _invalid_rows(start, name)
+
+
+def _within(end: bytes | None) -> str:
+    return "key >= :start" if end is None else "key >= :start AND key < :end"
+
+
+def _invalid_rows(start: bytes, name: str) -> DamagedStore:
+    return DamagedStore(name, f"the key index has invalid rows after the key {start!r:.80}")
 
 
 def _sum_of_words(words: bytes) -> int:

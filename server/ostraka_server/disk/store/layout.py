@@ -48,10 +48,9 @@ CREATE TABLE version (
     "CREATE TABLE ledger (id INTEGER PRIMARY KEY, crc INTEGER NOT NULL, fields BLOB NOT NULL) STRICT",
 )
 
-VALUE: Final = (
-    "coalesce((SELECT CAST(version.value || tail.value AS BLOB) FROM tail WHERE tail.id = version.id), version.value)"
-)
-"""The whole value of a row of the table `version`."""
+WITH_TAIL: Final = "LEFT JOIN tail USING (id)"
+VALUE: Final = "coalesce(CAST(version.value || tail.value AS BLOB), version.value)"
+"""The whole value of a row of `version WITH_TAIL`. A subquery instead of the join would open a cursor for each row."""
 
 _ROW_BYTES_MAX: Final = 72
 """The most that a row of the table `version` needs in a page, apart from its key and value."""
@@ -127,6 +126,8 @@ class Ledger:
     """The longest lifetime, in revisions, of a version that ended before it could be flushed."""
     sweep_from: int | None = None
     """The id at which the sweep in progress continues."""
+    sweeps_compacted: bool = False
+    """Whether that sweep also removes compacted values, and not only those of another shard."""
 
 
 def read_ledger(connection: sqlite3.Connection, name: str, schema: str = "main") -> Ledger | None:

@@ -10,7 +10,7 @@ from functools import cache
 from typing import Final
 
 from ostraka_server.disk.store.checksums import COLUMNS, KEY_COLUMNS
-from ostraka_server.disk.store.layout import VALUE
+from ostraka_server.disk.store.layout import VALUE, WITH_TAIL
 
 Tables = tuple[str, ...]
 
@@ -24,17 +24,21 @@ HIDDEN: Final = 1 << 62
 SQL does not drop these rows itself, because one step of a cursor could then have to pass any number of them.
 """
 
-_IS_HIDDEN: Final = "EXISTS (SELECT 1 FROM recent WHERE recent.key = settled.key)"
+_WITH_HIDING: Final = "LEFT JOIN (SELECT key AS hiding FROM recent) ON hiding = key"
 
 
 def _select(table: str, where: str, *, values: bool, marks_hidden: bool) -> str:
     if table == "kv":
         return f"SELECT {COLUMNS if values else KEY_COLUMNS} FROM kv WHERE {where}"
-    value, crc = f"(SELECT {VALUE} FROM version WHERE version.id = {table}.id)" if values else "x''", "crc"
+    source, number, value, crc = table, f"{table}.id", "x''", "crc"
     if table == "settled" and marks_hidden:
-        value, crc = f"iif({_IS_HIDDEN}, NULL, {value})" if values else value, f"iif({_IS_HIDDEN}, {HIDDEN}, crc)"
+        source += f" {_WITH_HIDING}"
+        number, crc = f"iif(hiding IS NULL, {number}, NULL)", f"iif(hiding IS NULL, crc, {HIDDEN})"
+    if values:
+        source += f" LEFT JOIN (SELECT id AS found, value FROM version) AS version ON found = {number} {WITH_TAIL}"
+        value = VALUE
     return (
-        f"SELECT key, {value}, mod_revision - age, mod_revision, version, value_crc, {crc} FROM {table} WHERE {where}"
+        f"SELECT key, {value}, mod_revision - age, mod_revision, version, value_crc, {crc} FROM {source} WHERE {where}"
     )
 
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from ostraka_server.disk.store.checksums import check_all, check_order
 from ostraka_server.disk.store.errors import DamagedStore
-from ostraka_server.disk.store.layout import VALUE, VERSION_WEIGHT, Ledger
+from ostraka_server.disk.store.layout import VALUE, VERSION_WEIGHT, WITH_TAIL, Ledger
 from ostraka_server.disk.store.statements import first_within, select_columns
 from ostraka_server.disk.store.versions import checked_lease
 
@@ -55,7 +55,8 @@ class Scrub:
             if self._rows or self._sum:
                 raise DamagedStore(self._name, "the table version has missing, extra or outdated rows")
             return False
-        rows = f"(SELECT *, {VALUE} AS whole FROM version WHERE id >= ? AND id < ? ORDER BY id LIMIT ?)"
+        rows = f"""(SELECT version.*, {VALUE} AS whole FROM version {WITH_TAIL}
+        WHERE id >= ? AND id < ? ORDER BY id LIMIT ?)"""
         leases, *columns, ids, weights = select_columns(
             connection,
             ("lease", "key", "whole"),

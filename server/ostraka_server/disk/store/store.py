@@ -64,6 +64,9 @@ from ostraka_server.values import (
 BATCH_BYTES = 256 << 10
 """The size of the values at which a batch of a scan ends."""
 
+CACHE_KIB_MIN, CACHE_KIB_MAX = 2000, 32_000
+"""The limits on the reader's page cache. Between them, it has one byte for each key."""
+
 _SIZES = "page_count", "freelist_count", "page_size"
 
 _FOUND_TOGETHER = 64
@@ -98,10 +101,13 @@ class Store:
         """The number of current rows that still have the inline layout."""
         self.merge_bytes = 0
         """The most disk space that a flush has needed for rewriting the recent tier and merging it, as an estimate."""
+        self.page_bytes = 0
+        """The size of the file's pages."""
         self._ledger: Ledger | None = None
         self._tables = queries.INLINE
         self._choosing_tables = threading.Lock()
         """Keeps the writer from adding tables between a read's choice of its query and the query's first step."""
+        self._cache_kib = CACHE_KIB_MIN
         self._merge_from = b""
         self._scrub: Scrub | None = None
 
@@ -121,6 +127,7 @@ class Store:
                 prepare(connections.writer, factory.name, owner)
                 store._ledger = read_ledger(connections.writer, factory.name)
                 store._refresh()
+                (store.page_bytes,) = connections.writer.execute("PRAGMA page_size").fetchone()
                 store.level = level_of(connections.writer)
                 store.is_unconfirmed = is_unconfirmed(connections.writer)
             if not verified:
@@ -187,8 +194,15 @@ class Store:
         if end == start + b"\0":
             return Window(None, 1, 0)
         with translating_errors(self._name):
+            self._fit_cache()
             limits = (start, end), keys_max, bytes_max
             return windows.find(self._reader, self._tables, *limits, self._name, values=values, descending=descending)
+
+    def _fit_cache(self) -> None:
+        """Let the reader keep the interior pages of the table `version`, so that a scan reads one page per value."""
+        if (kib := min(max(CACHE_KIB_MIN, self.rows >> 10), CACHE_KIB_MAX)) != self._cache_kib:
+            self._reader.execute(f"PRAGMA cache_size = -{kib}")
+            self._cache_kib = kib
 
     @contextmanager
     def scan(
@@ -421,13 +435,16 @@ class Store:
 
         Return whether to call this again. The compaction and the range must already have been written to the store.
         """
-        if self._ledger is None or (self._ledger.sweep_from is None and not self._is_sweep_due(compact_revision)):
+        if self._ledger is None:
+            return False
+        begins = not self._ledger.sweep_from and self._is_sweep_due(compact_revision)
+        if self._ledger.sweep_from is None and not begins:
             return False
         scrub, ledger = copy(self._scrub), None
         try:
             with self._changing() as ledger:
                 assert ledger is not None
-                if ledger.sweep_from is None:
+                if begins:
                     sweeping.begin(self._writer, ledger, compact_revision)
                 keys, thresholds = (start, end), self._factory.thresholds
                 sweeping.step(self._writer, ledger, compact_revision, keys, rows_max, thresholds, scrub, self._name)

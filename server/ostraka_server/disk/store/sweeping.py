@@ -5,6 +5,7 @@ has the revisions after the compaction. No row of another shard's key is needed.
 Rule 2: A sweep visits the whole table, so it begins only when it can free a fixed share of the store. Its cost per
 overwrite is therefore constant.
 Rule 3: A row is verified before it is removed. A corrupted key would make a needed row look like garbage.
+Rule 4: The sweep after a split removes only the other shard's rows, so it needs no lookup in the index.
 """
 
 from __future__ import annotations
@@ -43,9 +44,9 @@ def garbage_bytes(connection: sqlite3.Connection, compacted: int) -> float:
 
 
 def begin(connection: sqlite3.Connection, ledger: Ledger, compacted: int) -> None:
-    """Begin a sweep, which `step` continues even after a restart. Raises sqlite3.Error."""
+    """Begin a sweep for compacted values, which `step` continues even after a restart. Raises sqlite3.Error."""
     connection.execute("DELETE FROM stale WHERE bucket <= ?", (compacted >> BUCKET_BITS,))
-    ledger.sweep_from = 0
+    ledger.sweep_from, ledger.sweeps_compacted = 0, True
 
 
 def step(
@@ -62,12 +63,12 @@ def step(
     window = "(SELECT id, length(value) AS size FROM version WHERE id >= ? ORDER BY id LIMIT ?)"
     ids, sizes = select_columns(connection, (), ("id", "size"), window, (ledger.sweep_from, rows_max), name)
     if not ids:
-        ledger.sweep_from = None
+        ledger.sweep_from, ledger.sweeps_compacted = None, False
         return
     rows = first_within(sizes, thresholds.step_bytes)
     bounds: dict[str, Any] = {"first": ids[0], "last": ids[rows - 1], "start": keys[0], "end": keys[1]}
     logged_after = _LAST_REVISION if ledger.log_after is None else max(compacted, ledger.log_after)
-    bounds |= {"compacted": compacted, "logged_after": logged_after}
+    bounds |= {"compacted": compacted, "logged_after": logged_after if ledger.sweeps_compacted else 0}
     ledger.sweep_from = max(ids[rows - 1], ledger.sweep_from or 0) + 1
     garbage = f"version WHERE id BETWEEN :first AND :last AND {_IS_GARBAGE}"
     names, *numbers, ids, weights = select_columns(

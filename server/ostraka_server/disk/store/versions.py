@@ -21,7 +21,7 @@ from ostraka_server.disk.store import key_index
 from ostraka_server.disk.store.blocks import REFERENCE
 from ostraka_server.disk.store.checksums import checked, sealed
 from ostraka_server.disk.store.errors import DamagedStore
-from ostraka_server.disk.store.layout import MODULUS, VALUE, Ledger, Thresholds, sizes_with_tail
+from ostraka_server.disk.store.layout import MODULUS, VALUE, WITH_TAIL, Ledger, Thresholds, sizes_with_tail
 from ostraka_server.disk.store.statements import insert, parts
 from ostraka_server.values import END, MOD, STORED, Delta, PastFields, Row, row_of
 
@@ -114,7 +114,8 @@ def resolved(connection: sqlite3.Connection, row: Sequence[Any], name: str, *, v
     value: object = b""
     if values:
         number, _, value_crc = REFERENCE.unpack(row[1])
-        (value,) = connection.execute(f"SELECT {VALUE} FROM version WHERE id = ?", (number,)).fetchone() or (None,)
+        query = f"SELECT {VALUE} FROM version {WITH_TAIL} WHERE id = ?"
+        (value,) = connection.execute(query, (number,)).fetchone() or (None,)
         if not isinstance(value, bytes) or crc32(value) != value_crc:
             raise DamagedStore(name, f"an old value of the key {row[0]!r:.80} is missing or has a checksum mismatch")
     return row[0], value, row[2], row[MOD], -row[4], *row[5:]
@@ -130,7 +131,8 @@ def logged(
     first = _next(connection, _first_after(connection, bounds["after"], name) if cursor is None else cursor, name)
     if first is None or first[1] > bounds["through"]:
         return [], None
-    query = f"""SELECT id, lease, key, {VALUE}, mod_revision - age, mod_revision, version, value_crc, crc FROM version
+    query = f"""SELECT id, lease, key, {VALUE}, mod_revision - age, mod_revision, version, value_crc, crc
+    FROM version {WITH_TAIL}
     WHERE id >= :first AND id < :first + {LOG_IDS_MAX} AND {where} AND mod_revision <= :through ORDER BY id"""
     rows, size = [], 0
     with closing(connection.execute(query, {**bounds, "first": first[0]})) as found:
