@@ -65,3 +65,14 @@ def test_a_delete_fits_in_the_estimate_and_then_frees_its_space(tmp_path, key_by
         for _ in range(100):
             store.trim(256)
         assert factory.size <= 160 << 10 < before, "the store is about as small as an empty one"
+
+
+def test_a_leased_key_counts_with_the_page_size_of_its_store(tmp_path):
+    def estimate(page_bytes):
+        factory = FileFactory(tmp_path / str(page_bytes), page_bytes=page_bytes)
+        Store.open(factory, Owner("cluster", "node", 1)).close()
+        with closing(Store.open(FileFactory(tmp_path / str(page_bytes)), Owner("cluster", "node", 1))) as store:
+            store.rows, store.record_rows = 1_000_000, 100
+            return delete_bytes(store)
+
+    assert estimate(16384) - estimate(4096) == 100 * (16384 - 4096)

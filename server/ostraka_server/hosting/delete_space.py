@@ -11,7 +11,6 @@ KEY_FACTOR = 1.7
 ENDED_ROW_BYTES, INDEX_ROW_BYTES = 140, 60
 """What a key adds to the history, and what it takes in the index or as a record, apart from the key itself."""
 
-PAGE_BYTES = 8 << 10
 CONVERSION_STEP_BYTES = 12 << 20
 
 
@@ -21,7 +20,7 @@ def delete_bytes(store: Store) -> int:
     history = keys * ENDED_ROW_BYTES + key_bytes * KEY_FACTOR
     # Each record may stand for a leased key. These keys can be scattered, so each may change a page of two tables.
     row_bytes = INDEX_ROW_BYTES + KEY_FACTOR * store.key_bytes / max(1, store.rows)
-    pages = min(store.record_rows, keys) * PAGE_BYTES
+    pages = min(store.record_rows, keys) * store.page_bytes
     scattered = min(pages, store.rows * row_bytes) + min(pages, store.record_rows * row_bytes)
     # A conversion copies each key to the index, and each of its steps is both in the WAL and in the file.
     conversion = history + min(CONVERSION_STEP_BYTES, 3 * history) if store.is_converting else 0
