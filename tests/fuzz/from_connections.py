@@ -393,9 +393,11 @@ def _frames() -> Iterator[list[bytes]]:
     yield [step(h2.HEADERS, number, h2.END_HEADERS, literals + last) + _send(number) for number, last in blocks]
     smaller_table, long_index = b"\x3f\x21", b"\xff\x00"
     yield [step(h2.HEADERS, 1, 5, smaller_table + block), step(h2.HEADERS, 3, 5, block + add_1 * 70 + long_index)]
-    yield [_setting(h2.MAX_FRAME_SIZE, 1), step(Action.CONNECT, 0, 1), step(Action.RAW, 0, 0, h2.PREFACE), _open(1)]
+    yield [step(h2.HEADERS, 1, 5, add_1 + newest * 1000)]
+    no_preface = step(HURRIED | Action.CONNECT, 0, 1)
+    yield [_setting(h2.MAX_FRAME_SIZE, 1), no_preface, step(Action.RAW, 0, 0, h2.PREFACE), _open(1)]
     whole = h2.PREFACE + h2.settings({}) + frame(h2.HEADERS, 4, 1, block) + frame(h2.DATA, 1, 1, message(b"hello"))
-    yield [step(Action.CONNECT, 0, 1), step(Action.DIVIDE, 0, 0, b"\5"), step(Action.RAW, 0, 0, whole)]
+    yield [no_preface, step(HURRIED | Action.DIVIDE, 0, 0, b"\5"), step(Action.RAW, 0, 0, whole)]
 
 
 def _flow_control() -> Iterator[list[bytes]]:

@@ -275,6 +275,20 @@ async def test_deadlines_that_pass_together_are_spread_over_iterations(clock: Vi
 
 
 @virtual_time
+async def test_settings_that_release_one_byte_of_many_responses_are_spread_over_iterations(clock: VirtualClock) -> None:
+    port = MemoryPort(clock)
+    clients = [await port.client({h2.INITIAL_WINDOW_SIZE: 0}) for _ in range(10)]
+    for client in clients:
+        client.send(requests(client, 400, message(b"hello")))
+    await port.settle()
+    with bounded_iterations():
+        for client in clients:
+            client.send(h2.settings({h2.INITIAL_WINDOW_SIZE: 1}))
+        await port.settle()
+    await port.close()
+
+
+@virtual_time
 async def test_requests_that_wait_to_be_inflated_hold_only_their_compressed_bytes(clock: VirtualClock) -> None:
     port = MemoryPort(clock)
     client, other = await port.client(), await port.client()
