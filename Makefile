@@ -89,7 +89,7 @@ test: static ## Run the static checks and the short tier of tests, which needs o
 test-long: tools $(DEV) ## Run all other tests, and install the programs that they need (under 20 minutes)
 	$(PYTEST) -m long
 
-interop: $(DEV) ## Run Kubernetes, Patroni and other programs against the etcd API; select with ONLY=patroni
+interop: $(DEV) ## Run independent gRPC clients, proxies, Kubernetes and other programs; select with ONLY=patroni
 	@tests/interop/install >/dev/null
 	$(BIN)/python -m pytest -v -o python_files='check_*.py' tests/interop $(if $(ONLY),-k '$(ONLY)')
 

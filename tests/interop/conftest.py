@@ -1,4 +1,4 @@
-"""Fixtures of `make interop`, which runs programs that were written for etcd against Ostraka.
+"""Fixtures of `make interop`, which runs independent gRPC clients and programs written for etcd against Ostraka.
 
 The checks are in files named check_*.py, so pytest collects them only with `-o python_files='check_*.py'`. The checks
 share their clusters, and each uses keys of its own.
@@ -67,7 +67,7 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredStore]:
         admin.access.grant("admins", "admin")
         admin.access.add_user("admin", roles="admins", certificates="admin")
         admin.access.set_mode("on")
-        yield SecuredStore(addresses["etcd"], addresses["etcd-http"], directory, admin.access)
+        yield SecuredStore(addresses["client"], addresses["etcd"], addresses["etcd-http"], directory, admin.access)
 
 
 @pytest.fixture

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import pwd
 import signal
+import socket
 import subprocess
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -33,6 +34,12 @@ def until(attempt: Callable[[], Result], what: str) -> Result:
         sleep(POLL_SECONDS)
 
 
+def until_listening(address: str) -> None:
+    """Wait until a server accepts connections at `host:port`."""
+    host, _, port = address.rpartition(":")
+    until(lambda: socket.create_connection((host, int(port))), f"{address} accepts connections").close()
+
+
 class CommandFailed(Exception):
     """A command exited with an error. The message has its standard error."""
 
@@ -59,6 +66,10 @@ class Programs:
         path.write_text(text)
         path.chmod(0o644)
         return str(path)
+
+    def copy_certificates(self, directory: Path, owner: str) -> list[str]:
+        """Copy the nodes' CA, and the certificate and key of a client or node. Return the three paths."""
+        return [self.write(name, (directory / name).read_text()) for name in ("ca.crt", f"{owner}.crt", f"{owner}.key")]
 
     def output(self, *command: str, stdin: str = "") -> str:
         """Run a command and return its standard output. Raises CommandFailed if it exits with an error."""

@@ -36,6 +36,7 @@ class Store:
         self._client = client
         self._dead: str | None = None
         nodes = self._cluster()["nodes"]
+        self.native: list[str] = [node["client_address"] for node in nodes]
         self.grpc: list[str] = [node["etcd_address"] for node in nodes]
         self.http: list[str] = [node["etcd_http_address"] for node in nodes]
 
@@ -60,12 +61,11 @@ class Store:
 
     def _leader_index(self) -> int:
         pinned = self._client.etcd_status().shard
-        endpoints = [node["client_address"] for node in self._cluster()["nodes"]]
 
         def leader() -> str:
             return next(shard.leader_address for shard in self._client.shards().shards if shard.shard == pinned)
 
-        return endpoints.index(until(leader, "the pinned shard has a leader"))
+        return self.native.index(until(leader, "the pinned shard has a leader"))
 
     @contextmanager
     def leader_killed(self) -> Iterator[None]:
@@ -90,6 +90,7 @@ class Store:
 class SecuredStore:
     """One node that requires client certificates and enforces access control."""
 
+    native: str
     grpc: str
     http: str
     certificates: Path
@@ -98,5 +99,4 @@ class SecuredStore:
 
     def copy_certificates(self, client: str, programs: Programs) -> list[str]:
         """Give the programs the nodes' CA, and a client's certificate and key. Return the three paths."""
-        names = ("ca.crt", f"{client}.crt", f"{client}.key")
-        return [programs.write(name, (self.certificates / name).read_text()) for name in names]
+        return programs.copy_certificates(self.certificates, client)
